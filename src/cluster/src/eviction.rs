@@ -41,7 +41,7 @@ impl Evictor {
             && !self.health.has_lost_quorum()
             && !is_excluded()
         {
-            if !self.fencer.can_tell_whether_down(incarnation).await {
+            if !self.fencer.can_determine_liveness(incarnation).await {
                 continue;
             }
             let Some(owner) = self.node.control.lock().node_of(incarnation).map(Node::id) else {

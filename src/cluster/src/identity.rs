@@ -1,5 +1,5 @@
-//! The cluster identity in the data folder: which cluster the node belongs to, and the addresses of the other nodes. It is
-//! read before anything else is known, and written whenever it changes.
+//! The cluster identity file in the data directory: the node's cluster and the addresses of the other nodes. It is read
+//! first at startup, and written whenever it changes.
 
 use nightjar_base::NodeId;
 use nightjar_broker::LASTING;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 const FIRST_LINE: &str = "nightjar cluster 1";
 
-/// The identity of a cluster, and its nodes, as stored in a data folder.
+/// A cluster's ID and nodes, as stored in a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterIdentity {
     /// The id of the cluster.
@@ -31,14 +31,14 @@ impl ClusterIdentity {
         folder.join(CLUSTER_NOTE)
     }
 
-    /// The id of a new cluster. Its lower half is the cluster's id as a broker, which keeps the [`LASTING`] part of the
-    /// `previous` one. All other bits are random.
+    /// Generates a cluster ID. Its lower half is the broker ID, which keeps the [`LASTING`] bits of the `previous`
+    /// broker ID. All other bits are random.
     #[must_use]
     pub(crate) fn new_cluster_id(previous: u64) -> u128 {
         u128::from(entropy::u64()) << 64 | u128::from(previous & LASTING | entropy::u64() & !LASTING)
     }
 
-    /// The id of the cluster as a broker, as bridges see it.
+    /// The broker ID by which bridges identify this cluster.
     #[must_use]
     pub(crate) fn broker_id(&self) -> u64 {
         u64::try_from(self.cluster & u128::from(u64::MAX)).unwrap_or_default()
@@ -47,7 +47,7 @@ impl ClusterIdentity {
     /// Reads the identity from `folder`; `None` if there is none.
     ///
     /// # Errors
-    /// When it cannot be read or understood.
+    /// Fails if the file cannot be read or parsed.
     pub(crate) fn read(folder: &Path) -> Result<Option<Self>, StoreError> {
         let failed = |source| StoreError::io("cannot read", Self::path(folder), source);
         match std::fs::read_to_string(Self::path(folder)) {
@@ -63,7 +63,7 @@ impl ClusterIdentity {
     /// Writes the identity to `folder`, atomically.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the file cannot be written.
     pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
         atomic_file::write_atomic(&Self::path(folder), self.text().as_bytes())
     }
@@ -112,11 +112,11 @@ impl ClusterIdentity {
 /// The identity that this node had before its data was quarantined. `None` once it has rejoined.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if an identity file cannot be read.
 pub(crate) fn former_identity(folder: &Path) -> Result<Option<ClusterIdentity>, StoreError> {
-    let aside = nightjar_store::find_aside(folder)?;
-    match (aside, ClusterIdentity::read(folder)?) {
-        (Some(aside), None) => ClusterIdentity::read(&aside),
+    let quarantine = nightjar_store::find_aside(folder)?;
+    match (quarantine, ClusterIdentity::read(folder)?) {
+        (Some(quarantine), None) => ClusterIdentity::read(&quarantine),
         _ => Ok(None),
     }
 }
@@ -167,12 +167,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_cluster_keeps_only_the_lasting_part_of_its_broker_id() {
-        let of = |cluster| ClusterIdentity { cluster, ..ClusterIdentity::default() };
-        let [first, second] = [(); 2].map(|()| of(ClusterIdentity::new_cluster_id(0x0123_4567_89ab_cdef)));
-        let recovered = of(ClusterIdentity::new_cluster_id(first.broker_id()));
-        for one in [&first, &second, &recovered] {
-            assert_eq!(one.broker_id() & LASTING, 0x0123_4567_0000_0000);
+    fn a_new_cluster_keeps_only_the_stable_bits_of_its_broker_id() {
+        let identity_with = |cluster| ClusterIdentity { cluster, ..ClusterIdentity::default() };
+        let [first, second] = [(); 2].map(|()| identity_with(ClusterIdentity::new_cluster_id(0x0123_4567_89ab_cdef)));
+        let recovered = identity_with(ClusterIdentity::new_cluster_id(first.broker_id()));
+        for identity in [&first, &second, &recovered] {
+            assert_eq!(identity.broker_id() & LASTING, 0x0123_4567_0000_0000);
         }
         assert!(first != second && first != recovered && second != recovered);
         assert_ne!(first.broker_id(), recovered.broker_id());

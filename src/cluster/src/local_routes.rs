@@ -1,4 +1,4 @@
-//! Tells the other nodes which filters the transient subscribers of this one have.
+//! Advertises the topic filters of this node's transient subscribers to the other nodes.
 
 use crate::control_group::ControlClient;
 use crate::health::timeouts::RETRY_INTERVAL;
@@ -34,7 +34,7 @@ impl RoutePublisher {
 
     pub(super) fn remove(&self, filter: &str) {
         if self.filters.lock().removed(filter) {
-            // Messages of a shared subscription would take a detour.
+            // Remove shared subscriptions at once: a stale route would send their messages on a detour.
             if is_shared(filter) { self.changed.notify_one() } else { self.removed.notify_one() }
         }
     }
@@ -56,7 +56,7 @@ impl RoutePublisher {
         }
     }
 
-    /// Completes when all changes until now are committed.
+    /// Completes when all changes made so far are committed.
     pub(super) fn committed(&self) -> impl Future<Output = ()> + use<> {
         let (mut published, version) = (self.published.subscribe(), self.filters.lock().version());
         if *published.borrow() < version {

@@ -96,7 +96,7 @@ impl Fencer {
         let incarnation = IncarnationId(payload.try_get_u64_le().map_err(malformed)?);
         let starting = || RemoteError::new(error_code::STARTING, "this node is still starting");
         let begin = self.local.clock.tick();
-        if !self.can_tell_whether_down(incarnation).await {
+        if !self.can_determine_liveness(incarnation).await {
             return Err(starting());
         }
         let is_other = incarnation != self.local.incarnation();
@@ -119,7 +119,7 @@ impl Fencer {
 
     /// Whether this node can tell if a process is down. An unknown process may have started a moment ago, so this node first
     /// applies all committed entries. A leader that has just started must do so too.
-    pub(crate) async fn can_tell_whether_down(&self, incarnation: IncarnationId) -> bool {
+    pub(crate) async fn can_determine_liveness(&self, incarnation: IncarnationId) -> bool {
         let is_known = self.control.state().node_of(incarnation).is_some();
         is_known || self.control.read_barrier().await
     }
@@ -140,12 +140,12 @@ impl Fencer {
     }
 
     async fn ask_until_down(self: Arc<Self>, incarnation: IncarnationId) {
-        let question = Bytes::copy_from_slice(&incarnation.0.to_le_bytes());
+        let payload = Bytes::copy_from_slice(&incarnation.0.to_le_bytes());
         loop {
             let answer = match self.groups.control().leader() {
-                Some(leader) if leader == self.local.id => self.handle_request(question.clone()).await.ok(),
+                Some(leader) if leader == self.local.id => self.handle_request(payload.clone()).await.ok(),
                 Some(leader) => {
-                    let request = ClusterRequest::MarkDown.to_group(self.groups.control().id(), question.clone());
+                    let request = ClusterRequest::MarkDown.to_group(self.groups.control().id(), payload.clone());
                     self.network.call(leader, ConnectionClass::Heartbeat, request, 2 * READ_TIMEOUT).await.ok()
                 }
                 None => None,

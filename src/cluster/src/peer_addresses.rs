@@ -17,7 +17,8 @@ use std::sync::Arc;
 /// new lease, and its last one ends within this time.
 const SHUTDOWN_GRACE_MS: u64 = 3_000;
 
-/// Whether a node was removed just now. The clocks of two nodes may differ by any amount, in either direction.
+/// Whether `node` was removed within the last `SHUTDOWN_GRACE_MS`. The removal time may come from a clock that is ahead
+/// or behind.
 pub(crate) fn is_shutting_down(node: &Node, now: Wall) -> bool {
     node.stage() == Stage::Gone && now.0.abs_diff(node.since().0) < SHUTDOWN_GRACE_MS
 }
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_counts_until_the_cluster_knows_another() {
+    fn an_announced_address_applies_until_the_registered_one_changes() {
         const NODE: NodeId = NodeId(1);
         let mut moved = MovedNodes::default();
         let correct = |moved: &mut MovedNodes, registered: &str| {

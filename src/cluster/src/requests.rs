@@ -13,9 +13,9 @@ pub(crate) enum ClusterRequest {
     Raft(RaftRpc),
     /// Proposes a batch of operations to the leader of a shard.
     Propose,
-    /// Renews the caller's lease. The leader of the control group answers this and the next one.
+    /// Asks the control group's leader to renew the caller's lease.
     RenewLease,
-    /// Asks whether the lease of a node has ended.
+    /// Asks the control group's leader whether a node's lease has expired.
     LeaseEnded,
     /// Waits until the called node has applied given entries.
     WaitApplied,
@@ -29,17 +29,17 @@ pub(crate) enum ClusterRequest {
     ProposeControl,
     /// Exchanges health reports.
     Heartbeat,
-    /// Asks the leader of the control group to mark a process as down that does not respond.
+    /// Asks the control group's leader to mark an unresponsive process as down.
     MarkDown,
     /// Asks a voter of the control group when it last heard from an earlier leader.
     LeaderContact,
     /// Asks a voter of the control group whether it knows of no later leader than the caller. Since protocol version 3.
     ConfirmLeader,
-    /// Asks what the called node knows of the terms and commits of given groups. Since protocol version 3.
+    /// Requests the called node's term and commit index for the given groups. Since protocol version 3.
     GroupStates,
-    /// Has the called node read its configuration again.
+    /// Makes the called node reload its configuration.
     Reload,
-    /// Asks the admin API of the called node.
+    /// Queries the admin API of the called node.
     Query,
     /// Asks where users are connected to the called node.
     UserConnections,
@@ -113,12 +113,12 @@ impl ClusterRequest {
         Self::ALL.into_iter().find(|request| request.number() == number)
     }
 
-    /// The request for `group` of the called node.
+    /// Builds a request addressed to `group` on the called node.
     pub(crate) fn to_group(self, group: ShardId, payload: Bytes) -> Request {
         Request { group: group.0, kind: self.number(), payload }
     }
 
-    /// The request for the called node itself.
+    /// Builds a request addressed to the called node itself.
     pub(crate) fn to_node(self, payload: Bytes) -> Request {
         Request { group: 0, kind: self.number(), payload }
     }
@@ -129,14 +129,14 @@ impl ClusterRequest {
 pub(crate) mod error_code {
     pub(crate) const RAFT_MALFORMED: u32 = 1;
     pub(crate) const RAFT_STOPPED: u32 = 2;
-    /// No such transfer of a snapshot is in progress: the sender begins again.
+    /// The snapshot transfer is unknown, so the sender must start over.
     pub(crate) const RAFT_NO_TRANSFER: u32 = 3;
     pub(crate) const PROPOSE_NOT_LEADER: u32 = 64;
     pub(crate) const PROPOSE_FAILED: u32 = 65;
     pub(crate) const LEASE_MALFORMED: u32 = 80;
     pub(crate) const LEASE_NOT_LEADER: u32 = 81;
     pub(crate) const LEASE_FENCED: u32 = 82;
-    /// The caller lacks what was committed a second ago, or misses another node.
+    /// The caller lacks entries that were committed a second ago, or cannot reach another node.
     pub(crate) const LEASE_DENIED: u32 = 84;
     pub(crate) const STARTING: u32 = 96;
     pub(crate) const OTHER_INCARNATION: u32 = 97;
@@ -144,16 +144,16 @@ pub(crate) mod error_code {
     pub(crate) const CONTROL_NOT_LEADER: u32 = 99;
     /// The caller has left the cluster or was replaced.
     pub(crate) const REMOVED: u32 = 100;
-    /// The request takes longer than its caller waits.
+    /// The request is still in progress, and the caller should retry.
     pub(crate) const NOT_YET: u32 = 101;
     pub(crate) const JOIN_REFUSED: u32 = 112;
     pub(crate) const JOIN_MALFORMED: u32 = 113;
     pub(crate) const HEARTBEAT_MALFORMED: u32 = 128;
     /// The process responds, or may still acknowledge.
     pub(crate) const NOT_DOWN: u32 = 144;
-    /// The configuration has mistakes, and the node goes on with the one that it has.
+    /// The new configuration is invalid, so the node keeps its current one.
     pub(crate) const NOT_RELOADED: u32 = 160;
-    /// The admin API has no answer.
+    /// The admin API could not answer the query.
     pub(crate) const NOT_ANSWERED: u32 = 176;
 }
 
@@ -162,10 +162,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_numbers_stay() {
+    fn request_numbers_are_stable() {
         let numbers = ClusterRequest::ALL.map(ClusterRequest::number);
         assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31]);
-        assert!(ClusterRequest::ALL.iter().all(|one| ClusterRequest::from_number(one.number()) == Some(*one)));
+        assert!(
+            ClusterRequest::ALL.iter().all(|request| ClusterRequest::from_number(request.number()) == Some(*request))
+        );
         assert_eq!([0, 8, 15, 32, u8::MAX].map(ClusterRequest::from_number), [None; 5]);
     }
 }

@@ -1,59 +1,59 @@
-//! Safeguards that the simulation switches off, to show that its checks miss them. In the program all are on, always.
+//! Safeguards that the simulation disables to prove that its checks notice. In production, all are always enabled.
 
-/// A rule without which a cluster breaks its word while a fault lasts.
+/// A rule without which the cluster violates a guarantee during some fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Safeguard {
-    /// A node that lacks what was committed a while ago, or installs a snapshot, has no lease.
+    /// A node that lags or is installing a snapshot gets no lease.
     LeaseForFollowers,
-    /// Of two nodes that miss each other one has no lease.
+    /// If two nodes cannot reach each other, one of them is denied its lease.
     SetAside,
     /// Nothing is forwarded from a process that was fenced.
     FenceForwarded,
-    /// A node that lags is told of a fence ahead of newer messages.
+    /// A lagging node learns of a fence before it receives newer messages.
     AnnounceFences,
     /// A client keeps its session until its live messages have reached the other nodes.
     WaitForForwarded,
-    /// A change of routes that has timed out is proposed again before the next one.
+    /// A route change that timed out is retried before the next change.
     RepeatRoutes,
-    /// An operation for the control group that has timed out has more time when it is repeated.
+    /// A control operation that timed out is retried with a longer timeout.
     WaitLongerForControl,
-    /// The log behind a snapshot stays until the follower has caught up.
+    /// The log entries after a snapshot are retained until the follower has caught up.
     KeepLog,
-    /// A leader takes the second step of a change of voters that another one began.
+    /// A leader completes a membership change that an earlier leader left in joint consensus.
     FinishJoint,
-    /// The votes of nodes that stay away move to others.
+    /// Voters that stay down are replaced by other nodes.
     MoveVotes,
-    /// A node gets a vote when it has the log.
+    /// A node becomes a voter only after it has replicated the log.
     CatchUpBeforeVoting,
-    /// Time-outs follow from what a sync takes, and a leader is confirmed without the disk.
+    /// Timeouts scale with the sync time, and leadership is confirmed without disk access.
     FollowDisks,
-    /// A node that is short of memory or disk leaves its clients to those with more room.
+    /// A node that is short of memory or disk space redirects its clients to nodes with more.
     LeaveToRoomier,
-    /// A node whose submissions are stuck does without its lease.
+    /// A node whose submissions are stuck stops renewing its lease.
     GiveUpWhenStalled,
-    /// So does one whose checkpoints hold publishers back, while those of another node do not.
+    /// A node stops renewing its lease if its checkpoints cause backpressure while another node keeps up.
     GiveUpWhenCheckpointsLag,
     /// The other voters replace a leader whose entries do not get through.
     ReplaceSlowLeader,
-    /// They also replace one that their proposals do not reach.
+    /// The other voters replace a leader that their proposals do not reach.
     ReplaceAwaitedLeader,
-    /// And one whose round trips to most of them are too long for leases.
+    /// The other voters replace a leader whose round trips to most of them are too long for leases.
     ReplaceDistantLeader,
-    /// A health report that a newer one has overtaken does not count.
+    /// A health report that arrives after a newer one is ignored.
     IgnoreOldReports,
-    /// Some heartbeats are as large as a packet can be.
+    /// Some heartbeats are padded to a full packet.
     PadHeartbeats,
-    /// The votes of a node whose disk hangs move to others.
+    /// A voter whose disk hangs is replaced by another node.
     MoveVotesOfHanging,
-    /// A clock that is far behind what the cluster has recorded does not decide the time.
+    /// A clock that is far behind the last recorded time does not determine the cluster time.
     RecordedTime,
-    /// Nothing expires by the clock of the only voter, while no other node has started.
+    /// Nothing expires by the clock of a sole voter until another node has started.
     DistrustLoneClock,
-    /// A group whose voters mostly have disks that hang counts as one without a leader.
+    /// A group counts as leaderless if the disks of most of its voters hang.
     NoticeHangingMajority,
-    /// Nodes have more time while a large entry is on its way.
+    /// Timeouts are extended while a large entry is in flight.
     AllowForLargeEntries,
-    /// A snapshot that a follower does not need is answered when the log that has its entries is on the disk.
+    /// A follower that already has a snapshot's entries responds only after they are synced.
     SyncLogForSnapshot,
     /// A follower that waits for committed entries makes the leader repeat the commit index.
     RequestCommitIndex,

@@ -1,4 +1,4 @@
-//! What a node is told about itself and its cluster.
+//! The configuration of a node and its cluster.
 
 use crate::raft::RaftTiming;
 use crate::rpc::Security;
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The bytes of log entries that all groups together hold in memory. Older entries are read from the journal.
+/// The size limit of the in-memory log cache of all groups together. Older entries are read from the journal.
 pub const MAX_CACHED_LOG_BYTES: usize = 64 << 20;
 
 /// The configuration of this node and its cluster.
@@ -15,7 +15,7 @@ pub const MAX_CACHED_LOG_BYTES: usize = 64 << 20;
 pub struct ClusterSettings {
     /// The address to listen on for other nodes.
     pub listen: SocketAddr,
-    /// The address (`host:port`) by which the other nodes reach this one.
+    /// The address (`host:port`) at which the other nodes reach this one.
     pub address: Arc<str>,
     /// The name of this node.
     pub name: Arc<str>,
@@ -31,16 +31,16 @@ pub struct ClusterSettings {
     pub timing: RaftTiming,
     /// The bytes of log entries that are held in memory: [`MAX_CACHED_LOG_BYTES`], except in tests.
     pub max_cached_log_bytes: usize,
-    /// The data folder.
+    /// The data directory.
     pub folder: PathBuf,
     /// The protocol version of this program: [`PROTOCOL`](super::PROTOCOL), except in tests.
     pub protocol: u16,
 }
 
-/// The first members of a cluster.
+/// How a node finds the initial members of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InitialMembers {
-    /// The nodes with these addresses (`host:port`), this one among them.
+    /// A list of addresses (`host:port`) that includes this node.
     Listed(Vec<String>),
     /// The nodes that a DNS name lists.
     Dns {
@@ -49,7 +49,7 @@ pub enum InitialMembers {
         /// The number of nodes.
         count: usize,
     },
-    /// An operator says which cluster to join, or to form one.
+    /// The node waits for an operator's `join` or `form` command.
     ByOperator,
 }
 

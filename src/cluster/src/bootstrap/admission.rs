@@ -43,7 +43,7 @@ impl Admission<'_> {
             let control = self.local.control.lock();
             let settings = control.settings().ok_or("this node is still starting")?;
             if settings.shards != shards {
-                self.requests.record_other_shards(self.local.clock.tick(), registration.address.to_string(), shards);
+                self.requests.record_shard_mismatch(self.local.clock.tick(), registration.address.to_string(), shards);
                 return Err(format!(
                     "the cluster has {} shards, but the node's data directory has {shards}",
                     settings.shards
@@ -53,7 +53,7 @@ impl Admission<'_> {
             control.admits(registration.version).map_err(|refusal| refusal.to_string())?;
             let is_replaceable = |id| lost == Some(id) || self.requests.is_replaceable(id);
             let is_automatic = self.replace_after.is_some();
-            rejoin::former_slots(&control, &registration, former, is_replaceable, is_automatic)?
+            rejoin::nodes_to_replace(&control, &registration, former, is_replaceable, is_automatic)?
         };
         let id = registration.id;
         let incarnation = registration.incarnation;

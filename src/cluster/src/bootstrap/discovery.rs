@@ -1,7 +1,7 @@
-//! Finds the cluster of a node, or forms it.
+//! Discovers this node's cluster, or forms a new one.
 //!
-//! One node forms the cluster alone and the others join it, so there is only one way in. It is the node with data, else the
-//! one with the lowest id. No other node can do so, because all must see the same members first.
+//! One node, the founder, forms the cluster alone and the others join it. The founder is the node with standalone data,
+//! or else the node with the lowest ID. There is only one founder, because all nodes must first see the same members.
 
 use crate::bootstrap::messages::{JOIN, JoinRequest, JoinResponse, PROBE, ProbeReply, decode, encode};
 use crate::bootstrap::rejoin;
@@ -9,7 +9,7 @@ use crate::health::timeouts::{CHECK_INTERVAL, OPERATION_TIMEOUT, REQUEST_TIMEOUT
 use crate::identity::{ClusterIdentity, IdentityFile, former_identity};
 use crate::local_node::LocalNode;
 use crate::operator::pending::OperatorRequests;
-use crate::rpc::{CallError, RemoteError, RpcClient, version_for_older};
+use crate::rpc::{CallError, RemoteError, RpcClient, legacy_version};
 use crate::settings::InitialMembers;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -45,22 +45,22 @@ impl Discovery {
     pub(crate) async fn find_cluster(&self, rpc_client: &dyn RpcClient) -> io::Result<ClusterIdentity> {
         let former = former_identity(&self.node.settings.folder).map_err(io::Error::other)?;
         let mut reported = String::new();
-        let mut report = |what: String| {
-            if reported != what {
-                tracing::info!("{what}");
-                self.requests.record_waiting(&what);
-                reported = what;
+        let mut report = |message: String| {
+            if reported != message {
+                tracing::info!("{message}");
+                self.requests.record_waiting(&message);
+                reported = message;
             }
         };
         loop {
             let (addresses, expected) = match &former {
-                None => self.first_members().await,
+                None => self.initial_members_to_probe().await,
                 // A node with damaged data never forms a cluster, because its former cluster still has all of its data.
-                Some(former) => (former.others().cloned().chain(self.first_members().await.0).collect(), 0),
+                Some(former) => (former.others().cloned().chain(self.initial_members_to_probe().await.0).collect(), 0),
             };
-            let asked = addresses.iter().map(|address| self.probe(rpc_client, address));
+            let probes = addresses.iter().map(|address| self.probe(rpc_client, address));
             let (mut others, mut refused) = (Vec::new(), None);
-            for (address, answer) in addresses.iter().zip(join_all(asked).await) {
+            for (address, answer) in addresses.iter().zip(join_all(probes).await) {
                 match answer {
                     Ok(reply) if reply.node != self.node.id.0 => others.push((address, reply)),
                     Err(CallError::Refused(why)) => {
@@ -69,8 +69,8 @@ impl Discovery {
                     Ok(_) | Err(_) => {}
                 }
             }
-            keep_one_address(&mut others);
-            // Each member is asked, because an operator may have told only one of them to accept this node.
+            dedup_by_node(&mut others);
+            // Try every member, because an operator may have allowed the replacement on only one of them.
             for (address, _) in others.iter().filter(|(_, reply)| reply.cluster.is_some()) {
                 match self.join(rpc_client, address, former.as_ref()).await {
                     Ok(identity) => return self.identity.create(identity),
@@ -95,19 +95,19 @@ impl Discovery {
         }
     }
 
-    /// The addresses of the first members, and their number.
-    pub(super) async fn first_members(&self) -> (Vec<String>, usize) {
+    /// The addresses of the initial members, and their expected number.
+    pub(super) async fn initial_members_to_probe(&self) -> (Vec<String>, usize) {
         match &self.node.settings.initial_members {
             InitialMembers::Listed(nodes) => {
                 let others = nodes.iter().filter(|address| ***address != *self.node.settings.address);
                 (others.cloned().collect(), nodes.len())
             }
             InitialMembers::Dns { name, count } => {
-                // The name may not be known yet. The next round asks again.
+                // The DNS name may not resolve yet. The next round retries.
                 let addresses = net::resolve(name).await.unwrap_or_default();
                 (addresses.iter().map(ToString::to_string).collect(), *count)
             }
-            InitialMembers::ByOperator => self.requests.first_members(),
+            InitialMembers::ByOperator => self.requests.initial_members_to_probe(),
         }
     }
 
@@ -124,7 +124,7 @@ impl Discovery {
         ProbeReply { node: self.node.id.0, has_state: self.has_state, cluster, visible_members }
     }
 
-    /// Forms the cluster, if all first members are there, see each other, and this node is the one to form it.
+    /// Forms the cluster if all initial members see each other and this node is the founder.
     fn try_bootstrap(&self, others: &[(&String, ProbeReply)]) -> io::Result<Option<ClusterIdentity>> {
         let mut all: Vec<u64> = others.iter().map(|(_, reply)| reply.node).chain([self.node.id.0]).collect();
         all.sort_unstable();
@@ -150,7 +150,7 @@ impl Discovery {
         Ok(Some(ClusterIdentity { cluster, founder: true, own: self.stored_identity(), nodes }))
     }
 
-    /// The node and its number of shards, as the data folder stores them.
+    /// This node's ID and shard count, for the identity file.
     fn stored_identity(&self) -> Option<(NodeId, u16)> {
         Some((self.node.id, self.node.store.shard_count()))
     }
@@ -174,7 +174,7 @@ impl Discovery {
         if let Err(CallError::Refused(_)) = answer {
             // An older release does not negotiate the version. If it refuses for another reason, the first answer is
             // reported.
-            request.registration.version = version_for_older(self.node.settings.protocol);
+            request.registration.version = legacy_version(self.node.settings.protocol);
             let older = rpc_client.probe(address, JOIN, encode(&request), OPERATION_TIMEOUT).await;
             answer = older.or(answer);
         }
@@ -183,7 +183,8 @@ impl Discovery {
             error => error.to_string(),
         })?;
         let JoinResponse { cluster, nodes } = decode(&answer).map_err(|refusal| refusal.text)?;
-        let mut nodes: BTreeMap<NodeId, String> = nodes.into_iter().map(|(node, at)| (NodeId(node), at)).collect();
+        let mut nodes: BTreeMap<NodeId, String> =
+            nodes.into_iter().map(|(node, node_address)| (NodeId(node), node_address)).collect();
         nodes.insert(self.node.id, self.node.settings.address.to_string());
         Ok(ClusterIdentity { cluster, founder: false, own: self.stored_identity(), nodes })
     }
@@ -195,8 +196,8 @@ impl Discovery {
     }
 }
 
-/// Keeps one reply of each node, since a node may have several addresses.
-fn keep_one_address(replies: &mut Vec<(&String, ProbeReply)>) {
+/// Keeps one reply per node, because a node may have several addresses.
+fn dedup_by_node(replies: &mut Vec<(&String, ProbeReply)>) {
     let mut nodes = BTreeSet::new();
     replies.retain(|(_, reply)| nodes.insert(reply.node));
 }
@@ -210,7 +211,7 @@ mod tests {
         let addresses = ["a:1", "b:1", "b:2"].map(str::to_owned);
         let reply = |node| ProbeReply { node, has_state: false, cluster: None, visible_members: Vec::new() };
         let mut replies: Vec<_> = addresses.iter().zip([1, 2, 2].map(reply)).collect();
-        keep_one_address(&mut replies);
+        dedup_by_node(&mut replies);
         assert!(replies.iter().map(|(address, reply)| (address.as_str(), reply.node)).eq([("a:1", 1), ("b:1", 2)]));
     }
 }

@@ -13,7 +13,7 @@ pub(super) const PROBE: u8 = 1;
 /// Asks a member to admit this node to its cluster.
 pub(super) const JOIN: u8 = 2;
 
-/// The longest message of this module.
+/// The size limit for probe and join messages.
 const MAX_MESSAGE_BYTES: u64 = 64 << 10;
 
 /// The state of a node, for other nodes that look for their cluster.
@@ -22,7 +22,7 @@ pub(super) struct ProbeReply {
     pub(super) node: u64,
     pub(super) has_state: bool,
     pub(super) cluster: Option<u128>,
-    /// The first members, if the node sees all of them.
+    /// The initial members, or empty until the node sees all of them.
     pub(super) visible_members: Vec<u64>,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct JoinRequest {
     pub(super) former: Option<NodeId>,
 }
 
-/// The cluster that a node has joined.
+/// The response to a successful join: the cluster ID and the members' addresses.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct JoinResponse {
     pub(super) cluster: u128,

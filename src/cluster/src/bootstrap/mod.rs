@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! the data folder names the cluster ────────────────────────────────────────┐
-//! a known node belongs to one ─► ask it to join ────────────────────────────┤
+//! the data directory names the cluster ─────────────────────────────────────┐
 //! all first members are up, new, and see each other ─► one forms a cluster ─┴─► groups run ─► registered ─► clients
 //! ```
 

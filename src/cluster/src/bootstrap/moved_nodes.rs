@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The time for the nodes to find each other at their old addresses, and the pause between two searches.
+/// The delay before the first search, which lets nodes connect at their old addresses, and between searches.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The search for moved nodes while this node starts.
@@ -46,7 +46,7 @@ impl MovedNodeSearch {
             if silent.is_empty() {
                 continue;
             }
-            let mut addresses = self.discovery.first_members().await.0;
+            let mut addresses = self.discovery.initial_members_to_probe().await.0;
             addresses.retain(|address| !known.contains(address));
             let replies =
                 join_all(addresses.iter().map(|address| self.discovery.probe(&*self.rpc_client, address))).await;

@@ -1,4 +1,4 @@
-//! The last stage of the start, which lasts until the node stops: tells the broker whether this node can serve clients.
+//! Tells the broker whether this node can serve clients. This last stage of startup runs until the node stops.
 
 use crate::bootstrap::REMOVED;
 use crate::cluster_time::ClusterTime;

@@ -1,9 +1,9 @@
-//! Makes a new cluster from one node, when the majority of the old one is lost for good.
+//! Creates a new cluster from one surviving node after a majority of the old cluster is permanently lost.
 //!
-//! The other nodes may have committed entries that this one lacks, so an operator has to decide this, while the node is
-//! stopped. Every group gets an entry after all others in its log, committed or not, which makes this node the only voter.
-//! The control group also gets operations that remove the other nodes. The new cluster has another id: if a removed node
-//! comes back, it is refused and cannot overrule this one.
+//! The lost nodes may have committed entries that the survivor lacks, so only an operator can start a recovery, while
+//! the node is stopped. Recovery appends an entry to every group's log that makes this node the only voter, and keeps
+//! all earlier entries, committed or not. The control group also gets operations that remove the other nodes. The new
+//! cluster has a new ID, so a removed node that returns is rejected.
 
 use crate::identity::ClusterIdentity;
 use crate::raft::{force_single_voter, is_members_entry};
@@ -20,15 +20,15 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-/// The bytes of log entries that are held in memory.
+/// The size limit of the in-memory log cache, in bytes.
 const MAX_CACHED_LOG: usize = 64 << 20;
-/// The time for a write.
+/// The timeout for one journal write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The reason why a data folder was not recovered.
+/// The reason why recovery of a data directory failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// The folder belongs to no node of a cluster.
+    /// The data directory does not belong to a cluster node.
     #[error("{0} is not the data directory of a cluster node")]
     Alone(String),
     /// The node never was a member, or has only a part of the state.
@@ -43,7 +43,7 @@ pub enum RecoverError {
     /// The control state does not allow the removal of the other nodes.
     #[error("cannot remove the other nodes: {0}")]
     Control(String),
-    /// The folder cannot be read or written.
+    /// The data directory cannot be read or written.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The store does not start.
@@ -51,7 +51,7 @@ pub enum RecoverError {
     Store(#[from] StoreError),
 }
 
-/// The new cluster.
+/// The cluster that a recovery created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
     /// The id of the new cluster.
@@ -62,10 +62,10 @@ pub struct Recovered {
     pub removed: Vec<String>,
 }
 
-/// Makes a cluster of one node from its data folder.
+/// Creates a single-node cluster from a node's data directory.
 ///
 /// # Errors
-/// When that is impossible. It can be repeated; until it succeeds, the node does not start.
+/// Fails if the directory cannot be recovered. The call can be retried; the node does not start until it succeeds.
 pub fn recover(opened: RecoveredStore, folder: &Path, clock: &Clock) -> Result<Recovered, RecoverError> {
     let not_clustered = || RecoverError::Alone(folder.display().to_string());
     let mut identity = ClusterIdentity::read(folder)?.filter(|_| opened.is_replicated()).ok_or_else(not_clustered)?;
@@ -162,7 +162,7 @@ fn apply_log(plan: &mut Control, entries: impl Iterator<Item = LogEntry>) -> Res
     Ok(())
 }
 
-/// The operations that remove all nodes but `own`, and the removed nodes. Applies them to `plan` as well.
+/// Returns the operations that remove all nodes except `own`, and the removed nodes. Also applies them to `plan`.
 fn remove_others(plan: &mut Control, own: NodeId, now: Wall) -> Result<(Vec<ControlOp>, Vec<NodeId>), RecoverError> {
     if plan.settings().is_none() {
         return Err(RecoverError::NoState(plan.group()));
@@ -206,7 +206,7 @@ fn apply_or_fail(plan: &mut Control, op: &ControlOp) -> Result<(), RecoverError>
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::tests::fixtures::{apply as told, formed};
+    use crate::tests::fixtures::{apply, formed};
 
     #[test]
     fn recovery_removes_all_other_nodes() {
@@ -214,10 +214,10 @@ mod tests {
             let mut control = formed(3);
             let own = NodeId(2);
             if stage == Stage::Draining {
-                told(&mut control, ControlOp::NodeDraining { id: own, now: Wall(0) });
+                apply(&mut control, ControlOp::NodeDraining { id: own, now: Wall(0) });
             }
             if down {
-                told(&mut control, ControlOp::NodeDown { id: own, incarnation: IncarnationId(2), now: Wall(0) });
+                apply(&mut control, ControlOp::NodeDown { id: own, incarnation: IncarnationId(2), now: Wall(0) });
             }
             let (ops, removed) = remove_others(&mut control, own, Wall(1)).unwrap();
             assert_eq!(removed, [NodeId(1), NodeId(3)]);
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn a_removed_node_cannot_recover_a_cluster() {
         let mut control = formed(2);
-        told(&mut control, ControlOp::NodeLeft { id: NodeId(2), now: Wall(0) });
+        apply(&mut control, ControlOp::NodeLeft { id: NodeId(2), now: Wall(0) });
         assert!(matches!(remove_others(&mut control, NodeId(2), Wall(1)), Err(RecoverError::Gone)));
         assert!(matches!(remove_others(&mut control, NodeId(7), Wall(1)), Err(RecoverError::Gone)));
         assert!(matches!(remove_others(&mut Control::new(2), NodeId(1), Wall(1)), Err(RecoverError::NoState(2))));

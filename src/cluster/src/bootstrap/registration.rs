@@ -74,8 +74,8 @@ impl Registration<'_> {
                     }
                 },
                 None if is_formed || !self.identity.founder => {
-                    // This node's replica does not know yet that it has joined. If it was removed since, it receives no
-                    // more entries.
+                    // The local replica has not applied this node's join yet. If the node was removed in the meantime,
+                    // the replica receives no more entries.
                     if !std::mem::replace(&mut is_logged, true) {
                         tracing::info!("waiting for the cluster's state");
                     }
@@ -101,14 +101,14 @@ impl Registration<'_> {
         }
     }
 
-    /// Whether another node knows that this one was removed, which shows in its answer to a lease request.
+    /// Whether this node was removed, according to the other nodes' responses to a lease request.
     async fn was_removed(&self) -> bool {
         let incarnation = Bytes::copy_from_slice(&self.node.incarnation().0.to_le_bytes());
-        let asked = self.identity.nodes.keys().filter(|node| **node != self.node.id).map(|&node| {
+        let requests = self.identity.nodes.keys().filter(|node| **node != self.node.id).map(|&node| {
             let request = ClusterRequest::RenewLease.to_group(self.groups.control().id(), incarnation.clone());
             self.rpc_client.call(node, ConnectionClass::Bulk, request, REQUEST_TIMEOUT)
         });
-        let answers = join_all(asked).await;
+        let answers = join_all(requests).await;
         let is_removed =
             |error: &CallError| matches!(error, CallError::Refused(why) if why.code == error_code::REMOVED);
         answers.iter().any(|answer| answer.as_ref().is_err_and(is_removed))

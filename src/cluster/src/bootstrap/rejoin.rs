@@ -1,10 +1,10 @@
-//! A node with damaged data sets it aside, and joins its cluster again as a new node, which copies everything.
+//! Quarantines damaged data, so that the node can rejoin its cluster as a new node and copy all data from it.
 //!
 //! ```text
-//! damage ─► set aside, with the cluster identity ─► new store, new node id ─► joins ─► replaces its former id
+//! damage ─► quarantine, with the cluster identity ─► new store, new node ID ─► joins ─► replaces its former ID
 //! ```
-//! A voter that has lost its log must not vote under its old id, since it could break its earlier promises. The identity
-//! that was set aside says which node to replace, until the new one has joined, whatever crashes.
+//! A voter that has lost its log must not vote under its old ID, because it could contradict its earlier votes. The
+//! quarantined identity records which node to replace, and survives crashes until the new node has joined.
 
 use crate::identity::{ClusterIdentity, former_identity};
 use nightjar_base::NodeId;
@@ -12,10 +12,10 @@ use nightjar_control::{Control, NodeRegistration, Stage};
 use nightjar_store::{StoreConfig, StoreError};
 use std::path::Path;
 
-/// Sets the damaged data of a node aside, so that it can join again as a new node.
+/// Quarantines a node's damaged data, so that it can rejoin as a new node.
 ///
 /// # Errors
-/// The damage, if there is no other node to copy the data from, or if it cannot be set aside.
+/// Returns `damage` if there is no other node to copy the data from, or if the data cannot be quarantined.
 pub fn prepare_rejoin(config: &StoreConfig, damage: StoreError) -> Result<(), StoreError> {
     let identity = ClusterIdentity::read(&config.folder).ok().flatten();
     if !identity.is_some_and(|identity| identity.own.is_some() && identity.others().next().is_some()) {
@@ -34,32 +34,33 @@ pub fn prepare_rejoin(config: &StoreConfig, damage: StoreError) -> Result<(), St
     }
 }
 
-/// The number of shards for the new store of a rejoining node: that of its cluster.
+/// The shard count of a rejoining node's cluster, which its new store must match. `None` if the node is not rejoining.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the quarantined identity cannot be read.
 pub fn shards_before(folder: &Path) -> Result<Option<u16>, StoreError> {
     Ok(former_identity(folder)?.and_then(|former| former.own).map(|(_, shards)| shards))
 }
 
-/// The reason why such a node waits, for its operator.
+/// The status message of a node that is waiting to rejoin.
 pub(crate) fn waiting_reason(former: &ClusterIdentity) -> String {
     format!("waiting for another node of the cluster {} to readmit this node", former.name())
 }
 
-/// Logs that damaged data is still there, so that it is not forgotten.
-pub(crate) fn log_set_aside(folder: &Path) {
+/// Logs a reminder if quarantined data still exists.
+pub(crate) fn log_quarantined_data(folder: &Path) {
     if let Ok(Some(aside)) = nightjar_store::find_aside(folder) {
         let aside = aside.display();
         tracing::warn!(%aside, "quarantined data still exists: remove it, or newly damaged data cannot be quarantined");
     }
 }
 
-/// The nodes that a joining node replaces: its own former id, and the node that had its address if that `is_replaceable`.
+/// The nodes that a joining node replaces: its own former ID, and the previous owner of its address if `is_replaceable`
+/// allows it.
 ///
 /// # Errors
-/// The reason why it cannot replace them, or not yet.
-pub(crate) fn former_slots(
+/// Returns the reason why the replacement is not possible, or not yet.
+pub(crate) fn nodes_to_replace(
     control: &Control,
     registration: &NodeRegistration,
     former: Option<NodeId>,
@@ -67,14 +68,14 @@ pub(crate) fn former_slots(
     is_automatic: bool,
 ) -> Result<Vec<NodeId>, String> {
     let is_gone = |id| control.node(id).is_none_or(|node| node.stage() == Stage::Gone);
-    // The node may have replaced them already, without having received the answer.
+    // The replacement may have succeeded already, with only the response lost.
     if former.is_some_and(is_gone) && control.node(registration.id).is_none() {
         return Err("the node has left the cluster or was replaced: use an empty data directory to join as a new node"
             .to_owned());
     }
     let others = control.members().filter(|node| node.id() != registration.id);
     let former_nodes = others.filter(|node| former == Some(node.id()) || *node.address() == registration.address);
-    let slots = former_nodes.map(|node| {
+    let replaced = former_nodes.map(|node| {
         let (id, name, is_up) = (node.id(), node.name(), node.incarnation().is_some());
         if former == Some(id) && is_up {
             return Err(format!("the node's previous identity, {id} ({name}), is not marked down yet"));
@@ -89,7 +90,7 @@ pub(crate) fn former_slots(
         };
         Err(format!("{} is the address of node {id} ({name}): {fix}", registration.address))
     });
-    slots.collect()
+    replaced.collect()
 }
 
 #[cfg(test)]
@@ -111,15 +112,15 @@ mod tests {
         ClusterIdentity { cluster: 5, founder: false, own: Some((NodeId(1), 16)), nodes }
     }
 
-    /// A data folder with this identity, and a file of every other kind.
-    fn folder(note: Option<&ClusterIdentity>) -> (tempfile::TempDir, StoreConfig) {
+    /// Creates a data directory with this identity and one file of every other kind.
+    fn folder(stored_identity: Option<&ClusterIdentity>) -> (tempfile::TempDir, StoreConfig) {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         for file in ["lock", "journal-0000000000000001", "snapshot-0001", "spare-1", "admin.token"] {
             fs::write(path.join(file), file).unwrap();
         }
         fs::create_dir(path.join("sled")).unwrap();
-        note.into_iter().for_each(|note| note.write(path).unwrap());
+        stored_identity.into_iter().for_each(|stored_identity| stored_identity.write(path).unwrap());
         let config = StoreConfig { free_space_floor: 0, ..StoreConfig::new(path) };
         (folder, config)
     }
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_data_is_set_aside_with_the_node_identity() {
+    fn damaged_data_is_quarantined_with_the_node_identity() {
         let identity = identity(&[1, 2, 3]);
         let (folder, config) = folder(Some(&identity));
         let path = folder.path();
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn setting_data_aside_resumes_after_a_crash() {
+    fn quarantining_resumes_after_a_crash() {
         let identity = identity(&[1, 2]);
         for moved in [&[][..], &["cluster"], &["journal-0000000000000001", "sled"]] {
             let (folder, _) = folder(Some(&identity));
@@ -167,47 +168,49 @@ mod tests {
 
     #[test]
     fn damaged_data_stays_without_other_nodes_or_without_space() {
-        for note in [None, Some(identity(&[1])), Some(ClusterIdentity { own: None, ..identity(&[1, 2]) })] {
-            let (folder, config) = folder(note.as_ref());
-            let former_nodes = names(folder.path());
-            assert!(prepare_rejoin(&config, damage()).is_err_and(|error| error.is_damage()), "{note:?}");
-            assert_eq!(names(folder.path()), former_nodes, "{note:?}");
+        for stored_identity in [None, Some(identity(&[1])), Some(ClusterIdentity { own: None, ..identity(&[1, 2]) })] {
+            let (folder, config) = folder(stored_identity.as_ref());
+            let files_before = names(folder.path());
+            assert!(prepare_rejoin(&config, damage()).is_err_and(|error| error.is_damage()), "{stored_identity:?}");
+            assert_eq!(names(folder.path()), files_before, "{stored_identity:?}");
         }
         let (folder, config) = folder(Some(&identity(&[1, 2])));
-        let former_nodes = names(folder.path());
+        let files_before = names(folder.path());
         let config = StoreConfig { free_space_floor: u64::MAX, ..config };
         assert!(prepare_rejoin(&config, damage()).is_err());
-        assert_eq!(names(folder.path()), former_nodes);
+        assert_eq!(names(folder.path()), files_before);
     }
 
     #[test]
     fn a_node_that_rejoins_replaces_its_former_id() {
         let mut control = formed(3);
-        let registration = |id: u64, at: &str| NodeRegistration {
+        let registration = |id: u64, address: &str| NodeRegistration {
             id: NodeId(id),
             incarnation: IncarnationId(id),
             name: "n1".into(),
-            address: at.into(),
+            address: address.into(),
             client_address: None,
             version: crate::rpc::PROTOCOL,
         };
-        let former_slots = |control: &Control, registration: &NodeRegistration, former| {
-            former_slots(control, registration, former, |_| false, false)
+        let nodes_to_replace = |control: &Control, registration: &NodeRegistration, former| {
+            nodes_to_replace(control, registration, former, |_| false, false)
         };
-        let (fresh, was) = (registration(9, "n1:1"), Some(NodeId(1)));
-        assert!(former_slots(&control, &fresh, was).unwrap_err().contains("not marked down yet"));
+        let (fresh, former_id) = (registration(9, "n1:1"), Some(NodeId(1)));
+        assert!(nodes_to_replace(&control, &fresh, former_id).unwrap_err().contains("not marked down yet"));
         apply(&mut control, ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(0) });
-        assert_eq!(former_slots(&control, &fresh, was), Ok(vec![NodeId(1)]));
-        assert_eq!(former_slots(&control, &registration(9, "elsewhere:1"), was), Ok(vec![NodeId(1)]));
-        // It replaces neither nodes at other addresses, nor the node at its own address unless it was that node.
-        assert!(former_slots(&control, &registration(9, "n2:1"), was).unwrap_err().contains("cluster replace"));
-        assert!(former_slots(&control, &fresh, None).unwrap_err().contains("cluster replace"));
-        assert_eq!(former_slots(&control, &registration(9, "n9:1"), None), Ok(vec![]));
+        assert_eq!(nodes_to_replace(&control, &fresh, former_id), Ok(vec![NodeId(1)]));
+        assert_eq!(nodes_to_replace(&control, &registration(9, "elsewhere:1"), former_id), Ok(vec![NodeId(1)]));
+        // A joining node may not take the address of a node other than its former self.
+        assert!(
+            nodes_to_replace(&control, &registration(9, "n2:1"), former_id).unwrap_err().contains("cluster replace")
+        );
+        assert!(nodes_to_replace(&control, &fresh, None).unwrap_err().contains("cluster replace"));
+        assert_eq!(nodes_to_replace(&control, &registration(9, "n9:1"), None), Ok(vec![]));
 
         apply(&mut control, ControlOp::NodeJoined { start: fresh.clone(), now: Wall(0) });
-        assert_eq!(former_slots(&control, &fresh, was), Ok(vec![NodeId(1)]), "asked again");
+        assert_eq!(nodes_to_replace(&control, &fresh, former_id), Ok(vec![NodeId(1)]), "asked again");
         apply(&mut control, ControlOp::NodeReplaced { old: NodeId(1), new: NodeId(9), now: Wall(0) });
-        assert_eq!(former_slots(&control, &fresh, was), Ok(vec![]), "it has them");
-        assert!(former_slots(&control, &registration(10, "n1:1"), was).unwrap_err().contains("was replaced"));
+        assert_eq!(nodes_to_replace(&control, &fresh, former_id), Ok(vec![]), "the replacement is already done");
+        assert!(nodes_to_replace(&control, &registration(10, "n1:1"), former_id).unwrap_err().contains("was replaced"));
     }
 }

@@ -1,16 +1,13 @@
-//! The time that all nodes of the cluster share, whatever the clocks of their machines say: sessions, messages and wills expire
-//! by it.
+//! The cluster time: a clock that all nodes share, even if their system clocks differ. It determines when sessions,
+//! messages and wills expire.
 //!
-//! ```text
-//! start ─► a node that has served says what time the cluster has ─► that counts
-//!     └──► all have answered, and none knows it ─► the clock in the middle counts; of two, the earlier one,
-//!                                                   unless the other is nearer to the last time that the cluster has recorded
-//!     └──► no other node answers the only voter ─► its clock counts, but nothing expires by it until most clocks agree
-//! later ─► the clocks of most nodes agree ─► theirs counts
-//!     └──► they do not ─► the time goes on
-//! ```
+//! - At startup, a node adopts the cluster time from any node that has served clients.
+//! - If all nodes respond and none knows the cluster time, the median system clock is used. Of two clocks, the earlier
+//!   one is used, unless the other is nearer to the last recorded time.
+//! - If a sole voter gets no responses, its clock is used, but nothing expires until a majority of clocks agree.
+//! - Later, the cluster time follows the system clocks while a majority of them agree, and otherwise keeps running.
 //!
-//! So no clock of a single machine makes anything expire, neither while the node is up nor when it starts.
+//! As a result, a single wrong clock cannot make anything expire, either at startup or later.
 
 mod choice;
 
@@ -138,7 +135,7 @@ impl ClusterTime {
             *self.unconfirmed.lock() = (earliest < start_time).then_some(start_time);
             let untrusted = peers.iter().filter_map(|peer| peer.shared).map(|time| time.untrusted_ms).max();
             self.broker.adopt_time(untrusted.unwrap_or(start_time.0 - earliest.0));
-        } else if let Some(before) = clocks.agreed().and_then(|_| self.unconfirmed.lock().take()) {
+        } else if let Some(before) = clocks.majority_time().and_then(|_| self.unconfirmed.lock().take()) {
             // Deadlines that were set by a slow clock get the usual hour of grace.
             let jump_ms = if are_close(start_time, before) { 0 } else { start_time.0.saturating_sub(before.0) };
             self.broker.adopt_time(jump_ms);

@@ -3,7 +3,7 @@
 use crate::failure_detector::FailureDetector;
 use crate::failure_detector::monitor::{HealthMonitor, group_health};
 use crate::health::leadership::GroupHealth;
-use crate::health::report::{REPORTED_SINCE_PROTOCOL, Slowness};
+use crate::health::report::{FULL_REPORT_MIN_PROTOCOL, Slowness};
 use crate::health::slow_leader::{self, LedLog};
 use crate::health::stall::{self, Stall};
 use crate::health::view::View;
@@ -22,11 +22,12 @@ impl FailureDetector {
         let view = self.health.view();
         barriers.record_separated(&view.separated_pairs());
         groups.set_sync_ms(view.slowest_sync_ms());
-        let is_led = |group: &Arc<Group>| group.leader().is_some_and(|leader| view.can_lead(leader, &group.members()));
-        let are_led = groups.shards().all(is_led);
+        let has_leader =
+            |group: &Arc<Group>| group.leader().is_some_and(|leader| view.can_lead(leader, &group.members()));
+        let all_have_leaders = groups.shards().all(has_leader);
         {
             let mut since = self.health.leaderless_since.lock();
-            *since = if are_led { None } else { since.or(Some(node.clock.tick())) };
+            *since = if all_have_leaders { None } else { since.or(Some(node.clock.tick())) };
         }
         if Safeguard::GiveUpWhenStalled.is_on() {
             barriers.set_stall(self.find_stall(&view));
@@ -38,7 +39,7 @@ impl FailureDetector {
 
     fn find_stall(&self, view: &View) -> Option<Stall> {
         let HealthMonitor { node, groups, replicator_state, .. } = &*self.health;
-        let is_reported = node.cluster_protocol() >= REPORTED_SINCE_PROTOCOL;
+        let is_reported = node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL;
         let now = node.clock.tick();
         let lags = self.health.checkpoint_lag.lock().observe(node.store.is_behind_with_checkpoints(), now);
         let another_keeps_up = || {

@@ -1,12 +1,12 @@
 //! Every node sends its health report to every other node, and gets theirs in return.
 //!
-//! Once a second a heartbeat is padded, and so are all that follow until one is answered. So a link that loses full packets, for
-//! example by a wrong MTU, counts as cut.
+//! Once a second, heartbeats are padded to a full packet until one is answered. A link that drops full-size packets,
+//! for example because of a wrong MTU, therefore counts as down.
 
 use crate::failure_detector::FailureDetector;
 use crate::failure_detector::monitor::HealthMonitor;
 use crate::failure_detector::report_codec::{decode, encode, pad};
-use crate::health::report::{BLOCKING_REPORTED_SINCE_PROTOCOL, HealthReport, REPORTED_SINCE_PROTOCOL};
+use crate::health::report::{BACKPRESSURE_REPORT_MIN_PROTOCOL, FULL_REPORT_MIN_PROTOCOL, HealthReport};
 use crate::health::timeouts::CHECK_INTERVAL;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError};
@@ -76,7 +76,7 @@ impl FailureDetector {
         let HealthMonitor { node, peers, replicator_state, .. } = &*self.health;
         let report = encode(&self.own_report());
         let sent_at = node.clock.tick();
-        let is_padded = node.cluster_protocol() >= REPORTED_SINCE_PROTOCOL
+        let is_padded = node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL
             && Safeguard::PadHeartbeats.is_on()
             && peers.lock().needs_padding(peer, sent_at);
         let request = ClusterRequest::Heartbeat.to_node(if is_padded { pad(report) } else { report });
@@ -133,7 +133,7 @@ impl FailureDetector {
         let HealthMonitor { node, broker, groups, replicator_state, .. } = &*self.health;
         let mut own = std::mem::take(&mut self.health.view().node_mut(node.id).report);
         let now = node.clock.tick();
-        if node.cluster_protocol() >= REPORTED_SINCE_PROTOCOL {
+        if node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL {
             let late_ms = self.health.timeouts().late();
             let awaited = replicator_state.awaited_shards();
             own.condition.late_shards = awaited
@@ -143,7 +143,7 @@ impl FailureDetector {
                 .collect();
             own.time = self.time.shared_time();
             own.condition.blocks_publishers =
-                node.cluster_protocol() >= BLOCKING_REPORTED_SINCE_PROTOCOL && broker.blocks_publishers();
+                node.cluster_protocol() >= BACKPRESSURE_REPORT_MIN_PROTOCOL && broker.blocks_publishers();
             own.large_entry_ms = replicator_state.large_entries.own_ms(now);
         } else {
             own = HealthReport { unreachable: own.unreachable, is_witness: own.is_witness, ..HealthReport::default() };

@@ -31,7 +31,7 @@ pub(crate) struct HealthMonitor {
     pub(super) peers: Arc<Mutex<Peers>>,
     pub(super) slow_leader: Mutex<SlowLeader>,
     pub(super) checkpoint_lag: Mutex<CheckpointLag>,
-    /// Since when some shard has had no leader that can commit.
+    /// The time since which some shard has had no leader that can commit.
     pub(super) leaderless_since: Mutex<Option<Tick>>,
 }
 
@@ -110,8 +110,8 @@ impl HealthMonitor {
     }
 
     /// The milliseconds for which either direction between this node and `peer` has been silent.
-    pub(crate) fn missed_ms(&self, peer: NodeId) -> u64 {
-        self.peers.lock().missed_ms(peer, self.node.clock.tick())
+    pub(crate) fn silent_ms(&self, peer: NodeId) -> u64 {
+        self.peers.lock().silent_ms(peer, self.node.clock.tick())
     }
 
     /// The health of all nodes. The caller may hold the lock of the control state.

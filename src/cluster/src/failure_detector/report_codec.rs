@@ -1,4 +1,4 @@
-//! Health reports as they are sent.
+//! The wire format of health reports.
 
 use crate::health::report::{HealthReport, SharedTime, Slowness};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -39,10 +39,10 @@ const BLOCKS_PUBLISHERS: u16 = u16::MAX - 14;
 
 const SHORTAGES: [Shortage; 4] =
     [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
-/// The MTU of Ethernet: with its headers, so much padding fills a packet.
+/// The Ethernet MTU. Together with the headers, this much padding fills a packet.
 const PADDING_BYTES: usize = 1_500;
 
-/// The encoded `report`, made so large that it passes only where full packets do.
+/// Pads an encoded report, so that it crosses only links that carry full-size packets.
 pub(super) fn pad(report: Bytes) -> Bytes {
     let mut out = BytesMut::from(report);
     out.put_u16_le(PADDING);
@@ -93,9 +93,9 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
     if report.condition.checkpoints_lag {
         out.put_u16_le(CHECKPOINTS_LAG);
     }
-    if let Some((place, _)) = (0..).zip(SHORTAGES).find(|(_, shortage)| *shortage == report.condition.shortage) {
+    if let Some((index, _)) = (0..).zip(SHORTAGES).find(|(_, shortage)| *shortage == report.condition.shortage) {
         out.put_u16_le(SHORTAGE);
-        out.put_u8(place);
+        out.put_u8(index);
     }
     if report.large_entry_ms > 0 {
         out.put_u16_le(LARGE_ENTRY);
@@ -142,19 +142,19 @@ mod tests {
 
     #[test]
     fn health_reports_are_encoded_exactly() {
-        let some = HealthReport {
+        let basic = HealthReport {
             unreachable: [NodeId(7), NodeId(u64::MAX)].into(),
             led_groups: [ShardId(0), ShardId(16)].into(),
             clock: Wall(3),
             ..HealthReport::default()
         };
         let time = Some(SharedTime { now: Wall(4), untrusted_ms: 5 });
-        let with_time = HealthReport { time, ..some.clone() };
+        let with_time = HealthReport { time, ..basic.clone() };
         let slow =
             HealthReport { sync_ms: 1_500, lacks_lease: true, slowness: Some(Slowness::Commits), ..with_time.clone() };
-        let emptied = HealthReport { is_emptied: true, is_witness: true, ..some.clone() };
+        let emptied = HealthReport { is_emptied: true, is_witness: true, ..basic.clone() };
         let large = HealthReport { large_entry_ms: 700, slowness: Some(Slowness::Awaited), ..slow.clone() };
-        let troubled = SHORTAGES.map(|shortage| HealthReport {
+        let unhealthy = SHORTAGES.map(|shortage| HealthReport {
             condition: Condition {
                 lacks_quorum: true,
                 late_shards: [ShardId(1), ShardId(2)].into(),
@@ -162,9 +162,9 @@ mod tests {
                 blocks_publishers: true,
                 shortage,
             },
-            ..some.clone()
+            ..basic.clone()
         });
-        for report in [HealthReport::default(), emptied, some, with_time, slow, large].into_iter().chain(troubled) {
+        for report in [HealthReport::default(), emptied, basic, with_time, slow, large].into_iter().chain(unhealthy) {
             let bytes = encode(&report);
             assert_eq!(decode(pad(bytes.clone())).as_ref(), Some(&report));
             assert_eq!(decode(bytes.clone()).as_ref(), Some(&report));

@@ -24,7 +24,7 @@ use nightjar_proposals::{ForwardDedup, Forwarded};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// The live messages between this node and the others.
+/// The state of live message forwarding between this node and the others.
 #[derive(Default)]
 pub(super) struct Forwarding {
     /// The queue for each other process, with the task that sends it.
@@ -61,7 +61,8 @@ impl Forwarding {
         self.dedup.lock().forget(incarnation);
     }
 
-    /// Returns when all that waits for other processes now has arrived or is dropped. `None` if nothing waits.
+    /// Returns a future that completes when all currently queued messages are delivered or dropped. `None` if there are
+    /// none.
     pub(super) fn settled(&self) -> Option<BoxFuture<()>> {
         let waiting = |(peer, _): &(Arc<ForwardPeer>, _)| {
             let pushed = peer.queue.lock().pushed();
@@ -74,7 +75,7 @@ impl Forwarding {
         }
         Some(Box::pin(async move {
             for (mut settled, pushed) in waiting {
-                // It fails when the queue is dropped.
+                // The wait fails if the queue is dropped.
                 let _ = settled.wait_for(|settled| *settled >= pushed).await;
             }
         }))

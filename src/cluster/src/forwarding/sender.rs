@@ -1,7 +1,7 @@
 //! The task that sends the forward queue of one remote process.
 
 use crate::failure_detector::monitor::HealthMonitor;
-use crate::health::report::REPORTED_SINCE_PROTOCOL;
+use crate::health::report::FULL_REPORT_MIN_PROTOCOL;
 use crate::health::timeouts::RETRY_INTERVAL;
 use crate::local_node::LocalNode;
 use crate::replication::barrier::Barriers;
@@ -113,15 +113,16 @@ impl ForwardSender {
     async fn wait_until_partitioned(&self, peer: NodeId) {
         let remaining = || {
             let timeout_ms = self.health.timeouts().partitioned();
-            Duration::from_millis(timeout_ms.saturating_sub(self.health.missed_ms(peer)))
+            Duration::from_millis(timeout_ms.saturating_sub(self.health.silent_ms(peer)))
         };
         loop {
-            // A timer that is due before all others costs a system call, which each batch would pay.
+            // Sleep for at least the retry interval: a timer that is due before all others would cost each batch a
+            // system call.
             task::sleep(remaining().max(RETRY_INTERVAL)).await;
             // A node that gets no answer to its lease requests is fenced instead. Older releases keep their clients.
             let is_decided = || self.barriers.may_acknowledge() || self.barriers.denial().is_some();
             if remaining().is_zero()
-                && self.node.cluster_protocol() >= REPORTED_SINCE_PROTOCOL
+                && self.node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL
                 && is_decided()
                 && !self.replicator_state.is_resuming()
             {

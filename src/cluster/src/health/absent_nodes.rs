@@ -1,16 +1,16 @@
-//! Finds the nodes whose votes move to others. Every node has all data, so a vote can move as soon as the group agrees.
+//! Finds the nodes that should be replaced as voters. Every node stores all data, so any node can become a voter.
 
 use crate::health::timeouts::STABLE_MS;
 use nightjar_base::{NodeId, Tick};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The nodes that are down or whose disks hang, and since when. Each node counts for itself, so that no wall clock matters and a
-/// new leader need not start again.
+/// The nodes that are down or have a hung disk, and since when. Every node tracks this on its own monotonic clock, so a
+/// new leader does not restart the wait.
 #[derive(Debug, Default)]
 pub(crate) struct AbsentNodes(BTreeMap<NodeId, Tick>);
 
 impl AbsentNodes {
-    /// Records the nodes that are absent now. Returns those that stay absent.
+    /// Records the currently absent nodes. Returns the nodes that have been absent for at least `STABLE_MS`.
     pub(crate) fn observe(&mut self, down: &BTreeSet<NodeId>, now: Tick) -> BTreeSet<NodeId> {
         self.0.retain(|node, _| down.contains(node));
         for node in down {
@@ -26,13 +26,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_stays_absent_if_it_is_down_without_a_break() {
+    fn only_continuous_downtime_counts_as_absence() {
         let (one, two, none) = (NodeId(1), NodeId(2), BTreeSet::new());
         let mut absent = AbsentNodes::default();
         assert_eq!(absent.observe(&[one].into(), Tick(5)), none);
         assert_eq!(absent.observe(&[one, two].into(), Tick(4 + STABLE_MS)), none);
         assert_eq!(absent.observe(&[one, two].into(), Tick(5 + STABLE_MS)), [one].into());
         assert_eq!(absent.observe(&[two].into(), Tick(6 + STABLE_MS)), none);
-        assert_eq!(absent.observe(&[one, two].into(), Tick(4 + 2 * STABLE_MS)), [two].into(), "one was back");
+        assert_eq!(
+            absent.observe(&[one, two].into(), Tick(4 + 2 * STABLE_MS)),
+            [two].into(),
+            "node 1 recovered in between"
+        );
     }
 }

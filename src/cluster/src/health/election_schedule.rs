@@ -1,12 +1,12 @@
-//! The order in which voters campaign when a group has lost its leader. Pure.
+//! The order in which voters campaign when a group has lost its leader. This module does no I/O.
 //!
-//! All voters compute the same order. Each candidate has a slot of time, so only one campaigns; if it fails, the next does.
+//! All voters compute the same order. Each candidate gets a time slot, so only one campaigns at a time.
 
 use crate::raft::Leadership;
 use nightjar_base::{NodeId, ShardId, Tick};
 use std::collections::BTreeMap;
 
-/// The number of failed elections that double this time.
+/// The maximum number of times that failed elections double the time allowed for a running election.
 const MAX_SLOT_DOUBLINGS: u32 = 3;
 
 /// A group without a leader.
@@ -30,14 +30,16 @@ impl ElectionSchedule {
         self.0.remove(&group);
     }
 
-    /// Whether `own` is to campaign now for `group`, whose leader does not respond. It campaigns once in each of its
-    /// slots, which `candidates` have in turn. The first slot begins `grace_ms` after this leadership was first
-    /// reported here. An election takes up to `time_ms`; a running one gets more after each that failed.
+    /// Whether `own` should campaign now in `group`, whose leader does not respond.
+    ///
+    /// The `candidates` take turns in slots of `election_ms`, the duration of an election, and campaign once per slot. The
+    /// first slot begins `grace_ms` after the first call with this `leadership`. A running election gets more time
+    /// after each failed one.
     pub(crate) fn is_due(
         &mut self,
         group: ShardId,
         leadership: Leadership,
-        (grace_ms, time_ms): (u64, u64),
+        (grace_ms, election_ms): (u64, u64),
         candidates: &[NodeId],
         own: NodeId,
         now: Tick,
@@ -48,15 +50,17 @@ impl ElectionSchedule {
             *election = new(election.failed_elections + u32::from(election.leadership.leader.is_none()));
         }
         let grace = if leadership.leader.is_none() {
-            time_ms << election.failed_elections.min(MAX_SLOT_DOUBLINGS)
+            election_ms << election.failed_elections.min(MAX_SLOT_DOUBLINGS)
         } else {
             grace_ms
         };
         let Some(waited) = now.since(election.since).checked_sub(grace) else { return false };
-        let slot = waited / time_ms;
+        let slot = waited / election_ms;
         let count = u64::try_from(candidates.len()).unwrap_or(u64::MAX);
-        let Some(at) = slot.checked_rem(count).and_then(|at| usize::try_from(at).ok()) else { return false };
-        let is_due = candidates.get(at) == Some(&own) && election.campaigned_in != Some(slot);
+        let Some(position) = slot.checked_rem(count).and_then(|position| usize::try_from(position).ok()) else {
+            return false;
+        };
+        let is_due = candidates.get(position) == Some(&own) && election.campaigned_in != Some(slot);
         if is_due {
             election.campaigned_in = Some(slot);
         }
@@ -68,7 +72,7 @@ impl ElectionSchedule {
 mod tests {
     use super::*;
 
-    const TIME_MS: u64 = 400;
+    const ELECTION_MS: u64 = 400;
     const GROUP: ShardId = ShardId(5);
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
@@ -83,32 +87,35 @@ mod tests {
         let (mut b_schedule, mut c_schedule) = (ElectionSchedule::default(), ElectionSchedule::default());
         let order = [B, C];
         for round in 0..3 {
-            let begin = round * 2 * TIME_MS;
-            for now in (begin..begin + 2 * TIME_MS).step_by(50) {
+            let begin = round * 2 * ELECTION_MS;
+            for now in (begin..begin + 2 * ELECTION_MS).step_by(50) {
                 let (b, c) = (
-                    b_schedule.is_due(GROUP, leadership(1), (0, TIME_MS), &order, B, Tick(now)),
-                    c_schedule.is_due(GROUP, leadership(1), (0, TIME_MS), &order, C, Tick(now)),
+                    b_schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &order, B, Tick(now)),
+                    c_schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &order, C, Tick(now)),
                 );
                 assert_eq!(b, now == begin, "{now}");
-                assert_eq!(c, now == begin + TIME_MS, "{now}");
+                assert_eq!(c, now == begin + ELECTION_MS, "{now}");
             }
         }
-        assert!(!b_schedule.is_due(GROUP, leadership(1), (0, TIME_MS), &[], B, Tick(9_000)), "nobody can");
-        // Another leadership starts with the first slot, and so does a group that had a leader in between.
-        assert!(b_schedule.is_due(GROUP, leadership(2), (0, TIME_MS), &order, B, Tick(9_000)));
-        assert!(!b_schedule.is_due(GROUP, leadership(2), (0, TIME_MS), &order, B, Tick(9_010)));
+        assert!(
+            !b_schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &[], B, Tick(9_000)),
+            "there are no candidates"
+        );
+        // The schedule restarts at the first slot when the leadership changes, or after the group had a leader.
+        assert!(b_schedule.is_due(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_000)));
+        assert!(!b_schedule.is_due(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_010)));
         b_schedule.leader_found(GROUP);
-        assert!(b_schedule.is_due(GROUP, leadership(2), (0, TIME_MS), &order, B, Tick(9_020)));
+        assert!(b_schedule.is_due(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_020)));
     }
 
     #[test]
     fn an_uncertain_leader_has_a_grace_period() {
         let mut schedule = ElectionSchedule::default();
-        assert!(!schedule.is_due(GROUP, leadership(1), (600, TIME_MS), &[B], B, Tick(1_000)));
-        assert!(!schedule.is_due(GROUP, leadership(1), (600, TIME_MS), &[B], B, Tick(1_599)));
-        assert!(schedule.is_due(GROUP, leadership(1), (600, TIME_MS), &[B], B, Tick(1_600)));
+        assert!(!schedule.is_due(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_000)));
+        assert!(!schedule.is_due(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_599)));
+        assert!(schedule.is_due(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_600)));
         assert!(
-            !schedule.is_due(GROUP, leadership(2), (600, TIME_MS), &[B], B, Tick(1_700)),
+            !schedule.is_due(GROUP, leadership(2), (600, ELECTION_MS), &[B], B, Tick(1_700)),
             "another leadership has only begun"
         );
     }
@@ -117,16 +124,18 @@ mod tests {
     fn running_elections_get_more_time_after_each_failure() {
         let mut schedule = ElectionSchedule::default();
         let election = |term| Leadership { term, leader: None };
-        assert!(schedule.is_due(GROUP, leadership(1), (0, TIME_MS), &[B], B, Tick(0)));
+        assert!(schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &[B], B, Tick(0)));
         let mut begin = 10;
-        for (term, slot_ms) in [(2, TIME_MS), (3, 2 * TIME_MS), (4, 4 * TIME_MS), (5, 8 * TIME_MS), (6, 8 * TIME_MS)] {
-            assert!(!schedule.is_due(GROUP, election(term), (0, TIME_MS), &[B], B, Tick(begin)));
-            assert!(!schedule.is_due(GROUP, election(term), (0, TIME_MS), &[B], B, Tick(begin + slot_ms - 1)));
-            assert!(schedule.is_due(GROUP, election(term), (0, TIME_MS), &[B], B, Tick(begin + slot_ms)));
+        for (term, slot_ms) in
+            [(2, ELECTION_MS), (3, 2 * ELECTION_MS), (4, 4 * ELECTION_MS), (5, 8 * ELECTION_MS), (6, 8 * ELECTION_MS)]
+        {
+            assert!(!schedule.is_due(GROUP, election(term), (0, ELECTION_MS), &[B], B, Tick(begin)));
+            assert!(!schedule.is_due(GROUP, election(term), (0, ELECTION_MS), &[B], B, Tick(begin + slot_ms - 1)));
+            assert!(schedule.is_due(GROUP, election(term), (0, ELECTION_MS), &[B], B, Tick(begin + slot_ms)));
             begin += slot_ms + 10;
         }
         schedule.leader_found(GROUP);
-        assert!(!schedule.is_due(GROUP, election(7), (0, TIME_MS), &[B], B, Tick(begin)));
-        assert!(schedule.is_due(GROUP, election(7), (0, TIME_MS), &[B], B, Tick(begin + TIME_MS)));
+        assert!(!schedule.is_due(GROUP, election(7), (0, ELECTION_MS), &[B], B, Tick(begin)));
+        assert!(schedule.is_due(GROUP, election(7), (0, ELECTION_MS), &[B], B, Tick(begin + ELECTION_MS)));
     }
 }

@@ -1,23 +1,23 @@
-//! Who leads a group. One ranking orders the candidates of an election and chooses the target of a transfer.
+//! Chooses the leader of a group. The same ranking orders election candidates and selects the target of a transfer.
 
-use crate::health::report::{REPORTED_SINCE_PROTOCOL, Slowness};
+use crate::health::report::{FULL_REPORT_MIN_PROTOCOL, Slowness};
 use crate::health::timeouts::{STABLE_MS, Timeouts, UNREADY_MS};
 use crate::health::view::View;
 use crate::raft::{Leadership, Members};
 use nightjar_base::{NodeId, ShardId};
 use nightjar_control::{Control, Node, Stage};
 
-/// What speaks against a node as leader, the most important first. The smallest rank leads.
+/// A node's drawbacks as a leader, most important first. The node with the lowest rank should lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     is_draining: bool,
     is_unready: bool,
-    /// The nodes that it does not reach although a majority does. They would get no entries.
-    missed_nodes: usize,
+    /// The number of nodes that a majority reaches but this candidate does not. They would receive no entries.
+    unreachable_nodes: usize,
     /// A witness may be a weak machine. It must still be electable, because it may have the only copy of the newest entries.
     is_witness: bool,
     slowness: Option<Slowness>,
-    /// Its position in the placement, which spreads the leaders over the nodes.
+    /// The candidate's position in the placement, which spreads leaders over the nodes.
     position: usize,
 }
 
@@ -30,7 +30,8 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    /// How long the reason must last. On slow disks, an election itself costs the winner its lease for a while.
+    /// How long the reason must persist before the transfer starts. On slow disks, an election itself briefly costs the
+    /// winner its lease.
     pub(crate) fn delay(self, timeouts: Timeouts) -> u64 {
         if self.is_urgent { timeouts.transfer } else { STABLE_MS }
     }
@@ -48,12 +49,15 @@ pub(crate) struct GroupHealth<'a> {
 impl GroupHealth<'_> {
     fn rank(&self, id: NodeId) -> Rank {
         let (view, node) = (self.view, self.view.node(id));
-        // If the others report nothing, this node must not rank itself by what it knows.
-        let is_reported = self.control.protocol() >= REPORTED_SINCE_PROTOCOL;
+        // If older nodes do not report their health, using this node's own would rank it unfairly.
+        let is_reported = self.control.protocol() >= FULL_REPORT_MIN_PROTOCOL;
         Rank {
             is_draining: self.control.node(id).is_some_and(|node| node.stage() == Stage::Draining),
             is_unready: !node.is_reached || is_reported && (node.report.condition.lacks_quorum || node.has_hung_disk()),
-            missed_nodes: view.missed_by(id).filter(|other| !view.majority_suspects(*other, &self.members)).count(),
+            unreachable_nodes: view
+                .unreachable_from(id)
+                .filter(|other| !view.majority_suspects(*other, &self.members))
+                .count(),
             is_witness: node.report.is_witness,
             slowness: node.report.slowness.filter(|_| is_reported),
             position: self.control.placement().of(self.id).iter().position(|voter| *voter == id).unwrap_or(usize::MAX),
@@ -70,7 +74,7 @@ impl GroupHealth<'_> {
         voters
     }
 
-    /// As the leader: the best other voter that can take over at once. One without a lease may lack entries.
+    /// As the leader: the best other voter that can take over at once. A voter without a lease may lack entries.
     pub(crate) fn successor(&self) -> Option<NodeId> {
         let can_take_over = |id: &NodeId| {
             let is_active = self.control.node(*id).is_some_and(Node::is_serving);
@@ -113,17 +117,18 @@ impl GroupHealth<'_> {
 
     /// The time after which this node campaigns against a slower leader.
     ///
-    /// Without a lease it would lose by its log, or return the group at once. But the leader may be why it has none.
+    /// Without a lease, this node would lose because of its shorter log, or transfer the group back at once. However,
+    /// the slow leader may be the reason why it has no lease.
     fn challenge_delay(&self, leader: NodeId, timeouts: Timeouts) -> Option<u64> {
         let (view, slowness) = (self.view, self.view.node(leader).report.slowness);
         if !view.node(view.own).report.lacks_lease || slowness == Some(Slowness::Distant) {
             return Some(0);
         }
-        let has_no_voter_a_lease =
+        let no_voter_has_lease =
             view.reports().all(|(id, report)| report.lacks_lease || !self.members.voters.contains(&id.0));
         // Otherwise each election might only choose another slow leader.
         let are_most_faster = view.is_majority(&self.members, |_, node| node.report.slowness < slowness);
-        (has_no_voter_a_lease && are_most_faster).then(|| timeouts.suspect() + timeouts.transfer)
+        (no_voter_has_lease && are_most_faster).then(|| timeouts.suspect() + timeouts.transfer)
     }
 }
 
@@ -187,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missed_node_counts_only_if_a_majority_reaches_it() {
+    fn an_unreachable_node_lowers_the_rank_only_if_a_majority_reaches_it() {
         let cut = |view: &mut View, [a, b, _]: [NodeId; 3]| view.node_mut(a).report.unreachable = [b].into();
         with_group(0, cut, |group, ids| assert_eq!(transfer(&group), Some((ids[2], true))));
         let dead = |view: &mut View, [a, b, c]: [NodeId; 3]| {

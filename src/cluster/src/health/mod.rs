@@ -1,5 +1,5 @@
-//! The health model. Pure: it decides from snapshots, and `failure_detector` and `reconcile` act on the decisions.
-//! `docs/failover.md` explains it.
+//! The health model. It makes decisions from snapshots without any I/O; `failure_detector` and `reconcile` act on them.
+//! See `docs/dev/failover.md`.
 //!
 //! ```text
 //! heartbeats ─► Peers ─► View ─┬─► leadership: who leads a group
@@ -7,14 +7,14 @@
 //!                   the lease ─┴─► serving: what its clients see
 //! ```
 //!
-//! | file | what it has |
+//! | file | contents |
 //! | --- | --- |
 //! | `timeouts` | every deadline of the model |
 //! | `report`, `peers`, `view` | what a heartbeat says; the record of heartbeats; a snapshot of all nodes |
 //! | `peer_clock` | the clocks in another node's report |
 //! | `leadership`, `election_schedule`, `slow_leader` | the ranking of leaders; whose turn it is to campaign; a leader's check of itself |
 //! | `serving`, `stall`, `pause_detector` | the serving state, and two of its inputs |
-//! | `absent_nodes` | the nodes whose votes move |
+//! | `absent_nodes` | the nodes to replace as voters |
 
 pub(crate) mod absent_nodes;
 pub(crate) mod election_schedule;

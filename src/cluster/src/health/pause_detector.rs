@@ -1,12 +1,12 @@
-//! Notices that this process has not run for a while: its machine was suspended, or it was stopped. Others may have its clients by
-//! then, so it neither reads from clients nor writes to them until it has a lease again, or knows that it was fenced.
+//! Detects that this process was paused, for example by a VM suspension or SIGSTOP. Other nodes may have taken over its
+//! clients, so it does no client I/O until it regains its lease or learns that it was fenced.
 
 use crate::health::timeouts::{HUNG_MS, TAKEOVER_MS};
 use nightjar_base::Tick;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// No pause.
-const NONE: u64 = u64::MAX;
+/// The value of `resumed_at` when there is no recent pause.
+const NO_PAUSE: u64 = u64::MAX;
 
 #[derive(Debug)]
 pub(crate) struct PauseDetector {
@@ -16,10 +16,10 @@ pub(crate) struct PauseDetector {
 
 impl PauseDetector {
     pub(crate) fn new(now: Tick) -> Self {
-        Self { last_run: AtomicU64::new(now.0), resumed_at: AtomicU64::new(NONE) }
+        Self { last_run: AtomicU64::new(now.0), resumed_at: AtomicU64::new(NO_PAUSE) }
     }
 
-    /// Records that the cluster's thread runs.
+    /// Records that the cluster thread is running.
     pub(crate) fn record_run(&self, now: Tick) {
         if self.is_paused(now) {
             self.resumed_at.store(now.0, Ordering::SeqCst);
@@ -27,9 +27,9 @@ impl PauseDetector {
         self.last_run.store(now.0, Ordering::SeqCst);
     }
 
-    /// Records that this node is a part of the cluster again.
+    /// Records that this node has regained contact with the cluster.
     pub(crate) fn record_contact(&self) {
-        self.resumed_at.store(NONE, Ordering::SeqCst);
+        self.resumed_at.store(NO_PAUSE, Ordering::SeqCst);
     }
 
     fn is_paused(&self, now: Tick) -> bool {
@@ -43,12 +43,12 @@ impl PauseDetector {
             return 0;
         }
         match self.resumed_at.load(Ordering::SeqCst) {
-            NONE => u64::MAX,
+            NO_PAUSE => u64::MAX,
             resumed_at => now.0.saturating_sub(resumed_at),
         }
     }
 
-    /// Whether the process has just continued. That ends after a timeout, because the node may be isolated.
+    /// Whether the process has just resumed from a pause. This state times out, because the node may be isolated.
     pub(crate) fn is_resuming(&self, now: Tick) -> bool {
         self.running_ms(now) < HUNG_MS
     }

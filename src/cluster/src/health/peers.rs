@@ -11,21 +11,21 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The state of another node.
 #[derive(Debug, Default)]
 struct PeerState {
-    /// The time of the first answer or request, or of the first request that it left unanswered. From then on, both are
-    /// expected.
+    /// The time of the first request or response from the peer, or of the first request that it left unanswered. From
+    /// then on, traffic is expected in both directions.
     first_contact: Option<Tick>,
-    /// The time of its last answer to this node.
+    /// The time of the peer's last response.
     last_reply: Option<Tick>,
-    /// The time of its last request. Each direction may fail alone.
+    /// The time of the peer's last request. The two directions can fail independently.
     last_request: Option<Tick>,
-    /// The time of its last answer to a padded heartbeat.
+    /// The time of the peer's last response to a padded heartbeat.
     last_padded_reply: Option<Tick>,
-    /// Since when all its answers have come late.
-    long_trips_since: Option<Tick>,
-    /// Whether this node's connection to it is down.
+    /// The time since which every round trip has been too long for leases.
+    high_latency_since: Option<Tick>,
+    /// Whether this node's connection to the peer is down.
     is_disconnected: bool,
-    /// Whether the cluster has marked it as down. It may still have led a group, and it still votes: it counts as soon as it
-    /// responds.
+    /// Whether the cluster has marked the peer as down. It may still be a voter or a group's last leader, so it is
+    /// tracked and counts again as soon as it responds.
     is_marked_down: bool,
     report: HealthReport,
     clock: Option<PeerClock>,
@@ -33,10 +33,10 @@ struct PeerState {
 
 impl PeerState {
     fn has_high_latency(&self) -> bool {
-        self.long_trips_since.zip(self.last_reply).is_some_and(|(since, last)| last.since(since) >= SUSTAINED_MS)
+        self.high_latency_since.zip(self.last_reply).is_some_and(|(since, last)| last.since(since) >= SUSTAINED_MS)
     }
 
-    fn missed_ms(&self, now: Tick) -> u64 {
+    fn silent_ms(&self, now: Tick) -> u64 {
         let contacts = [self.last_reply, self.last_request].into_iter().filter_map(|last| last.or(self.first_contact));
         contacts.map(|last| now.since(last)).max().unwrap_or(0)
     }
@@ -57,14 +57,15 @@ impl Peers {
         Self { own, timeout_ms, peers: BTreeMap::new() }
     }
 
-    /// Sets the nodes of the cluster, and which of them are marked as down. Those that have started are not suspected before
-    /// their first contact.
+    /// Sets the cluster's nodes and the subset that is marked as down. A node that has just started is not suspected
+    /// before its first contact.
     pub(crate) fn set_nodes(&mut self, nodes: &BTreeSet<NodeId>, marked_down: &BTreeSet<NodeId>) {
         self.peers.retain(|node, _| nodes.contains(node));
         for node in nodes.iter().filter(|node| **node != self.own) {
             let (peer, is_marked_down) = (self.peers.entry(*node).or_default(), marked_down.contains(node));
             if peer.is_marked_down && !is_marked_down {
-                // The role rarely changes, and the placement would change back and forth until the next heartbeat.
+                // Keep the witness role: it rarely changes, and resetting it would flip the placement until the next
+                // heartbeat.
                 let report = HealthReport { is_witness: peer.report.is_witness, ..HealthReport::default() };
                 *peer = PeerState { report, ..PeerState::default() };
             }
@@ -87,11 +88,11 @@ impl Peers {
         }
     }
 
-    /// Records that `node` has now answered what it was `asked`.
-    pub(crate) fn on_round_trip(&mut self, node: NodeId, asked: Tick, now: Tick) {
+    /// Records the round trip of a heartbeat to `node` that was sent at `sent_at`.
+    pub(crate) fn on_round_trip(&mut self, node: NodeId, sent_at: Tick, now: Tick) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.long_trips_since =
-                peer.long_trips_since.or(Some(now)).filter(|_| now.since(asked) >= LONG_ROUND_TRIP_MS);
+            peer.high_latency_since =
+                peer.high_latency_since.or(Some(now)).filter(|_| now.since(sent_at) >= LONG_ROUND_TRIP_MS);
         }
     }
 
@@ -102,20 +103,21 @@ impl Peers {
         }
     }
 
-    /// Whether heartbeats to `node` are to be padded, until it answers one.
+    /// Whether heartbeats to `node` need padding. This stays true until it answers a padded one.
     pub(crate) fn needs_padding(&self, node: NodeId, now: Tick) -> bool {
         let last = self.peers.get(&node).and_then(|peer| peer.last_padded_reply);
         last.is_none_or(|last| now.since(last) >= SUSTAINED_MS / 2)
     }
 
-    /// Records a request of `node`. It does not show whether this node can reach the other.
+    /// Records a request from `node`. This does not prove that `node` is reachable.
     ///
-    /// On a slow link requests queue up, and answers overtake them. Their reports are out of date then.
+    /// On a slow link, responses overtake queued requests, whose reports are then stale.
     pub(crate) fn on_request(&mut self, node: NodeId, report: HealthReport, now: Tick) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.first_contact.get_or_insert(now);
             peer.last_request = Some(now);
-            // Without answers, nothing would correct this after the node's clock was set back.
+            // Ignore stale reports only while responses arrive: otherwise a peer whose clock was set back would be
+            // ignored forever.
             let answers = peer.last_reply.is_some_and(|last| now.since(last) < self.timeout_ms);
             if !(answers && report.clock < peer.report.clock && Safeguard::IgnoreOldReports.is_on()) {
                 (peer.clock, peer.report) = (Some(PeerClock::new(node, &report, now)), report);
@@ -123,10 +125,11 @@ impl Peers {
         }
     }
 
-    /// Records that `node` has not answered what it was `asked`. It may have fallen silent before this process began.
-    pub(crate) fn on_silence(&mut self, node: NodeId, asked: Tick) {
+    /// Records that a heartbeat sent at `sent_at` timed out. The node may have been silent since before this process
+    /// started.
+    pub(crate) fn on_silence(&mut self, node: NodeId, sent_at: Tick) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.first_contact.get_or_insert(asked);
+            peer.first_contact.get_or_insert(sent_at);
         }
     }
 
@@ -137,22 +140,22 @@ impl Peers {
         }
     }
 
-    /// The clocks of the nodes that respond, and the number of nodes that have responded. Those that cannot be reached count too
-    /// if `gives_up`: the first attempt fails always.
-    pub(crate) fn clocks(&self, gives_up: bool, now: Tick) -> (Vec<PeerClock>, usize) {
+    /// Returns the clocks of the responding nodes, and the number of nodes that have responded. With `count_unreachable`, that
+    /// number includes unreachable nodes. Callers wait before setting it, because the first attempt always fails.
+    pub(crate) fn clocks(&self, count_unreachable: bool, now: Tick) -> (Vec<PeerClock>, usize) {
         let responding = self.peers.values().filter(|peer| !self.is_suspected(peer, now));
-        let has_answered = |peer: &&PeerState| peer.clock.is_some() || gives_up && peer.is_disconnected;
-        let asked = self.peers.values().filter(has_answered).count();
-        (responding.filter_map(|peer| peer.clock).collect(), asked)
+        let has_answered = |peer: &&PeerState| peer.clock.is_some() || count_unreachable && peer.is_disconnected;
+        let answered = self.peers.values().filter(has_answered).count();
+        (responding.filter_map(|peer| peer.clock).collect(), answered)
     }
 
     fn is_suspected(&self, peer: &PeerState, now: Tick) -> bool {
-        peer.is_disconnected || peer.missed_ms(now) >= self.timeout_ms
+        peer.is_disconnected || peer.silent_ms(now) >= self.timeout_ms
     }
 
     /// The milliseconds for which either direction between this node and `node` has been silent.
-    pub(crate) fn missed_ms(&self, node: NodeId, now: Tick) -> u64 {
-        self.peers.get(&node).map_or(0, |peer| peer.missed_ms(now))
+    pub(crate) fn silent_ms(&self, node: NodeId, now: Tick) -> u64 {
+        self.peers.get(&node).map_or(0, |peer| peer.silent_ms(now))
     }
 
     /// The nodes that do not answer this one.
@@ -215,20 +218,20 @@ mod tests {
             }
             is_shard_awaited(&view(&peers, Tick(0)), ShardId(0))
         };
-        let (well, late, stalled) = ((false, false), (true, false), (true, true));
-        assert!(is_awaited([late, late, late, well]) && is_awaited([stalled, stalled, late, late]));
-        assert!(!is_awaited([late, late, well, well]) && !is_awaited([stalled, stalled, late, well]));
+        let (healthy, late, stalled) = ((false, false), (true, false), (true, true));
+        assert!(is_awaited([late, late, late, healthy]) && is_awaited([stalled, stalled, late, late]));
+        assert!(!is_awaited([late, late, healthy, healthy]) && !is_awaited([stalled, stalled, late, healthy]));
     }
 
     fn view(peers: &Peers, now: Tick) -> View {
         peers.view(HealthReport::default(), now)
     }
 
-    fn lost(nodes: &[NodeId]) -> HealthReport {
+    fn report_suspecting(nodes: &[NodeId]) -> HealthReport {
         HealthReport { unreachable: nodes.iter().copied().collect(), ..HealthReport::default() }
     }
 
-    fn hear(peers: &mut Peers, node: NodeId, report: &HealthReport, now: Tick) {
+    fn exchange_heartbeat(peers: &mut Peers, node: NodeId, report: &HealthReport, now: Tick) {
         peers.on_reply(node, report.clone(), now);
         peers.on_request(node, report.clone(), now);
     }
@@ -246,12 +249,12 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_an_answer_has_overtaken_changes_nothing() {
+    fn a_stale_request_does_not_replace_a_newer_report() {
         let (mut peers, at) = (two_peers(), |clock, report| HealthReport { clock: Wall(clock), ..report });
-        peers.on_reply(B, at(900, lost(&[C])), Tick(0));
-        peers.on_request(B, at(100, lost(&[])), Tick(1));
+        peers.on_reply(B, at(900, report_suspecting(&[C])), Tick(0));
+        peers.on_request(B, at(100, report_suspecting(&[])), Tick(1));
         assert!(view(&peers, Tick(1)).suspects(B, C));
-        peers.on_request(B, at(200, lost(&[])), Tick(TIMEOUT));
+        peers.on_request(B, at(200, report_suspecting(&[])), Tick(TIMEOUT));
         assert!(!view(&peers, Tick(TIMEOUT)).suspects(B, C), "its clock may have been set back");
     }
 
@@ -259,11 +262,11 @@ mod tests {
     fn a_node_is_suspected_when_either_direction_is_silent() {
         let mut peers = two_peers();
         assert_eq!(peers.suspected(Tick(9 * TIMEOUT)), [].into(), "nothing was heard of them yet");
-        hear(&mut peers, B, &HealthReport::default(), Tick(0));
+        exchange_heartbeat(&mut peers, B, &HealthReport::default(), Tick(0));
         peers.on_request(C, HealthReport::default(), Tick(0));
         assert_eq!(peers.suspected(Tick(TIMEOUT - 1)), [].into());
         assert_eq!(peers.suspected(Tick(TIMEOUT)), [B, C].into());
-        hear(&mut peers, B, &HealthReport::default(), Tick(500));
+        exchange_heartbeat(&mut peers, B, &HealthReport::default(), Tick(500));
         peers.on_reply(C, HealthReport::default(), Tick(500));
         assert_eq!(peers.suspected(Tick(TIMEOUT)), [C].into(), "it answers, but nothing comes from it");
         peers.on_request(C, HealthReport::default(), Tick(700));
@@ -284,7 +287,7 @@ mod tests {
         let now = Tick(100);
         peers.connection_lost(C);
         assert!(!view(&peers, now).majority_suspects(C, &Members::of_voters([1, 2, 3])), "this node alone");
-        hear(&mut peers, B, &lost(&[C]), now);
+        exchange_heartbeat(&mut peers, B, &report_suspecting(&[C]), now);
         assert!(view(&peers, now).majority_suspects(C, &Members::of_voters([1, 2, 3])));
         assert!(!view(&peers, now).majority_suspects(B, &Members::of_voters([1, 2, 3])));
         // Reports of suspected nodes and of nodes that do not vote are ignored.
@@ -292,19 +295,19 @@ mod tests {
         let mut peers = Peers::new(A, TIMEOUT);
         peers.set_nodes(&[A, B, C, NodeId(4)].into(), &[].into());
         peers.connection_lost(C);
-        hear(&mut peers, NodeId(4), &lost(&[C]), now);
+        exchange_heartbeat(&mut peers, NodeId(4), &report_suspecting(&[C]), now);
         assert!(!view(&peers, now).majority_suspects(C, &Members::of_voters([1, 2, 3])));
         // A voter does not suspect itself, whatever it reports.
-        hear(&mut peers, C, &lost(&[C]), now);
+        exchange_heartbeat(&mut peers, C, &report_suspecting(&[C]), now);
         peers.connection_lost(C);
         assert!(!view(&peers, now).majority_suspects(C, &Members::of_voters([1, 2, 3])));
     }
 
     #[test]
-    fn two_nodes_are_separated_if_either_says_so() {
+    fn two_nodes_are_separated_if_either_suspects_the_other() {
         let (mut peers, now) = (two_peers(), Tick(0));
-        hear(&mut peers, B, &HealthReport::default(), now);
-        hear(&mut peers, C, &lost(&[B]), now);
+        exchange_heartbeat(&mut peers, B, &HealthReport::default(), now);
+        exchange_heartbeat(&mut peers, C, &report_suspecting(&[B]), now);
         assert_eq!(view(&peers, now).separated_pairs(), [(B, C)].into());
         peers.connection_lost(C);
         assert_eq!(view(&peers, now).separated_pairs(), [(A, C)].into(), "nothing is known of what C reaches now");
@@ -318,18 +321,18 @@ mod tests {
         let report = HealthReport { clock: Wall(7_000), ..HealthReport::default() };
         let clock = |node| PeerClock::new(node, &report, now);
         assert_eq!(peers.clocks(true, now), (vec![], 0));
-        hear(&mut peers, B, &report, now);
+        exchange_heartbeat(&mut peers, B, &report, now);
         assert_eq!(peers.clocks(true, now), (vec![clock(B)], 1));
         peers.connection_lost(C);
         assert_eq!(peers.clocks(false, now), (vec![clock(B)], 1));
         assert_eq!(peers.clocks(true, now), (vec![clock(B)], 2));
-        hear(&mut peers, C, &report, now);
+        exchange_heartbeat(&mut peers, C, &report, now);
         peers.connection_lost(B);
         assert_eq!(peers.clocks(false, now), (vec![clock(C)], 2));
     }
 
     #[test]
-    fn a_node_that_answers_and_never_asks_is_suspected() {
+    fn a_node_that_responds_but_sends_no_requests_is_suspected() {
         let mut peers = two_peers();
         for now in [0, TIMEOUT / 2, TIMEOUT - 1] {
             peers.on_reply(C, HealthReport::default(), Tick(now));
@@ -339,10 +342,10 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_disk_of_those_that_respond_counts() {
+    fn slowest_sync_ignores_unreachable_nodes_and_hung_disks() {
         let (mut peers, now) = (two_peers(), Tick(0));
-        hear(&mut peers, B, &HealthReport { sync_ms: 3, ..HealthReport::default() }, now);
-        hear(&mut peers, C, &HealthReport { sync_ms: 900, ..HealthReport::default() }, now);
+        exchange_heartbeat(&mut peers, B, &HealthReport { sync_ms: 3, ..HealthReport::default() }, now);
+        exchange_heartbeat(&mut peers, C, &HealthReport { sync_ms: 900, ..HealthReport::default() }, now);
         assert_eq!(
             [5, 950, HUNG_MS as u32]
                 .map(|sync_ms| peers.view(HealthReport { sync_ms, ..HealthReport::default() }, now).slowest_sync_ms()),
@@ -353,28 +356,32 @@ mod tests {
     }
 
     #[test]
-    fn nodes_come_and_go() {
+    fn membership_changes_keep_the_state_of_remaining_peers() {
         let mut peers = two_peers();
         peers.connection_lost(B);
         peers.set_nodes(&[A, B].into(), &[].into());
         assert!(peers.nodes().eq([B]));
         peers.set_nodes(&three(), &[].into());
-        assert_eq!(peers.suspected(Tick(TIMEOUT)), [B].into(), "what is known stays, and who is new has time");
+        assert_eq!(
+            peers.suspected(Tick(TIMEOUT)),
+            [B].into(),
+            "known peers keep their state, and new ones are not suspected yet"
+        );
     }
 
     #[test]
     fn a_node_that_is_marked_down_still_votes_and_leads_until_others_do() {
         let (mut peers, now) = (two_peers(), Tick(0));
-        hear(&mut peers, B, &lost(&[C]), now);
+        exchange_heartbeat(&mut peers, B, &report_suspecting(&[C]), now);
         peers.connection_lost(C);
         peers.set_nodes(&three(), &[C].into());
         assert!(
             view(&peers, now).majority_suspects(C, &Members::of_voters([1, 2, 3])),
             "the groups that it led need a leader"
         );
-        assert_eq!(view(&peers, now).missed_by(B).count(), 0);
+        assert_eq!(view(&peers, now).unreachable_from(B).count(), 0);
         // C responds again, and B dies before the cluster knows that.
-        hear(&mut peers, C, &lost(&[B]), now);
+        exchange_heartbeat(&mut peers, C, &report_suspecting(&[B]), now);
         peers.connection_lost(B);
         assert!(view(&peers, now).majority_suspects(B, &Members::of_voters([1, 2, 3])));
         peers.connection_lost(C);

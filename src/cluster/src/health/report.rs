@@ -4,32 +4,32 @@ use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
 use std::collections::BTreeSet;
 
-/// The protocol version since which a report has more than clock, unreachable nodes, led groups, `is_emptied` and
+/// The first protocol version whose reports have more than the clock, unreachable nodes, led groups, `is_emptied` and
 /// `is_witness`.
-pub(crate) const REPORTED_SINCE_PROTOCOL: u16 = 3;
-/// The same for [`Condition::blocks_publishers`].
-pub(crate) const BLOCKING_REPORTED_SINCE_PROTOCOL: u16 = 5;
+pub(crate) const FULL_REPORT_MIN_PROTOCOL: u16 = 3;
+/// The first protocol version that reports [`Condition::blocks_publishers`].
+pub(crate) const BACKPRESSURE_REPORT_MIN_PROTOCOL: u16 = 5;
 
-/// What a node says about itself.
+/// A node's report of its own health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HealthReport {
-    /// The nodes that it suspects.
+    /// The nodes that the sender suspects.
     pub(crate) unreachable: BTreeSet<NodeId>,
     pub(crate) led_groups: BTreeSet<ShardId>,
-    /// The clock of its machine.
+    /// The sender's system clock.
     pub(crate) clock: Wall,
-    /// Whether it is being drained, and has no client left.
+    /// Whether the sender is draining and has no clients left.
     pub(crate) is_emptied: bool,
-    /// Whether it only votes and stores data.
+    /// Whether the sender is a witness, which only votes and stores data.
     pub(crate) is_witness: bool,
-    /// The time of the cluster, if it knows that.
+    /// The cluster time, if the sender knows it.
     pub(crate) time: Option<SharedTime>,
     pub(crate) lacks_lease: bool,
-    /// How it has recently been a slow leader.
+    /// The way in which the sender has recently been a slow leader, if any.
     pub(crate) slowness: Option<Slowness>,
-    /// The duration of its last sync, in milliseconds.
+    /// The duration of the sender's last disk sync, in milliseconds.
     pub(crate) sync_ms: u32,
-    /// The additional time that others get for a large entry that it proposes, in milliseconds.
+    /// The extra time that other nodes get to replicate a large entry from the sender, in milliseconds.
     pub(crate) large_entry_ms: u16,
     pub(crate) condition: Condition,
 }
@@ -42,23 +42,23 @@ pub(crate) struct SharedTime {
     pub(crate) untrusted_ms: u64,
 }
 
-/// What keeps a node from serving clients. Unlike the lease, none of it changes from one moment to the next.
+/// The problems that keep a node from serving clients. Unlike the lease, they change slowly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
-    /// Whether it has had no lease for a while, or is denied one.
+    /// Whether the node has had no lease for a while, or is denied one.
     pub(crate) lacks_quorum: bool,
-    /// The shards in which its batches are late.
+    /// The shards in which the node's batches are late.
     pub(crate) late_shards: BTreeSet<ShardId>,
-    /// Whether its checkpoints have recently caused backpressure.
+    /// Whether the node's checkpoints have recently caused backpressure.
     pub(crate) checkpoints_lag: bool,
-    /// Whether its publishers have been blocked for seconds.
+    /// Whether the node's publishers have been blocked for seconds.
     pub(crate) blocks_publishers: bool,
-    /// What it refuses for lack of memory or disk space.
+    /// The kind of work that the node rejects for lack of memory or disk space.
     pub(crate) shortage: Shortage,
 }
 
 impl Condition {
-    /// Whether its batches are late in any shard.
+    /// Whether the node's batches are late in any shard.
     pub(crate) fn is_late(&self) -> bool {
         !self.late_shards.is_empty()
     }
@@ -69,13 +69,14 @@ impl Condition {
     }
 }
 
-/// How a leader is slow; the worse comes last.
+/// The ways in which a leader can be slow, from mildest to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Slowness {
-    /// Other nodes wait for it. Their own links may be the cause, which shows when they lead.
+    /// Other nodes' proposals to the leader are late. Their own links may be the cause, which shows once they lead.
     Awaited,
-    /// Its entries are committed late.
+    /// The leader commits its entries slowly.
     Commits,
-    /// Round trips to most voters are too long for leases. That shows whether it leads or not, so it counts only while it lasts.
+    /// Round trips to most voters are too long for leases. Followers can measure this too, so it applies only while it
+    /// lasts.
     Distant,
 }

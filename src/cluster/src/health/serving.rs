@@ -7,27 +7,27 @@ use nightjar_base::NodeId;
 use nightjar_broker::Shortage;
 use nightjar_control::Control;
 
-/// What the clients of a node see. A lease leads back to `Serving` from every state.
+/// How a node treats its clients. Regaining the lease returns it to `Serving` from any state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ServingState {
     /// The node has its lease.
     Serving,
     /// Acknowledgements and new connections wait.
     Waiting,
-    /// They still wait, and `/readyz` fails.
+    /// Like `Waiting`, and `/readyz` fails.
     Unready,
     /// The node disconnects its clients.
     Redirecting,
 }
 
-/// What a node without a lease knows about that.
+/// The circumstances of a lost lease.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaseLoss {
     /// The time since the lease ended; `None` if this process never had one.
     pub(crate) elapsed_ms: Option<u64>,
     /// Whether the control leader has denied the last request.
     pub(crate) is_denied: bool,
-    /// The time since this process was last paused. It could not ask for a lease before.
+    /// The time since this process last resumed from a pause, during which it could not request a lease.
     pub(crate) running_ms: u64,
 }
 
@@ -42,7 +42,7 @@ impl LeaseLoss {
 }
 
 /// The serving nodes that have more memory or disk space than this one. The node with the most always accepts clients.
-pub(crate) fn roomier_nodes(view: &View, control: &Control) -> Vec<NodeId> {
+pub(crate) fn nodes_with_more_capacity(view: &View, control: &Control) -> Vec<NodeId> {
     let own = view.node(view.own).report.condition.shortage;
     let roomier =
         view.reports().filter(|(_, report)| !report.condition.lacks_quorum && report.condition.shortage < own);
@@ -63,7 +63,7 @@ pub(crate) fn another_accepts_publishers(view: &View, control: &Control) -> bool
     })
 }
 
-/// Why clients should use other nodes, if that is for lack of memory or disk space.
+/// The reason to redirect clients if this node is short of memory or disk space and other nodes have more.
 pub(crate) fn lack_of_room(view: &View, control: &Control) -> Option<&'static str> {
     let why = match view.node(view.own).report.condition.shortage {
         Shortage::None => return None,
@@ -73,7 +73,7 @@ pub(crate) fn lack_of_room(view: &View, control: &Control) -> Option<&'static st
         Shortage::Messages => "its disk is below limits.disk_low_watermark, and other nodes have more room",
         Shortage::Connections => "its memory is above limits.memory_high_watermark, and other nodes have more room",
     };
-    (!roomier_nodes(view, control).is_empty()).then_some(why)
+    (!nodes_with_more_capacity(view, control).is_empty()).then_some(why)
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Detects that this node is a slow leader: its heartbeats pass, but its entries or the proposals of others hardly do. It reports
-//! that, and a voter that is less slow takes over.
+//! Detects that this node is a slow leader: heartbeats get through, but its entries or other nodes' proposals are
+//! delayed. The node reports this, and a faster voter takes over.
 //!
-//! The node keeps that mark for long. So it does not get its groups back at once. If all links are slow, each voter is tried and
-//! the last one stays.
+//! The node stays marked as slow for a long time, so its groups do not return at once. If all links are slow, each
+//! voter is tried and the last one remains leader.
 
 use crate::health::report::Slowness;
 use crate::health::timeouts::{DEMOTION_MS, Timeouts};
@@ -15,15 +15,19 @@ use std::collections::BTreeMap;
 /// Whether so many nodes are late in `shard` that its leader, this node, is the likely cause.
 pub(crate) fn is_awaited(view: &View, shard: ShardId) -> bool {
     let followers = || view.reports().map(|(_, report)| &report.condition).filter(|condition| !condition.lacks_quorum);
-    are_most(followers().filter(|condition| condition.late_shards.contains(&shard)).count(), followers().count())
+    is_majority_late(
+        followers().filter(|condition| condition.late_shards.contains(&shard)).count(),
+        followers().count(),
+    )
 }
 
-/// Whether the `late` nodes are most of a leader's `followers`. Fewer, or a single one, may have slow uplinks.
-pub(crate) fn are_most(late: usize, followers: usize) -> bool {
+/// Whether the `late` nodes are a majority of the `followers`. A minority or a single node may just have a slow uplink.
+pub(crate) fn is_majority_late(late: usize, followers: usize) -> bool {
     late > 1 && late * 2 > followers
 }
 
-/// Whether the other voters could commit without this node. Hearing them is enough: its own requests may be too slow.
+/// Whether the other voters could commit without this node. Receiving from them is enough, because this node's own
+/// requests may be too slow.
 pub(crate) fn is_replaceable(view: &View, members: &Members, timeouts: Timeouts) -> bool {
     view.is_majority(members, |_, node| {
         let is_heard = node.silence_ms.is_some_and(|silence| silence < timeouts.suspect());
@@ -44,56 +48,59 @@ pub(crate) struct LedLog {
     pub(crate) group: ShardId,
     pub(crate) last: u64,
     pub(crate) applied: u64,
-    /// Whether the proposals of most other nodes have waited for half of their time.
+    /// Whether most other nodes report that their proposals to this group are late.
     pub(crate) is_awaited: bool,
 }
 
 /// An entry that is not committed yet.
 #[derive(Clone, Copy, Debug)]
-struct AwaitedEntry {
+struct PendingEntry {
     index: u64,
     since: Tick,
-    /// The most time that it was given: that for a large entry ends by itself.
+    /// The longest timeout seen while waiting. It is kept because the allowance for a large entry expires.
     timeout_ms: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct SlowLeader {
-    awaited: BTreeMap<ShardId, AwaitedEntry>,
-    /// Since when other nodes are late in each group.
+    awaited: BTreeMap<ShardId, PendingEntry>,
+    /// For each group, the time since which other nodes have reported late proposals.
     late_since: BTreeMap<ShardId, Tick>,
-    found_at: BTreeMap<Slowness, Tick>,
+    detected_at: BTreeMap<Slowness, Tick>,
 }
 
 impl SlowLeader {
-    /// Looks at the logs of the groups that this node leads and others could. An entry has `timeout_ms` milliseconds, and other
-    /// nodes may be late for half of that: they may have waited for an election. Call it several times a second.
+    /// Checks the logs of the groups that this node leads and another node could lead. Call it several times a second.
+    ///
+    /// An entry must commit within `timeout_ms`. Other nodes may be late for half as long, because they may have been
+    /// waiting for an election.
     pub(crate) fn observe(&mut self, logs: &[LedLog], timeout_ms: u64, now: Tick) {
         let late = logs.iter().filter(|log| log.is_awaited && Safeguard::ReplaceAwaitedLeader.is_on());
         self.late_since =
             late.map(|log| (log.group, self.late_since.get(&log.group).copied().unwrap_or(now))).collect();
         let awaited = |log: &LedLog| {
             let known = self.awaited.get(&log.group).filter(|entry| log.applied < entry.index);
-            let entry = known.copied().unwrap_or(AwaitedEntry { index: log.last, since: now, timeout_ms });
-            (log.group, AwaitedEntry { timeout_ms: entry.timeout_ms.max(timeout_ms), ..entry })
+            let entry = known.copied().unwrap_or(PendingEntry { index: log.last, since: now, timeout_ms });
+            (log.group, PendingEntry { timeout_ms: entry.timeout_ms.max(timeout_ms), ..entry })
         };
         self.awaited = logs.iter().filter(|log| log.applied < log.last).map(awaited).collect();
         if self.awaited.values().any(|entry| now.since(entry.since) >= entry.timeout_ms) {
-            self.found_at.insert(Slowness::Commits, now);
+            self.detected_at.insert(Slowness::Commits, now);
         }
         if self.late_since.values().any(|since| now.since(*since) >= timeout_ms / 2) {
-            self.found_at.insert(Slowness::Awaited, now);
+            self.detected_at.insert(Slowness::Awaited, now);
         }
     }
 
-    /// Records that this node is distant. Its round trips may be just at the limit, so it keeps the mildest mark afterwards.
+    /// Records that this node is distant. Its round trips may hover around the limit, so it stays marked with the
+    /// mildest slowness.
     pub(crate) fn record_distant(&mut self, now: Tick) {
-        self.found_at.insert(Slowness::Awaited, now);
+        self.detected_at.insert(Slowness::Awaited, now);
     }
 
-    /// How this node has recently been a slow leader, at worst.
+    /// This node's worst recent slowness as a leader.
     pub(crate) fn slowness(&self, now: Tick) -> Option<Slowness> {
-        self.found_at.iter().filter(|(_, at)| now.since(**at) < DEMOTION_MS).map(|(slowness, _)| *slowness).max()
+        self.detected_at.iter().filter(|(_, at)| now.since(**at) < DEMOTION_MS).map(|(slowness, _)| *slowness).max()
     }
 }
 
@@ -109,7 +116,7 @@ mod tests {
     #[test]
     fn a_busy_leader_is_not_slow() {
         let mut leader = SlowLeader::default();
-        // Each entry takes a second, and there is always one that waits.
+        // Each entry takes a second, and one is always pending.
         assert!((1_000..20_000).step_by(400).all(|now| !is_slow(&mut leader, (now - 1_000, now), 0, now)));
     }
 
@@ -123,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_keeps_the_time_that_was_added_for_it() {
+    fn an_entry_keeps_its_extended_timeout() {
         let mut leader = SlowLeader::default();
         assert!(!is_slow(&mut leader, (0, 1), 0, 0) && !is_slow(&mut leader, (0, 1), 5_000, 400));
         assert!(!is_slow(&mut leader, (0, 1), 0, 6_999) && is_slow(&mut leader, (0, 1), 0, 7_000));
@@ -132,8 +139,8 @@ mod tests {
     #[test]
     fn a_leader_is_slow_when_others_stay_late() {
         let mut leader = SlowLeader::default();
-        let seen = [(false, 0), (true, 5_400), (false, 6_000), (true, 6_400), (true, 7_399), (true, 7_400)];
-        let is_slow = seen.map(|(is_awaited, now)| {
+        let samples = [(false, 0), (true, 5_400), (false, 6_000), (true, 6_400), (true, 7_399), (true, 7_400)];
+        let is_slow = samples.map(|(is_awaited, now)| {
             leader.observe(&[LedLog { group: ShardId(0), last: 1, applied: 1, is_awaited }], 2_000, Tick(now));
             leader.slowness(Tick(now)) == Some(Slowness::Awaited)
         });
@@ -141,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_begins_anew_after_no_other_node_could_lead() {
+    fn the_commit_timer_restarts_when_a_group_was_not_observed() {
         let mut leader = SlowLeader::default();
         assert!(!is_slow(&mut leader, (0, 1), 0, 0));
         leader.observe(&[], 2_000, Tick(1_000));

@@ -1,7 +1,7 @@
-//! A node whose submissions are stuck asks for no lease until they are applied.
+//! Detects stalls. A node whose submissions are stuck stops renewing its lease until they are applied.
 //!
-//! Submissions complete in order. So one that is stuck delays every later acknowledgement of its node. It also delays the SUBACKs
-//! of all nodes, which wait for every lease holder.
+//! Submissions complete in order, so a stuck submission delays every later acknowledgement on its node. It also delays
+//! SUBACKs on all nodes, which wait for every lease holder.
 //!
 //! ```text
 //! a batch waits for three seconds ─┬─► its shard has no leader, or none with a majority ─┬─► stalled
@@ -10,24 +10,24 @@
 //!                                  └─► another node leads it, and few others are late ───┤
 //! checkpoints lag for two seconds, and those of another node have not for a while ───────┘
 //! ```
-//! If the leader or most nodes are late too, the leader or all disks are slow, and clients would gain nothing elsewhere. A
-//! leader that they wait for is replaced.
+//! If the leader or most nodes are late too, then the leader or all disks are slow, and redirecting clients would not
+//! help. The slow leader is replaced instead.
 
-use crate::health::slow_leader::are_most;
+use crate::health::slow_leader::is_majority_late;
 use crate::health::timeouts::{STABLE_MS, SUSTAINED_MS};
 use crate::health::view::View;
 use crate::raft::Members;
 use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, Tick};
 
-/// Why a node asks for no lease.
+/// The reason why a node stops renewing its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stall {
     Submissions,
     Checkpoints,
 }
 
-/// When the checkpoints of this node caused backpressure.
+/// Tracks when this node's checkpoints caused backpressure.
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointLag {
     since: Option<Tick>,
@@ -35,14 +35,14 @@ pub(crate) struct CheckpointLag {
 }
 
 impl CheckpointLag {
-    /// Records whether they do now. Returns whether they have for too long.
+    /// Records whether checkpoints currently lag. Returns whether they have lagged for `SUSTAINED_MS` without a break.
     pub(crate) fn observe(&mut self, lags: bool, now: Tick) -> bool {
         self.since = lags.then(|| self.since.unwrap_or(now));
         self.last = if lags { Some(now) } else { self.last };
         self.since.is_some_and(|since| now.since(since) >= SUSTAINED_MS)
     }
 
-    /// Whether they have lagged recently. If all nodes are overloaded, their checkpoints take turns.
+    /// Whether checkpoints have lagged recently. If all nodes are overloaded, they lag at different times.
     pub(crate) fn is_recent(&self, now: Tick) -> bool {
         self.last.is_some_and(|last| now.since(last) < 3 * STABLE_MS)
     }
@@ -64,7 +64,8 @@ pub(crate) fn is_stuck(view: &View, leader: Option<NodeId>, members: &Members, i
         }),
         Some(leader) => {
             let late = view.reports().filter(|(_, report)| report.condition.is_late()).count();
-            let is_shared = view.node(leader).report.condition.is_late() || are_most(late + 1, view.reports().count());
+            let is_shared =
+                view.node(leader).report.condition.is_late() || is_majority_late(late + 1, view.reports().count());
             is_lateness_reported && !is_shared
         }
     }
@@ -75,11 +76,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checkpoints_lag_for_too_long_without_a_break_and_that_is_remembered() {
+    fn checkpoint_lag_must_be_continuous_and_is_remembered() {
         let mut lag = CheckpointLag::default();
         assert!(!lag.is_recent(Tick(0)));
-        let seen = [(true, 0), (false, 1_900), (true, 2_000), (true, 3_999), (true, 4_000), (false, 4_400)];
-        assert_eq!(seen.map(|(lags, now)| lag.observe(lags, Tick(now))), [false, false, false, false, true, false]);
+        let samples = [(true, 0), (false, 1_900), (true, 2_000), (true, 3_999), (true, 4_000), (false, 4_400)];
+        assert_eq!(samples.map(|(lags, now)| lag.observe(lags, Tick(now))), [false, false, false, false, true, false]);
         assert!(lag.is_recent(Tick(3_999 + 3 * STABLE_MS)) && !lag.is_recent(Tick(4_000 + 3 * STABLE_MS)));
     }
 }

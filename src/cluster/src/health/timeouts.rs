@@ -9,26 +9,27 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 /// The interval of all periodic checks, however rare heartbeats are.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(400);
-/// The time for an answer that needs no disk.
+/// The timeout for a request that needs no disk access.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// The time for any other answer.
+/// The timeout for any other request.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time for one attempt to commit or to catch up.
+/// The timeout for one attempt to commit or to catch up.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time for a commit on slow disks, with retries.
+/// The timeout for a commit on slow disks, including retries.
 pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for an operation of several steps: a join, an eviction or a reload.
+/// The timeout for an operation with several steps: a join, an eviction or a reload.
 pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node is not ready when it has had no lease, or a shard no leader, for this long. An election takes less.
 pub(crate) const UNREADY_MS: u64 = 1_500;
 /// A symptom that lasts this long is a fault: a late commit, long round trips, lagging checkpoints, a closed port.
 pub(crate) const SUSTAINED_MS: u64 = 2_000;
-/// The silence after which a client can take its session from a node. So a process that has not run for this long counts as paused.
+/// How long a node must be silent before another node can take over its sessions. A process that has not run for this
+/// long therefore counts as paused.
 pub(crate) const TAKEOVER_MS: u64 = 1_000;
 /// A sync that takes this long counts as hung, and so does catching up after a pause.
 pub(crate) const HUNG_MS: u64 = 5_000;
-/// A change that lasts this long is stable, so votes and preferred leaders follow it. A restart takes less.
+/// A change that lasts this long is stable, so voters and preferred leaders are adjusted to it. A restart takes less.
 pub(crate) const STABLE_MS: u64 = 10_000;
 /// How long a slow leader stays the last choice.
 pub(crate) const DEMOTION_MS: u64 = 600_000;
@@ -61,12 +62,13 @@ impl Timeouts {
         SUSTAINED_MS.max(self.suspect() + 2 * self.heartbeat) + self.load()
     }
 
-    /// The wait for a batch after which its node stops asking for a lease.
+    /// How long a batch may be pending before its node stops renewing its lease.
     pub(crate) fn stalled(self) -> u64 {
         2 * UNREADY_MS + self.load()
     }
 
-    /// The wait for a batch that a node reports. So nodes with the same problem know of each other before they stall.
+    /// How long a batch may be pending before its node reports it as late. Nodes with the same problem thus learn of
+    /// each other before they stall.
     pub(crate) fn late(self) -> u64 {
         self.stalled() / 2
     }
@@ -81,7 +83,7 @@ impl Timeouts {
         if has_exited { SUSTAINED_MS } else { self.grace() }
     }
 
-    /// The same if one of its clients has connected to another node.
+    /// The time without a lease after which a node is fenced if one of its clients has connected to another node.
     pub(crate) fn takeover(is_disconnected: bool) -> u64 {
         if is_disconnected { 2 * RENEWAL_INTERVAL_MS } else { TAKEOVER_MS }
     }
@@ -106,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leadership_moves_before_clients_are_given_up() {
+    fn leadership_moves_before_clients_are_disconnected() {
         for (write, grace_period) in [(0, 5_000), (0, 15_000), (4_000, 5_000), (10_000, 300_000)] {
             let timeouts = Timeouts { heartbeat: 400, grace_period, write, ..Timeouts::default() };
             let order = [

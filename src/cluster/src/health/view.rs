@@ -1,4 +1,4 @@
-//! A snapshot of all nodes, as this one sees them.
+//! A snapshot of the health of all nodes, as seen by this node.
 
 use crate::health::report::{Condition, HealthReport};
 use crate::health::timeouts::HUNG_MS;
@@ -12,14 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct NodeHealth {
     /// Whether heartbeats have recently passed in both directions.
     pub(crate) is_reached: bool,
-    /// Whether this node's connection to it is down.
+    /// Whether the local connection to the node is down.
     pub(crate) is_disconnected: bool,
     pub(crate) is_marked_down: bool,
-    /// Whether round trips to it are too long for leases.
+    /// Whether round trips to the node are too long for leases.
     pub(crate) has_high_latency: bool,
-    /// The time since it last sent anything; `None` if it never did, or is this node.
+    /// The time since the node last sent anything. `None` if it never did, or if it is the local node.
     pub(crate) silence_ms: Option<u64>,
-    /// Its last report, which is out of date unless it is reached.
+    /// The node's last report, which is stale unless `is_reached` is set.
     pub(crate) report: HealthReport,
 }
 
@@ -28,7 +28,7 @@ impl NodeHealth {
         u64::from(self.report.sync_ms) >= HUNG_MS
     }
 
-    /// Its condition, if it is reached.
+    /// The node's condition, if it is reachable.
     pub(crate) fn condition(&self) -> Option<&Condition> {
         self.is_reached.then_some(&self.report.condition)
     }
@@ -59,7 +59,7 @@ impl View {
         self.nodes.iter().filter(|(_, node)| node.is_reached).map(|(id, node)| (*id, node))
     }
 
-    /// The reports of the other nodes that are reached.
+    /// The reports of the other reachable nodes.
     pub(crate) fn reports(&self) -> impl Iterator<Item = (NodeId, &HealthReport)> {
         self.reached().filter(|(id, _)| *id != self.own).map(|(id, node)| (id, &node.report))
     }
@@ -74,19 +74,19 @@ impl View {
         node.is_serving() && !self.node(node.id()).report.is_witness
     }
 
-    /// Whether `observer` suspects `node`, by its last report.
+    /// Whether `observer` suspects `node`, according to its last report.
     pub(crate) fn suspects(&self, observer: NodeId, node: NodeId) -> bool {
         self.node(observer).report.unreachable.contains(&node)
     }
 
     /// The nodes that `observer` suspects and that are not marked as down.
-    pub(crate) fn missed_by(&self, observer: NodeId) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn unreachable_from(&self, observer: NodeId) -> impl Iterator<Item = NodeId> {
         self.node(observer).report.unreachable.iter().copied().filter(|node| !self.node(*node).is_marked_down)
     }
 
-    /// Whether `holds` for a majority of the voters.
-    pub(crate) fn is_majority(&self, members: &Members, holds: impl Fn(NodeId, &NodeHealth) -> bool) -> bool {
-        members.is_majority(|voter| holds(NodeId(voter), self.node(NodeId(voter))))
+    /// Whether the predicate is true for a majority of the voters.
+    pub(crate) fn is_majority(&self, members: &Members, predicate: impl Fn(NodeId, &NodeHealth) -> bool) -> bool {
+        members.is_majority(|voter| predicate(NodeId(voter), self.node(NodeId(voter))))
     }
 
     /// Whether most voters suspect `node`.
@@ -95,7 +95,8 @@ impl View {
         members.voters.iter().copied().map(NodeId).filter(suspects).count() * 2 > members.voters.len()
     }
 
-    /// Whether `node` is reached, and reaches most voters. Raft keeps a leader that does not, but it commits nothing.
+    /// Whether `node` is reachable and reaches a majority of the voters. Raft keeps a leader without a majority, but it
+    /// commits nothing.
     pub(crate) fn can_lead(&self, node: NodeId, members: &Members) -> bool {
         self.node(node).is_reached && self.is_majority(members, |voter, _| !self.suspects(node, voter))
     }
@@ -105,18 +106,21 @@ impl View {
         self.is_majority(members, |id, node| Some(id) != without && node.is_reached && !node.has_hung_disk())
     }
 
-    /// The reached nodes whose disks hang.
+    /// The reachable nodes whose disks hang.
     pub(crate) fn hung_nodes(&self) -> BTreeSet<NodeId> {
         self.reached().filter(|(_, node)| node.has_hung_disk()).map(|(id, _)| id).collect()
     }
 
-    /// The longest sync of a reached node, in milliseconds. No commit waits for a hung disk, so that does not count.
+    /// The longest sync time of any reachable node, in milliseconds. Hung disks are ignored, because no commit waits
+    /// for them.
     pub(crate) fn slowest_sync_ms(&self) -> u32 {
         self.reached().filter(|(_, node)| !node.has_hung_disk()).map(|(_, node)| node.report.sync_ms).max().unwrap_or(0)
     }
 
-    /// All pairs of running nodes of which one suspects the other.
+    /// All pairs of running nodes in which one suspects the other.
     pub(crate) fn separated_pairs(&self) -> BTreeSet<(NodeId, NodeId)> {
-        self.reached().flat_map(|(id, _)| self.missed_by(id).map(move |other| (id.min(other), id.max(other)))).collect()
+        self.reached()
+            .flat_map(|(id, _)| self.unreachable_from(id).map(move |other| (id.min(other), id.max(other))))
+            .collect()
     }
 }

@@ -1,6 +1,6 @@
 //! Implements the broker's [`ClusterHandle`] for [`Member`].
 
-use crate::health::report::BLOCKING_REPORTED_SINCE_PROTOCOL;
+use crate::health::report::BACKPRESSURE_REPORT_MIN_PROTOCOL;
 use crate::health::serving;
 use crate::health::timeouts::{COMMIT_TIMEOUT, RETRY_INTERVAL};
 use crate::identity::ClusterIdentity;
@@ -64,7 +64,7 @@ impl ClusterHandle for Member {
 
     fn others_accept_publishers(&self) -> bool {
         // Before this protocol, nodes do not report backpressure. All of them could become unready at once.
-        self.protocol() >= BLOCKING_REPORTED_SINCE_PROTOCOL
+        self.protocol() >= BACKPRESSURE_REPORT_MIN_PROTOCOL
             && serving::another_accepts_publishers(&self.view(), &self.node.control.lock())
     }
 
@@ -115,7 +115,7 @@ impl ClusterHandle for Member {
         };
         let mut groups = Vec::new();
         control.groups_for(topic, &mut groups);
-        // Each level but the first doubles the weight of a node.
+        // A node's weight is 1 at the first two levels, and doubles with each further level.
         let members = |(level, nodes): (usize, NodeSet)| incarnations(nodes).repeat(((1 << level) / 2).max(1));
         let groups = groups.into_iter().map(|group| {
             let incarnations: Vec<IncarnationId> = group.levels.into_iter().enumerate().flat_map(members).collect();

@@ -70,10 +70,10 @@ pub struct Member {
 }
 
 impl Member {
-    /// The member for a node with this store.
+    /// Creates the member for the node that owns this store.
     ///
     /// # Errors
-    /// When the control state in the store, or the cluster identity in the folder, cannot be read.
+    /// Fails if the control state or the cluster identity file cannot be read.
     pub fn new(opened: &RecoveredStore, settings: ClusterSettings, clock: Clock) -> Result<Arc<Self>, StoreError> {
         let store = opened.store().clone();
         let control = Control::load(store.shard_count(), store.tables()).map_err(|error| store.store_error(error))?;
@@ -137,7 +137,7 @@ impl Member {
         let _ = self.broker.set(Arc::clone(broker));
     }
 
-    /// Runs `task` until it ends or [`Self::stop`] is called, then leaves the cluster in order.
+    /// Runs `task` until it ends or [`Self::stop`] is called, then shuts down gracefully.
     pub(crate) async fn run_until_stopped(
         &self,
         task: impl Future<Output = std::io::Result<()>>,
@@ -151,7 +151,7 @@ impl Member {
         result
     }
 
-    /// Stops the member. What was submitted before is committed first, if the cluster responds in time.
+    /// Stops the member. Pending submissions are committed first, if the cluster responds in time.
     pub fn stop(&self) {
         if self.running.get().is_some() && self.may_acknowledge() {
             // Submissions that are still pending after the timeout were not acknowledged.
@@ -171,14 +171,14 @@ impl Member {
         }
     }
 
-    /// Whether this node serves clients, and changes of that.
+    /// Watches whether this node serves clients.
     #[must_use]
     pub fn readiness(&self) -> watch::Receiver<bool> {
         self.ready.subscribe()
     }
 
-    /// Whether a majority of the cluster answers this node, or did so a moment ago. Not if this node was refused a lease: others
-    /// have theirs.
+    /// Whether this node holds a lease from a majority, or did a moment ago. False as soon as it is denied a lease,
+    /// because other nodes can then serve its clients.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         self.running.get().is_some_and(|running| running.health.has_quorum())

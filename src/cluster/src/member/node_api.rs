@@ -1,4 +1,4 @@
-//! What the program and its admin API ask of a [`Member`].
+//! The methods of [`Member`] that the program and its admin API call.
 
 use crate::control_group::ControlClient;
 use crate::identity::ClusterIdentity;
@@ -31,7 +31,7 @@ impl Member {
         self.port.secret_mismatches()
     }
 
-    /// The address and the number of shards of a node that keeps asking to join, and is refused for that number.
+    /// The address and shard count of a node that keeps trying to join and is rejected because its shard count differs.
     #[must_use]
     pub fn refused_for_shards(&self) -> Option<(String, u16)> {
         self.operator_requests.refused_for_shards(self.node.clock.tick())
@@ -40,7 +40,7 @@ impl Member {
     /// Executes a command, and returns the state of the cluster afterwards.
     ///
     /// # Errors
-    /// The reason why it failed.
+    /// Returns the reason why the command failed.
     pub async fn command(&self, command: ClusterCommand) -> Result<Status, CommandError> {
         let setup = SetupCommands { node: &self.node, identity: &self.identity, requests: &self.operator_requests };
         match command {
@@ -72,15 +72,15 @@ impl Member {
         Ok(&self.running.get().ok_or(CommandError::NotFormed)?.control)
     }
 
-    /// Sets how this node answers the questions of others.
+    /// Sets the handler for queries from other nodes.
     pub fn on_query(&self, handler: QueryHandler) {
         self.queries.set_handler(handler);
     }
 
-    /// Asks another node, by its id as [`Status`] has it.
+    /// Sends a query to another node, identified by its ID as shown in [`Status`].
     ///
     /// # Errors
-    /// Why there is no answer, as a part of a sentence about that node.
+    /// Returns the reason for the failure, phrased to follow the node's name in a sentence.
     pub async fn query(self: Arc<Self>, node: String, question: Bytes) -> Result<Bytes, String> {
         queries::query(&self.node, self.rpc_client(), &node, question).await
     }
@@ -98,7 +98,7 @@ impl Member {
         reload::reload_others(&self.node, self.rpc_client(), ask).await
     }
 
-    /// How the cluster is, as this node sees it.
+    /// The cluster's status, as seen by this node.
     #[must_use]
     pub fn status(&self) -> Status {
         let running = self.running.get();
@@ -130,7 +130,7 @@ impl Member {
         }
     }
 
-    /// The bridges that are assigned to this node, and their changes.
+    /// Watches the bridges that are assigned to this node.
     #[must_use]
     pub fn bridge_assignment(&self) -> watch::Receiver<BridgeAssignment> {
         self.bridges.watch_assignment()
@@ -143,14 +143,14 @@ impl Member {
         self.node.control.lock().bridge(name).is_some()
     }
 
-    /// Whether this process runs the bridge, or has not yet reported that it stopped. `None` without a lease: another
-    /// node may run it by then.
+    /// Whether this process runs the bridge, or has not yet reported stopping it. `None` without a lease, because
+    /// another node may have taken the bridge over.
     #[must_use]
     pub fn runs_bridge(&self, name: &str) -> Option<bool> {
         self.may_acknowledge().then(|| self.bridges.owns(name))
     }
 
-    /// Reports that this node has stopped a bridge that it was to release.
+    /// Reports that this node has stopped a bridge that it was asked to release.
     pub fn bridge_stopped(&self, name: String) {
         self.bridges.record_stopped(name);
     }
@@ -161,14 +161,14 @@ impl Member {
         self.node.control.lock().overlay().clone()
     }
 
-    /// Notifies of other overrides.
+    /// Watches the version number of the bridge overrides.
     #[must_use]
     pub fn bridge_override_changes(&self) -> watch::Receiver<u64> {
         self.bridges.watch_overrides()
     }
 
-    /// Replaces the overrides on all nodes by `text`, which was made from the overrides number `after`. Returns false,
-    /// and changes nothing, if they have changed since.
+    /// Replaces the overrides on all nodes with `text`, which is based on version `after`. Returns false and changes
+    /// nothing if the overrides have changed since that version.
     ///
     /// # Errors
     /// [`CommandError::NoAgreement`], or [`CommandError::Overtaken`] if later overrides hide whether this succeeded.

@@ -1,7 +1,7 @@
 //! Passes each request of another node to the part that answers it.
 
 use crate::bootstrap::admission::Admission;
-use crate::health::report::REPORTED_SINCE_PROTOCOL;
+use crate::health::report::FULL_REPORT_MIN_PROTOCOL;
 use crate::health::timeouts::ATTEMPT_TIMEOUT;
 use crate::local_node::LocalNode;
 use crate::member::Member;
@@ -20,7 +20,7 @@ use std::time::Duration;
 /// The time after which a request that waits for something is answered with "not yet".
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// The node as the RPC layer sees it.
+/// The adapter through which the RPC layer calls the [`Member`].
 pub(crate) struct RequestHandler(pub(crate) Arc<Member>);
 
 impl RpcHandler for RequestHandler {
@@ -75,7 +75,7 @@ impl Member {
             ClusterRequest::Propose | ClusterRequest::ProposeControl => ATTEMPT_TIMEOUT,
             ClusterRequest::Reload | ClusterRequest::Query => ATTEMPT_TIMEOUT,
             // An older release does not detect by itself that the connection has ended.
-            ClusterRequest::Evict if self.node.cluster_protocol() < REPORTED_SINCE_PROTOCOL => ATTEMPT_TIMEOUT,
+            ClusterRequest::Evict if self.node.cluster_protocol() < FULL_REPORT_MIN_PROTOCOL => ATTEMPT_TIMEOUT,
             _ => MAX_WAIT,
         };
         task::timeout(limit, answer).await.map_err(not_yet)?
@@ -131,8 +131,8 @@ impl Member {
     }
 }
 
-/// Refuses a node that has left the cluster. Otherwise it would go on as if it were a member, or wait for entries that
-/// no node sends it.
+/// Rejects a node that has left the cluster. Otherwise it would keep acting as a member, or wait for entries that never
+/// arrive.
 fn check_not_removed(local: &LocalNode, node: NodeId) -> Result<(), RemoteError> {
     match local.control.lock().node(node).map(nightjar_control::Node::stage) {
         Some(Stage::Gone) => {

@@ -58,7 +58,7 @@ impl Member {
             Some(identity) => identity,
             None => self.discovery.find_cluster(&*network).await?,
         };
-        rejoin::log_set_aside(&self.node.settings.folder);
+        rejoin::log_quarantined_data(&self.node.settings.folder);
 
         let broker = self.broker.get().ok_or_else(|| io::Error::other("the cluster member has no broker"))?;
         let drain = Arc::new(Drain::new(Arc::clone(&self.node), Arc::clone(broker), self.options().drain_delay));

@@ -6,24 +6,24 @@ use nightjar_base::NodeId;
 use nightjar_control::{Control, Stage};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) const HELD_BACK: &str = "this node is applying backpressure to publishers because its store or another node \
+pub(super) const BACKPRESSURE_ADVICE: &str = "this node is applying backpressure to publishers because its store or another node \
      cannot keep up: check the sync latency (nightjar ctl status --figures)";
 
-/// How a node is impaired whose process runs.
+/// The ways in which a running node can be impaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Impairment {
-    /// This node does not reach it, and others do.
-    Unreached,
-    /// It reports that it does not reach a node which this one reaches.
-    MissesOthers,
+    /// The local node cannot reach the node, but others can.
+    Unreachable,
+    /// The node cannot reach a third node that the local node reaches.
+    PartlyConnected,
     DiskHangs,
-    /// It has no quorum, and this node has one.
+    /// The node has no quorum, but the local node has.
     Lags,
-    /// The same, and it reports that its submissions or its checkpoints are late.
+    /// Like `Lags`, and the node reports that its submissions or checkpoints are late.
     IsStalled,
 }
 
-/// What an operator can do: one sentence for each thing, the most urgent first. `impaired` is by the ids of nodes.
+/// The suggested actions, one sentence each, most urgent first. `impaired` is keyed by node ID.
 pub(super) fn advice(
     nodes: &[NodeStatus],
     impaired: &BTreeMap<String, Impairment>,
@@ -37,17 +37,17 @@ pub(super) fn advice(
     };
     let mut advice = Vec::new();
     let down: Vec<&NodeStatus> = nodes.iter().filter(|node| !node.up && !impaired.contains_key(&node.id)).collect();
-    let are_all_well = down.is_empty() && impaired.values().all(|impairment| *impairment == Impairment::Lags);
-    let is_copying = cannot_acknowledge.is_none() && shards_missing_replicas > 0 && are_all_well;
+    let are_all_healthy = down.is_empty() && impaired.values().all(|impairment| *impairment == Impairment::Lags);
+    let is_copying = cannot_acknowledge.is_none() && shards_missing_replicas > 0 && are_all_healthy;
     if let Some(why) = cannot_acknowledge {
         advice.push(format!("this node cannot acknowledge messages: {why}"));
     }
     for (name, impairment) in nodes.iter().filter_map(|node| Some((&node.name, impaired.get(&node.id)?))) {
         advice.push(match impairment {
-            Impairment::Unreached => {
+            Impairment::Unreachable => {
                 format!("{name} is running, but this node cannot reach it: check the network between them")
             }
-            Impairment::MissesOthers => {
+            Impairment::PartlyConnected => {
                 format!("{name} has no link to a node that this node can reach: check its network")
             }
             Impairment::DiskHangs => format!("the disk of {name} is unresponsive or full: check that host"),
@@ -84,7 +84,7 @@ pub(super) fn advice(
     advice
 }
 
-/// What an operator has to know if drained nodes leave too few for three voters.
+/// A warning if draining has left too few active nodes for three voters.
 pub(super) fn single_voter_advice(control: &Control) -> Option<String> {
     let count = |stage: Stage| control.members().filter(|node| node.stage() == stage).count();
     let (active, replicas) = (count(Stage::Active), control.settings()?.replicas);
@@ -110,9 +110,11 @@ pub(super) fn witness_advice(up: &BTreeSet<NodeId>, witnesses: &BTreeSet<NodeId>
 /// The impaired nodes, by node ID.
 pub(super) fn impaired_nodes(view: &View, control: &Control, has_quorum: bool) -> BTreeMap<String, Impairment> {
     let impairment = |id: NodeId| match view.node(id).condition() {
-        None => view.reports().any(|(other, _)| !view.suspects(other, id)).then_some(Impairment::Unreached),
+        None => view.reports().any(|(other, _)| !view.suspects(other, id)).then_some(Impairment::Unreachable),
         Some(_) if view.node(id).has_hung_disk() => Some(Impairment::DiskHangs),
-        Some(_) if view.missed_by(id).any(|other| !view.suspects(view.own, other)) => Some(Impairment::MissesOthers),
+        Some(_) if view.unreachable_from(id).any(|other| !view.suspects(view.own, other)) => {
+            Some(Impairment::PartlyConnected)
+        }
         Some(condition) if !has_quorum || !condition.lacks_quorum => None,
         Some(condition) if condition.is_late() || condition.checkpoints_lag => Some(Impairment::IsStalled),
         Some(_) => Some(Impairment::Lags),
@@ -129,14 +131,17 @@ mod tests {
     use nightjar_control::ControlOp;
 
     #[test]
-    fn a_drain_that_leaves_one_voter_is_told() {
-        for (nodes, is_told) in [(2, false), (3, true), (4, false)] {
+    fn a_drain_that_leaves_one_voter_causes_a_warning() {
+        for (nodes, expects_advice) in [(2, false), (3, true), (4, false)] {
             let mut control = formed(nodes);
             assert_eq!(single_voter_advice(&control), None);
             let voters = control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len();
             apply(&mut control, ControlOp::NodeDraining { id: NodeId(1), now: Wall(0) });
-            assert_eq!(voters > 1 && control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len() == 1, is_told);
-            assert_eq!(single_voter_advice(&control).is_some(), is_told, "of {nodes}");
+            assert_eq!(
+                voters > 1 && control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len() == 1,
+                expects_advice
+            );
+            assert_eq!(single_voter_advice(&control).is_some(), expects_advice, "of {nodes}");
         }
     }
 
@@ -147,9 +152,9 @@ mod tests {
             for node in &mut nodes[1..=down] {
                 node.up = false;
             }
-            let given = advice(&nodes, &BTreeMap::new(), None, 0);
-            assert_eq!(given.len(), down, "{given:?}");
-            for line in given {
+            let lines = advice(&nodes, &BTreeMap::new(), None, 0);
+            assert_eq!(lines.len(), down, "{lines:?}");
+            for line in lines {
                 assert!(line.contains("is down: start it"), "{line}");
                 assert_eq!(line.contains("cluster replace"), is_advised, "{down} of {count} down: {line}");
             }
@@ -163,9 +168,9 @@ mod tests {
         assert!(advice(&nodes, None, 0).is_empty());
         assert!(advice(&nodes, None, 2)[0].contains("being copied"));
         nodes[1].up = false;
-        let given = advice(&nodes, Some("it reaches no majority"), 2);
-        assert!(given.len() == 2 && given[0].contains("majority"), "{given:?}");
-        assert!(given[1].starts_with("n2 is down") && given[1].contains("replace n2"), "{given:?}");
+        let lines = advice(&nodes, Some("it reaches no majority"), 2);
+        assert!(lines.len() == 2 && lines[0].contains("majority"), "{lines:?}");
+        assert!(lines[1].starts_with("n2 is down") && lines[1].contains("replace n2"), "{lines:?}");
         (nodes[1].up, nodes[2].drained) = (true, true);
         assert!(advice(&nodes, None, 0)[0].starts_with("n3 is drained"));
         assert!(advice(&nodes, None, 1)[0].contains("being copied"));

@@ -1,10 +1,10 @@
-//! The commands of operators. They are committed by the control group, which may have changed in between, so their effect is
-//! checked afterwards.
+//! Operator commands. The control state may change before a command is committed, so each command checks its effect
+//! afterwards.
 //!
 //! ```text
 //! drain ─► active becomes draining: votes and leaderships move ─► leave ─► removed
 //!              ◄──────────── resume ──────────┘
-//! replace ─► a node that is down is removed, and another one has its votes
+//! replace ─► a node that is down is removed, and another node takes over its votes
 //! ```
 
 use crate::control_group::ControlClient;
@@ -51,7 +51,7 @@ pub enum ClusterCommand {
     Replicas(u8),
 }
 
-/// The node with this id, name or address; of the address the host is enough.
+/// Finds a node by ID, name, address, or the host part of its address.
 fn find<'a>(control: &'a Control, text: &str) -> Result<&'a Node, CommandError> {
     let by_id = control.nodes().find(|node| node.id().to_string() == text);
     if let Some(node) = by_id {
@@ -96,7 +96,7 @@ fn may_leave(control: &Control, view: &View, node: &Node, groups: &[GroupView]) 
     let is_up = |voter: &&u64| {
         **voter != id.0
             && !view.suspects(view.own, NodeId(**voter))
-            && control.node(NodeId(**voter)).is_some_and(|of| of.incarnation().is_some())
+            && control.node(NodeId(**voter)).is_some_and(|voter_node| voter_node.incarnation().is_some())
     };
     for group in groups.iter().filter(|group| group.members.voters.contains(&id.0)) {
         let voters = &group.members.voters;
@@ -204,7 +204,7 @@ impl NodeCommands<'_> {
     async fn mark_down_if_silent(&self, node: &str) -> Result<(), CommandError> {
         let (id, incarnation) = find(&self.control.state(), node).map(|node| (node.id(), node.incarnation()))?;
         if let Some(incarnation) = incarnation.filter(|_| !self.health.view().node(id).is_reached) {
-            // If other nodes still reach it, the caller finds it up.
+            // If other nodes still reach the node, this fails and the caller sees that it is up.
             let _ = task::timeout(ATTEMPT_TIMEOUT, self.fencer.wait_until_down(incarnation)).await;
         }
         Ok(())
@@ -286,7 +286,7 @@ mod tests {
     }
 
     fn node<'a>(control: &'a Control, name: &str) -> &'a Node {
-        find(control, name).expect("it is there")
+        find(control, name).expect("the node exists")
     }
 
     fn may_leave(control: &Control, node: &Node, groups: &[GroupView]) -> Result<(), CommandError> {

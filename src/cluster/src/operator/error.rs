@@ -2,7 +2,7 @@
 
 use nightjar_base::NodeId;
 
-/// The reason why a command failed. It has changed nothing, except where a variant says otherwise.
+/// The reason why a command failed. The command had no effect unless the variant says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// The node belongs to no cluster yet.
@@ -11,16 +11,16 @@ pub enum CommandError {
     /// The node belongs to a cluster already.
     #[error("this node already belongs to cluster {0}")]
     Belongs(String),
-    /// The configuration names the first members.
+    /// The initial members are set in the configuration.
     #[error("this node finds its cluster through its configuration (cluster.nodes or cluster.dns)")]
     Configured,
     /// The text is not an address.
     #[error("{0:?}: expected a host and a port, such as 10.0.0.1:7883")]
     Address(String),
-    /// The cluster has refused this node, which continues to ask.
+    /// The cluster rejected this node, which keeps retrying.
     #[error("{0}; this node will keep retrying")]
     NotLetIn(String),
-    /// No member answers at the address. The node continues to ask.
+    /// No cluster member responds at the address. This node keeps retrying.
     #[error("{0} does not respond as a cluster node; this node will keep retrying")]
     Silent(String),
     /// There is no such node.
@@ -53,10 +53,10 @@ pub enum CommandError {
     /// Both nodes are the same.
     #[error("node {0} cannot replace itself")]
     Itself(NodeId),
-    /// No shard can have so many voters.
+    /// The number of voters is out of range.
     #[error("expected 1 to 7 voters per shard, found {0}")]
     Replicas(u8),
-    /// The cluster did not commit it in time. It may still do so.
+    /// The cluster did not commit the change in time, but may still do so.
     #[error(
         "no majority of the nodes confirmed the change; if they failed during this command, it may still take effect: \
          see `nightjar ctl cluster status`"

@@ -16,8 +16,8 @@ struct PendingRequests {
     refused: Option<String>,
     /// The nodes that a new node with the same address may replace.
     replaceable: BTreeSet<NodeId>,
-    /// When a node with another number of shards last asked to join, its address, and that number.
-    other_shards: Option<(Tick, String, u16)>,
+    /// The time, address and shard count of the last join request that had the wrong shard count.
+    shard_mismatch: Option<(Tick, String, u16)>,
 }
 
 #[derive(Clone, Debug)]
@@ -27,8 +27,8 @@ pub(super) enum BootstrapRequest {
 }
 
 impl OperatorRequests {
-    /// For a node without configured members: the addresses to ask, and the number of first members.
-    pub(crate) fn first_members(&self) -> (Vec<String>, usize) {
+    /// For a node without configured members: the addresses to probe, and the expected number of initial members.
+    pub(crate) fn initial_members_to_probe(&self) -> (Vec<String>, usize) {
         match &self.0.lock().bootstrap {
             None => (Vec::new(), 0),
             Some(BootstrapRequest::Join(address)) => (vec![address.clone()], 0),
@@ -36,7 +36,7 @@ impl OperatorRequests {
         }
     }
 
-    /// The reason why such a node waits.
+    /// The status message of a node that has no configured members and no cluster yet.
     pub(crate) fn waiting_reason(&self) -> String {
         match &self.0.lock().bootstrap {
             Some(BootstrapRequest::Join(address)) => format!("waiting for {address} to respond as a cluster node"),
@@ -63,15 +63,15 @@ impl OperatorRequests {
         self.0.lock().refused = Some(why.to_owned());
     }
 
-    pub(crate) fn record_other_shards(&self, now: Tick, address: String, shards: u16) {
-        self.0.lock().other_shards = Some((now, address, shards));
+    pub(crate) fn record_shard_mismatch(&self, now: Tick, address: String, shards: u16) {
+        self.0.lock().shard_mismatch = Some((now, address, shards));
     }
 
     /// The address and the shard count of a node that was recently refused because of that count.
     pub(crate) fn refused_for_shards(&self, now: Tick) -> Option<(String, u16)> {
         /// Far longer than the pause between the node's attempts.
         const REMEMBERED_MS: u64 = 15_000;
-        let (refused_at, address, shards) = self.0.lock().other_shards.clone()?;
+        let (refused_at, address, shards) = self.0.lock().shard_mismatch.clone()?;
         (now.since(refused_at) < REMEMBERED_MS).then_some((address, shards))
     }
 
@@ -100,11 +100,11 @@ mod tests {
     #[test]
     fn a_waiting_node_asks_the_given_address() {
         let requests = OperatorRequests::default();
-        assert_eq!(requests.first_members(), (vec![], 0));
+        assert_eq!(requests.initial_members_to_probe(), (vec![], 0));
         requests.set_bootstrap(BootstrapRequest::Join("a:1".to_owned()));
-        assert_eq!(requests.first_members(), (vec!["a:1".to_owned()], 0));
+        assert_eq!(requests.initial_members_to_probe(), (vec!["a:1".to_owned()], 0));
         assert!(requests.waiting_reason().contains("a:1"));
         requests.set_bootstrap(BootstrapRequest::Form);
-        assert_eq!(requests.first_members(), (vec![], 1));
+        assert_eq!(requests.initial_members_to_probe(), (vec![], 1));
     }
 }

@@ -1,7 +1,7 @@
-//! Questions that the admin API of one node asks another one, so that an operator sees the whole cluster from any node.
+//! Queries between the admin APIs of nodes, which let an operator see the whole cluster from any node.
 //!
-//! They go over the connection of snapshots, which is idle most of the time: no message, heartbeat or entry of a log waits
-//! behind an answer.
+//! Queries use the snapshot connection, which is mostly idle, so no message, heartbeat or log entry waits behind a
+//! response.
 
 use crate::local_node::LocalNode;
 use crate::requests::{ClusterRequest, error_code};
@@ -12,10 +12,10 @@ use nightjar_broker::BoxFuture;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// How long a node may take to answer. The others are shown without it then.
+/// The timeout for a query. Results from the other nodes are then shown without the slow node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Answers a question of another node, or says why it does not.
+/// Handles a query from another node. Returns the response or an error message.
 pub type QueryHandler = Box<dyn Fn(Bytes) -> BoxFuture<Result<Bytes, String>> + Send + Sync>;
 
 /// The handler for queries, which the program sets once it can answer them.

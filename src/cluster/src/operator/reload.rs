@@ -1,4 +1,4 @@
-//! A reload of all nodes: each reads its own configuration, when one of them is asked to have all do so.
+//! Cluster-wide reload: at the request of one node, every node reloads its own configuration.
 
 use crate::health::timeouts::OPERATION_TIMEOUT;
 use crate::local_node::LocalNode;

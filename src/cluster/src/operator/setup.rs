@@ -66,8 +66,9 @@ impl SetupCommands<'_> {
 
 /// Whether `text` is a host and a port.
 fn is_address(text: &str) -> bool {
-    let port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
-    text.rsplit_once(':').is_some_and(|(host, of)| !host.is_empty() && !host.contains(char::is_whitespace) && port(of))
+    let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
+    text.rsplit_once(':')
+        .is_some_and(|(host, port)| !host.is_empty() && !host.contains(char::is_whitespace) && is_port(port))
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! The cluster as one of its nodes sees it, for operators.
+//! The cluster status that operators see, from the perspective of one node.
 
-use crate::health::report::REPORTED_SINCE_PROTOCOL;
+use crate::health::report::FULL_REPORT_MIN_PROTOCOL;
 use crate::health::serving;
 use crate::health::stall::{self, Stall};
 use crate::health::view::View;
 use crate::local_node::LocalNode;
-use crate::operator::advice::{HELD_BACK, advice, impaired_nodes, single_voter_advice, witness_advice};
+use crate::operator::advice::{BACKPRESSURE_ADVICE, advice, impaired_nodes, single_voter_advice, witness_advice};
 use crate::operator::pending::OperatorRequests;
 use crate::raft::{Group, Groups, Members};
 use crate::replication::barrier::Barriers;
@@ -112,7 +112,7 @@ pub(crate) struct GroupView {
 }
 
 impl GroupView {
-    /// All groups, that of control last.
+    /// Takes a snapshot of all groups, with the control group last.
     pub(crate) fn all(groups: &Groups) -> Vec<Self> {
         let snapshot = |group: &Arc<Group>| {
             let (_, last, applied) = group.progress();
@@ -122,7 +122,7 @@ impl GroupView {
         groups.all().map(snapshot).collect()
     }
 
-    /// Whether `node` has a say in it.
+    /// Whether `node` is the leader or a voter of this group.
     pub(crate) fn needs(&self, node: NodeId) -> bool {
         self.leader == Some(node) || self.members.voters.contains(&node.0)
     }
@@ -137,7 +137,7 @@ pub(crate) fn stage(stage: Stage) -> &'static str {
     }
 }
 
-/// Whether `node` has nothing left to give up.
+/// Whether `node` is draining and is neither leader nor voter in any group.
 pub(crate) fn is_drained(node: &Node, groups: &[GroupView]) -> bool {
     node.stage() == Stage::Draining && !groups.iter().any(|group| group.needs(node.id()))
 }
@@ -163,13 +163,13 @@ fn node_status(node: &Node, own: NodeId, groups: &[GroupView], replaceable: bool
         version: node.version(),
         control: in_control,
         leads: shards.iter().filter(|group| group.leader == Some(id)).count(),
-        votes: shards.iter().filter(|of| !of.members.is_joint && of.members.voters.contains(&id.0)).count(),
+        votes: shards.iter().filter(|shard| !shard.members.is_joint && shard.members.voters.contains(&id.0)).count(),
         drained: is_drained(node, groups),
         replaceable,
     }
 }
 
-/// What `incarnation`, the present run of node `own`, does in its cluster.
+/// The value of [`Status::state`] for the process `incarnation` of node `own`.
 fn state(control: &Control, own: NodeId, incarnation: IncarnationId, has_cluster: bool) -> &'static str {
     match control.node(own) {
         Some(node) if node.stage() == Stage::Gone || node.incarnation() == Some(incarnation) => stage(node.stage()),
@@ -179,7 +179,7 @@ fn state(control: &Control, own: NodeId, incarnation: IncarnationId, has_cluster
 }
 
 impl Status {
-    /// Why clients are not to be sent to this node, if they are not.
+    /// The reason why this node is not ready for clients, if any.
     #[must_use]
     pub fn unready(&self) -> Option<String> {
         match self.state {
@@ -191,13 +191,13 @@ impl Status {
         }
     }
 
-    /// The same, or why they are better sent to others.
+    /// Like [`Self::unready`], but also reports why other nodes are a better choice for clients.
     #[must_use]
     pub fn unready_or_short(&self) -> Option<String> {
         self.unready().or_else(|| self.lack_of_room.map(str::to_owned))
     }
 
-    /// Nodes that are there.
+    /// The number of nodes that are up.
     #[must_use]
     pub fn nodes_up(&self) -> usize {
         self.nodes.iter().filter(|node| node.up).count()
@@ -225,7 +225,7 @@ pub(crate) struct StatusInputs<'a> {
 pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
     let StatusInputs { local, requests, broker, groups, cluster, view, .. } = inputs;
     let in_touch = !view.node(local.id).report.condition.lacks_quorum;
-    let is_held_back = broker.is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
+    let has_backpressure = broker.is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
     let control = local.control.lock();
     let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
     let state = state(&control, local.id, local.incarnation(), cluster.is_some());
@@ -249,11 +249,12 @@ pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
         })
         .collect();
     let voters = control.placement().shards.first().map_or(1, Vec::len);
-    let following = following_nodes(view, &up);
-    let lacks_replica =
-        |of: &&GroupView| of.members.voters.iter().filter(|id| following.contains(&NodeId(**id))).count() < voters;
-    let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|of| of.id.0).collect();
-    let cannot_acknowledge = obstacle(inputs, &control, in_touch);
+    let up_to_date = up_to_date_nodes(view, &up);
+    let lacks_replica = |shard: &&GroupView| {
+        shard.members.voters.iter().filter(|id| up_to_date.contains(&NodeId(**id))).count() < voters
+    };
+    let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|shard| shard.id.0).collect();
+    let cannot_acknowledge = cannot_acknowledge_reason(inputs, &control, in_touch);
     let is_witness = view.node(local.id).report.is_witness;
     let lack_of_room = serving::lack_of_room(view, &control).filter(|_| !is_witness);
     let mut advice = advice(
@@ -265,7 +266,7 @@ pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
     advice.extend(witness_advice(&up, &view.witnesses()));
     advice.extend(single_voter_advice(&control));
     advice.extend(lack_of_room.map(|why| format!("this node redirects clients to other nodes: {why}")));
-    advice.extend(is_held_back.then(|| HELD_BACK.to_owned()));
+    advice.extend(has_backpressure.then(|| BACKPRESSURE_ADVICE.to_owned()));
     Status {
         cluster: cluster.clone(),
         node: local.id.to_string(),
@@ -291,23 +292,24 @@ pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
     }
 }
 
-/// Raft names a leader until another one is elected, even if it is dead or has lost its voters.
+/// The shards without a working leader. Raft reports the old leader until a new one is elected, even if it is dead or
+/// has lost its majority.
 fn shards_without_leader(view: &View, shards: &[GroupView], is_sustained: bool) -> Vec<u16> {
     let lacks_leader =
         |shard: &&GroupView| shard.leader.is_none_or(|leader| is_sustained && !view.can_lead(leader, &shard.members));
     shards.iter().filter(lacks_leader).map(|shard| shard.id.0).collect()
 }
 
-/// The nodes among `up` that have the data: they neither get a snapshot nor lag, and their disks work. If no node has a quorum, the
-/// lack of it says nothing about that.
-fn following_nodes(view: &View, up: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+/// The nodes in `up` that have current data: they hold a lease and their disks work. If no node has a quorum, only the
+/// disks are considered.
+fn up_to_date_nodes(view: &View, up: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let with_quorum: BTreeSet<NodeId> =
         up.iter().copied().filter(|id| !view.node(*id).report.condition.lacks_quorum).collect();
     (if with_quorum.is_empty() { up } else { &with_quorum }) - &view.hung_nodes()
 }
 
-/// Why this node cannot acknowledge.
-fn obstacle(inputs: &StatusInputs<'_>, control: &Control, has_quorum: bool) -> Option<String> {
+/// The reason why this node cannot acknowledge messages, if any.
+fn cannot_acknowledge_reason(inputs: &StatusInputs<'_>, control: &Control, has_quorum: bool) -> Option<String> {
     const NO_MAJORITY: &str = "no majority of the nodes is reachable, or no leader is elected yet";
     let view = &inputs.view;
     let Some((barriers, (control_group, shards))) = inputs.barriers.zip(inputs.groups.split_last()) else {
@@ -329,7 +331,7 @@ fn obstacle(inputs: &StatusInputs<'_>, control: &Control, has_quorum: bool) -> O
         match barriers.stall() {
             Some(Stall::Submissions) => "its writes are not reaching the shard's leader or voters",
             Some(Stall::Checkpoints) => "its checkpoints lag behind those of other nodes",
-            None if control.protocol() >= REPORTED_SINCE_PROTOCOL && others_have_leases => {
+            None if control.protocol() >= FULL_REPORT_MIN_PROTOCOL && others_have_leases => {
                 "its replicas lag behind those of other nodes"
             }
             None => NO_MAJORITY,
@@ -343,7 +345,7 @@ pub(super) fn is_up(view: &View, node: &Node) -> bool {
     node.incarnation().is_some() && view.node(node.id()).is_reached
 }
 
-/// When this node, or else the cluster, last heard from another one.
+/// The time of the last contact with `node`, or else the time of its last recorded change.
 fn last_seen(view: &View, node: &Node, now: Wall) -> Wall {
     view.node(node.id()).silence_ms.map_or(node.since(), |silence| Wall(now.0.saturating_sub(silence)))
 }
@@ -385,15 +387,15 @@ pub(crate) mod tests {
         let mut control = formed(3);
         let groups = [group(0, &[1, 2, 3]), group(1, &[2]), group(2, &[1])];
         let drained = |control: &Control, id: u64, groups: &[GroupView]| {
-            is_drained(control.node(NodeId(id)).expect("it is there"), groups)
+            is_drained(control.node(NodeId(id)).expect("the node exists"), groups)
         };
         assert!(!drained(&control, 3, &[]), "it is not even draining");
         apply(&mut control, ControlOp::NodeDraining { id: NodeId(3), now: Wall(0) });
         assert!(!drained(&control, 3, &groups));
         assert!(drained(&control, 3, &groups[1..]));
-        let shown = node_status(control.node(NodeId(2)).expect("it is there"), NodeId(1), &groups, false);
+        let shown = node_status(control.node(NodeId(2)).expect("the node exists"), NodeId(1), &groups, false);
         assert_eq!((shown.leads, shown.votes, shown.control, shown.up), (1, 2, "follower", true));
-        let shown = node_status(control.node(NodeId(1)).expect("it is there"), NodeId(1), &groups, false);
+        let shown = node_status(control.node(NodeId(1)).expect("the node exists"), NodeId(1), &groups, false);
         assert_eq!((shown.leads, shown.votes, shown.control, shown.this), (1, 1, "leader", true));
         let state = |id, incarnation, has_cluster| state(&control, NodeId(id), IncarnationId(incarnation), has_cluster);
         assert_eq!((state(3, 3, true), state(3, 4, true)), ("draining", "starting"));

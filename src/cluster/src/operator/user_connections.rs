@@ -1,4 +1,5 @@
-//! What each node knows of users by itself: where they are connected, and whether its sessions have their newest rights.
+//! Queries for the user state that is local to each node: where users are connected, and whether sessions have their
+//! latest permissions.
 
 use crate::failure_detector::monitor::HealthMonitor;
 use crate::health::timeouts::ATTEMPT_TIMEOUT;
@@ -17,12 +18,12 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a node may take. Tools that ask give up after five seconds.
+/// The timeout for a node's response. Client tools time out after five seconds.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
 enum Question<'a> {
-    /// The connections of the users from the first to the last.
+    /// Requests the connections of the users in this inclusive range of names.
     Connections(&'a str, &'a str),
     IsFollowing,
 }

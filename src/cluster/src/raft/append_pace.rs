@@ -1,18 +1,18 @@
-//! How long to wait for the answer to an append, and how much to send at a time: as the member's disk and the link allow.
+//! Adapts the timeout and size of append requests to the speed of a follower's disk and link.
 
 use std::time::Duration;
 
-/// The largest request, and the smallest that a slow link leads to.
+/// The bounds of the request size. Timeouts shrink it towards the minimum.
 const MAX_BYTES: usize = 1 << 20;
 const MIN_BYTES: usize = 16 << 10;
-/// An answer in less time leads to larger requests again. Others wait for the link meanwhile.
-const GROWS_BELOW: Duration = Duration::from_secs(2);
-/// The longest wait. The loss of the connection ends it earlier.
+/// The request size grows after a response faster than this. Other traffic waits while a request occupies the link.
+const FAST_RESPONSE: Duration = Duration::from_secs(2);
+/// The maximum timeout. A lost connection ends the wait earlier.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
-/// An answer may take so many times as long as the one before.
-const MARGIN: u32 = 4;
+/// The next timeout, as a multiple of the last response time.
+const TIMEOUT_FACTOR: u32 = 4;
 
-/// Follows the answers of one member.
+/// The current timeout and request size for one follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AppendPace {
     timeout: Duration,
@@ -26,25 +26,25 @@ impl Default for AppendPace {
 }
 
 impl AppendPace {
-    /// The time for the next answer, which is `usual` unless others took longer.
+    /// The timeout for the next request: `usual`, or longer if recent responses were slow.
     pub(super) fn timeout(&self, usual: Duration) -> Duration {
         self.timeout.max(usual)
     }
 
-    /// The bytes of entries to send at a time.
+    /// The size limit for the entries of one request.
     pub(super) fn max_bytes(&self) -> usize {
         self.max_bytes
     }
 
-    /// An answer came after `elapsed`.
+    /// Records a response that took `elapsed`.
     pub(super) fn answered(&mut self, elapsed: Duration) {
-        if elapsed < GROWS_BELOW {
+        if elapsed < FAST_RESPONSE {
             self.max_bytes = (self.max_bytes * 2).min(MAX_BYTES);
         }
-        self.timeout = (elapsed * MARGIN).min(MAX_TIMEOUT);
+        self.timeout = (elapsed * TIMEOUT_FACTOR).min(MAX_TIMEOUT);
     }
 
-    /// No answer came in `timeout`. To send the same again at the same pace would only keep the link or the disk busy.
+    /// Records a timeout and backs off, because an identical retry would only keep the link or the disk busy.
     pub(super) fn timed_out(&mut self, timeout: Duration) {
         self.timeout = (timeout * 2).min(MAX_TIMEOUT);
         self.max_bytes = (self.max_bytes / 2).max(MIN_BYTES);
@@ -57,7 +57,7 @@ mod tests {
 
     const USUAL: Duration = Duration::from_millis(300);
 
-    /// The appends until one is answered by a member that needs `latency`, and a second for each `rate` bytes.
+    /// Counts the attempts until an append succeeds, for a follower with `latency` and `rate` bytes per second.
     fn attempts(pace: &mut AppendPace, latency: Duration, rate: usize) -> usize {
         for attempt in 1..20 {
             let timeout = pace.timeout(USUAL);
@@ -68,7 +68,7 @@ mod tests {
             }
             pace.timed_out(timeout);
         }
-        panic!("it never has an answer: {pace:?}");
+        panic!("no append succeeds: {pace:?}");
     }
 
     #[test]
@@ -87,7 +87,7 @@ mod tests {
         let mut pace = AppendPace::default();
         assert!(attempts(&mut pace, Duration::ZERO, 20_000) < 8);
         assert!(pace.max_bytes() < MAX_BYTES / 4);
-        // It is fast again.
+        // The link is fast again.
         for _ in 0..10 {
             assert_eq!(attempts(&mut pace, Duration::from_millis(1), 1 << 30), 1);
         }

@@ -1,8 +1,8 @@
-//! Sends a member the next entries while it still writes the ones before.
+//! Pipelines append requests: sends a follower more entries while it is still writing earlier ones.
 //!
-//! A member with a fast disk gets one request at a time: each has all that has come since the last, which costs least. On a slow
-//! disk an entry would wait for two syncs at every member, that of the request before and its own. So more requests follow
-//! after a moment, and one sync writes them all.
+//! A follower with a fast disk gets one request at a time, with all entries since the last one, which is cheapest. On a
+//! slow disk, each entry would then wait for two syncs: the previous request's and its own. Further requests are
+//! therefore sent after a short delay, so that one sync covers them all.
 
 use crate::raft::codec;
 use crate::raft::network::{PeerError, RaftPeer};
@@ -20,23 +20,23 @@ use std::time::Duration;
 
 /// The longest time that a request waits for the answer to the previous one.
 const MAX_SPACING: Duration = Duration::from_millis(100);
-/// The most requests that wait for an answer.
+/// The maximum number of unanswered requests.
 const MAX_IN_FLIGHT: usize = 16;
 
 type Append = AppendEntriesRequest<Types>;
 type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
 
-/// The answer to a request, or why there is none.
+/// The outcome of one append request.
 struct Answer {
     outcome: Result<AppendEntriesResponse<Types>, PeerError>,
-    /// The entry before those of the request, and the last of them.
+    /// The log IDs of the entry that precedes the request, and of its last entry.
     before: Option<RaftLogId>,
     last: Option<RaftLogId>,
     bytes: usize,
-    /// Whether it was sent before the one in front of it was answered.
-    is_early: bool,
-    /// Whether the next one belongs to the same request of openraft, which gets one answer.
-    has_rest: bool,
+    /// Whether the request was sent before the previous one was answered.
+    is_pipelined: bool,
+    /// Whether more parts of the same openraft request follow. openraft gets one response for all parts.
+    has_more_parts: bool,
     elapsed: Duration,
     timeout: Duration,
 }
@@ -48,13 +48,13 @@ struct AppendPipeline<'s, S> {
     in_flight: FuturesOrdered<BoxFuture<'static, Answer>>,
     bytes_in_flight: usize,
     last_sent: InstantOf<Types>,
-    /// The last entry of the parts of the current request that were answered.
+    /// The last entry that the follower has acknowledged of a request that was split into parts.
     partial: Option<RaftLogId>,
-    is_over: bool,
+    is_finished: bool,
 }
 
-/// Sends the requests in `input`, in as many parts as the pace of the member asks for. Returns its answers in order, up to the
-/// first that is not a success.
+/// Sends the requests in `input`, split to fit the follower's pace. Returns the responses in order, up to and including
+/// the first failure.
 pub(super) fn send<'s, S>(peer: &'s mut RaftPeer, input: S, usual_timeout: Duration) -> BoxStream<'s, AppendResult>
 where
     S: Stream<Item = Append> + Send + Unpin + 'static,
@@ -67,14 +67,14 @@ where
         bytes_in_flight: 0,
         last_sent: Types::now(),
         partial: None,
-        is_over: false,
+        is_finished: false,
     };
     Box::pin(unfold(pipeline, AppendPipeline::next))
 }
 
 impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
     async fn next(mut self) -> Option<(AppendResult, Self)> {
-        while !self.is_over {
+        while !self.is_finished {
             let max_bytes = self.peer.pace.max_bytes();
             if self.in_flight.is_empty() {
                 let request = self.requests.next(max_bytes).await?;
@@ -97,14 +97,14 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
         None
     }
 
-    /// The time between requests that do not wait for an answer. An answer takes up to two syncs.
+    /// The delay between pipelined requests. A response takes up to two syncs.
     fn spacing(&self) -> Duration {
         self.peer.slow_sync().map_or(MAX_SPACING, |sync| (2 * sync / MAX_IN_FLIGHT as u32).min(MAX_SPACING))
     }
 
     fn send(&mut self, request: Append) {
         let (begin, timeout) = (Types::now(), self.peer.pace.timeout(self.usual_timeout));
-        let (before, is_early, has_rest) =
+        let (before, is_pipelined, has_more_parts) =
             (request.prev_log_id, !self.in_flight.is_empty(), self.requests.rest.is_some());
         let last = request.entries.last().map(RaftEntry::log_id).or(before);
         let request = codec::encode_append(request);
@@ -112,37 +112,37 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
         let answer = self.peer.append(request, timeout);
         self.in_flight.push_back(Box::pin(async move {
             let outcome = answer.await;
-            Answer { outcome, before, last, bytes, is_early, has_rest, elapsed: begin.elapsed(), timeout }
+            Answer { outcome, before, last, bytes, is_pipelined, has_more_parts, elapsed: begin.elapsed(), timeout }
         }));
         self.bytes_in_flight += bytes;
         self.last_sent = begin;
     }
 
-    /// The answer for openraft, if that was the last part of its request.
+    /// Handles a response. Returns the result for openraft, unless more parts of its request follow.
     fn handle(&mut self, answer: Answer) -> Option<AppendResult> {
-        let Answer { mut outcome, before, last, bytes, is_early, has_rest, elapsed, timeout } = answer;
+        let Answer { mut outcome, before, last, bytes, is_pipelined, has_more_parts, elapsed, timeout } = answer;
         self.bytes_in_flight -= bytes;
         match &outcome {
-            // What carries no entries says little of the disk: it only waits for what is being written.
+            // An empty request says little about the disk: it only waits for writes in progress.
             _ if before == last => {}
             Ok(_) => self.peer.pace.answered(elapsed),
             Err(PeerError::Call(CallError::TimedOut)) => self.peer.pace.timed_out(timeout),
             Err(_) => {}
         }
-        if is_early && matches!(outcome, Ok(AppendEntriesResponse::Conflict)) {
+        if is_pipelined && matches!(outcome, Ok(AppendEntriesResponse::Conflict)) {
             outcome = Err(PeerError::Overtaken);
         }
         let partial = self.partial.take();
         let result = match outcome {
-            Ok(AppendEntriesResponse::Success) if has_rest => {
+            Ok(AppendEntriesResponse::Success) if has_more_parts => {
                 self.partial = last;
                 return None;
             }
-            // The member has the parts before.
+            // The follower has stored the earlier parts.
             Err(_) if partial.is_some() => Ok(Ok(partial)),
             outcome => outcome.map(|answer| answer.into_stream_result(before, last)),
         };
-        self.is_over = !matches!(&result, Ok(Ok(matching)) if *matching == last);
+        self.is_finished = !matches!(&result, Ok(Ok(matching)) if *matching == last);
         Some(result.map_err(Into::into))
     }
 }
@@ -150,7 +150,7 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
 /// The requests that are not sent yet.
 struct Requests<S> {
     input: Fuse<S>,
-    /// Entries that were too many for one request.
+    /// The remainder of a request that exceeded the size limit.
     rest: Option<Append>,
 }
 
@@ -159,7 +159,7 @@ impl<S: Stream<Item = Append> + Unpin> Requests<S> {
         self.rest.is_none() && self.input.is_done()
     }
 
-    /// The next request, with entries of about `max_bytes`. If the wait for it ends early, nothing is lost.
+    /// Returns the next request, with at most about `max_bytes` of entries. This method is cancel safe.
     async fn next(&mut self, max_bytes: usize) -> Option<Append> {
         let mut request = match self.rest.take() {
             Some(rest) => rest,
@@ -179,7 +179,7 @@ impl<S: Stream<Item = Append> + Unpin> Requests<S> {
     }
 }
 
-/// Leaves the first entries, at least one, up to about `max_bytes`. Returns the others.
+/// Keeps up to `max_bytes` of entries, but at least one entry, and returns the rest.
 fn split_off(entries: &mut Vec<RaftEntry>, max_bytes: usize) -> Vec<RaftEntry> {
     let mut bytes = 0;
     let exceeds = |entry: &RaftEntry| {

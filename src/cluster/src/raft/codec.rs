@@ -82,7 +82,7 @@ impl MessageReader {
             2 => Content::Batches,
             _ => return Err(RaftDecodeError(self.what)),
         };
-        // Copied, since the log keeps it for long and the message is much larger.
+        // Copy the payload, so that the log does not keep the much larger message buffer alive.
         let payload = Bytes::copy_from_slice(&self.bytes()?);
         from_log(LogEntry { point, content, payload })
     }
@@ -114,7 +114,7 @@ fn put_vote(out: &mut BytesMut, vote: &RaftVote) {
 }
 
 fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
-    out.put_u32_le(u32::try_from(bytes.len()).expect("what is sent is bounded far below 4 GiB"));
+    out.put_u32_le(u32::try_from(bytes.len()).expect("payloads are far below 4 GiB"));
     out.put_slice(bytes);
 }
 
@@ -249,7 +249,7 @@ pub(super) struct ChunkId {
 }
 
 impl ChunkId {
-    /// A message with this id and `content`.
+    /// Encodes a message that consists of this ID and `content`.
     pub(super) fn prefix(self, content: &[u8]) -> Bytes {
         let mut out = new_message(12 + content.len());
         out.put_u64_le(self.transfer);
@@ -258,7 +258,7 @@ impl ChunkId {
         out.freeze()
     }
 
-    /// The id and the content of a message.
+    /// Splits a message into its ID and content.
     pub(super) fn read(bytes: Bytes) -> Result<(Self, Bytes), RaftDecodeError> {
         let mut reader = MessageReader::new(bytes, "snapshot chunk")?;
         let id = Self { transfer: reader.u64()?, number: reader.u32()? };
@@ -296,7 +296,7 @@ mod tests {
         Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap()
     }
 
-    /// Whether `bytes` is refused when cut off anywhere, or with one more byte.
+    /// Whether decoding fails for every truncation of `bytes`, and with one extra byte.
     fn is_exact<T>(bytes: &Bytes, decode: impl Fn(Bytes) -> Result<T, RaftDecodeError>) -> bool {
         let longer = Bytes::from([bytes, &b"x"[..]].concat());
         (0..bytes.len()).all(|length| decode(bytes.slice(..length)).is_err()) && decode(longer).is_err()

@@ -24,41 +24,41 @@ const MAX_COMMIT_DELAY: Duration = Duration::from_millis(2);
 
 type Append = AppendEntriesRequest<Types>;
 
-/// What the leader has told one member in the answers to its proposals.
+/// The state of one member's proposals: how many are pending, and the commit index that responses have carried.
 #[derive(Debug, Default)]
 pub(super) struct Proposer {
     unanswered: usize,
-    told_index: u64,
+    notified_index: u64,
 }
 
-/// The members of a group as proposers.
+/// The proposal state of each member of a group.
 #[derive(Debug, Default)]
 pub(super) struct Proposers(Mutex<BTreeMap<NodeId, watch::Sender<Proposer>>>);
 
 impl Proposers {
-    pub(super) fn of(&self, node: NodeId) -> watch::Sender<Proposer> {
+    pub(super) fn for_node(&self, node: NodeId) -> watch::Sender<Proposer> {
         self.0.lock().entry(node).or_default().clone()
     }
 
     /// Records a proposal of `node`. It counts as answered when the result is dropped.
     pub(super) fn begin(&self, node: NodeId) -> PendingAnswer {
-        let proposer = self.of(node);
+        let proposer = self.for_node(node);
         proposer.send_modify(|proposer| proposer.unanswered += 1);
-        PendingAnswer { proposer, told_index: 0 }
+        PendingAnswer { proposer, notified_index: 0 }
     }
 }
 
 pub(super) struct PendingAnswer {
     proposer: watch::Sender<Proposer>,
     /// The commit index in the answer.
-    pub(super) told_index: u64,
+    pub(super) notified_index: u64,
 }
 
 impl Drop for PendingAnswer {
     fn drop(&mut self) {
         self.proposer.send_modify(|proposer| {
             proposer.unanswered -= 1;
-            proposer.told_index = proposer.told_index.max(self.told_index);
+            proposer.notified_index = proposer.notified_index.max(self.notified_index);
         });
     }
 }
@@ -67,12 +67,12 @@ struct Appends<S, F> {
     input: Fuse<S>,
     proposer: watch::Receiver<Proposer>,
     send_notice: F,
-    /// The time of the last entries, and whether they came soon after those before.
+    /// The time of the last request with entries.
     last_entries_at: Option<InstantOf<Types>>,
     is_burst: bool,
 }
 
-/// Passes `input` on without its commit notices. Those that the member needs go to `send_notice`.
+/// Filters commit notices out of `input`, and passes the ones that the member needs to `send_notice`.
 pub(super) fn divert(
     input: impl Stream<Item = Append> + Send + Unpin + 'static,
     proposer: watch::Receiver<Proposer>,
@@ -88,27 +88,28 @@ impl<S: Stream<Item = Append> + Unpin, F: Fn(Append)> Appends<S, F> {
             let mut request = self.input.next().await?;
             if request.entries.is_empty() {
                 if self.last_entries_at.is_none() {
-                    // It may be a heartbeat or a probe, which needs an answer.
+                    // This request may be a heartbeat or a probe, which needs a response.
                     return Some((request, self));
                 }
-                let _ = task::timeout(MAX_COMMIT_DELAY, self.wait_for_carrier(&mut request)).await;
+                let _ = task::timeout(MAX_COMMIT_DELAY, self.wait_for_piggyback(&mut request)).await;
             }
             if !request.entries.is_empty() {
                 self.is_burst = self.last_entries_at.is_some_and(|newest| newest.elapsed() < BURST_GAP);
                 self.last_entries_at = Some(Types::now());
                 return Some((request, self));
             }
-            if self.proposer.borrow().told_index < entry_id_of(request.leader_commit).index {
+            if self.proposer.borrow().notified_index < entry_id_of(request.leader_commit).index {
                 (self.send_notice)(request);
             }
         }
     }
 
     /// Waits for another message with the same commit index, if one is expected. Later requests replace `notice`.
-    async fn wait_for_carrier(&mut self, notice: &mut Append) {
+    async fn wait_for_piggyback(&mut self, notice: &mut Append) {
         if !self.is_burst {
             let index = entry_id_of(notice.leader_commit).index;
-            let _ = self.proposer.wait_for(|proposer| proposer.unanswered == 0 || proposer.told_index >= index).await;
+            let _ =
+                self.proposer.wait_for(|proposer| proposer.unanswered == 0 || proposer.notified_index >= index).await;
         }
         while self.is_burst
             && notice.entries.is_empty()
@@ -149,7 +150,7 @@ mod tests {
         let (sender, mut notices) = mpsc::channel(16);
         let send_notice = move |notice| sender.try_send(index(notice)).unwrap();
         let passed =
-            divert(Box::pin(input), proposers.of(NodeId(2)).subscribe(), send_notice).map(index).collect().await;
+            divert(Box::pin(input), proposers.for_node(NodeId(2)).subscribe(), send_notice).map(index).collect().await;
         (passed, std::iter::from_fn(|| notices.try_recv().ok()).collect())
     }
 
@@ -166,13 +167,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_proposer_is_not_told_twice() {
-        for (told_index, notices) in [(1, vec![]), (0, vec![2])] {
+    async fn the_proposer_is_not_notified_twice() {
+        for (notified_index, notices) in [(1, vec![]), (0, vec![2])] {
             let proposers = Proposers::default();
             let mut pending = proposers.begin(NodeId(2));
             let answer = async {
                 task::sleep(Duration::from_millis(1)).await;
-                pending.told_index = told_index;
+                pending.notified_index = notified_index;
                 drop(pending);
             };
             assert_eq!(tokio::join!(run(&proposers, &[(0, 1, true), (0, 2, false)]), answer).0, (vec![1], notices));

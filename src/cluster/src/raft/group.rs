@@ -1,7 +1,7 @@
 //! One Raft group on this node.
 
 use super::GroupsConfig;
-use super::kept_log::KeptLog;
+use super::kept_log::LogRetention;
 use super::log_store::LogStore;
 use super::members::Members;
 use super::network::RaftNetworkClients;
@@ -29,9 +29,9 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The id of no node, since ids are random.
+/// A placeholder that matches no node, because node IDs are random.
 const NO_NODE: u64 = 0;
-/// The number of elections that this node starts if no other member does.
+/// The maximum number of elections that this node starts after a failed leadership transfer.
 const MAX_TRANSFER_TRIES: usize = 4;
 
 /// The reason why a group refused a request.
@@ -57,7 +57,7 @@ pub enum GroupError {
         /// The group.
         group: u16,
     },
-    /// The group cannot do this, at least not now.
+    /// The group rejected the operation, possibly only for now.
     #[error("group {group}: {why}")]
     Refused {
         /// The group.
@@ -77,7 +77,7 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    fn of(metrics: &openraft::metrics::RaftServerMetrics<Types>) -> Self {
+    fn from_metrics(metrics: &openraft::metrics::RaftServerMetrics<Types>) -> Self {
         Self { term: metrics.vote.leader_id.term, leader: metrics.current_leader.map(NodeId) }
     }
 }
@@ -88,7 +88,7 @@ pub struct Group {
     pub(super) node: NodeId,
     pub(super) raft: Raft<Types, GroupStateMachine>,
     pub(super) log: GroupLog,
-    kept_log: KeptLog,
+    kept_log: LogRetention,
     proposers: Arc<Proposers>,
     disk_pace: Arc<DiskPace>,
     snapshot_receiver: SnapshotReceiver,
@@ -122,7 +122,7 @@ impl Group {
         let raft = Raft::new(node.0, raft_config, network, LogStore(log.clone()), machine).await;
         let raft = raft.map_err(|error| GroupError::Refused { group: id.0, why: error.to_string() })?;
         let snapshot_receiver = SnapshotReceiver::new(id, config.store.clone(), raft.clone());
-        let kept_log = KeptLog {
+        let kept_log = LogRetention {
             log: log.clone(),
             newest_entries: config.control_timing.kept_entries,
             snapshot_offers,
@@ -148,7 +148,7 @@ impl Group {
         }
     }
 
-    /// The shard of the group; the control group has the number behind the last shard.
+    /// The group's ID: its shard number, or the shard count for the control group.
     #[must_use]
     pub fn id(&self) -> ShardId {
         self.id
@@ -165,12 +165,12 @@ impl Group {
         }
     }
 
-    /// The notice that the entry at `point` is committed, for the member that proposed it: see
-    /// [`on_commit_notice`](Self::on_commit_notice). It is the append request that this leader would send next, so the
-    /// proposer can apply the entry earlier.
+    /// Builds the notice that tells a proposer that its entry at `point` is committed; see
+    /// [`on_commit_notice`](Self::on_commit_notice). The notice is the append request that this leader would send next,
+    /// so the proposer can apply the entry earlier.
     ///
-    /// It is empty unless this node leads in the term of `point`. A member that took it for the leader of that term would refuse the
-    /// real one until the next election.
+    /// The notice is empty unless this node leads in the term of `point`. A member that mistook this node for the
+    /// leader of that term would reject the real leader until the next election.
     #[must_use]
     pub fn commit_notice(&self, point: EntryId) -> Bytes {
         if self.leadership() != (Leadership { term: point.term, leader: Some(self.node) }) {
@@ -185,7 +185,8 @@ impl Group {
         })
     }
 
-    /// Waits for the `proposal` of the member `from`, and returns the commit notice for the answer. The member gets no other.
+    /// Awaits a `proposal` from the member `from`, and returns the commit notice for the response. No separate notice
+    /// is sent.
     pub(crate) async fn answer_proposal(
         &self,
         from: NodeId,
@@ -194,14 +195,14 @@ impl Group {
         let mut pending = self.proposers.begin(from);
         let point = proposal.await?;
         let notice = self.commit_notice(point);
-        pending.told_index = if notice.is_empty() { 0 } else { point.index };
+        pending.notified_index = if notice.is_empty() { 0 } else { point.index };
         Ok(notice)
     }
 
-    /// Handles the notice of a leader: applies the committed entries.
+    /// Handles a commit notice from the leader by applying the committed entries.
     pub async fn on_commit_notice(&self, notice: Bytes) {
         let Ok(request) = codec::decode_append(notice.clone()) else { return };
-        // The entry comes over another connection, and may be later.
+        // The entry arrives on another connection, possibly after the notice.
         let (index, mut metrics) = (entry_id_of(request.prev_log_id).index, self.raft.metrics());
         let has_entry = async { while self.progress().1 < index && metrics.changed().await.is_ok() {} };
         let _ = task::timeout(self.disk_pace.election_time(), has_entry).await;
@@ -209,11 +210,11 @@ impl Group {
         let _ = self.handle(RaftRpc::Append, notice).await;
     }
 
-    /// Makes these nodes the first members of the group. Each of them is called with the same set. Does nothing if the
-    /// group has members.
+    /// Sets the initial members of the group. Every member must pass the same set. Does nothing if the group already
+    /// has members.
     ///
     /// # Errors
-    /// When this node is not among them, or the group cannot start.
+    /// Fails if this node is not in `members`, or the group cannot start.
     pub async fn initialize(&self, members: &BTreeSet<NodeId>) -> Result<(), GroupError> {
         let nodes: BTreeMap<u64, EmptyNode> = members.iter().map(|node| (node.0, EmptyNode::new())).collect();
         match self.raft.initialize(nodes).await {
@@ -222,12 +223,12 @@ impl Group {
         }
     }
 
-    /// Adds a learner. With `wait`, returns when it has the entry that adds it, and so all before.
+    /// Adds a learner. With `wait`, returns once the learner has replicated the log up to its own membership entry.
     ///
     /// # Errors
     /// As [`propose`](Self::propose), or during another change of members.
     pub async fn add_learner(&self, node: NodeId, wait: bool) -> Result<(), GroupError> {
-        // openraft would wait until the lag is below that which asks for a snapshot, and any is: see `raft_config`.
+        // openraft's own wait would return at once, because `raft_config` sets an unlimited lag threshold.
         let added = self.raft.add_learner(node.0, EmptyNode::new(), false).await;
         let entry = entry_id_of(Some(added.map_err(|error| self.write_error(error))?.log_id));
         if wait { self.wait_for_member(node, entry).await } else { Ok(()) }
@@ -245,7 +246,7 @@ impl Group {
         }
     }
 
-    /// Changes the voters. Former voters become learners, except those in `removed`, which are no members any more.
+    /// Changes the voters. Former voters become learners, and the nodes in `removed` leave the group.
     ///
     /// # Errors
     /// As [`propose`](Self::propose), or during another change of members.
@@ -261,10 +262,10 @@ impl Group {
         Ok(())
     }
 
-    /// Takes the second step of a change of voters, from both sets to the new one, if the leader that began it has not.
+    /// Completes a membership change that an earlier leader left in joint consensus.
     ///
     /// # Errors
-    /// As [`propose`](Self::propose), or while the first step is not committed.
+    /// As [`propose`](Self::propose), or while the joint configuration is not committed.
     pub async fn finish_change_of_voters(&self) -> Result<(), GroupError> {
         let changed = self.raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await;
         changed.map(drop).map_err(|error| self.write_error(error))
@@ -280,7 +281,7 @@ impl Group {
         if !self.leads() || leadership.leader == Some(to) {
             return Ok(());
         }
-        // Others may have elected a leader that this node has not heard of. What follows would depose it.
+        // Confirm the leadership first: if a new leader was already elected, the steps below would depose it.
         if !matches!(task::timeout(self.disk_pace.election_time(), self.read_index()).await, Ok(Ok(_))) {
             return Ok(());
         }
@@ -295,7 +296,8 @@ impl Group {
         Ok(())
     }
 
-    /// Whether a later term than `term` gets a leader before a transfer takes too long. The disks may turn out to be slow meanwhile.
+    /// Waits for a leader in a term after `term`. Returns false after the transfer timeout, which grows if the disks
+    /// slow down during the wait.
     async fn has_leader_after(&self, term: u64) -> bool {
         let begin = Types::now();
         loop {
@@ -317,12 +319,12 @@ impl Group {
         }
     }
 
-    /// Gives the vote for `term` to no node, and campaigns in the next term as after a transfer of leadership. Members
-    /// vote at once then; otherwise they would wait for the former leader until their election timeout. The vote names
-    /// no existing node, because that node could count it.
+    /// Casts a dummy vote in `term`, and campaigns in the next term as if leadership had been transferred. Members then
+    /// vote at once instead of waiting for their election timeout. The dummy vote names no real node, which could
+    /// otherwise count it.
     async fn campaign_after(&self, term: u64) -> Result<(), GroupError> {
-        let beyond = EntryId { term: u64::MAX, index: u64::MAX };
-        let mut request = VoteRequest::new(RaftVote::new(term, NO_NODE), log_id_of(beyond));
+        let max_entry = EntryId { term: u64::MAX, index: u64::MAX };
+        let mut request = VoteRequest::new(RaftVote::new(term, NO_NODE), log_id_of(max_entry));
         request.leadership_transfer = true;
         let answer = self.raft.vote(request).await.map_err(|error| self.refused(error))?;
         if !answer.vote_granted {
@@ -341,7 +343,7 @@ impl Group {
         let (vote, now) = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
-            (metrics.vote, Leadership::of(&metrics))
+            (metrics.vote, Leadership::from_metrics(&metrics))
         };
         if now != leadership || self.leads() {
             return Ok(());
@@ -357,7 +359,7 @@ impl Group {
         started.map_err(|error| self.refused(error))
     }
 
-    /// Starts an election at once if this node is the only voter, since there is nobody to wait for.
+    /// Starts an election at once if this node is the only voter.
     ///
     /// # Errors
     /// When the group has stopped.
@@ -371,8 +373,8 @@ impl Group {
         Ok(())
     }
 
-    /// The read index: all entries up to it that a client may know of are committed. Asks a majority whether this node
-    /// still leads.
+    /// Returns the Raft read index, which covers every commit that a client may have observed. Confirms the leadership
+    /// with a majority first.
     ///
     /// # Errors
     /// When this node does not lead, or no majority answers.
@@ -389,7 +391,7 @@ impl Group {
         }
     }
 
-    /// The leader as far as this node knows; it may be another one by now.
+    /// The leader as far as this node knows, which may be stale.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.raft.server_metrics().borrow_watched().current_leader.map(NodeId)
@@ -418,7 +420,7 @@ impl Group {
         (metrics.current_term, last, entry_id_of(metrics.last_applied).index)
     }
 
-    /// As the leader: the members without the newest entry, each with the last index that it has.
+    /// As the leader: the members that lack the newest entry, each with its last replicated index.
     #[must_use]
     pub fn lagging_followers(&self) -> Vec<(NodeId, u64)> {
         let metrics = self.raft.metrics();
@@ -432,13 +434,13 @@ impl Group {
     /// The members of the group.
     #[must_use]
     pub fn members(&self) -> Members {
-        Members::of(&self.raft.server_metrics().borrow_watched().membership_config)
+        Members::from_stored(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 
     /// The term and its leader, as far as this node knows.
     #[must_use]
     pub fn leadership(&self) -> Leadership {
-        Leadership::of(&self.raft.server_metrics().borrow_watched())
+        Leadership::from_metrics(&self.raft.server_metrics().borrow_watched())
     }
 
     /// Waits until the leadership differs from `known`, and returns it. Never returns if the group stops.
@@ -446,7 +448,7 @@ impl Group {
         // The other metrics change with every entry.
         let mut metrics = self.raft.server_metrics();
         loop {
-            let leadership = Leadership::of(&metrics.borrow_and_update());
+            let leadership = Leadership::from_metrics(&metrics.borrow_and_update());
             if leadership != known {
                 return leadership;
             }
@@ -456,9 +458,10 @@ impl Group {
         }
     }
 
-    /// Drops log entries that the tables contain, except the newest and those that members are catching up with. With `up_to`,
-    /// the newest do not stay up to that index: if the tables lack them, a checkpoint is requested. A later call drops the
-    /// entries of a new checkpoint.
+    /// Purges checkpointed log entries, except the newest and any that a member needs to catch up.
+    ///
+    /// With `up_to`, even the newest entries are purged up to that index. If they are not checkpointed yet, this
+    /// requests a checkpoint, and a later call purges them.
     ///
     /// # Errors
     /// When the group has stopped.
@@ -476,17 +479,18 @@ impl Group {
             trigger.snapshot().await.map_err(|error| self.refused(error))?;
         }
         let members = members.into_iter().map(|(node, matched)| (NodeId(node), entry_id_of(matched).index));
-        match self.kept_log.last_unneeded(checkpointed, up_to, members).checked_sub(1) {
+        match self.kept_log.last_purgeable(checkpointed, up_to, members).checked_sub(1) {
             Some(last) => trigger.purge_log(last).await.map_err(|error| self.refused(error)),
             None => Ok(()),
         }
     }
 
-    /// The error that has ended this group. It handles nothing any more.
+    /// The fatal error that stopped this group, if any.
     #[must_use]
     pub fn fatal_error(&self) -> Option<String> {
         let mut metrics = self.raft.metrics();
-        // A task that panics says nothing, and drops its end of the channel. The first answer may be a change.
+        // A panicking task reports no error and only drops its sender. Poll twice, because the first result may be a
+        // pending change.
         let is_closed = (0..2).any(|_| matches!(metrics.changed().now_or_never(), Some(Err(_))));
         match &metrics.borrow_watched().running_state {
             Ok(()) if is_closed => Some(format!("Raft group {} panicked", self.id)),
@@ -495,19 +499,19 @@ impl Group {
         }
     }
 
-    /// Has the task of the group panic.
+    /// Makes the group's task panic.
     #[cfg(test)]
     pub(crate) async fn panic(&self) {
-        let _: Result<(), _> = self.raft.with_raft_state(|_| panic!("as the test wants it")).await;
+        let _: Result<(), _> = self.raft.with_raft_state(|_| panic!("panic requested by the test")).await;
     }
 
     /// Stops the group on this node.
     pub async fn stop(&self) {
-        // It may have stopped by itself.
+        // The group may have stopped already.
         let _ = self.raft.shutdown().await;
     }
 
-    /// Answers another member.
+    /// Handles a Raft request from another member.
     pub(super) async fn handle(&self, kind: RaftRpc, payload: Bytes) -> Result<Bytes, RemoteError> {
         match kind {
             RaftRpc::Append => {
@@ -536,9 +540,10 @@ impl Group {
         }
     }
 
-    /// A leader that campaigns for a later term has restarted, so this node stops waiting for it. Otherwise openraft would refuse
-    /// the leader's pre-vote to protect that same leader, for a whole election timeout. No other node may be able to campaign, as
-    /// when the followers have not yet learned that they are voters.
+    /// Stops waiting for the known leader if it campaigns for a later term, which means that it has restarted.
+    ///
+    /// Otherwise openraft would reject that pre-vote for a whole election timeout, to protect the same leader. It may
+    /// be the only possible candidate, for example if the followers have not yet learned that they are voters.
     async fn release_former_leader(&self, request: &VoteRequest<Types>) -> Result<(), Fatal<Types>> {
         let (known, candidate) = (self.raft.server_metrics().borrow_watched().vote, request.vote.leader_id);
         if known.committed && known.leader_id.voted_for == candidate.voted_for && known.leader_id.term < candidate.term
@@ -548,14 +553,14 @@ impl Group {
         Ok(())
     }
 
-    /// Answers a request for a vote. A candidate that knows the leader to be dead has voted for itself, and cannot win
-    /// if its log is older than this voter's. So this voter starts the next election itself, unless it is the leader that the
-    /// others have given up.
+    /// Handles a vote request. A candidate that knows the leader to be dead has voted for itself, but cannot get this
+    /// vote if its log is older. This voter then starts the next election itself, unless it is the leader being
+    /// replaced.
     async fn vote(&self, request: VoteRequest<Types>) -> Result<VoteResponse<Types>, RaftError<Types>> {
-        let (is_sure, term, last) = (request.leadership_transfer, request.vote.leader_id.term, request.last_log_id);
+        let (is_forced, term, last) = (request.leadership_transfer, request.vote.leader_id.term, request.last_log_id);
         let answer = self.raft.vote(request).await?;
-        let has_less = is_sure && !answer.vote_granted && last < answer.last_log_id;
-        if has_less
+        let has_older_log = is_forced && !answer.vote_granted && last < answer.last_log_id;
+        if has_older_log
             && !self.leads()
             && self.leadership().term < term
             && self.members().voters.contains(&self.node.0)

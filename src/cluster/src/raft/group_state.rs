@@ -1,24 +1,23 @@
-//! What a member knows of the term and the commits of its group, so that others can find out the read index without a round of
-//! heartbeats for each group.
+//! A member's term and commit index, from which other nodes derive the read index without a heartbeat round per group.
 
 use super::group::Group;
 use super::types::{decode_vote, entry_id_of, vote};
 use nightjar_store::EntryId;
 use openraft::type_config::async_runtime::WatchReceiver as _;
 
-/// What a member of a group knows of it.
+/// One member's view of its group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
-    /// The newest term in which it has voted or followed: it answers no leader of an earlier one any more.
+    /// The latest term in which the member has voted or followed a leader. It rejects leaders of earlier terms.
     pub term: u64,
-    /// The last index that is committed, if it leads the group in this term and has committed anything in it; else 0.
+    /// The commit index, if the member leads in this term and has committed an entry in it. Otherwise 0.
     pub committed: u64,
-    /// As such a leader: the entry with the members of the group.
+    /// The ID of the current membership entry. Set only if `committed` is.
     pub members: EntryId,
 }
 
 impl Group {
-    /// What this node knows of the group.
+    /// This node's view of the group.
     pub async fn state(&self) -> GroupState {
         if self.leads() {
             let node = self.node.0;
@@ -39,12 +38,12 @@ impl Group {
     /// The newest term in which this node has voted or followed, as [`GroupState::term`].
     #[must_use]
     pub fn voted_term(&self) -> u64 {
-        // The vote in the log, which is written before any answer: openraft's metrics may be older.
+        // Read the vote from the log, where it is written before any response. openraft's metrics may be stale.
         let vote = self.log.state().vote.and_then(|vote| decode_vote(&vote).ok());
         vote.map_or(0, |vote| vote.leader_id.term)
     }
 
-    /// The entry with the members of the group, as far as this node knows.
+    /// The ID of the latest membership entry that this node knows.
     #[must_use]
     pub fn members_entry(&self) -> EntryId {
         entry_id_of(*self.raft.server_metrics().borrow_watched().membership_config.log_id())

@@ -20,7 +20,7 @@ pub struct GroupsConfig {
     pub store: Store,
     /// Applies entries to the store.
     pub applier: Arc<Mutex<Applier>>,
-    /// Is called for committed entries.
+    /// The handler for committed entries.
     pub apply_handler: Arc<dyn ApplyHandler>,
     /// Calls the other nodes.
     pub rpc_client: Arc<dyn RpcClient>,
@@ -38,13 +38,13 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// Starts the groups with what the journal has of them.
+    /// Starts all groups from their state in the journal.
     ///
     /// # Errors
-    /// When a group cannot start from that.
+    /// Fails if a group cannot start.
     pub async fn start(config: GroupsConfig) -> Result<Self, GroupError> {
         let node = NodeId(config.store.node());
-        // A power cut may take what was not synced yet. The node then gets it from the leader again.
+        // A power failure may lose unsynced entries, which the leader then sends again.
         let may_lose_entries = config.store.durability() != Durability::Sync;
         let [for_shards, for_control] =
             [config.shard_timing, config.control_timing].map(|timing| raft_config(timing, may_lose_entries));
@@ -58,7 +58,7 @@ impl Groups {
         Ok(Self { groups, up_nodes, disk_pace })
     }
 
-    /// Sets the nodes that are up. The log is kept for those that are catching up with it.
+    /// Sets the nodes that are up. Log entries are retained for any of them that are catching up.
     pub fn set_up_nodes(&self, nodes: BTreeSet<NodeId>) {
         *self.up_nodes.lock() = nodes;
     }
@@ -70,22 +70,22 @@ impl Groups {
         }
     }
 
-    /// The time for a sync, if the disks are slow.
+    /// The sync time of the slowest disk, if it counts as slow.
     pub(crate) fn slow_sync(&self) -> Option<Duration> {
         self.disk_pace.slow_sync()
     }
 
-    /// The time in which two members have written something, one after the other.
+    /// The time allowed for two members to write an entry, one after the other.
     pub(crate) fn write_time(&self) -> Duration {
         self.disk_pace.write_time()
     }
 
-    /// The time that an election takes at most if no node fails meanwhile.
+    /// The time allowed for an election in which no node fails.
     pub(crate) fn election_time(&self) -> Duration {
         self.disk_pace.election_time()
     }
 
-    /// The same for a transfer of leadership.
+    /// The time allowed for a leadership transfer.
     pub(crate) fn transfer_time(&self) -> Duration {
         self.disk_pace.transfer_time()
     }
@@ -112,7 +112,7 @@ impl Groups {
         self.groups.iter()
     }
 
-    /// Answers another member of a group.
+    /// Handles a Raft request from another member of `group`.
     ///
     /// # Errors
     /// When there is no such group, the request cannot be understood, or the group has stopped.

@@ -1,4 +1,4 @@
-//! How much of a group's log is kept for members that lack it.
+//! Log retention for members that lag.
 
 use crate::raft::snapshot_sender::SnapshotOffers;
 use crate::safeguard::Safeguard;
@@ -10,22 +10,22 @@ use std::sync::Arc;
 
 /// Decides which entries may be dropped.
 ///
-/// The newest ones stay in any case. Older ones stay as long as they are behind a snapshot that is being sent, or a member
-/// that is up is catching up with them: it would need a snapshot otherwise, and the next one after that. The store limits
-/// this: see [`GroupLog::too_long_up_to`].
-pub(super) struct KeptLog {
+/// The newest entries are always kept. Older entries are kept if they follow a snapshot that is being sent, or if a
+/// running member needs them to catch up. Otherwise that member would need one snapshot after another. The store limits
+/// retention: see [`GroupLog::too_long_up_to`].
+pub(super) struct LogRetention {
     pub(super) log: GroupLog,
-    /// The number of entries that stay in any case.
+    /// The number of newest entries that are always kept.
     pub(super) newest_entries: u64,
     pub(super) snapshot_offers: Arc<SnapshotOffers>,
     /// The nodes that are up. Shared by all groups.
     pub(super) up_nodes: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
-impl KeptLog {
-    /// The last entry that may be dropped, if the tables contain all up to `checkpointed`. With `up_to`, entries up to that
-    /// index need not stay for being new. `members` have the log up to these indexes.
-    pub(super) fn last_unneeded(
+impl LogRetention {
+    /// The last index that may be purged, given a checkpoint at `checkpointed`. Entries up to `up_to` are not kept
+    /// merely for being recent. `members` has each member's last replicated index.
+    pub(super) fn last_purgeable(
         &self,
         checkpointed: u64,
         up_to: Option<u64>,
@@ -33,7 +33,7 @@ impl KeptLog {
     ) -> u64 {
         let unneeded = checkpointed.saturating_sub(self.newest_entries).max(up_to.unwrap_or(0));
         let purged = self.log.state().purged.index;
-        // Those that lack what was dropped get a snapshot.
+        // Members that need already purged entries get a snapshot instead.
         let catching_up = {
             let up_nodes = self.up_nodes.lock();
             members.filter(|(node, index)| *index >= purged && up_nodes.contains(node)).map(|(_, index)| index).min()

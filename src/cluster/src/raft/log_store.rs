@@ -20,7 +20,7 @@ const READ_CHUNK_BYTES: usize = 1 << 20;
 pub(super) struct LogStore(pub(super) GroupLog);
 
 impl LogStore {
-    /// The entries in `from..to`, in openraft's indexes, as far as the log has them.
+    /// Reads the entries in `from..to` that the log still has. The range uses openraft's indexes.
     async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
         loop {
             let state = self.0.state();
@@ -33,7 +33,7 @@ impl LogStore {
                 None => {
                     let log = self.0.clone();
                     match task::blocking("log", move || log.read(from, to, max_bytes)).await? {
-                        // The first ones were purged meanwhile.
+                        // The first entries were purged in the meantime.
                         Err(error) if error.kind() == io::ErrorKind::NotFound && self.0.state().first > from => {
                             continue;
                         }

@@ -3,7 +3,7 @@
 use super::types::StoredMembers;
 use std::collections::BTreeSet;
 
-/// The members of a group, as its log has them.
+/// The membership of a group, according to its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     /// The voters; during a change, those of both sets.
@@ -12,12 +12,12 @@ pub struct Members {
     pub learners: BTreeSet<u64>,
     /// Whether the voters are being changed.
     pub is_joint: bool,
-    /// The sets of voters that each have to agree: two during a change.
+    /// The voter sets that each need a majority: two during joint consensus, otherwise one.
     pub(crate) voter_sets: Vec<BTreeSet<u64>>,
 }
 
 impl Members {
-    pub(super) fn of(stored: &StoredMembers) -> Self {
+    pub(super) fn from_stored(stored: &StoredMembers) -> Self {
         let members = stored.membership();
         Self {
             voters: members.voter_ids().collect(),

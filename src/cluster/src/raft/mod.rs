@@ -2,16 +2,16 @@
 //!
 //! | file | what it does |
 //! | --- | --- |
-//! | `groups`, `group`, `group_state` | all groups of this node; one of them; what it knows of its term |
+//! | `groups`, `group`, `group_state` | all groups of this node; one group; a member's term and commit index |
 //! | `log_store` | a group's log, in the journal that all groups share |
 //! | `state_machine` | applies committed entries |
 //! | `snapshot_sender`, `snapshot_receiver` | give a member that is too far behind the whole state |
 //! | `network`, `codec`, `commit_notices` | requests between members, and their encoding |
-//! | `append_pipeline`, `append_pace` | entries for a member, as fast as its disk and the link allow |
+//! | `append_pipeline`, `append_pace` | send entries as fast as a follower's disk and link allow |
 //! | `runtime` | openraft's tasks and random numbers |
 //! | `timing` | heartbeats and elections |
-//! | `kept_log` | how much log is kept for members that lack it |
-//! | `types`, `members` | openraft's types as they are used here, and as bytes |
+//! | `kept_log` | log retention for members that lag |
+//! | `types`, `members` | openraft's type configuration and its encodings; group membership |
 
 mod append_pace;
 mod append_pipeline;
@@ -34,7 +34,7 @@ mod tests;
 mod timing;
 mod types;
 
-/// The first state of a group that a standalone node with data starts a cluster with.
+/// The initial state of each group when a standalone node with data founds a cluster.
 #[must_use]
 pub fn initial_state(node: nightjar_base::NodeId) -> nightjar_store::InitialGroupState {
     types::initial_state(node.0)

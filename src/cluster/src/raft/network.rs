@@ -27,8 +27,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest wait for the answer to an append where disks are fast. Groups with few heartbeats would allow far more time, during
-/// which a lost request would block replication.
+/// The maximum append timeout on fast disks. openraft would allow far longer in groups with rare heartbeats, and a lost
+/// request would block replication for that long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Creates the clients for the members of a group.
@@ -93,7 +93,8 @@ pub(super) enum PeerError {
     Call(#[from] CallError),
     #[error(transparent)]
     Malformed(#[from] RaftDecodeError),
-    /// The member refused a request that was sent before the one in front of it was answered. That says nothing of its log.
+    /// The member rejected a pipelined request, which may have overtaken the previous one. This does not prove a log
+    /// conflict.
     #[error("a request arrived out of order")]
     Overtaken,
 }
@@ -129,12 +130,12 @@ impl RaftPeer {
         self.rpc_client.call(self.to, class, request, timeout)
     }
 
-    /// The time for an answer to an append, which also waits for entries that the member is writing.
+    /// The timeout for an append, which also waits for the member's writes in progress.
     fn answer_timeout(&self, option: &RPCOption) -> Duration {
         option.soft_ttl().min(REQUEST_TIMEOUT).max(self.disk_pace.write_time())
     }
 
-    /// The time for a sync, if the disks are slow and publishers wait for this group.
+    /// The sync time, if the disks are slow and this is a shard group, which publishers wait for.
     pub(super) fn slow_sync(&self) -> Option<Duration> {
         self.disk_pace.slow_sync().filter(|_| self.is_shard)
     }
@@ -179,7 +180,7 @@ impl RaftPeer {
 impl RaftNetworkV2<Types> for RaftPeer {
     type SnapshotData = SnapshotData;
 
-    /// Sends a heartbeat. Entries go by [`Self::stream_append`].
+    /// Sends a heartbeat. Entries are sent by [`Self::stream_append`].
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
@@ -200,7 +201,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
                 ClusterRequest::Raft(RaftRpc::Append).to_group(group, codec::encode_append(notice)),
             );
         };
-        let input = commit_notices::divert(input, self.proposers.of(to).subscribe(), send_notice);
+        let input = commit_notices::divert(input, self.proposers.for_node(to).subscribe(), send_notice);
         let timeout = self.answer_timeout(&option);
         Box::pin(async move { Ok(append_pipeline::send(self, input, timeout)) })
     }

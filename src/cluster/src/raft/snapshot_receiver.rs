@@ -1,11 +1,11 @@
-//! Receives snapshots, one transfer at a time. To write or install one may take longer than any caller waits for an answer.
+//! Receives snapshots, one transfer at a time. Writing or installing one may outlast the sender's request timeout.
 //!
 //! ```text
 //! begin ─► transfer n          drops an unfinished transfer, once its last message is handled
 //! chunk (n, 0), (n, 1), …      refused if it belongs to another transfer or is beyond the window
 //! end   (n, count)             answers when the snapshot is installed
 //! ```
-//! A message may come again, since its answer may be lost with a link. It is answered when it is handled, once.
+//! The sender repeats a message whose response was lost. Each message is handled once, and answered after that.
 
 use crate::raft::codec;
 use crate::raft::codec::ChunkId;
@@ -30,7 +30,7 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 /// How many chunks a sender may have in flight. The answer to `begin` announces it, because older releases need 1.
 const WINDOW: u8 = 16;
 
-/// The answer to the last message, once it is handled.
+/// The response to the latest message, available once that message is handled.
 type LastAnswer = watch::Receiver<Option<Result<Bytes, RemoteError>>>;
 
 #[derive(Default)]
@@ -40,11 +40,11 @@ enum TransferState {
     Receiving {
         /// The chunk that must come next.
         next: ChunkId,
-        /// The chunks that have overtaken it.
-        early: BTreeMap<u32, Bytes>,
-        /// Empty once a chunk could not be written.
+        /// Chunks that arrived before `next`.
+        out_of_order: BTreeMap<u32, Bytes>,
+        /// `None` after a failed write.
         writer: Arc<parking_lot::Mutex<Option<SnapshotWriter>>>,
-        /// The answer to the chunk before.
+        /// The response to the previous chunk.
         last: Option<LastAnswer>,
     },
     Installing {
@@ -94,7 +94,7 @@ impl SnapshotReceiver {
         let next = ChunkId { transfer: entropy::u64(), number: 0 };
         *state = TransferState::Receiving {
             next,
-            early: BTreeMap::new(),
+            out_of_order: BTreeMap::new(),
             writer: Arc::new(parking_lot::Mutex::new(Some(writer))),
             last: None,
         };
@@ -122,19 +122,19 @@ impl SnapshotReceiver {
         let answer = match &mut *self.state.lock().await {
             TransferState::Receiving { next, .. } if next.transfer != id.transfer => return Err(no_snapshot()),
             TransferState::Receiving { next, last: Some(last), .. } if id.number < next.number => last.clone(),
-            TransferState::Receiving { next, early, .. }
+            TransferState::Receiving { next, out_of_order, .. }
                 if (1..WINDOW.into()).contains(&id.number.wrapping_sub(next.number)) =>
             {
-                // The answer to the missing chunk covers this one too, and the sender waits for that.
-                early.insert(id.number, rows);
+                // The response to the missing chunk also covers this one, and the sender waits for that response.
+                out_of_order.insert(id.number, rows);
                 return Ok(Bytes::new());
             }
-            TransferState::Receiving { next, early, writer, last } if *next == id => {
-                let following = (id.number + 1..).map_while(|number| early.remove(&number));
+            TransferState::Receiving { next, out_of_order, writer, last } if *next == id => {
+                let following = (id.number + 1..).map_while(|number| out_of_order.remove(&number));
                 let chunks: Vec<Bytes> = std::iter::once(rows).chain(following).inspect(|_| next.number += 1).collect();
                 let writer = Arc::clone(writer);
                 let previous = last.take();
-                last.insert(answer_later(async move {
+                last.insert(spawn_response(async move {
                     if let Some(previous) = previous {
                         wait_for(previous).await?;
                     }
@@ -177,14 +177,17 @@ impl SnapshotReceiver {
     fn install(&self, head: Bytes, writer: SnapshotWriter) -> Result<LastAnswer, RemoteError> {
         let (vote, meta) = codec::decode_snapshot(head).map_err(malformed)?;
         let raft = self.raft.clone();
-        Ok(answer_later(async move {
+        Ok(spawn_response(async move {
             let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(writer) };
             let mut answer = raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
-            // openraft answers at once if the log has what the snapshot has, though that may not be on the disk yet. The leader
-            // would count on entries that a crash takes back. An append, even of nothing, is answered when they are there.
-            let nothing = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+            // If the log already has the snapshot's entries, openraft responds at once, although they may not be
+            // synced. The leader would then rely on entries that a crash can lose. An empty append completes only after
+            // the sync.
+            let empty_append =
+                AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
             if Safeguard::SyncLogForSnapshot.is_on()
-                && let AppendEntriesResponse::HigherVote(later) = raft.append_entries(nothing).await.map_err(stopped)?
+                && let AppendEntriesResponse::HigherVote(later) =
+                    raft.append_entries(empty_append).await.map_err(stopped)?
             {
                 answer.vote = later;
             }
@@ -193,11 +196,11 @@ impl SnapshotReceiver {
     }
 }
 
-/// Runs `work` in a task of its own, which completes even if the caller gives up.
-fn answer_later(work: impl Future<Output = Result<Bytes, RemoteError>> + Send + 'static) -> LastAnswer {
+/// Runs `work` in its own task, so that it completes even if the caller is cancelled.
+fn spawn_response(work: impl Future<Output = Result<Bytes, RemoteError>> + Send + 'static) -> LastAnswer {
     let (sender, result) = watch::channel(None);
     drop(task::spawn(async move {
-        // The caller may have given up.
+        // The caller may have been cancelled.
         let _ = sender.send(Some(work.await));
     }));
     result

@@ -1,10 +1,9 @@
 //! Sends snapshots of a group to members that are too far behind.
 //!
-//! ```text
-//! offer: the log behind it stays ─► the member answers ─► rows copied, once for all members ─► chunks ─► installed
-//!                                          ▲                                                     │
-//!                                          └─────── link lost: goes on with the next chunk ──────┘
-//! ```
+//! 1. The leader offers a snapshot, and retains the log entries that follow it.
+//! 2. When a member responds, the rows are copied, once for all members.
+//! 3. The copy is sent in chunks. After a lost connection, the transfer resumes with the next chunk.
+//! 4. The member installs the snapshot.
 
 use crate::raft::codec::{self, ChunkId};
 use crate::raft::snapshot_window::Window;
@@ -28,34 +27,34 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The time for an answer. A chunk is sent again after it, and then waits for longer: several groups may share a slow link.
-/// An installation goes on meanwhile, and is asked for again.
+/// The timeout for one request. A chunk is then resent with a longer timeout, because several groups may share a slow
+/// link. An installation continues, and the sender polls it again.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CHUNK_TIMEOUT: Duration = Duration::from_secs(80);
-/// The time after which an installation has failed, and so much more for each of its chunks.
+/// The base timeout for an installation. `INSTALL_TIMEOUT_PER_CHUNK` is added for each chunk.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 const INSTALL_TIMEOUT_PER_CHUNK: Duration = Duration::from_millis(100);
-/// The pause after a copy could not be made, mostly because there is no disk space for it.
+/// The delay after a failed copy, which usually means that the disk is full.
 const COPY_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// How long a copy is kept that no transfer uses: the link may be back soon, or the leader may not know yet that the member
-/// has it.
-const KEPT_FOR: Duration = Duration::from_secs(30);
+/// How long an unused copy is kept. The link may recover soon, or the leader may not know yet that the member has
+/// installed the snapshot.
+const COPY_RETENTION: Duration = Duration::from_secs(30);
 
-/// A copy that is made once, however many wait for it.
+/// A snapshot copy that is created once and shared by all waiters.
 type SharedCopy = Shared<BoxFuture<'static, Result<Arc<SnapshotCopy>, Arc<io::Error>>>>;
 
-/// A snapshot that members can get. While it is offered, the log keeps the entries behind it.
+/// A snapshot that is available to members. While it is offered, the log retains the entries that follow it.
 pub(super) struct SnapshotOffer {
     group: ShardId,
     store: Store,
-    /// What the snapshot contains at least.
+    /// The applied state when the offer was created. The snapshot may be newer.
     state: AppliedState,
     copy: Mutex<Option<SharedCopy>>,
-    /// The next chunk of each member that has begun to receive the copy, and how many it accepts at a time.
+    /// The next chunk and the window limit of each member that is receiving the copy.
     transfers: Mutex<BTreeMap<NodeId, (ChunkId, u8)>>,
     last_used: Mutex<InstantOf<Types>>,
-    /// The log behind it is gone.
-    is_over: AtomicBool,
+    /// Set when the offer has ended, so the log entries after the snapshot may be purged.
+    is_withdrawn: AtomicBool,
 }
 
 /// Why a snapshot was not sent.
@@ -66,7 +65,7 @@ pub(super) enum SendError {
     #[error("the snapshot cannot be read: {0}")]
     Read(Arc<io::Error>),
     #[error("the log entries after the snapshot were purged")]
-    Over,
+    Withdrawn,
     #[error("the response is for an earlier term")]
     Outdated,
 }
@@ -82,39 +81,39 @@ impl From<io::Error> for SendError {
 pub(super) struct SnapshotOffers(Mutex<Option<Arc<SnapshotOffer>>>);
 
 impl SnapshotOffers {
-    /// The current offer if there is a copy already, or a new one as of the newest checkpoint.
+    /// Returns the current offer if it has a usable copy, or else a new offer at the newest checkpoint.
     pub(super) fn offer(&self, store: &Store, group: ShardId) -> Arc<SnapshotOffer> {
         let mut current = self.0.lock();
-        // This node may have led before, and dropped its log for a snapshot of another leader since.
+        // The offer may date from an earlier term, and another leader's snapshot may have replaced the log since.
         let purged = store.group_log(group).state().purged.index;
-        let is_useful = |offer: &&Arc<SnapshotOffer>| offer.is_kept() && purged <= offer.state.point.index;
+        let is_useful = |offer: &&Arc<SnapshotOffer>| offer.has_live_copy() && purged <= offer.state.point.index;
         if let Some(offer) = current.as_ref().filter(is_useful) {
             return Arc::clone(offer);
         }
         let offer = SnapshotOffer::new(store, group);
         if let Some(replaced) = current.replace(Arc::clone(&offer)) {
-            replaced.is_over.store(true, Ordering::Relaxed);
+            replaced.is_withdrawn.store(true, Ordering::Relaxed);
         }
         offer
     }
 
-    /// The last entry that the offered snapshot has for certain: the log has to keep those behind it.
+    /// The last index that the offered snapshot is sure to contain. The log must retain all later entries.
     pub(super) fn offered_index(&self) -> Option<u64> {
         let mut current = self.0.lock();
-        current.take_if(|offer| !offer.is_kept() && Arc::strong_count(offer) == 1);
+        current.take_if(|offer| !offer.has_live_copy() && Arc::strong_count(offer) == 1);
         current.as_ref().map(|offer| offer.state.point.index)
     }
 
-    /// Ends the offer, because the log behind it has become too long.
+    /// Ends the offer, because the log retained for it has grown too long.
     pub(super) fn end(&self) {
         if let Some(offer) = self.0.lock().take() {
-            offer.is_over.store(true, Ordering::Relaxed);
+            offer.is_withdrawn.store(true, Ordering::Relaxed);
         }
     }
 }
 
 impl SnapshotOffer {
-    /// An offer as of the newest checkpoint.
+    /// Creates an offer at the newest checkpoint.
     pub(super) fn new(store: &Store, group: ShardId) -> Arc<Self> {
         Arc::new(Self {
             group,
@@ -123,29 +122,29 @@ impl SnapshotOffer {
             copy: Mutex::default(),
             transfers: Mutex::default(),
             last_used: Mutex::new(Types::now()),
-            is_over: AtomicBool::new(false),
+            is_withdrawn: AtomicBool::new(false),
         })
     }
 
-    /// What the snapshot contains at least.
+    /// The applied state when the offer was created. The snapshot may be newer.
     pub(super) fn state(&self) -> &AppliedState {
         &self.state
     }
 
-    /// Whether there is a copy that members get, or will soon ask for.
-    fn is_kept(self: &Arc<Self>) -> bool {
+    /// Whether a copy exists and is in use or was used recently.
+    fn has_live_copy(self: &Arc<Self>) -> bool {
         let has_copy = self.copy.lock().as_ref().is_some_and(|copy| !matches!(copy.peek(), Some(Err(_))));
-        has_copy && (Arc::strong_count(self) > 1 || self.last_used.lock().elapsed() < KEPT_FOR)
+        has_copy && (Arc::strong_count(self) > 1 || self.last_used.lock().elapsed() < COPY_RETENTION)
     }
 
-    /// The copy, which the first caller has made.
+    /// Returns the copy. The first call creates it.
     pub(super) async fn copy(&self) -> Result<Arc<SnapshotCopy>, Arc<io::Error>> {
         let copy = {
             let mut copy = self.copy.lock();
             copy.get_or_insert_with(|| {
                 let (store, group) = (self.store.clone(), self.group);
-                let made = task::blocking("snapshot", move || store.copy_snapshot(group).map(Arc::new));
-                made.map(|made| made.and_then(|made| made).map_err(Arc::new)).boxed().shared()
+                let created = task::blocking("snapshot", move || store.copy_snapshot(group).map(Arc::new));
+                created.map(|created| created.and_then(|created| created).map_err(Arc::new)).boxed().shared()
             })
             .clone()
         };
@@ -166,13 +165,13 @@ impl SnapshotOffer {
     {
         let known = self.transfers.lock().get(&to).copied();
         if known.is_none() {
-            // Nothing is copied for a member that cannot be reached.
-            let nothing = ChunkId { transfer: 0, number: 0 }.prefix(&[]);
-            let answer = call(RaftRpc::SnapshotChunk, nothing, ANSWER_TIMEOUT).await;
+            // Check that the member is reachable before creating a copy for it.
+            let empty_chunk = ChunkId { transfer: 0, number: 0 }.prefix(&[]);
+            let answer = call(RaftRpc::SnapshotChunk, empty_chunk, ANSWER_TIMEOUT).await;
             answer.map(drop).or_else(|error| if has_no_transfer(&error) { Ok(()) } else { Err(error) })?;
         }
-        if self.is_over.load(Ordering::Relaxed) {
-            return Err(SendError::Over);
+        if self.is_withdrawn.load(Ordering::Relaxed) {
+            return Err(SendError::Withdrawn);
         }
         let copy = match self.copy().await {
             Ok(copy) => copy,
@@ -190,8 +189,8 @@ impl SnapshotOffer {
         let mut window = Window::new(limit);
         let mut in_flight = FuturesOrdered::new();
         loop {
-            if self.is_over.load(Ordering::Relaxed) {
-                return Err(SendError::Over);
+            if self.is_withdrawn.load(Ordering::Relaxed) {
+                return Err(SendError::Withdrawn);
             }
             while in_flight.len() < window.size() {
                 let id = ChunkId { number: next.number + in_flight.len() as u32, ..next };
@@ -206,7 +205,7 @@ impl SnapshotOffer {
         let installed = async {
             loop {
                 match call(RaftRpc::SnapshotEnd, next.prefix(&head), ANSWER_TIMEOUT).await {
-                    // The installation goes on, or a message was lost: ask again.
+                    // The installation is still running, or a message was lost. Poll again.
                     Err(CallError::TimedOut) => {}
                     answer => return answer,
                 }
@@ -218,8 +217,8 @@ impl SnapshotOffer {
         let answer = answer.map_err(|error| self.failed(to, error))?;
         let answer = codec::decode_snapshot_response(answer).map_err(io::Error::other)?;
         if answer.vote != *vote {
-            // The member has refused the snapshot, or may have. It repeats that answer for this transfer, and when this node leads
-            // again, openraft takes every vote but a later one for success.
+            // The member may have rejected the snapshot, and would repeat that response for this transfer. Forget the
+            // transfer: if this node leads again, openraft treats any vote except a later one as success.
             self.transfers.lock().remove(&to);
         }
         if answer.vote >= *vote { Ok(answer) } else { Err(SendError::Outdated) }
@@ -258,7 +257,8 @@ impl SnapshotOffer {
         Ok(transfer)
     }
 
-    /// A member that does not know the transfer, or could not write it, begins anew the next time.
+    /// Handles a failed call. If the member does not know the transfer or could not write it, the next attempt starts
+    /// over.
     fn failed(&self, to: NodeId, error: CallError) -> SendError {
         if matches!(error, CallError::Refused(_)) {
             self.transfers.lock().remove(&to);

@@ -1,5 +1,5 @@
-//! How many chunks of a snapshot are in flight. The window grows while that adds no delay, so that a distant link is used
-//! fully, and chunks do not queue up in front of heartbeats on a slow one.
+//! Flow control for snapshot chunks. The window grows while that adds no delay, so a high-latency link is fully used,
+//! and chunks do not queue ahead of heartbeats on a slow link.
 
 use crate::raft::timing::MIN_HEARTBEAT;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(super) struct Window {
     size: usize,
-    /// What the receiver accepts.
+    /// The largest window that the receiver accepts.
     limit: usize,
     fastest: Duration,
 }
@@ -21,7 +21,7 @@ impl Window {
         self.size
     }
 
-    /// Records how long a chunk took until it was answered.
+    /// Records the round-trip time of a chunk.
     pub(super) fn record(&mut self, round_trip: Duration) {
         // Beyond this, one more chunk in the queue of a link could make heartbeats late.
         let slow = MIN_HEARTBEAT * 2 / 3;
@@ -35,7 +35,7 @@ impl Window {
 mod tests {
     use super::*;
 
-    /// The largest window on a link with this latency and this time for each chunk.
+    /// The largest window reached on a link with this latency and transfer time per chunk.
     fn largest(limit: u8, latency_ms: u64, chunk_ms: u64) -> Option<usize> {
         let mut window = Window::new(limit);
         let sizes = (0..100).map(|_| {

@@ -19,18 +19,18 @@ use std::time::Duration;
 
 /// The interval at which a running checkpoint is checked.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The entries that are applied before other tasks run.
+/// The number of entries to apply before yielding to other tasks.
 const MAX_ENTRIES_PER_FLUSH: usize = 64;
 
 /// The data of a snapshot.
 pub(super) enum SnapshotData {
-    /// One that this node can send.
+    /// A local snapshot that this node can send.
     Offered(Arc<SnapshotOffer>),
     /// A file that was received completely.
     Received(SnapshotWriter),
 }
 
-/// Is called for committed entries, on the thread that runs the groups.
+/// Handles committed entries, on the thread that runs the groups.
 pub trait ApplyHandler: Send + Sync {
     /// Applies an entry with operations to the state of `group`.
     ///
@@ -44,8 +44,8 @@ pub trait ApplyHandler: Send + Sync {
     /// The state of `group` is about to be replaced by a snapshot. This node must not acknowledge meanwhile.
     fn snapshot_arrived(&self, _group: ShardId) {}
 
-    /// The state of `group` was replaced by a snapshot. `proposed` returns the last batch of an incarnation that it
-    /// contains.
+    /// The state of `group` was replaced by a snapshot. `proposed` returns the sequence number of an incarnation's last
+    /// batch in that snapshot.
     fn snapshot_installed(&self, group: ShardId, proposed: &dyn Fn(u64) -> u64);
 }
 
@@ -166,7 +166,7 @@ impl RaftStateMachine<Types> for GroupStateMachine {
         Ok(())
     }
 
-    /// Returns at once: openraft applies no entries meanwhile.
+    /// Must return quickly, because openraft applies no entries during the call.
     async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
         if self.store.group_log(self.group).checkpointed() == 0 {
             return Ok(None);

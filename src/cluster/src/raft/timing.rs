@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// openraft gives a heartbeat three quarters of its interval for the answer, and a leader that gets none takes no proposals. This
-/// is enough for all round trips at which leases work.
+/// The shortest Raft heartbeat interval. openraft waits three quarters of the interval for a response, and a leader
+/// without responses rejects proposals. This value covers every round-trip time at which leases work.
 pub(super) const MIN_HEARTBEAT: Duration = Duration::from_millis(150);
 
-/// The settings of openraft. `may_lose_entries` if a member may come back without its newest entries.
+/// Builds openraft's configuration. Set `may_lose_entries` if a member may restart without its newest entries.
 pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Config> {
     let heartbeat = millis(timing.heartbeat.max(MIN_HEARTBEAT));
     let election_timeout = millis(timing.election_timeout.max(MIN_HEARTBEAT * 5 / 2));
@@ -37,16 +37,16 @@ pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Con
     Arc::new(config.validate().expect("the settings' own bounds keep an election above two heartbeats"))
 }
 
-/// How long the disks of all nodes take, so that time-outs follow from it.
+/// The sync time of the cluster's slowest disk, from which timeouts are derived.
 #[derive(Debug, Default)]
 pub(super) struct DiskPace {
-    /// The time for a sync of the slowest, in milliseconds.
+    /// The sync time, in milliseconds.
     sync_ms: AtomicU32,
 }
 
-/// The shortest time for an election.
+/// The minimum time allowed for an election.
 const MIN_ELECTION_TIME: Duration = Duration::from_millis(500);
-/// The longest time for a write. A disk that takes longer may never answer.
+/// The maximum time allowed for a write. A slower disk may never respond.
 const MAX_WRITE_TIME: Duration = Duration::from_secs(10);
 /// From this sync time on, waiting for the previous batch costs more than the CPU that larger batches save.
 const SLOW_SYNC: Duration = Duration::from_millis(8);
@@ -58,12 +58,12 @@ impl DiskPace {
         self.sync_ms.store(sync_ms, Ordering::Relaxed);
     }
 
-    /// The time for a sync, if the disks are slow.
+    /// The sync time, if it counts as slow.
     pub(super) fn slow_sync(&self) -> Option<Duration> {
         Some(Duration::from_millis(self.sync_ms.load(Ordering::Relaxed).into())).filter(|sync| *sync >= SLOW_SYNC)
     }
 
-    /// The time in which two members have written something, one after the other.
+    /// The time allowed for two members to write an entry, one after the other.
     pub(super) fn write_time(&self) -> Duration {
         let sync = Duration::from_millis(self.sync_ms.load(Ordering::Relaxed).into());
         (sync * SYNCS_PER_WRITE).min(MAX_WRITE_TIME)
@@ -74,7 +74,8 @@ impl DiskPace {
         self.write_time().max(MIN_ELECTION_TIME)
     }
 
-    /// The time until a former leader knows of its successor: the log is written, then the votes, then who has won.
+    /// The time until a former leader learns of its successor. This takes three writes: the log, the votes and the
+    /// result.
     pub(super) fn transfer_time(&self) -> Duration {
         (3 * self.write_time()).max(MIN_ELECTION_TIME)
     }
@@ -89,8 +90,8 @@ const SHARD_HEARTBEAT_FACTOR: u32 = 20;
 pub struct RaftTiming {
     /// The interval of a leader's heartbeats.
     pub heartbeat: Duration,
-    /// The shortest time without a heartbeat after which a member starts an election; the longest is two thirds more. The
-    /// failure detector finds dead leaders earlier. It is also the time for an answer to a candidate, which comes after a sync.
+    /// The minimum time without a heartbeat before a member starts an election; the maximum is two thirds longer. The
+    /// failure detector finds dead leaders earlier. This is also the timeout for a vote, which needs a sync.
     pub election_timeout: Duration,
     /// The number of applied entries to keep for followers. A follower that lags more gets a snapshot.
     pub kept_entries: u64,
@@ -109,8 +110,8 @@ impl RaftTiming {
 }
 
 impl Default for RaftTiming {
-    /// The failure detector fails over within two seconds by these heartbeats. An election has time for disks that take two
-    /// seconds for a sync.
+    /// With this heartbeat interval, failover takes less than two seconds. The election timeout allows for syncs of two
+    /// seconds.
     fn default() -> Self {
         Self { heartbeat: Duration::from_millis(400), election_timeout: Duration::from_secs(8), kept_entries: 1_000 }
     }

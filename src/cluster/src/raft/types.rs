@@ -1,8 +1,7 @@
 //! openraft's types as they are used here, and their encoding on disk.
 //!
-//! openraft counts entries from 0 and says `None` before the first; the journal counts from 1 and says 0. The encodings
-//! are our own and carry a version: openraft's structs change between its versions, what is on disk and on the wire does
-//! not.
+//! openraft numbers entries from 0 and uses `None` for an empty log. The journal numbers them from 1 and uses 0. The
+//! encodings are our own and versioned, so that changes to openraft's structs affect neither disk nor wire.
 
 use bincode::Options;
 use bytes::Bytes;
@@ -53,7 +52,7 @@ type CommittedLeaderId = <LeaderId<u64, u64> as openraft::vote::RaftLeaderId>::C
 #[error("malformed Raft {0}")]
 pub(super) struct RaftDecodeError(pub(super) &'static str);
 
-/// The same as an I/O error, for openraft's storage traits.
+/// Converts a decoding error to an I/O error, for openraft's storage traits.
 pub(super) fn invalid(error: RaftDecodeError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
@@ -92,7 +91,7 @@ pub(super) fn from_log(entry: LogEntry) -> Result<RaftEntry, RaftDecodeError> {
 
 /// The version of the encodings below.
 const FORMAT_VERSION: u8 = 1;
-/// Far more than any group needs.
+/// The size limit for an encoded membership, far above what any group needs.
 const MAX_MEMBERS_BYTES: u64 = 1 << 20;
 
 fn options() -> impl Options {
@@ -101,7 +100,9 @@ fn options() -> impl Options {
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
     let mut bytes = vec![FORMAT_VERSION];
-    options().serialize_into(&mut bytes, value).expect("a few numbers are below the limit, and memory does not refuse");
+    options()
+        .serialize_into(&mut bytes, value)
+        .expect("the value is below the size limit, and writing to a Vec cannot fail");
     bytes.into()
 }
 
@@ -176,19 +177,19 @@ pub(super) fn vote(term: u64, node: u64, committed: bool) -> RaftVote {
 /// The state of a group whose only voter is this node, in its first term. It matches the journal of a standalone node.
 pub(super) fn initial_state(node: u64) -> InitialGroupState {
     let nodes = BTreeMap::from([(node, EmptyNode::new())]);
-    let members = Membership::new(vec![BTreeSet::from([node])], nodes).expect("one voter, who is a node");
+    let members = Membership::new(vec![BTreeSet::from([node])], nodes).expect("the only voter is a member");
     let first = log_id_of(EntryId { term: 1, index: 1 });
     let stored = StoredMembership::new(first, members);
     InitialGroupState { vote: encode_vote(&vote(1, node, true)), members: encode_stored_members(&stored) }
 }
 
-/// The vote and the entry that make `node` the only voter of the group with this log. The term is higher than all that
-/// the log knows, and the entry comes last.
+/// Returns the vote and the entry that make `node` the only voter. Their term is higher than any in `log`, and the
+/// entry follows its last one.
 pub(super) fn force_single_voter(node: u64, log: &LogState) -> Result<(Bytes, LogEntry), RaftDecodeError> {
     let voted = log.vote.as_ref().map(|vote| decode_vote(vote)).transpose()?;
     let term = voted.map_or(0, |vote| vote.leader_id.term).max(log.last.term) + 1;
     let nodes = BTreeMap::from([(node, EmptyNode::new())]);
-    let members = Membership::new(vec![BTreeSet::from([node])], nodes).expect("one voter, who is a node");
+    let members = Membership::new(vec![BTreeSet::from([node])], nodes).expect("the only voter is a member");
     let point = EntryId { term, index: log.last.index + 1 };
     let entry = LogEntry { point, content: Content::Members, payload: encode_members(&members) };
     Ok((encode_vote(&vote(term, node, true)), entry))

@@ -96,7 +96,7 @@ impl Bridges {
         self.wake_reconciler.notify_one();
     }
 
-    /// Reports the bridges in this node's configuration and those that it has stopped.
+    /// Reports this node's configured and stopped bridges to the control group.
     pub(crate) async fn publish(&self, control: &ControlClient) {
         for op in self.bridge_ops() {
             control.commit(&op).await;
@@ -119,11 +119,11 @@ impl Bridges {
         let mut stopped = self.stopped.lock();
         stopped.retain(|name| {
             let is_ours = |bridge: &Bridge| bridge.owner().is_some_and(|owner| owner.incarnation == incarnation);
-            let is_asked = control.bridge(name).is_some_and(|bridge| is_ours(bridge) && bridge.release());
-            if is_asked {
+            let is_release_requested = control.bridge(name).is_some_and(|bridge| is_ours(bridge) && bridge.release());
+            if is_release_requested {
                 ops.push(ControlOp::BridgeReleased { name: name.as_str().into(), incarnation });
             }
-            is_asked
+            is_release_requested
         });
         ops
     }

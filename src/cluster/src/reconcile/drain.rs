@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval at which clients are disconnected, and their number. A hundred a second do not overload the other nodes.
+/// The interval between batches of disconnections. A hundred clients per second do not overload the other nodes.
 const MOVE_INTERVAL: Duration = Duration::from_millis(100);
 const CLIENTS_PER_INTERVAL: usize = 10;
 
@@ -53,7 +53,7 @@ impl Drain {
             let control = self.local.control.lock();
             let is_draining = control.node(self.local.id).is_some_and(|node| node.stage() == Stage::Draining);
             let mut others = other_client_addresses(view, &control);
-            let roomier = serving::roomier_nodes(view, &control);
+            let roomier = serving::nodes_with_more_capacity(view, &control);
             others.retain(|(node, _)| roomier.is_empty() || roomier.contains(node));
             (is_draining, prefer_healthy(view, others))
         };
@@ -81,7 +81,7 @@ fn other_client_addresses(view: &View, control: &Control) -> Vec<(NodeId, Arc<st
     others.filter_map(|other| Some((other.id(), Arc::clone(other.client_address()?)))).collect()
 }
 
-/// The addresses of the healthy nodes. If there are none, of those that this node reaches, or else of all.
+/// The addresses of the healthy nodes, or else of the reachable nodes, or else of all nodes.
 fn prefer_healthy(view: &View, nodes: Vec<(NodeId, Arc<str>)>) -> Vec<Arc<str>> {
     let rank = |node: &NodeId| view.node(*node).condition().map(Condition::is_healthy);
     let best = nodes.iter().map(|(node, _)| rank(node)).max();
@@ -95,13 +95,13 @@ mod tests {
     use nightjar_control::{ControlOp, NodeRegistration, Settings};
 
     #[test]
-    fn clients_that_have_to_go_are_sent_to_nodes_that_serve() {
-        let start = |id: u64, hint: Option<&str>| NodeRegistration {
+    fn clients_are_redirected_only_to_serving_nodes() {
+        let start = |id: u64, client_address: Option<&str>| NodeRegistration {
             id: NodeId(id),
             incarnation: IncarnationId(id),
             name: format!("n{id}").into(),
             address: format!("n{id}:1").into(),
-            client_address: hint.map(Arc::from),
+            client_address: client_address.map(Arc::from),
             version: 1,
         };
         let members = vec![start(1, Some("a:1")), start(2, Some("b:1")), start(3, None), start(4, Some("d:1"))];

@@ -27,7 +27,7 @@ pub(super) async fn transfer_all(local: &LocalNode, groups: &Groups, monitor: &H
 /// Starts a transfer when its reason has lasted long enough.
 #[derive(Debug, Default)]
 pub(super) struct LeaderBalancer {
-    /// Since when a transfer of each group is wanted, in which leadership, and whether urgently.
+    /// The pending transfer of each group: when it was first wanted, under which leadership, and whether it is urgent.
     wanted: BTreeMap<ShardId, (Tick, (Leadership, bool))>,
     running: BTreeMap<ShardId, Task<Result<(), GroupError>>>,
 }

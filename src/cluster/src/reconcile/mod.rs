@@ -1,8 +1,8 @@
-//! Reconcile loop: compares the cluster with what it should be, and corrects it.
+//! The reconcile loop, which moves the cluster towards its desired state.
 //!
-//! Each node looks after its own part every 400 ms. The leader of the control group marks silent nodes as down and updates the
-//! placement; the leader of each other group changes its voters and detaches the sessions of dead processes, which makes their
-//! wills due.
+//! Every node runs a pass every 400 ms. The control group's leader marks silent nodes as down and updates the
+//! placement. Each shard's leader changes its voters and detaches the sessions of dead processes, which triggers their
+//! wills.
 
 pub(crate) mod bridge_assignment;
 pub(crate) mod drain;
@@ -159,7 +159,7 @@ impl Reconciler {
     pub(crate) async fn announce_shutdown(&self) {
         leader_balancer::transfer_all(&self.node, &self.groups, &self.health).await;
         // Once `NodeDown` is committed, no node waits for this one, so it must stop acknowledging first.
-        self.barriers.give_up_lease();
+        self.barriers.release_lease();
         let op =
             ControlOp::NodeDown { id: self.node.id, incarnation: self.node.incarnation(), now: self.node.clock.now() };
         self.control.commit(&op).await;

@@ -5,9 +5,9 @@
 //!                                          └─► its lease has ended (control leader) ─┘     and no other node has started
 //! ```
 //!
-//! A node that answers routes to the new subscription. One without a lease acknowledges nothing, so it cannot fail to route an
-//! acknowledged message. It applies all that is committed before it has a lease again, so nobody waits for a node that is down,
-//! or that has started and is still catching up.
+//! A node that responds routes messages to the new subscription. A node without a lease acknowledges nothing, so it
+//! cannot lose an acknowledged message. It also applies all committed entries before it regains a lease, so a barrier
+//! need not wait for a node that is down or still catching up.
 
 use crate::health::stall::Stall;
 use crate::health::timeouts::{COMMIT_TIMEOUT, READ_TIMEOUT, REQUEST_TIMEOUT, RETRY_INTERVAL};
@@ -31,8 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
-/// The first time for another node to apply a subscription, which takes some milliseconds. The request may be lost with a
-/// connection. A busy node needs longer, so each further one is twice as long.
+/// The initial timeout for another node to apply a subscription, which normally takes milliseconds. The request may be
+/// lost with its connection. The timeout doubles on each retry, because a busy node needs longer.
 const FIRST_APPLY_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// An index in the log of each group.
@@ -41,21 +41,21 @@ pub(super) type LogIndexes = BTreeMap<ShardId, u64>;
 /// The groups that a barrier concerns.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BarrierScope {
-    /// The other nodes apply what is applied here by now in these groups: they have the new subscriptions.
+    /// The groups that contain the new subscriptions. Other nodes must catch up with this node in them.
     subscribed: BTreeSet<ShardId>,
-    /// This node applies what is committed in these groups: they have retained messages for them.
+    /// The groups that contain matching retained messages. This node must apply all their committed entries.
     retained: BTreeSet<ShardId>,
 }
 
 impl BarrierScope {
-    /// All groups of a cluster with so many shards.
+    /// A scope that covers all groups of a cluster with `shards` shards.
     #[must_use]
     pub fn everything(shards: u16) -> Self {
         let all: BTreeSet<ShardId> = (0..=shards).map(ShardId).collect();
         Self { subscribed: all.clone(), retained: all }
     }
 
-    /// What concerns a SUBSCRIBE in a cluster with so many shards. The control group has the routes.
+    /// The scope of one SUBSCRIBE. The routes of transient sessions are in the control group.
     #[must_use]
     pub fn of(scope: SubscriptionScope, shards: u16) -> Self {
         Self { subscribed: [scope.session.unwrap_or(ShardId(shards))].into(), retained: scope.retained }
@@ -74,21 +74,23 @@ pub struct Barriers {
     pub(super) groups: Arc<Groups>,
     pub(super) rpc_client: Arc<dyn RpcClient>,
     pub(super) clock: Clock,
-    /// Notified when a lease begins in which this node has to catch up first.
+    /// Notified when a new lease begins, so that this node catches up before using it.
     pub(super) lease_begun: Notify,
     /// Set while this node leads the control group.
     pub(super) lease_grantor: Mutex<Option<(Leadership, LeaseGrantor)>>,
-    /// Nodes that miss each other. Every node keeps this, since it may lead the control group next.
+    /// The pairs of nodes that cannot reach each other. Every node tracks them, because it may lead the control group
+    /// next.
     pub(super) separation: Mutex<Separation>,
-    /// What was submitted when this node had applied the entries that each other node waits for.
+    /// For each node that waits for this one: the requested indexes, and the submission position when they were
+    /// applied.
     pub(super) routed_before: Mutex<BTreeMap<NodeId, (LogIndexes, Position)>>,
-    /// The leadership of the control group that most voters have confirmed last, and when this node had asked them.
+    /// The control group leadership that a majority last confirmed, and when this node sent that request.
     pub(super) confirmed: Mutex<(Leadership, Tick)>,
-    /// Why the leader of the control group has refused the last request for a lease.
+    /// The error with which the control group's leader denied the last lease request.
     pub(super) denial: Mutex<Option<RemoteError>>,
-    /// Why this node [asks for no lease](crate::health::stall), if it does not.
+    /// The reason why this node [has stopped renewing its lease](crate::health::stall), if any.
     pub(super) stall: Mutex<Option<Stall>>,
-    /// When this node last heard from each leader of the control group, or was one.
+    /// The time of the last contact with each leader of the control group, including this node.
     pub(super) leader_contacts: Mutex<BTreeMap<NodeId, Tick>>,
     waiters: Mutex<Vec<(BarrierScope, oneshot::Sender<()>)>>,
     wake: Notify,
@@ -96,7 +98,7 @@ pub struct Barriers {
 }
 
 impl Barriers {
-    /// The barriers of a node with these groups.
+    /// Creates the barriers. Call [`Self::run`] to drive them.
     #[must_use]
     pub fn new(
         node: NodeId,
@@ -126,13 +128,13 @@ impl Barriers {
         })
     }
 
-    /// Completes when every node with a lease has applied all that this node has applied by now, and this node has
-    /// applied all that was committed until then.
+    /// Completes when every lease holder has caught up with this node's current state, and this node has applied all
+    /// entries committed until then.
     pub fn subscription_barrier(&self) -> oneshot::Receiver<()> {
         self.subscription_barrier_for(BarrierScope::everything(self.store.shard_count()))
     }
 
-    /// The same for some of the groups.
+    /// Like [`Self::subscription_barrier`], but only for the groups in `scope`.
     pub fn subscription_barrier_for(&self, scope: BarrierScope) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.waiters.lock().push((scope, sender));
@@ -162,7 +164,7 @@ impl Barriers {
         self.read_barrier_of(&BarrierScope::everything(self.store.shard_count()).retained).await
     }
 
-    /// The same for some of the groups.
+    /// Like [`Self::read_barrier_all`], but only for `groups`.
     async fn read_barrier_of(&self, groups: &BTreeSet<ShardId>) -> bool {
         let indexes = self.read_indexes(groups).await;
         if indexes.len() < groups.len() {
@@ -212,10 +214,10 @@ impl Barriers {
                 continue;
             }
             let mut scope = BarrierScope::default();
-            waiters.iter().for_each(|(of, _)| scope.extend(of));
+            waiters.iter().for_each(|(waiter_scope, _)| scope.extend(waiter_scope));
             let applied_index = |group: &ShardId| (*group, self.store.applied_state(*group).point.index);
             let indexes: LogIndexes = scope.subscribed.iter().map(applied_index).collect();
-            // By it this node learns which others have started.
+            // The control group tells this node which other nodes have started.
             scope.retained.insert(self.groups.control().id());
             let (mut asked, mut applied) = (BTreeSet::new(), LogIndexes::new());
             loop {
@@ -233,8 +235,8 @@ impl Barriers {
                 }
                 asked.extend(nodes);
                 asked.insert((self.node, None));
-                // A node that has started meanwhile is known then. One that starts later applies the subscription before it
-                // has a lease.
+                // This reveals any node that has started in the meantime. A node that starts later applies the
+                // subscription before it gets a lease.
                 applied = self.read_indexes(&scope.retained).await;
                 while !applied.contains_key(&self.groups.control().id()) {
                     task::sleep(RETRY_INTERVAL).await;
@@ -242,14 +244,15 @@ impl Barriers {
                 }
                 self.wait_applied(&applied).await;
             }
-            let is_applied = |(scope, _): &(BarrierScope, _)| scope.retained.iter().all(|of| applied.contains_key(of));
+            let is_applied =
+                |(scope, _): &(BarrierScope, _)| scope.retained.iter().all(|group| applied.contains_key(group));
             let (done, waiting): (Vec<_>, Vec<_>) = waiters.into_iter().partition(is_applied);
             for (_, waiter) in done {
                 // The client may have disconnected.
                 let _ = waiter.send(());
             }
             if !waiting.is_empty() {
-                // A shard has no leader. That concerns nobody else.
+                // A shard has no leader. Only the waiters that need that shard are retried.
                 self.waiters.lock().extend(waiting);
                 self.wake.notify_one();
                 task::sleep(RETRY_INTERVAL).await;
@@ -257,16 +260,16 @@ impl Barriers {
         }
     }
 
-    /// The other nodes that may hold a lease, each with its incarnation: all but those that are down. A node gives up its lease
-    /// before it says that it stops, and is declared down only when its lease has ended.
+    /// The other nodes that may hold a lease, with their incarnations: all nodes that are not down. A node releases its
+    /// lease before it announces a shutdown, and is marked as down only after its lease has expired.
     fn possible_lease_holders(&self) -> BTreeSet<(NodeId, Option<IncarnationId>)> {
         let members = self.groups.control().members();
-        let others = members.voters.iter().chain(&members.learners).copied().map(NodeId).filter(|of| *of != self.node);
+        let others = members.voters.iter().chain(&members.learners).copied().map(NodeId).filter(|id| *id != self.node);
         let control = self.replicator_state.control();
         let holder = |node| match control.node(node) {
-            // Its last lease ends while it still belongs to the group.
-            Some(of) if of.stage() == Stage::Gone => Some((node, None)),
-            Some(of) => of.incarnation().map(|incarnation| (node, Some(incarnation))),
+            // A removed node stays in the group until its last lease has expired.
+            Some(member) if member.stage() == Stage::Gone => Some((node, None)),
+            Some(member) => member.incarnation().map(|incarnation| (node, Some(incarnation))),
             None => Some((node, None)),
         };
         others.filter_map(holder).collect()
@@ -282,13 +285,13 @@ impl Barriers {
             }
         };
         let has_no_lease = async {
-            let question = Bytes::copy_from_slice(&node.0.to_le_bytes());
+            let payload = Bytes::copy_from_slice(&node.0.to_le_bytes());
             loop {
                 task::sleep(RETRY_INTERVAL).await;
-                if !self.possible_lease_holders().iter().any(|(of, _)| *of == node) {
+                if !self.possible_lease_holders().iter().any(|(holder, _)| *holder == node) {
                     return;
                 }
-                let answer = self.ask_control(ClusterRequest::LeaseEnded, question.clone(), READ_TIMEOUT).await;
+                let answer = self.call_control_leader(ClusterRequest::LeaseEnded, payload.clone(), READ_TIMEOUT).await;
                 if answer.is_ok_and(|answer| answer[..] == [1]) {
                     return;
                 }
@@ -300,24 +303,25 @@ impl Barriers {
         }
     }
 
-    /// Answers when this node has applied the entries that another one names.
+    /// Responds once this node has applied the entries that the request names.
     pub(crate) async fn handle_wait_applied(&self, from: NodeId, payload: Bytes) -> Result<Bytes, RemoteError> {
         let indexes = decode(payload).ok_or_else(malformed)?;
         if indexes.keys().any(|group| self.groups.get(*group).is_none()) {
             return Err(malformed());
         }
         self.wait_applied(&indexes).await;
-        // Messages that this node routed before it knew those entries are stored as well then. If that takes longer, the
-        // same request comes again, and must not wait for newer messages.
+        // Also wait until the messages that were routed before those entries were applied are stored. If that takes too
+        // long, the request is retried, and the retry must not wait for newer messages.
         let routed_before = {
             let mut waiting = self.routed_before.lock();
-            let known = waiting.get(&from).filter(|(of, _)| *of == indexes).map(|(_, position)| *position);
+            let known =
+                waiting.get(&from).filter(|(requested, _)| *requested == indexes).map(|(_, position)| *position);
             let position = known.unwrap_or_else(|| self.store.submitted());
             waiting.insert(from, (indexes, position));
             position
         };
         self.store.wait(routed_before).await;
-        // The next request may name the same entries, and is about later messages.
+        // A later request may name the same entries, but must cover later messages.
         self.routed_before.lock().remove(&from);
         Ok(Bytes::new())
     }

@@ -1,20 +1,19 @@
-//! An entry with a very large message takes seconds to reach a follower and its disk. While one is on its way,
-//! nodes have that much more time to follow.
+//! Extends timeouts while a large entry is in flight, because it can take seconds to reach a follower's disk.
 //!
-//! The node that proposes it and the leader of the shard know of it first, and tell the others in their health reports.
+//! The proposer and the shard's leader see the entry first, and announce the extra time in their health reports.
 
 use crate::safeguard::Safeguard;
 use nightjar_base::Tick;
 use parking_lot::Mutex;
 
-/// The size from which an entry counts as large. Usual batches have a quarter of it at most.
+/// The minimum size of a large entry. Normal batches are at most a quarter of this.
 const LARGE_BYTES: usize = 1 << 20;
-/// The pace at which a follower has to take a large entry.
+/// The minimum rate at which a follower must replicate a large entry.
 const BYTES_PER_MS: usize = 2_048;
-/// The most time that is added, in milliseconds: that for the largest packet.
+/// The maximum extra time, in milliseconds, which is enough for the largest packet.
 const MAX_ALLOWANCE_MS: u16 = 8_000;
 
-/// So many milliseconds more, until they have passed.
+/// Extra time of `ms` milliseconds, which expires that long after `since`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Allowance {
     ms: u16,
@@ -33,16 +32,16 @@ impl Allowance {
     }
 }
 
-/// The large entries of late.
+/// The extra time allowed for recent large entries.
 #[derive(Debug, Default)]
 pub(crate) struct LargeEntries {
-    /// Those that this node proposes, or appends as the leader.
+    /// The allowance for entries that this node proposes, or appends as the leader.
     own: Mutex<Allowance>,
     reported: Mutex<Allowance>,
 }
 
 impl LargeEntries {
-    /// Records that this node proposes an entry of so many bytes.
+    /// Records that this node proposes an entry of `bytes` bytes.
     pub(super) fn record_proposed(&self, bytes: usize, now: Tick) {
         if bytes >= LARGE_BYTES && Safeguard::AllowForLargeEntries.is_on() {
             self.own.lock().raise(u16::try_from(bytes / BYTES_PER_MS).unwrap_or(u16::MAX), now);
@@ -54,12 +53,12 @@ impl LargeEntries {
         self.reported.lock().raise(ms, now);
     }
 
-    /// The time that is added for the entries of this node, in milliseconds.
+    /// The extra time for this node's entries, in milliseconds.
     pub(crate) fn own_ms(&self, now: Tick) -> u16 {
         self.own.lock().ms(now)
     }
 
-    /// The time that is added for the entries of all nodes that are in transit, in milliseconds.
+    /// The extra time for the in-flight entries of all nodes, in milliseconds.
     pub(crate) fn allowance_ms(&self, now: Tick) -> u64 {
         self.own_ms(now).max(self.reported.lock().ms(now)).into()
     }
@@ -70,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_large_entries_add_time_and_not_for_ever() {
+    fn only_large_entries_extend_timeouts_and_the_allowance_expires() {
         let entries = LargeEntries::default();
         entries.record_proposed(LARGE_BYTES - 1, Tick(0));
         assert_eq!(entries.allowance_ms(Tick(0)), 0);

@@ -1,5 +1,5 @@
-//! What other nodes propose to the groups that this node leads. It may come again while it is being committed, since that takes
-//! long on a slow disk. Then it is not proposed twice, but waits for the same answer.
+//! Deduplicates proposals to the groups that this node leads. On a slow disk, a proposer may retry while the first
+//! attempt is still being committed. The retry then waits for the same result.
 
 use crate::raft::{Group, GroupError};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// The number of incarnations and shards from which on those are forgotten that propose nothing.
+/// The number of (shard, incarnation) pairs at which idle pairs are evicted.
 const MAX_REMEMBERED: usize = 4096;
 
 type Proposal = BoxFuture<'static, Result<EntryId, GroupError>>;
@@ -28,7 +28,7 @@ struct Proposals {
 /// Proposes to the groups that this node leads.
 pub(super) struct LeaderProposals {
     store: Store,
-    /// By shard and incarnation.
+    /// The batch proposals, by shard and incarnation.
     batches: Mutex<HashMap<(ShardId, u64), Proposals>>,
     /// The operations of the control group that are being committed.
     control: Mutex<HashMap<Bytes, WeakShared<Proposal>>>,
@@ -42,7 +42,7 @@ fn start(group: &Arc<Group>, entry: Bytes) -> Shared<Proposal> {
     let group = Arc::clone(group);
     let proposal: Proposal = Box::pin(async move { group.propose(entry).await });
     let proposal = proposal.shared();
-    // It goes on if those who wait for it give up.
+    // The proposal continues even if all its waiters are cancelled.
     drop(task::spawn(proposal.clone()));
     proposal
 }
@@ -52,7 +52,7 @@ impl LeaderProposals {
         Self { store, batches: Mutex::default(), control: Mutex::default() }
     }
 
-    /// Proposes an operation of the control group, unless that is being done.
+    /// Proposes a control operation, or joins an identical proposal in progress.
     pub(super) async fn propose_control(&self, control: &Arc<Group>, entry: Bytes) -> Result<EntryId, GroupError> {
         let proposal = {
             let mut proposals = self.control.lock();
@@ -67,7 +67,8 @@ impl LeaderProposals {
         proposal.await
     }
 
-    /// Proposes a batch to a shard, unless that is being done or was done. Returns an entry up to which the log contains it.
+    /// Proposes a batch to a shard, unless it is in progress or already applied. Returns an entry at or after the
+    /// batch.
     pub(super) async fn propose_batch(&self, group: &Arc<Group>, entry: Bytes) -> Result<EntryId, GroupError> {
         let Some(Batch { incarnation, sequence }) = first_batch(&entry) else { return group.propose(entry).await };
         let shard = group.id();

@@ -4,7 +4,7 @@ use crate::health::timeouts::RETRY_INTERVAL;
 use crate::raft::Leadership;
 use crate::replication::barrier::{Barriers, malformed, not_leader};
 use crate::replication::leases::{MAX_PROOF_AGE_MS, RENEW_TIMEOUT};
-use crate::replication::read_index::MEMBERS_ASKED_SINCE_PROTOCOL;
+use crate::replication::read_index::GROUP_STATES_MIN_PROTOCOL;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;
@@ -18,7 +18,7 @@ use nightjar_proposals::{Denial, LeaseGrantor, Renewal};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The time for a voter to say when it last heard from an earlier leader.
+/// The timeout for asking a voter when it last heard from an earlier leader.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Barriers {
@@ -31,7 +31,7 @@ impl Barriers {
             *self.lease_grantor.lock() = None;
             let begin = async {
                 // The grantor must know all incarnations that were fenced before.
-                while leadership.leader != Some(self.node) || !self.knows_all_of_control().await {
+                while leadership.leader != Some(self.node) || !self.catch_up_with_control_log().await {
                     task::sleep(RETRY_INTERVAL).await;
                 }
                 let since = self.end_of_earlier_leaderships(leadership).await;
@@ -45,9 +45,9 @@ impl Barriers {
         }
     }
 
-    /// As the leader of the control group: whether this node has applied all that is committed. The other members know that later, or
-    /// are dead; only if their disks are slow they answer earlier than openraft does.
-    async fn knows_all_of_control(&self) -> bool {
+    /// As the control leader: applies all committed entries, and returns whether that succeeded. Asks openraft first:
+    /// the other members may be dead, and respond sooner only when disks are slow.
+    async fn catch_up_with_control_log(&self) -> bool {
         let control = self.groups.control();
         match self.read_index(control).await {
             Some(index) => {
@@ -58,13 +58,13 @@ impl Barriers {
         }
     }
 
-    /// As the leader of the control group: a time after which no majority has answered an earlier leader, so that none has
-    /// granted a lease by later proof. Any majority of voters shares a voter with the one that answered last.
+    /// As the control leader: the latest time at which a majority may have confirmed an earlier leader, and thereby
+    /// allowed it to grant leases. Any majority of voters overlaps the majority that last did so.
     async fn end_of_earlier_leaderships(&self, leadership: Leadership) -> Tick {
         let members = self.groups.control().members();
-        let question = Bytes::copy_from_slice(&leadership.term.to_le_bytes());
+        let term_payload = Bytes::copy_from_slice(&leadership.term.to_le_bytes());
         let others = members.voters.iter().copied().map(NodeId).filter(|voter| *voter != self.node).map(|voter| {
-            let request = ClusterRequest::LeaderContact.to_group(self.groups.control().id(), question.clone());
+            let request = ClusterRequest::LeaderContact.to_group(self.groups.control().id(), term_payload.clone());
             self.rpc_client.call(voter, ConnectionClass::Heartbeat, request, CONTACT_TIMEOUT)
         });
         let answers = join_all(others).await;
@@ -77,27 +77,27 @@ impl Barriers {
         contacts.into_iter().max().filter(|_| is_majority).unwrap_or(now)
     }
 
-    /// As the leader of the control group: the milliseconds since a majority last proved it.
-    fn age_of_proof(&self) -> Option<u64> {
-        let (control, (leadership, asked)) = (self.groups.control(), *self.confirmed.lock());
-        let confirmed = (leadership == control.leadership()).then(|| self.clock.tick().since(asked));
+    /// As the control leader: the milliseconds since a majority last confirmed the leadership.
+    fn leadership_proof_age(&self) -> Option<u64> {
+        let (control, (leadership, requested_at)) = (self.groups.control(), *self.confirmed.lock());
+        let confirmed = (leadership == control.leadership()).then(|| self.clock.tick().since(requested_at));
         control.last_quorum_ack().into_iter().chain(confirmed).min()
     }
 
-    /// As the leader of the control group: asks most voters whether they know of no later one. Unlike a heartbeat of the group, this
-    /// is answered while a voter writes to a slow disk.
+    /// As the control leader: asks a majority to confirm that it knows no later leader. Unlike a Raft heartbeat, this
+    /// request is answered even while the voter writes to a slow disk.
     async fn confirm_leadership(&self) -> bool {
-        let (control, asked) = (self.groups.control(), self.clock.tick());
+        let (control, requested_at) = (self.groups.control(), self.clock.tick());
         let (leadership, members) = (control.leadership(), control.members());
         let is_possible = leadership.leader == Some(self.node)
             && Safeguard::FollowDisks.is_on()
-            && self.replicator_state.control().protocol() >= MEMBERS_ASKED_SINCE_PROTOCOL;
+            && self.replicator_state.control().protocol() >= GROUP_STATES_MIN_PROTOCOL;
         if !is_possible {
             return false;
         }
-        let question = Bytes::copy_from_slice(&leadership.term.to_le_bytes());
+        let term_payload = Bytes::copy_from_slice(&leadership.term.to_le_bytes());
         let others = members.voters.iter().copied().map(NodeId).filter(|voter| *voter != self.node).map(|voter| {
-            let request = ClusterRequest::ConfirmLeader.to_group(control.id(), question.clone());
+            let request = ClusterRequest::ConfirmLeader.to_group(control.id(), term_payload.clone());
             let answer = self.rpc_client.call(voter, ConnectionClass::Heartbeat, request, RENEW_TIMEOUT);
             async move { answer.await.ok().map(|_| voter.0) }
         });
@@ -110,12 +110,12 @@ impl Barriers {
         }
         let still_leads = control.leadership() == leadership && control.voted_term() == leadership.term;
         if still_leads {
-            *self.confirmed.lock() = (leadership, asked);
+            *self.confirmed.lock() = (leadership, requested_at);
         }
         still_leads
     }
 
-    /// As a voter of the control group: refuses if this node has voted or followed in a later term than that of the leader `from`.
+    /// As a control group voter: confirms the leader `from`, unless this node has voted or followed in a later term.
     pub(crate) fn handle_confirm_leader(&self, from: NodeId, mut payload: Bytes) -> Result<Bytes, RemoteError> {
         let term = payload.try_get_u64_le().map_err(|_| malformed())?;
         self.record_leader_contact(from);
@@ -123,19 +123,19 @@ impl Barriers {
         is_latest.then(Bytes::new).ok_or_else(|| not_leader("a later term has begun"))
     }
 
-    /// Records that `leader` has sent a request of the control group, or that this node has granted a lease as its leader. It must
-    /// be recorded before the answer.
+    /// Records that `leader` sent a control group request, or that this node granted a lease as the leader. Call this
+    /// before responding.
     pub(crate) fn record_leader_contact(&self, leader: NodeId) {
         self.leader_contacts.lock().insert(leader, self.clock.tick());
     }
 
     fn last_contact_except(&self, leader: Option<NodeId>) -> Tick {
         let contacts = self.leader_contacts.lock();
-        contacts.iter().filter(|(of, _)| Some(**of) != leader).map(|(_, at)| *at).max().unwrap_or_default()
+        contacts.iter().filter(|(node, _)| Some(**node) != leader).map(|(_, at)| *at).max().unwrap_or_default()
     }
 
-    /// As a voter of the control group: the milliseconds since this node last heard from another leader than `from`, which leads
-    /// in the given term. It answers no earlier leader any more.
+    /// As a control group voter: returns the milliseconds since the last contact with any leader other than `from`.
+    /// Fails until this node has reached the requested term, after which it rejects earlier leaders.
     pub(crate) fn handle_leader_contact(&self, from: NodeId, mut payload: Bytes) -> Result<Bytes, RemoteError> {
         let term = payload.try_get_u64_le().map_err(|_| malformed())?;
         if self.groups.control().leadership().term < term {
@@ -145,14 +145,14 @@ impl Barriers {
         Ok(Bytes::copy_from_slice(&silence.to_le_bytes()))
     }
 
-    /// Records all pairs of nodes that miss each other at present.
+    /// Records the pairs of nodes that currently cannot reach each other.
     pub(crate) fn record_separated(&self, pairs: &BTreeSet<(NodeId, NodeId)>) {
         if Safeguard::SetAside.is_on() {
             self.separation.lock().record(pairs, self.clock.tick());
         }
     }
 
-    /// As the leader of the control group: renews the lease of `from`, or says whether that of another node has ended.
+    /// As the control leader: renews the lease of `from`, or reports whether another node's lease has expired.
     pub(crate) async fn handle_lease_request(
         &self,
         from: NodeId,
@@ -160,14 +160,15 @@ impl Barriers {
         payload: &Bytes,
     ) -> Result<Bytes, RemoteError> {
         let is_renewal = request == ClusterRequest::RenewLease;
-        // Only the current leader may answer. For a renewal, a recent proof of that will do: the lease is shortened by its age.
+        // Only the current leader may respond. A renewal can use a recent confirmation, because the lease is shortened
+        // by its age.
         let control = self.groups.control();
-        let asked = self.clock.tick();
-        let recent_proof = self.age_of_proof().filter(|age| is_renewal && *age <= MAX_PROOF_AGE_MS);
+        let requested_at = self.clock.tick();
+        let recent_proof = self.leadership_proof_age().filter(|age| is_renewal && *age <= MAX_PROOF_AGE_MS);
         if recent_proof.is_none() && !self.confirm_leadership().await {
             control.read_index().await.map_err(not_leader)?;
         }
-        // The other request names a node in the same place.
+        // A `LeaseEnded` request carries a node ID in place of the incarnation.
         let renewal = Renewal::decode(payload.clone()).ok_or_else(malformed)?;
         let id = if is_renewal { from } else { NodeId(renewal.incarnation.0) };
         let (is_registered, version) = {
@@ -182,12 +183,12 @@ impl Barriers {
         let (leadership, lease_grantor) =
             lease_grantor.ok_or_else(|| not_leader("this node has only just become the leader"))?;
         if !is_renewal {
-            // Since the question, another leader may have granted leases.
-            return Ok(Bytes::copy_from_slice(&[lease_grantor.has_ended(id, version, asked).into()]));
+            // Use the time of the request, because another leader may have granted leases since then.
+            return Ok(Bytes::copy_from_slice(&[lease_grantor.has_ended(id, version, requested_at).into()]));
         }
         let now = self.clock.tick();
         let age = recent_proof.unwrap_or(0);
-        // Nobody waits for an incarnation that is not registered.
+        // An unregistered incarnation gets no lease, because barriers do not wait for it.
         let granted = if is_registered {
             let (proved, mut separation) = (Tick(now.0.saturating_sub(age)), self.separation.lock());
             lease_grantor.renew((from, &renewal), (self.node, &mut separation), proved, now)
@@ -202,8 +203,8 @@ impl Barriers {
         })
     }
 
-    /// As the leader of the control group: stops granting leases to this incarnation, if it was silent for `silence_ms`
-    /// milliseconds and its last lease has ended. Returns whether it gets no more leases.
+    /// As the control leader: stops granting leases to `incarnation` if it has been silent for `silence_ms` and its
+    /// last lease has expired. Returns whether it is revoked.
     #[must_use]
     pub fn revoke(&self, node: &Node, incarnation: IncarnationId, silence_ms: u64) -> bool {
         let (mut lease_grantor, now) = (self.lease_grantor.lock(), self.clock.tick());
@@ -212,20 +213,22 @@ impl Barriers {
         })
     }
 
-    /// As the leader of the control group: whether the process of `node` is refused a lease, and has clients all the same.
+    /// As the control leader: whether `node` is denied a lease but still has clients.
     #[must_use]
     pub fn is_stranded(&self, node: &Node) -> bool {
         let lease_grantor = self.lease_grantor.lock();
-        let strands =
-            |incarnation| lease_grantor.as_ref().is_some_and(|(_, of)| of.is_stranded(node.id(), incarnation));
+        let strands = |incarnation| {
+            lease_grantor.as_ref().is_some_and(|(_, grantor)| grantor.is_stranded(node.id(), incarnation))
+        };
         node.incarnation().is_some_and(strands)
     }
 
-    /// As the leader of the control group: whether the process of `node` gets no more leases, though it is not marked as down.
+    /// As the control leader: whether the lease of `node` is revoked, although it is not marked as down yet.
     #[must_use]
     pub fn is_revoked(&self, node: &Node) -> bool {
         let lease_grantor = self.lease_grantor.lock();
-        let revokes = |incarnation| lease_grantor.as_ref().is_some_and(|(_, of)| of.is_revoked(node.id(), incarnation));
+        let revokes =
+            |incarnation| lease_grantor.as_ref().is_some_and(|(_, grantor)| grantor.is_revoked(node.id(), incarnation));
         node.incarnation().is_some_and(revokes)
     }
 }

@@ -14,9 +14,10 @@ use nightjar_proposals::{LEASE_MS, RENEWAL_INTERVAL_MS};
 use std::time::Duration;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(RENEWAL_INTERVAL_MS);
-/// The age of a quorum acknowledgement that still proves a leadership, in milliseconds. Leases are shorter by it.
+/// The maximum age of a quorum acknowledgement that still proves leadership, in milliseconds. A lease is shortened by
+/// the age of its proof.
 pub(super) const MAX_PROOF_AGE_MS: u64 = LEASE_MS / 3;
-/// The time for one renewal. A later answer grants nothing.
+/// The timeout for one renewal. A later response would grant an expired lease.
 pub(super) const RENEW_TIMEOUT: Duration = Duration::from_millis(LEASE_MS);
 
 impl Barriers {
@@ -32,12 +33,12 @@ impl Barriers {
         self.replicator_state.lease.lock().was_held(patience_ms, self.clock.tick())
     }
 
-    /// Acknowledges nothing any more, because this process ends.
-    pub(crate) fn give_up_lease(&self) {
+    /// Releases the lease permanently, because this process is stopping.
+    pub(crate) fn release_lease(&self) {
         self.replicator_state.lease.lock().give_up();
     }
 
-    /// Why this node [asks for no lease](crate::health::stall), if it does not.
+    /// The reason why this node [has stopped renewing its lease](crate::health::stall), if any.
     pub(crate) fn stall(&self) -> Option<Stall> {
         *self.stall.lock()
     }
@@ -59,7 +60,7 @@ impl Barriers {
         }
     }
 
-    /// Renews this node's lease again and again.
+    /// Renews this node's lease until the task is dropped.
     pub(super) async fn renew_lease(&self) {
         let control = self.groups.control();
         loop {
@@ -72,15 +73,15 @@ impl Barriers {
         }
     }
 
-    /// Acquires a lease, and asks for a renewal after each interval, whether the one before was answered or not. Returns when the
-    /// lease is lost.
+    /// Acquires a lease, and requests a renewal at every interval without waiting for earlier responses. Returns when
+    /// the lease is lost.
     async fn renew_until_lost(&self) {
-        // All nodes wait for those with a lease. So one that has much to catch up with does so before it asks for one.
-        while self.is_stalled() || !(self.may_acknowledge() || self.is_registered() && self.is_caught_up_soon().await) {
+        // Barriers wait for all lease holders, so a lagging node catches up before it requests a lease.
+        while self.is_stalled() || !(self.may_acknowledge() || self.is_registered() && self.try_catch_up().await) {
             task::sleep(RETRY_INTERVAL).await;
         }
         let mut renewal = task::interval(RENEWAL_INTERVAL);
-        let mut renewals = FuturesUnordered::from_iter([self.ask_for_lease()]);
+        let mut renewals = FuturesUnordered::from_iter([self.request_lease()]);
         let begin = self.clock.tick();
         loop {
             tokio::select! {
@@ -89,28 +90,28 @@ impl Barriers {
                     if self.is_stalled() || !self.had_quorum(LEASE_MS) && self.clock.tick().since(begin) >= 2 * LEASE_MS {
                         return;
                     }
-                    renewals.push(self.ask_for_lease());
+                    renewals.push(self.request_lease());
                 }
                 Some(()) = renewals.next() => {}
             }
         }
     }
 
-    /// Whether the cluster knows this process. Nobody waits for others.
+    /// Whether the control group has registered this process. Barriers do not wait for unregistered processes.
     fn is_registered(&self) -> bool {
         let control = self.replicator_state.control();
         control.node(self.node).and_then(Node::incarnation) == Some(self.replicator_state.incarnation())
     }
 
     /// Asks for the lease until it is granted, or until the next renewal is due.
-    async fn ask_for_lease(&self) {
+    async fn request_lease(&self) {
         let begin = self.clock.tick();
         while self.clock.tick().since(begin) < RENEWAL_INTERVAL_MS {
-            let asked = self.clock.tick();
+            let requested_at = self.clock.tick();
             let groups = self.groups.all().filter(|_| Safeguard::LeaseForFollowers.is_on());
             let applied = groups.map(|group| self.store.visible_index(group.id())).collect();
             let renewal = self.replicator_state.renewal(applied).encode();
-            let answer = self.ask_control(ClusterRequest::RenewLease, renewal, RENEW_TIMEOUT).await;
+            let answer = self.call_control_leader(ClusterRequest::RenewLease, renewal, RENEW_TIMEOUT).await;
             let answer = match answer {
                 Err(CallError::Refused(denial)) if denial.code == error_code::LEASE_DENIED => {
                     let mut known = self.denial.lock();
@@ -135,34 +136,34 @@ impl Barriers {
                 .replicator_state
                 .lease
                 .lock()
-                .granted_in(term.zip(streak_start), asked, age, self.clock.tick())
+                .granted_in(term.zip(streak_start), requested_at, age, self.clock.tick())
                 .is_some()
             {
-                // Others have given up what they asked before, and may name the same entries for later messages.
+                // Other nodes have abandoned their earlier requests, and may name the same entries for later messages.
                 self.routed_before.lock().clear();
                 self.lease_begun.notify_one();
             }
             if age <= MAX_PROOF_AGE_MS {
                 return;
             }
-            // A leader of protocol version 1 grants leases on older proof. It is renewed by this.
+            // A protocol 1 leader grants leases on older proof. A read index request refreshes that proof.
             let _ = self.read_index(self.groups.control()).await;
         }
     }
 
-    /// Whether this node applies all that is committed within some seconds.
-    async fn is_caught_up_soon(&self) -> bool {
+    /// Applies all committed entries. Returns false if that takes longer than `ATTEMPT_TIMEOUT`.
+    async fn try_catch_up(&self) -> bool {
         task::timeout(ATTEMPT_TIMEOUT, self.read_barrier_all()).await == Ok(true)
     }
 
-    /// Applies all that was committed when a lease began, before anything is acknowledged in it.
+    /// At the start of each lease, applies all committed entries before anything is acknowledged.
     pub(super) async fn catch_up(&self) {
         loop {
             self.lease_begun.notified().await;
             loop {
                 let generation = self.replicator_state.lease.lock().to_catch_up(self.clock.tick());
                 let Some(generation) = generation else { break };
-                if self.is_caught_up_soon().await {
+                if self.try_catch_up().await {
                     self.replicator_state.pause_detector.record_contact();
                     let _ = task::timeout(RENEW_TIMEOUT, self.record_caught_up(generation)).await;
                 } else {
@@ -172,8 +173,8 @@ impl Barriers {
         }
     }
 
-    /// Records a catch-up while the lease runs; its renewal may be late. A lease that is never held must not make this node look
-    /// ready.
+    /// Records a catch-up once the lease is running, which may need a late renewal. A lease that is never held must not
+    /// make this node look ready.
     async fn record_caught_up(&self, generation: u64) {
         while !self.replicator_state.lease.lock().is_running(self.clock.tick()) {
             task::sleep(POLL_INTERVAL).await;
@@ -181,22 +182,22 @@ impl Barriers {
         self.replicator_state.lease.lock().caught_up(generation);
     }
 
-    /// Asks the leader of the control group.
-    pub(super) async fn ask_control(
+    /// Sends a lease request to the control group's leader, which may be this node.
+    pub(super) async fn call_control_leader(
         &self,
-        question: ClusterRequest,
+        request_type: ClusterRequest,
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
         let leader = self.groups.control().leader().ok_or(CallError::Unreachable)?;
         if leader == self.node {
-            return self.handle_lease_request(self.node, question, &payload).await.map_err(CallError::Refused);
+            return self.handle_lease_request(self.node, request_type, &payload).await.map_err(CallError::Refused);
         }
-        let request = question.to_group(self.groups.control().id(), payload);
+        let request = request_type.to_group(self.groups.control().id(), payload);
         self.rpc_client.call(leader, ConnectionClass::Heartbeat, request, timeout).await
     }
 
-    /// Why the leader of the control group has refused this node a lease, if it did so lately.
+    /// The reason why the last lease request was denied, if it was.
     pub(crate) fn denial(&self) -> Option<String> {
         self.denial.lock().as_ref().map(|denial| denial.text.clone())
     }

@@ -1,4 +1,4 @@
-//! What this node submits reaches all others, and acknowledgements wait until it has.
+//! Replicates this node's submissions to all other nodes, and delays acknowledgements until that is safe.
 
 pub mod barrier;
 mod large_entries;

@@ -1,8 +1,8 @@
-//! The read indexes of groups: whatever any client was told of before is committed up to there.
+//! Read indexes. A group's read index covers every commit that any client may have observed.
 //!
-//! A leader finds out the read index of one group by a round of heartbeats. That is dear for many groups, and takes long if a
-//! member is writing to a slow disk. So the members are asked once for all groups, and this node draws the conclusion that each
-//! leader would draw:
+//! A leader determines the read index with a round of heartbeats. That is expensive for many groups, and slow while a
+//! member writes to a slow disk. Instead, this node queries each member once for all groups, and applies the leader's
+//! rule itself:
 //!
 //! ```text
 //! a leader has committed i in term t ─┬─► the read index is i
@@ -23,18 +23,18 @@ use nightjar_store::EntryId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The version of the protocol since which members answer for their leaders.
-pub(super) const MEMBERS_ASKED_SINCE_PROTOCOL: u16 = 3;
+/// The first protocol version that supports the `GroupStates` and `ConfirmLeader` requests.
+pub(super) const GROUP_STATES_MIN_PROTOCOL: u16 = 3;
 
-/// What each node knows of each group.
+/// Each node's view of each group.
 type GroupStates = BTreeMap<NodeId, BTreeMap<ShardId, GroupState>>;
 
 impl Barriers {
-    /// The read indexes of those of these groups that have a leader.
+    /// The read indexes of `groups`, omitting any group without a leader.
     pub(super) async fn read_indexes(&self, groups: &BTreeSet<ShardId>) -> LogIndexes {
         let mut indexes = LogIndexes::new();
-        if self.replicator_state.control().protocol() >= MEMBERS_ASKED_SINCE_PROTOCOL {
-            indexes = self.ask_members(groups).await;
+        if self.replicator_state.control().protocol() >= GROUP_STATES_MIN_PROTOCOL {
+            indexes = self.read_indexes_from_members(groups).await;
         }
         let others = groups.iter().filter(|group| !indexes.contains_key(group)).filter_map(|id| self.groups.get(*id));
         let others = others.map(|group| async move { Some((group.id(), self.read_index(group).await?)) });
@@ -46,7 +46,7 @@ impl Barriers {
     pub(super) async fn read_index(&self, group: &Group) -> Option<u64> {
         let leader = group.leader()?;
         if leader == self.node {
-            // A leader that hands its group over, or reaches no majority, may not answer at all.
+            // A leader that is transferring leadership or has no majority may never respond.
             return task::timeout(READ_TIMEOUT, group.read_index()).await.ok()?.ok();
         }
         let request = ClusterRequest::ReadIndex.to_group(group.id(), Bytes::new());
@@ -54,24 +54,24 @@ impl Barriers {
         answer.clone().try_get_u64_le().ok()
     }
 
-    /// The read indexes of the groups of which the answers of their members prove one.
-    async fn ask_members(&self, groups: &BTreeSet<ShardId>) -> LogIndexes {
-        // A leader whose vote has moved goes on leading.
+    /// Queries the members of `groups`, and returns each read index that their responses prove.
+    async fn read_indexes_from_members(&self, groups: &BTreeSet<ShardId>) -> LogIndexes {
+        // Include the leader, which keeps leading after it is removed from the voters.
         let needed = |group: &Arc<Group>| group.members().voters.into_iter().map(NodeId).chain(group.leader());
         let nodes = groups.iter().filter_map(|id| self.groups.get(*id)).flat_map(needed);
         let others: BTreeSet<NodeId> = nodes.filter(|node| *node != self.node).collect();
-        let mut question = BytesMut::with_capacity(2 * groups.len());
-        groups.iter().for_each(|group| question.put_u16_le(group.0));
-        let question = question.freeze();
-        let asked = others.into_iter().map(|node| {
-            let request = ClusterRequest::GroupStates.to_node(question.clone());
+        let mut request_body = BytesMut::with_capacity(2 * groups.len());
+        groups.iter().for_each(|group| request_body.put_u16_le(group.0));
+        let request_body = request_body.freeze();
+        let calls = others.into_iter().map(|node| {
+            let request = ClusterRequest::GroupStates.to_node(request_body.clone());
             let answer = self.rpc_client.call(node, ConnectionClass::Heartbeat, request, READ_TIMEOUT);
             async move { (node, answer.await.ok()) }
         });
-        let mut answers: FuturesUnordered<_> = asked.collect();
+        let mut answers: FuturesUnordered<_> = calls.collect();
         let mut states = GroupStates::from([(self.node, self.group_states(groups).await)]);
         loop {
-            // The slowest of them are not needed.
+            // Return as soon as all indexes are proven, without waiting for the slowest nodes.
             let indexes: LogIndexes =
                 groups.iter().filter_map(|id| Some((*id, proven_index(self.groups.get(*id)?, &states)?))).collect();
             if indexes.len() == groups.len() {
@@ -91,7 +91,7 @@ impl Barriers {
         join_all(groups.map(|group| async move { (group.id(), group.state().await) })).await.into_iter().collect()
     }
 
-    /// What this node knows of the groups that another one names.
+    /// Returns this node's view of the requested groups.
     pub(crate) async fn handle_group_states(&self, mut payload: Bytes) -> Result<Bytes, RemoteError> {
         let mut groups = BTreeSet::new();
         while !payload.is_empty() {
@@ -108,12 +108,12 @@ impl Barriers {
     }
 }
 
-/// The states of these groups, in their order.
+/// Decodes one state for each of `groups`, in order.
 fn decode(groups: &BTreeSet<ShardId>, mut answer: Bytes) -> Option<BTreeMap<ShardId, GroupState>> {
     let mut states = BTreeMap::new();
     for group in groups {
-        let [term, committed, of, index] = [(); 4].map(|()| answer.try_get_u64_le().ok());
-        let members = EntryId { term: of?, index: index? };
+        let [term, committed, members_term, index] = [(); 4].map(|()| answer.try_get_u64_le().ok());
+        let members = EntryId { term: members_term?, index: index? };
         states.insert(*group, GroupState { term: term?, committed: committed?, members });
     }
     answer.is_empty().then_some(states)
@@ -124,7 +124,8 @@ fn proven_index(group: &Group, states: &GroupStates) -> Option<u64> {
     read_index_of(&known.collect(), &group.members(), group.members_entry())
 }
 
-/// The read index, if the states of members prove one. This node has to know the same `members` as the leader, by the same `entry`.
+/// The read index, if `states` prove one. This node's `members` must come from the same membership `entry` as the
+/// leader's.
 fn read_index_of(states: &BTreeMap<NodeId, GroupState>, members: &Members, entry: EntryId) -> Option<u64> {
     let leader = states.values().filter(|state| state.committed > 0).max_by_key(|state| state.term)?;
     let knows_no_later = |voter| states.get(&NodeId(voter)).is_some_and(|state| state.term <= leader.term);
@@ -155,15 +156,23 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_is_believed_if_most_voters_know_no_later_term() {
+    fn a_commit_index_is_proven_if_a_majority_knows_no_later_term() {
         assert_eq!(index(&[(1, leader(4, 70))]), None);
         assert_eq!(index(&[(1, leader(4, 70)), (2, follower(4))]), Some(70));
-        assert_eq!(index(&[(1, leader(4, 70)), (3, follower(2))]), Some(70), "one that lags elects nobody either");
+        assert_eq!(
+            index(&[(1, leader(4, 70)), (3, follower(2))]),
+            Some(70),
+            "a lagging voter has elected no later leader"
+        );
         assert_eq!(index(&[(1, leader(4, 70)), (2, follower(5))]), None, "there may be a later leader");
         assert_eq!(index(&[(1, leader(4, 70)), (2, follower(5)), (3, follower(4))]), Some(70), "a candidate has lost");
         assert_eq!(index(&[(1, leader(4, 70)), (2, leader(6, 90)), (3, follower(6))]), Some(90));
         assert_eq!(index(&[(1, leader(4, 70)), (4, follower(4)), (5, follower(4))]), None, "these do not vote");
-        assert_eq!(index(&[(4, leader(4, 70)), (1, follower(4)), (2, follower(4))]), Some(70), "a leader need not");
+        assert_eq!(
+            index(&[(4, leader(4, 70)), (1, follower(4)), (2, follower(4))]),
+            Some(70),
+            "the leader need not be a voter"
+        );
         assert_eq!(index(&[(1, follower(4)), (2, follower(4)), (3, follower(4))]), None);
     }
 
@@ -174,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn while_voters_change_most_of_both_sets_are_needed() {
+    fn joint_consensus_needs_a_majority_of_both_sets() {
         let mut states = BTreeMap::from([(NodeId(1), leader(4, 70)), (NodeId(2), follower(4))]);
         let joint = voters(&[[1, 2, 3], [1, 3, 4]]);
         assert_eq!(read_index_of(&states, &joint, MEMBERS), None);

@@ -36,12 +36,13 @@ use tokio::sync::{Notify, watch};
 /// The interval at which logs are compacted.
 const COMPACT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Is called with committed control operations, on the thread that runs the groups.
+/// Receives the effects of committed control operations, on the thread that runs the groups.
 pub trait ControlListener: Send + Sync {
     /// Handles the effects of one operation.
     fn on_control_effects(&self, effects: &mut Vec<ControlEffect>);
 
-    /// This process was fenced after losing its lease, and continues as `incarnation`. All its connections are over.
+    /// Called when this process was fenced after losing its lease, and continues as `incarnation`. All client
+    /// connections must close.
     fn on_fenced(&self, incarnation: IncarnationId);
 
     /// The number of clients that are connected to this node.
@@ -64,7 +65,8 @@ pub struct ReplicatorState {
     applied: watch::Sender<()>,
     pub(crate) pause_detector: PauseDetector,
     pub(crate) lease: Mutex<Lease>,
-    /// The time in milliseconds that commits take in the shards that this node leads: the longest of late, and when the last ended.
+    /// The decaying maximum of recent commit times in the shards that this node leads, in milliseconds, and when the
+    /// last commit finished.
     commit_ms: Mutex<(u64, Tick)>,
     pub(crate) large_entries: LargeEntries,
 }
@@ -101,9 +103,9 @@ impl ReplicatorState {
         })
     }
 
-    /// The request for a lease, given the last entry of each group that this node has applied.
+    /// Builds a lease request. `applied` has this node's applied index in each group.
     pub(crate) fn renewal(&self, applied: Vec<u64>) -> Renewal {
-        // A follower is given the time of two commits.
+        // A follower may lag by two commit times, so half of the allowance is enough.
         let now = self.clock.tick();
         let commit_ms = self.recent_commit_ms(now).max(self.large_entries.allowance_ms(now) / 2);
         Renewal {
@@ -126,7 +128,7 @@ impl ReplicatorState {
         if now.since(ended) < STABLE_MS { commit_ms } else { 0 }
     }
 
-    /// The shards that submissions wait for: since how many milliseconds, and the bytes that are on their way.
+    /// The shards with pending submissions, each with the wait so far in milliseconds and the bytes in flight.
     pub(crate) fn awaited_shards(&self) -> Vec<(ShardId, u64, usize)> {
         let (proposals, now) = (self.proposal_queue.lock(), self.clock.tick());
         proposals.waiting().map(|(shard, since)| (shard, now.since(since), proposals.in_flight_bytes(shard))).collect()
@@ -194,7 +196,7 @@ impl ReplicatorState {
         }
     }
 
-    /// Records the outcome of a batch. A batch of this process may say that it is fenced.
+    /// Records the outcome of a batch, which may reveal that this process was fenced.
     fn on_batch_applied(&self, shard: ShardId, batch: Batch, outcome: BatchOutcome) {
         let now = self.clock.tick();
         let mut proposals = self.proposal_queue.lock();
@@ -231,7 +233,7 @@ impl ApplyHandler for ReplicatorState {
     }
 
     fn snapshot_arrived(&self, _: ShardId) {
-        // The node gets the next lease when it has applied all that is committed, the snapshot included.
+        // The node regains its lease once it has applied all committed entries, including the snapshot.
         if Safeguard::LeaseForFollowers.is_on() {
             self.lease.lock().lapse();
         }
@@ -248,15 +250,15 @@ impl ApplyHandler for ReplicatorState {
     }
 }
 
-/// All effects that a new control state may have. Fenced incarnations come first.
+/// Every effect that replacing the control state may have. Fenced incarnations come first.
 fn control_effects(control: &Control) -> Vec<ControlEffect> {
     let down =
         control.nodes().flat_map(|node| node.past_incarnations().iter().map(|incarnation| (*incarnation, node.id())));
     let down = down.map(|(incarnation, node)| ControlEffect::IncarnationDown { incarnation, node });
-    let bridges = control.bridges().map(|(name, of)| ControlEffect::BridgesChanged {
+    let bridges = control.bridges().map(|(name, bridge)| ControlEffect::BridgesChanged {
         name: Arc::clone(name),
-        owner: of.owner(),
-        release: of.release(),
+        owner: bridge.owner(),
+        release: bridge.release(),
     });
     let others = [
         ControlEffect::SettingsChanged,
@@ -280,7 +282,7 @@ pub struct Replicator {
 }
 
 impl Replicator {
-    /// The replicator of a node with these groups and this store.
+    /// Creates the replicator. Call [`Self::run`] to drive it.
     #[must_use]
     pub fn new(
         node: NodeId,
@@ -293,14 +295,14 @@ impl Replicator {
         Arc::new(Self { node, state, store, groups, rpc_client, leader_proposals })
     }
 
-    /// Sends what is submitted, until the task is dropped.
+    /// Sends submitted operations to the shard leaders, until the task is dropped.
     pub async fn run(self: Arc<Self>) {
         let watch = |group: &Arc<Group>| task::spawn_owned(Arc::clone(&self).resend_to_new_leaders(Arc::clone(group)));
         let _watches: Vec<task::AbortOnDrop> = self.groups.shards().map(watch).collect();
         let (mut poll, mut compaction) = (task::interval(CHECK_INTERVAL), task::interval(COMPACT_INTERVAL));
         let (mut stalled_followers, mut last_sent) = (StalledFollowers::default(), self.state.clock.tick());
         loop {
-            // A batch that was due before and is not sent yet waits for a leader.
+            // Ignore batches that were already due at the last send: they are waiting for a leader.
             let due = self.state.proposal_queue.lock().due_after(last_sent);
             let defers = self.state.submissions.lock().defers();
             tokio::select! {
@@ -318,8 +320,8 @@ impl Replicator {
             }
             self.state.pause_detector.record_run(self.state.clock.tick());
             self.state.take_submissions();
-            // Submissions without operations complete with those before them. Only this thread writes to the clients
-            // that are released.
+            // Submissions without operations complete together with their predecessors. Only this thread flushes the
+            // clients that they unblock.
             self.state.complete_applied();
             last_sent = self.state.clock.tick();
             nightjar_broker::flush_outboxes();
@@ -327,7 +329,7 @@ impl Replicator {
         }
     }
 
-    /// Sends the batches in flight again whenever the shard has another leader.
+    /// Resends the batches in flight whenever the shard's leader changes.
     async fn resend_to_new_leaders(self: Arc<Self>, group: Arc<Group>) {
         let mut leadership = group.leadership();
         loop {
@@ -347,8 +349,8 @@ impl Replicator {
         }
     }
 
-    /// Compacts the groups that keep the oldest segments of the journal. A group with little traffic would keep them
-    /// for ever. Followers that need dropped entries get a snapshot.
+    /// Compacts the groups that pin the oldest journal segments, which a group with little traffic would otherwise do
+    /// forever. Followers that need purged entries get a snapshot.
     fn compact_for_space(&self) {
         let are_all_up = self.state.control().down_members().next().is_none();
         let targets =
@@ -378,9 +380,9 @@ impl Replicator {
         }
     }
 
-    /// Sends a batch to `leader`. Its outcome shows when it is applied on this node.
+    /// Sends a batch to `leader`. The outcome is known only when the batch is applied on this node.
     async fn propose(self: Arc<Self>, group: Arc<Group>, leader: NodeId, batch: Bytes, round: u64) {
-        let taken = if leader == self.node {
+        let is_accepted = if leader == self.node {
             self.propose_here(&group, batch).await.is_ok()
         } else {
             self.state.large_entries.record_proposed(batch.len(), self.state.clock.tick());
@@ -397,7 +399,7 @@ impl Replicator {
                 Err(_) => false,
             }
         };
-        if !taken {
+        if !is_accepted {
             task::sleep(RETRY_INTERVAL).await;
             self.state.proposal_queue.lock().refused(group.id(), round);
             self.state.wake.notify_one();
@@ -407,7 +409,7 @@ impl Replicator {
     /// Proposes an operation of another node to the control group.
     ///
     /// # Errors
-    /// When this node does not lead it.
+    /// Fails if this node does not lead the control group.
     pub(crate) async fn propose_control(&self, entry: Bytes) -> Result<EntryId, GroupError> {
         self.leader_proposals.propose_control(self.groups.control(), entry).await
     }
@@ -431,7 +433,7 @@ impl Replicator {
     ) -> Result<Bytes, RemoteError> {
         let group = self.groups.get(shard).filter(|group| !self.state.is_control(group.id()));
         let group = group.ok_or_else(|| RemoteError::new(error_code::PROPOSE_FAILED, "there is no such shard"))?;
-        // The log keeps the batch for long, so it must not keep the whole message that it came in.
+        // Copy the batch, so that the log does not keep the whole RPC message buffer alive.
         let proposal = self.propose_here(group, Bytes::copy_from_slice(batch));
         group.answer_proposal(from, proposal).await.map_err(|error| {
             let is_elsewhere = matches!(error, GroupError::NotLeader { .. });

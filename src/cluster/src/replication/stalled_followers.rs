@@ -20,16 +20,16 @@ pub(super) struct StalledFollowers(BTreeMap<(ShardId, NodeId), (u64, u32)>);
 impl StalledFollowers {
     /// Checks the followers of all groups that this node leads. Appends an empty entry where one is stalled.
     pub(super) fn wake_stalled(&mut self, groups: &Groups, control: &Mutex<Control>) {
-        let mut now = BTreeMap::new();
+        let mut lagging = BTreeMap::new();
         let down_or_gone = down_or_gone(&control.lock());
         for group in groups.all().filter(|group| group.leads()) {
             let mut is_stalled = false;
             for (node, index) in group.lagging_followers().into_iter().filter(|(node, _)| !down_or_gone.contains(node))
             {
-                let previous = self.0.get(&(group.id(), node)).filter(|(of, _)| *of == index);
+                let previous = self.0.get(&(group.id(), node)).filter(|(last_index, _)| *last_index == index);
                 let checks = previous.map_or(1, |(_, checks)| checks + 1);
                 is_stalled |= checks.is_multiple_of(CHECKS_UNTIL_STALLED);
-                now.insert((group.id(), node), (index, checks));
+                lagging.insert((group.id(), node), (index, checks));
             }
             if is_stalled {
                 let is_control = group.id() == groups.control().id();
@@ -37,7 +37,7 @@ impl StalledFollowers {
                 drop(task::spawn(propose(Arc::clone(group), entry)));
             }
         }
-        self.0 = now;
+        self.0 = lagging;
     }
 }
 
@@ -46,12 +46,12 @@ async fn propose(group: Arc<Group>, entry: Bytes) {
     let _ = group.propose(entry).await;
 }
 
-/// The nodes that need no waking: those that are down, and those that have left but are still followers.
+/// The nodes to ignore: nodes that are down, and removed nodes that are still followers.
 fn down_or_gone(control: &Control) -> BTreeSet<NodeId> {
     control.nodes().filter(|node| node.incarnation().is_none()).map(Node::id).collect()
 }
 
-/// An entry that changes nothing, whatever changes before it is committed. In a shard, that is an entry without batches.
+/// A control operation that has no effect, whatever is committed before it. Shards use an empty entry instead.
 fn no_op_entry(control: &Control) -> Bytes {
     ControlOp::ProtocolRaised { to: control.protocol() }.encode().unwrap_or_default().into()
 }

@@ -1,4 +1,4 @@
-//! The RPC layer as the rest of the cluster uses it: a client and a handler, over sockets or over a simulated network.
+//! The interface of the RPC layer: client and handler traits, implemented over sockets and over a simulated network.
 
 use crate::rpc::tls::Security;
 use bytes::Bytes;
@@ -10,12 +10,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Any future.
+/// A boxed future that can be sent between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// The largest payload of a request or an answer, in bytes. An operation may hold a message in several forms and all
-/// its recipients, so the limit is far above any packet. A message from the time before the node joined, or before a
-/// limit was lowered, may have the 256 MiB that MQTT allows. A larger payload would be refused again and again.
+/// The maximum payload of a request or response, in bytes. It is far above the packet size limit, because an operation
+/// may hold several forms of a message and all its recipients. A message stored before the node joined, or before a
+/// limit was lowered, may have MQTT's maximum of 256 MiB. An oversized payload would be retried and rejected forever.
 pub const MAX_PAYLOAD_BYTES: usize = 32 * LARGEST_CLUSTER_PACKET as usize;
 
 /// The time added to a call's timeout for a payload of this size. Without it, a large payload on a slow network would
@@ -29,13 +29,14 @@ pub(crate) fn transfer_time(bytes: usize) -> Duration {
 pub struct Peer {
     /// The node's id.
     pub node: NodeId,
-    /// The run of its process.
+    /// The incarnation of the node's process.
     pub incarnation: IncarnationId,
-    /// The name that its operator gave it.
+    /// The node's configured name.
     pub name: Arc<str>,
-    /// The address (`host:port`) by which other nodes reach it. Empty if its program is too old to say so.
+    /// The address (`host:port`) at which other nodes reach the node. Empty if it runs a release that does not send
+    /// one.
     pub address: Arc<str>,
-    /// The newest protocol version that it speaks.
+    /// The newest protocol version that the node supports.
     pub version: u16,
 }
 
@@ -68,12 +69,12 @@ impl fmt::Display for ConnectionClass {
 /// A request from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The Raft group that it is for; 0 if it is for the node.
+    /// The target Raft group, or 0 if the request is for the node itself.
     pub group: u16,
     /// The number of the request; see [`ClusterRequest`](crate::requests::ClusterRequest).
     pub kind: u8,
-    /// Its content. The payload of a received request shares memory with all others of the same message, so copy what
-    /// is kept for long.
+    /// The request body. A received payload shares its buffer with the other requests of the same message, so copy any
+    /// part that is kept for long.
     pub payload: Bytes,
 }
 
@@ -112,7 +113,7 @@ impl RemoteError {
     pub const WIRE: u32 = 1 << 16;
     /// The answer is larger than [`MAX_PAYLOAD_BYTES`]. The caller sees [`CallError::TooLarge`].
     pub const TOO_LARGE: u32 = Self::WIRE;
-    /// The group or kind is out of range, or a probe comes from a node that speaks none of this one's protocol versions.
+    /// The group or kind is out of range, or a probe comes from a node with no protocol version in common.
     pub const NOT_UNDERSTOOD: u32 = Self::WIRE + 1;
     /// A probe failed because the nodes do not share a cluster secret. The caller detects this; no node sends it.
     pub const SECRET_MISMATCH: u32 = Self::WIRE + 2;
@@ -172,8 +173,8 @@ pub trait Network: RpcClient {
         BTreeMap::new()
     }
 
-    /// Whether the machine of `node` has closed or refused the last connection, as after the exit of its process. A paused or
-    /// unreachable machine does neither.
+    /// Whether the host of `node` closed or refused the last connection, which indicates that the process has exited. A
+    /// paused or unreachable host does neither.
     fn has_exited(&self, _node: NodeId) -> bool {
         false
     }
@@ -184,8 +185,8 @@ pub trait Network: RpcClient {
 
 /// Handles the requests of other nodes.
 pub trait RpcHandler: Send + Sync + 'static {
-    /// Handles a request. The requests of one node and connection class come in the order in which they were sent.
-    /// Their futures run side by side, and complete even if the connection is lost.
+    /// Handles a request. Requests from one node on one connection class arrive in order. Their futures run
+    /// concurrently, and complete even if the connection is lost.
     fn handle(
         &self,
         from: &Peer,
@@ -193,7 +194,7 @@ pub trait RpcHandler: Send + Sync + 'static {
         request: Request,
     ) -> BoxFuture<'static, Result<Bytes, RemoteError>>;
 
-    /// Answers a probe. The caller has proved nothing but that it has a certificate of the cluster's authority.
+    /// Handles a probe. The caller has proved at most that it has a certificate from the cluster's CA.
     fn probe(&self, kind: u8, payload: Bytes) -> BoxFuture<'static, Result<Bytes, RemoteError>>;
 
     /// This node's connection to `peer` was lost. Requests in flight on it have failed; `peer` may have handled them.

@@ -1,4 +1,4 @@
-//! One connection to a node, which is made again whenever it is lost.
+//! One outbound connection to a node, which reconnects automatically.
 //!
 //! ```text
 //!                 ┌── by a call, or after a pause ──────── Lost
@@ -9,10 +9,11 @@
 //!                                  └─ connects again, each time after a longer pause, or once the other node has connected
 //! ```
 //!
-//! Calls fail at once while a connection is down. Only after it was lost, they wait for one attempt to connect.
+//! Calls fail at once in the state `Down`. In the state `Lost`, they wait for one connection attempt.
 //!
-//! On a slow link the question whether the other node lives waits behind large requests, and the connection is lost over it. The same
-//! requests come again, so the next attempt allows for their size. If the link was cut instead, that attempt fails.
+//! On a slow link, the keep-alive ping can queue behind large requests and time out. Those requests are then retried,
+//! so the next connection extends its keep-alive timeout according to their size. If the link is really down, that
+//! attempt fails anyway.
 
 use crate::rpc::api::{CallError, ConnectionClass, Peer, Request};
 use crate::rpc::dial::{DialError, client, dial};
@@ -34,17 +35,17 @@ use tokio::sync::Notify;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-/// The first and the longest pause between two attempts.
+/// The initial delay between connection attempts, which doubles up to `MAX_RETRY_DELAY`.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The pause after a refusal by either side, which lasts until an operator acts.
+/// The retry delay after either side rejects the handshake, which only an operator can fix.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// After a connection that was lost before this age, the next attempt waits as after a failure. Two nodes that replace
-/// each other's connections would otherwise do so without a pause.
+/// A connection that is lost before this age counts as a failed attempt. Otherwise two nodes that replace each other's
+/// connections would reconnect in a tight loop.
 const STABLE_AFTER_MS: u64 = 1000;
-/// The time without an answer after which a connection may have been lost for being slow, in milliseconds.
+/// If a connection is lost after this many milliseconds without a response, a slow link may be the cause.
 const SILENT_AFTER_MS: u64 = 3_000;
-/// The bytes that such a link is taken to carry in a millisecond, and the most time that this adds.
+/// The assumed throughput of a slow link, which determines the extra keep-alive time, up to `MAX_GRACE`.
 const SLOW_BYTES_PER_MS: u64 = 16;
 const MAX_GRACE: Duration = Duration::from_secs(300);
 
@@ -72,7 +73,7 @@ enum ConnectionState {
 }
 
 impl PeerConnection {
-    /// A connection that [`Self::run`] keeps up. Calls that come before it is made wait.
+    /// Creates a connection for [`Self::run`] to maintain. Calls wait until the first attempt finishes.
     pub(crate) fn new(to: NodeId, class: ConnectionClass, address: String, shared: Arc<Shared>) -> Arc<Self> {
         let state = Mutex::new(ConnectionState::Open(PendingCalls::new()));
         Arc::new(Self {
@@ -112,7 +113,7 @@ impl PeerConnection {
         }
     }
 
-    /// The calls that the next attempt is for: those that wait already, or a new set.
+    /// The calls for the next attempt: the set that is already waiting, or a new one.
     fn next_pending_calls(&self) -> Arc<PendingCalls> {
         self.pending_calls().unwrap_or_else(|_| PendingCalls::new())
     }
@@ -132,7 +133,7 @@ impl PeerConnection {
         }
     }
 
-    /// Keeps the connection up until the task is aborted.
+    /// Connects and reconnects until the task is aborted.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut retry_delay = FIRST_RETRY_DELAY;
         let (mut log_once, mut grace) = (LogOnce::default(), Duration::ZERO);
@@ -185,13 +186,13 @@ struct Attempt<'a> {
     calls: Arc<PendingCalls>,
     /// The node at the other end, once it has identified itself.
     peer: Option<Peer>,
-    /// The time that it has beyond the usual one to say that it lives.
+    /// The extra time that the peer gets to answer a keep-alive ping.
     grace: Duration,
 }
 
 impl Attempt<'_> {
-    /// Connects, and returns when the connection is lost, with the grace of the next attempt. Stores the peer's name
-    /// in `last_name`, for the log messages of later attempts.
+    /// Connects, and returns the next attempt's `grace` when the connection is lost. Stores the peer's name in
+    /// `last_name`, for the log messages of later attempts.
     async fn run(
         mut self,
         log_once: &mut LogOnce,

@@ -90,8 +90,8 @@ fn error_chain(error: &(dyn Error + 'static)) -> String {
     text
 }
 
-/// The silence after which the other node is asked whether it lives, and the time for its answer. Heartbeat connections
-/// are never silent while the other node lives; snapshot connections nearly always are.
+/// The keep-alive interval and timeout. Heartbeat connections are never idle while the peer is alive; snapshot
+/// connections nearly always are.
 fn keep_alive(class: ConnectionClass) -> (Duration, Duration) {
     match class {
         ConnectionClass::Heartbeat => (Duration::from_millis(800), Duration::from_millis(600)),
@@ -100,7 +100,7 @@ fn keep_alive(class: ConnectionClass) -> (Duration, Duration) {
     }
 }
 
-/// Connects to the node at `address`. The caller sets the timeout. The node has `grace` more to say that it lives.
+/// Connects to the node at `address`. The caller sets the connect timeout. `grace` extends the keep-alive timeout.
 pub(crate) async fn dial(
     address: &str,
     class: ConnectionClass,
@@ -120,7 +120,7 @@ pub(crate) async fn dial(
         .http2_keep_alive_interval(interval)
         .keep_alive_timeout(timeout + grace)
         .keep_alive_while_idle(true)
-        // The closure connects once: a lost connection is made again from the beginning.
+        // The connector works only once, so that a reconnection repeats the whole handshake.
         .connect_with_connector(tower::service_fn(move |_| {
             let socket = socket.take().map(TokioIo::new).ok_or(io::ErrorKind::NotConnected);
             async move { socket.map_err(io::Error::from) }

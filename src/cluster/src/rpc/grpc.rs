@@ -6,7 +6,7 @@ use crate::rpc::api::{
 };
 use crate::rpc::connection::PeerConnection;
 use crate::rpc::dial::{DialError, client, dial};
-use crate::rpc::handshake::version_for_older;
+use crate::rpc::handshake::legacy_version;
 use crate::rpc::listener::RpcListener;
 use crate::rpc::pending_calls::to_call_error;
 use crate::rpc::proto;
@@ -25,19 +25,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The largest gRPC message: one payload and what surrounds it.
+/// The maximum size of a gRPC message: one payload plus framing.
 pub(crate) const MAX_MESSAGE_BYTES: usize = MAX_PAYLOAD_BYTES + 64 * 1024;
 
 /// The limits of each connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RpcSettings {
-    /// The calls in flight of the caller, and the requests that the callee handles at a time. More calls fail with
-    /// [`CallError::Full`]; more requests wait.
+    /// The maximum number of concurrent calls, for both caller and callee. Further calls fail with [`CallError::Full`],
+    /// and further incoming requests wait.
     pub max_in_flight: usize,
-    /// The bytes of requests that wait to be written. More calls fail with [`CallError::Full`], unless nothing else
-    /// waits. While this many bytes of answers wait, no more requests are handled.
+    /// The maximum size of the send queue. Further calls fail with [`CallError::Full`], unless the queue is empty. A
+    /// callee stops handling requests while this many bytes of responses are queued.
     pub max_queued_bytes: usize,
-    /// The time to connect, TLS and handshake included. Heartbeat connections have half of it.
+    /// The connect timeout, including TLS and the handshake. Heartbeat connections get half of it.
     pub connect_timeout: Duration,
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct PeerConnections {
 }
 
 impl PeerConnections {
-    /// Connects again at once where a connection is down.
+    /// Retries the connections that are down, without waiting for their backoff.
     pub(crate) fn retry_now(&self) {
         self.connections.iter().for_each(|connection| connection.retry_now());
     }
@@ -106,7 +106,8 @@ impl GrpcNetwork {
     /// Starts to listen. Other nodes may probe this one from then on; connections are made after
     /// [`Network::set_cluster`].
     ///
-    /// Must be called within a runtime. The handler often holds the network in turn, so only [`Network::stop`] ends it.
+    /// Must be called within a runtime. The handler often holds a reference to the network, so call [`Network::stop`]
+    /// instead of relying on drop.
     #[must_use]
     pub fn start(
         socket: TcpListener,
@@ -215,7 +216,7 @@ impl RpcClient for GrpcNetwork {
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let (security, address) = (self.shared.security.subscribe(), address.to_owned());
         let own = self.shared.me.version;
-        let (protocol, newest) = (version_for_older(own).into(), own.into());
+        let (protocol, newest) = (legacy_version(own).into(), own.into());
         let request = proto::ProbeQuestion { protocol, newest, kind: kind.into(), payload };
         Box::pin(async move {
             let answer = task::timeout(timeout, probe(&address, security, request));

@@ -6,29 +6,28 @@ use nightjar_base::{IncarnationId, NodeId};
 use nightjar_telemetry::escape;
 use std::sync::Arc;
 
-/// The newest protocol version of this program: the requests between nodes and the operations that they replicate. It
-/// speaks the four versions before as well, so nodes can be upgraded one after the other. What a cluster speaks is
-/// [`Control::protocol`](nightjar_control::Control::protocol), which is raised when the last node has the newer
-/// program.
+/// The newest protocol version of this program. It covers the requests between nodes and the replicated operations. The
+/// four previous versions are supported too, which allows rolling upgrades. A cluster uses
+/// [`Control::protocol`](nightjar_control::Control::protocol), which is raised once the last node is upgraded.
 ///
-/// A release that sends or replicates anything that the version before does not understand raises this by one, and says
-/// so in `CHANGELOG.md`. Then:
+/// A release that sends or replicates anything that the previous version does not understand increments this number,
+/// and says so in `CHANGELOG.md`. These rules apply:
 ///
 /// - New operations, requests and message formats come after the existing ones, and are used only if the cluster speaks
 ///   the new version. Existing formats keep all their fields: an older node accepts no more and no fewer.
 /// - An operation keeps its effect, since all replicas must do the same. For another effect, add another operation.
 /// - Snapshots carry rows to other nodes, so a row may have a new format only if a new operation wrote it.
 pub const PROTOCOL: u16 = 5;
-/// The number of versions before its newest one that a program speaks.
+/// The number of older protocol versions that a program supports.
 const OLDER_VERSIONS: u16 = 4;
-/// The longest name and address of a node.
+/// The maximum length of a node's name or address.
 const MAX_NAME_BYTES: usize = 256;
 
-/// The reason why a node is not spoken to. It lasts until an operator acts.
+/// The reason why a handshake was rejected. Only an operator can fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HandshakeError {
     #[error("the peer sent no handshake")]
-    Silent,
+    Missing,
     #[error(
         "cluster protocol version {0} is incompatible with version {1}: the newer version may be \
          at most {OLDER_VERSIONS} ahead"
@@ -48,7 +47,7 @@ pub(crate) enum HandshakeError {
     ConnectionClass,
 }
 
-/// The identity that this node shows.
+/// The identity that this node presents in a handshake.
 #[derive(Clone, Debug)]
 pub(crate) struct Handshake<'a> {
     pub(crate) me: &'a Peer,
@@ -59,7 +58,7 @@ impl Handshake<'_> {
     /// The handshake message for `to`.
     pub(crate) fn hello(&self, to: NodeId, class: ConnectionClass) -> proto::Hello {
         proto::Hello {
-            protocol: version_for_older(self.me.version).into(),
+            protocol: legacy_version(self.me.version).into(),
             newest: self.me.version.into(),
             cluster: self.cluster.as_ref().to_owned(),
             node: self.me.node.0,
@@ -77,7 +76,7 @@ impl Handshake<'_> {
         hello: Option<proto::Hello>,
         expected: Option<(NodeId, ConnectionClass)>,
     ) -> Result<(Peer, ConnectionClass), HandshakeError> {
-        let hello = hello.ok_or(HandshakeError::Silent)?;
+        let hello = hello.ok_or(HandshakeError::Missing)?;
         let node = NodeId(hello.node);
         let newest = hello.newest.max(hello.protocol);
         let version = common_version(self.me.version, newest);
@@ -106,19 +105,19 @@ impl Handshake<'_> {
     }
 }
 
-/// The newest version that another node speaks, if the two have one in common.
+/// Returns the peer's `newest` version if it is compatible with `own`.
 pub(crate) fn common_version(own: u16, newest: u32) -> Option<u16> {
     u16::try_from(newest).ok().filter(|version| version.abs_diff(own) <= OLDER_VERSIONS)
 }
 
 /// The version that a program reports to releases with protocol 1 or 2, which accept only versions next to their own.
 /// Later releases read the field `newest` instead.
-pub(crate) fn version_for_older(own: u16) -> u16 {
+pub(crate) fn legacy_version(own: u16) -> u16 {
     (own - 1).clamp(1, 2)
 }
 
-/// What a program of version `own` registers as while its cluster speaks `protocol`: a cluster raises its protocol step
-/// by step, and admits nobody who is further ahead.
+/// The version that a node with version `own` registers in a cluster that uses `protocol`. A cluster raises its
+/// protocol one step at a time, and admits no node that is further ahead.
 pub(crate) fn registered_version(own: u16, protocol: u16) -> u16 {
     let is_formed = protocol > 0;
     if is_formed && own.saturating_sub(protocol) <= OLDER_VERSIONS { own.min(protocol + 1) } else { own }
@@ -144,15 +143,15 @@ fn class_of(class: proto::Lane) -> Option<ConnectionClass> {
     }
 }
 
-/// The causes that were logged, so that each is logged once however often it comes up.
+/// The causes that were already logged, so that each is logged only once.
 #[derive(Debug, Default)]
 pub(crate) struct LogOnce(std::collections::HashSet<String>);
 
 impl LogOnce {
-    /// The number of causes after which all are forgotten.
+    /// The number of causes at which the set is cleared.
     const MAX_CAUSES: usize = 64;
 
-    /// Whether `cause` comes for the first time, and is to be logged.
+    /// Records `cause`, and returns whether it is new and should be logged.
     pub(crate) fn first_time(&mut self, cause: &str) -> bool {
         if self.0.contains(cause) {
             return false;

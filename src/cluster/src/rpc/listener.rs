@@ -1,4 +1,4 @@
-//! Accepts the connections of other nodes. TLS handshakes run side by side, each with a timeout.
+//! Accepts the connections of other nodes. TLS handshakes run concurrently, each with a timeout.
 
 use crate::rpc::dial::{CONNECTION_WINDOW_BYTES, MAX_FRAME_BYTES, STREAM_WINDOW_BYTES};
 use crate::rpc::grpc::{MAX_MESSAGE_BYTES, Shared};
@@ -17,15 +17,14 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
 
-/// The connections at a time, from nodes and from strangers. Others wait in the backlog. A node needs three, so this is
-/// enough for large clusters.
+/// The maximum number of inbound connections, authenticated or not. Further ones wait in the backlog. Each node needs
+/// three, so this is enough for large clusters.
 const MAX_CONNECTIONS: usize = 1024;
-/// The connections that are through TLS and not served yet. More handshakes wait.
+/// The maximum number of connections that have completed TLS but are not served yet.
 const ACCEPT_QUEUE: usize = 16;
-/// The time for a TLS handshake.
+/// The timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The silence after which the caller is asked whether it lives, and the time for its answer. The caller itself asks
-/// earlier, so this only removes connections whose caller has gone.
+/// The server's keep-alive interval. Callers ping earlier, so this only removes the connections of dead callers.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after accepting has failed, for example for lack of file descriptors.

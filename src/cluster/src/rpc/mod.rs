@@ -6,8 +6,8 @@
 //!                    PendingCalls                   <─ answers ──  SendQueue <────┘
 //! ```
 //!
-//! A node connects to every other node once for each [`ConnectionClass`], so heartbeats never wait behind bulk data. Requests
-//! that gather while one message is written go together in the next.
+//! A node connects to every other node once for each [`ConnectionClass`], so heartbeats never wait behind bulk data.
+//! Requests that queue up during one write are batched into the next.
 //!
 //! | file | what it does |
 //! | --- | --- |
@@ -48,7 +48,7 @@ pub use crate::rpc::api::{
 };
 pub use crate::rpc::grpc::{GrpcNetwork, RpcSettings};
 pub use crate::rpc::handshake::PROTOCOL;
-pub(crate) use crate::rpc::handshake::{registered_version, version_for_older};
+pub(crate) use crate::rpc::handshake::{legacy_version, registered_version};
 #[cfg(any(test, feature = "simulation"))]
 pub use crate::rpc::sim_network::{LinkConditions, SimEndpoint, SimNetwork};
 pub use crate::rpc::tls::{Security, Tls, TlsFiles};

@@ -1,5 +1,5 @@
-//! The calls in flight on one connection. They are collected before the connection is made, so calls wait while this
-//! node connects. They end with the connection or with the failed attempt.
+//! The calls in flight on one connection. The set exists before the connection does, so calls can wait for it. They
+//! fail when the connection is lost or the attempt fails.
 
 use crate::rpc::api::{CallError, MAX_PAYLOAD_BYTES, RemoteError, Request};
 use crate::rpc::grpc::RpcSettings;
@@ -75,7 +75,7 @@ impl PendingCalls {
         })
     }
 
-    /// Hands an answer to its call. It is dropped if the call was.
+    /// Delivers a response to its call, or discards it if the call was dropped.
     pub(crate) fn complete(&self, answer: proto::Answer) {
         let waiting = {
             let mut calls = self.calls.lock();

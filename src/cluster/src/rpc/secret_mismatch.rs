@@ -24,7 +24,7 @@ pub(crate) enum SecretMismatch {
 
 impl SecretMismatch {
     /// The mismatch that caused a failed handshake, if any. `uses_secret` describes this node.
-    pub(crate) fn of(error: &io::Error, uses_secret: bool) -> Option<Self> {
+    pub(crate) fn from_error(error: &io::Error, uses_secret: bool) -> Option<Self> {
         use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
         match error.get_ref()?.downcast_ref()? {
             InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref().copied(),

@@ -1,4 +1,4 @@
-//! The bounded queue in front of a connection. Each write takes everything that waits, up to a size, as one message.
+//! The bounded send queue of a connection. Each write batches the queued items into one message, up to a size limit.
 
 use crate::rpc::proto;
 use parking_lot::Mutex;
@@ -9,8 +9,8 @@ use std::task::{Context, Poll, Waker};
 use tokio::sync::Notify;
 use tokio_stream::Stream;
 
-/// The size at which a message takes no more items. Large enough that the cost of a message is small; small enough that
-/// the receiver handles the first items while the rest is on its way.
+/// The target size of a batch. It is large enough to amortize the cost per message, and small enough that the receiver
+/// can handle the first items while the rest are in transit.
 const BATCH_BYTES: usize = 256 * 1024;
 
 /// An item of a [`SendQueue`].
@@ -25,10 +25,10 @@ pub(crate) trait Item: Send + Unpin + 'static {
         Self: Sized;
 }
 
-/// The reason why a queue takes no item.
+/// The reason why a queue rejected an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PushError {
-    /// Too many bytes wait.
+    /// The queue has reached its size limit.
     Full,
     /// The connection is closed.
     Closed,
@@ -65,7 +65,7 @@ impl<T: Item> SendQueue<T> {
         Arc::new(Self { state: Mutex::new(state), written: Notify::new() })
     }
 
-    /// Appends `item`, unless others wait and all together would exceed `max_bytes`.
+    /// Appends `item`, unless the queue is not empty and would exceed `max_bytes`.
     pub(crate) fn push(&self, item: T, max_bytes: usize) -> Result<(), PushError> {
         let bytes = item.wire_bytes();
         let writer = {
@@ -91,7 +91,7 @@ impl<T: Item> SendQueue<T> {
         self.set_phase(QueuePhase::Open);
     }
 
-    /// Drops all items and takes no more.
+    /// Drops all items and rejects new ones.
     pub(crate) fn close(&self) {
         self.set_phase(QueuePhase::Closed);
         self.written.notify_one();
@@ -113,7 +113,7 @@ impl<T: Item> SendQueue<T> {
         }
     }
 
-    /// Waits until at most `max_bytes` wait, or the queue is closed. Only one task may wait at a time.
+    /// Waits until at most `max_bytes` are queued, or the queue is closed. Only one task may wait at a time.
     pub(crate) async fn wait_below(&self, max_bytes: usize) {
         loop {
             {
@@ -137,7 +137,7 @@ impl<T: Item> SendQueue<T> {
             while state.phase == QueuePhase::Open {
                 let Some(next) = state.waiting.front() else { break };
                 let bytes = next.wire_bytes();
-                // A larger item goes alone.
+                // An item that does not fit starts the next batch, even if it exceeds the limit alone.
                 if batch_bytes > 0 && batch_bytes + bytes > BATCH_BYTES {
                     break;
                 }
@@ -185,7 +185,7 @@ impl<T: Item> Drop for Writer<T> {
     }
 }
 
-/// The bytes around a payload, at most.
+/// An upper bound for the encoding overhead of one item, in bytes.
 const ITEM_OVERHEAD: usize = 24;
 
 impl Item for proto::Request {

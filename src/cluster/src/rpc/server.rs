@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Response, Status, Streaming};
 
-/// The time between connecting and the handshake.
+/// The timeout for the handshake of a new connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the other nodes.
@@ -185,8 +185,8 @@ fn reply(answers: &SendQueue<Answer>, id: u64, outcome: Result<Bytes, RemoteErro
     if id == NO_ANSWER {
         return;
     }
-    // The permits bound the number of answers, and no request is read while many bytes of them wait. The queue is
-    // closed only if the caller has gone, too.
+    // No size limit is needed: permits bound the number of responses, and no request is read while many bytes are
+    // queued. The push fails only if the caller has disconnected.
     let _ = answers.push(Answer { id, outcome: check_size(outcome), _permit: permit }, usize::MAX);
 }
 
@@ -238,7 +238,7 @@ impl Item for Answer {
 
 impl From<RemoteError> for proto::Refusal {
     fn from(refusal: RemoteError) -> Self {
-        /// The text is for people, so a prefix is enough.
+        /// The text is only for humans, so it can be truncated.
         const MAX_TEXT_BYTES: usize = 1024;
         let mut text = refusal.text;
         text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));

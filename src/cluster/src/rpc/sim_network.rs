@@ -3,7 +3,7 @@
 //! ```text
 //! SimEndpoint::call ─► SimLink: queue ─► LinkTask: delay, loss, duplicates ─► RpcHandler ─► answer, with the same faults
 //! ```
-//! All faults follow from the seed. Time is the runtime's, which a test may pause.
+//! The seed determines all faults. Delays use the runtime's clock, which a test may pause.
 
 use crate::rpc::api::{
     BoxFuture, CallError, ConnectionClass, MAX_PAYLOAD_BYTES, Network, Peer, RemoteError, Request, RpcClient,
@@ -33,12 +33,12 @@ pub struct LinkConditions {
     pub loss: f64,
     /// The probability that a request is delivered twice, from 0 to 1. The caller gets the answer to the first delivery.
     pub duplicate: f64,
-    /// The bytes that each connection class carries in a second; 0 for any number.
+    /// The bandwidth of each connection class, or 0 for unlimited.
     pub bytes_per_second: u64,
 }
 
 impl LinkConditions {
-    /// The time that a payload of this size takes on its way, apart from the delay.
+    /// The transmission time of a payload of this size, excluding the delay.
     fn transfer_time(&self, bytes: usize) -> Duration {
         Duration::from_millis((bytes as u64 * 1_000).checked_div(self.bytes_per_second).unwrap_or(0))
     }
@@ -76,7 +76,7 @@ impl fmt::Debug for SimNode {
 #[derive(Debug)]
 struct SimLink {
     queue: mpsc::Sender<SimRequest>,
-    /// Closes with the link, which its receivers notice.
+    /// Dropped with the link, which tells the receivers that it has closed.
     open: watch::Sender<()>,
 }
 
@@ -96,7 +96,7 @@ struct SentRequest {
 }
 
 impl NetworkState {
-    /// A number from 0 to below 1 (splitmix64).
+    /// A random number in `0.0..1.0` (splitmix64).
     fn next_random(&mut self) -> f64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;
@@ -113,14 +113,14 @@ impl NetworkState {
     fn next_delay(&mut self, from: NodeId, to: NodeId) -> Option<Duration> {
         let conditions = self.conditions(from, to);
         let (shortest, longest) = conditions.delay;
-        // Both numbers are always drawn, so that other conditions leave the later random numbers as they are.
+        // Always draw both numbers, so that changing the conditions does not shift the random sequence.
         let (is_lost, share) = (self.next_random() < conditions.loss, self.next_random());
         (!is_lost).then(|| shortest + longest.saturating_sub(shortest).mul_f64(share))
     }
 }
 
 impl SimNetwork {
-    /// A network without nodes, whose random numbers follow from `seed`.
+    /// Creates an empty network whose faults are determined by `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Arc<Self> {
         let state = NetworkState {
@@ -172,7 +172,7 @@ impl SimNetwork {
         self.disconnect(from, to);
     }
 
-    /// Takes back [`Self::cut`]. Must be called within a runtime.
+    /// Undoes [`Self::cut`]. Must be called within a runtime.
     pub fn restore(self: &Arc<Self>, from: NodeId, to: NodeId) {
         self.state.lock().cut.remove(&(from, to));
         self.connect(from, to);
@@ -284,7 +284,7 @@ impl LinkTask {
         }
     }
 
-    /// Waits as long as a payload of this size is on its way.
+    /// Sleeps for the transmission time of a payload of this size.
     async fn transfer(&self, bytes: usize) {
         let conditions =
             self.network.upgrade().map(|network| network.state.lock().conditions(self.from.node, self.to.peer.node));

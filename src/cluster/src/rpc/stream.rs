@@ -54,7 +54,7 @@ pub(crate) enum ConnectError {
 
 impl ConnectError {
     fn new(error: io::Error, tls: &Tls) -> Self {
-        SecretMismatch::of(&error, tls.uses_secret()).map_or(Self::Io(error), Self::Secret)
+        SecretMismatch::from_error(&error, tls.uses_secret()).map_or(Self::Io(error), Self::Secret)
     }
 }
 
@@ -62,14 +62,14 @@ impl ConnectError {
 pub(crate) struct Socket {
     stream: Box<dyn Stream>,
     closed_by_peer: ClosedByPeer,
-    /// Reading fails once this has completed.
+    /// Completes when the secret that authenticated the peer is removed. Reads fail from then on.
     secret_removed: Option<BoxFuture<'static, ()>>,
-    /// Counts this connection among those that were accepted.
+    /// Counts an accepted connection towards the listener's limit.
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Socket {
-    /// The connecting end. With certificate files, the other node's certificate must be valid for `host`.
+    /// Secures an outbound connection. With certificate files, the peer's certificate must be valid for `host`.
     pub(crate) async fn connect(
         stream: TcpStream,
         security: watch::Receiver<Security>,
@@ -96,7 +96,7 @@ impl Socket {
         result.map(|result| result.inspect_err(|error| self.closed_by_peer.record_error(error)))
     }
 
-    /// The accepting end.
+    /// Secures an inbound connection.
     pub(crate) async fn accept(
         stream: TcpStream,
         security: watch::Receiver<Security>,

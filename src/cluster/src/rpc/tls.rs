@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The name of HTTP/2 in TLS.
+/// The ALPN identifier of HTTP/2.
 const ALPN: &[u8] = b"h2";
 
 /// The PEM files of a node.
@@ -24,19 +24,20 @@ const ALPN: &[u8] = b"h2";
 pub struct TlsFiles {
     /// The authority that signs the certificates of the nodes, and no others.
     pub ca: PathBuf,
-    /// This node's certificate chain, for servers and clients, valid for the host by which other nodes reach it.
+    /// This node's certificate chain, for both server and client use. It must be valid for the host that other nodes
+    /// dial.
     pub certificate: PathBuf,
     /// The key of the certificate.
     pub key: PathBuf,
-    /// The DNS name that lists the nodes. A node found by it is reached by its address, which is unknown when
-    /// certificates are made, so its certificate may be for this name instead.
+    /// The DNS name that lists the nodes. A discovered node is dialled by its IP address, which is unknown when
+    /// certificates are issued, so its certificate may have this name instead.
     pub discovery_name: Option<String>,
 }
 
 /// The security of the connections between nodes.
 #[derive(Clone, Debug)]
 pub enum Security {
-    /// None: everybody who reaches the port is trusted. For private networks.
+    /// No security: anyone who can reach the port is trusted. For private networks.
     Plain,
     /// Mutual TLS.
     Tls(Tls),
@@ -110,7 +111,7 @@ impl Tls {
         let chain = certificates("certificate", &files.certificate)?;
         let key = private_key("key", &files.key)?;
         let trust = Trust::new(certificates("ca", &files.ca)?).map_err(|error| problem("ca", &files.ca, error))?;
-        // A DNS name that cannot stand in a certificate matches none.
+        // A discovery name that is not a valid server name matches no certificate.
         let discovery_name = files.discovery_name.clone().and_then(|name| ServerName::try_from(name).ok());
         let verifier = Arc::new(Verifier { verifier: trust.servers, discovery_name });
         Self::new(verifier, trust.clients, chain, key).map_err(|error| problem("key", &files.key, error))

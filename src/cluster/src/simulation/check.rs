@@ -45,7 +45,7 @@ fn check_acknowledged(
     if profile.may_drop() {
         return;
     }
-    // Nobody can be refused for a will, so a full queue drops it.
+    // A will has no publisher to reject, so a full queue drops it.
     let may_be_dropped = |topic| match topic {
         Topic::Expiring | Topic::Shared => true,
         Topic::Will => profile.queue_overflow.is_some(),
@@ -97,7 +97,7 @@ fn check_shared(
         let count = clients.iter().filter(received).count();
         let is_due =
             message.acknowledged.is_some() && clients.iter().any(|client_record| is_due(client_record, message));
-        // A repeated publication may go to a member of another shard, which does not know it.
+        // A republished message may go to a member in another shard, which cannot recognize the duplicate.
         let may_be_twice = profile.shards > 1 && message.last_sent != message.first_sent;
         if (count > 1 && !may_be_twice) || (is_due && count == 0 && !profile.may_drop()) {
             violations.push(format!("{count} of those who share a subscription get {publication:?}: {message:?}"));
@@ -122,8 +122,8 @@ fn check_order(
         // At QoS 1, only the first delivery counts.
         for publication in client_record.received.iter().filter(|publication| known.insert(**publication)) {
             let Some(message) = published.get(publication) else { continue };
-            // A repeated publication reaches clients that subscribed in between, after later ones. So does one that was
-            // refused at first, without its publisher having heard of it.
+            // A republished message arrives after newer ones at clients that subscribed in between. The same happens if
+            // the first attempt was rejected and the publisher never learned of that.
             let may_be_late = profile.queue_overflow == Some(Overflow::Refuse) || !is_due(client_record, message);
             let is_late = message.last_sent != message.first_sent && may_be_late;
             if is_late || !has_order(message.topic) {
@@ -140,8 +140,8 @@ fn check_order(
     }
 }
 
-/// Whether a node may have skipped an expired message and sent the publisher's message number `newer` instead. If that node is
-/// lost, the next one must assume that both were sent, and repeats the older one (see docs/limitations.md).
+/// Whether a node may have skipped an expired message and sent the publisher's message number `newer` instead. If that
+/// node is lost, the next one must assume that both were sent, and repeats the older one (see docs/dev/delivery.md).
 fn may_have_been_skipped(client: &ClientRecord, older: Publication, message: &PublishedMessage, newer: u64) -> bool {
     let (Some(late), Some(early)) = (client.arrivals.get(&older), client.arrivals.get(&(older.0, newer))) else {
         return false;

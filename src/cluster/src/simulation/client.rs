@@ -16,11 +16,12 @@ use std::time::Duration;
 
 /// The number of common topics.
 pub(super) const COMMON_TOPICS: u64 = 4;
-/// The QoS 2 messages that a client has in flight. They have the lowest packet identifiers.
+/// The maximum number of QoS 2 messages that a client has in flight. They use the lowest packet identifiers.
 const MAX_QOS2_IN_FLIGHT: u16 = 3;
-/// The clients with the shared subscription.
+/// The number of clients that have the shared subscription.
 pub(super) const SHARED_SUBSCRIBERS: usize = 2;
-/// The time after which sessions and retained messages end: far more than a run takes, and less than a wrong clock is off.
+/// The expiry interval of sessions and retained messages: far longer than a run, but shorter than the error of a wrong
+/// clock.
 pub(super) const SESSION_EXPIRY_SECONDS: u32 = 6 * 3_600;
 /// The difference between the times at which client and node see a publication, in milliseconds.
 const EXPIRY_TOLERANCE_MS: u64 = 500;
@@ -42,8 +43,8 @@ pub(super) struct SimulatedClient {
     client: usize,
     random: Random,
     connections: u64,
-    /// Whether it was connected before, so that its session exists.
-    is_known: bool,
+    /// Whether the client has connected before, so that its session must exist.
+    has_connected: bool,
     next_number: u64,
     next_id: u16,
     qos2_in_flight: Vec<Qos2Message>,
@@ -64,7 +65,7 @@ struct ClientConnection<'a> {
     world: &'a World,
     connection: MqttConnection,
     client_state: &'a mut SimulatedClient,
-    /// QoS 1 messages by packet identifier. After a lost connection, the client gives them up.
+    /// QoS 1 messages in flight, by packet identifier. The client does not resend them after a lost connection.
     qos1_in_flight: BTreeMap<u16, u64>,
     /// Subscriptions that wait for SUBACK.
     subscribing: BTreeMap<u16, Topic>,
@@ -81,7 +82,7 @@ impl SimulatedClient {
             client,
             random,
             connections: 0,
-            is_known: false,
+            has_connected: false,
             next_number: 0,
             next_id: MAX_QOS2_IN_FLIGHT,
             qos2_in_flight: Vec::new(),
@@ -176,11 +177,11 @@ impl SimulatedClient {
             }
         };
         world.history.connected(self.client, node.id, self.connections);
-        if self.is_known && !connack.session_present {
+        if self.has_connected && !connack.session_present {
             let (client, id) = (self.client, node.id);
             world.history.violation(format!("client {client} is told at {id} that it has no session"));
         }
-        self.is_known = true;
+        self.has_connected = true;
         let mut connection = ClientConnection {
             world,
             connection,
@@ -196,7 +197,7 @@ impl SimulatedClient {
     }
 }
 
-/// The payload identifies the message.
+/// Encodes a publication as a payload, which identifies the message.
 fn text((client, number): Publication) -> Vec<u8> {
     format!("{client} {number}").into_bytes()
 }
@@ -302,7 +303,7 @@ impl ClientConnection<'_> {
     }
 
     fn subscribe(&mut self, topic: Topic) {
-        if self.subscribing.values().any(|asked| *asked == topic) {
+        if self.subscribing.values().any(|pending| *pending == topic) {
             return;
         }
         let packet_id = self.client_state.packet_id();
@@ -319,7 +320,7 @@ impl ClientConnection<'_> {
         self.connection.send(&Packet::Unsubscribe(Unsubscribe { packet_id, user_properties: Vec::new(), filters }));
     }
 
-    /// Handles the next packet. Whether one came in time.
+    /// Handles the next packet. Returns false on timeout.
     async fn handle_next(&mut self, timeout: Duration) -> bool {
         match self.connection.receive_within(timeout).await {
             Received::Packet(packet) => self.handle(packet),
@@ -386,16 +387,17 @@ impl ClientConnection<'_> {
 
     /// Handles PUBREC.
     fn on_pubrec(&mut self, ack: &Ack) {
-        let Some(at) = self.client_state.qos2_in_flight.iter().position(|message| message.packet_id == ack.packet_id)
+        let Some(index) =
+            self.client_state.qos2_in_flight.iter().position(|message| message.packet_id == ack.packet_id)
         else {
             return;
         };
         if ack.reason.is_error() {
-            self.client_state.qos2_in_flight.remove(at);
+            self.client_state.qos2_in_flight.remove(index);
             return;
         }
-        self.client_state.qos2_in_flight[at].is_received = true;
-        let publication = (self.client_state.client, self.client_state.qos2_in_flight[at].number);
+        self.client_state.qos2_in_flight[index].is_received = true;
+        let publication = (self.client_state.client, self.client_state.qos2_in_flight[index].number);
         self.world.history.acknowledged(publication, self.world.elapsed());
         self.connection.send(&Packet::PubRel(Ack::new(ack.packet_id, ReasonCode::Success)));
     }
@@ -404,7 +406,7 @@ impl ClientConnection<'_> {
     fn end(mut self) {
         match self.client_state.random.below(4) {
             0..=1 => self.disconnect(),
-            // The node does not notice.
+            // Leave the connection half-open, so that the node does not notice.
             2 if !self.is_closed => {
                 self.world.history.will_is_due(self.will);
                 self.client_state.half_open.push(self.connection);

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time for something that needs a quorum.
+/// The timeout for a command that needs a quorum.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Injects `steps` faults, one after the other.
@@ -44,26 +44,26 @@ async fn inject_one(world: &World, random: &mut Random) {
         21 => stop(world, random).await,
         22 if !world.profile.clocks_agree => set_clock(world, random),
         23 | 24 if world.profile.queue_overflow.is_some() => world.change_limits(random),
-        25 => world.pause(any_number(world, random), Duration::from_millis(random.below(4_000))).await,
-        26 => world.throttle(any_number(world, random), 0, random.below(20)).await,
+        25 => world.pause(random_slot(world, random), Duration::from_millis(random.below(4_000))).await,
+        26 => world.throttle(random_slot(world, random), 0, random.below(20)).await,
         _ => task::sleep(Duration::from_millis(random.below(3_000))).await,
     }
 }
 
-fn any_number(world: &World, random: &mut Random) -> usize {
+fn random_slot(world: &World, random: &mut Random) -> usize {
     random.below(world.count() as u64) as usize
 }
 
-fn pair(world: &World, random: &mut Random) -> (NodeId, NodeId) {
+fn random_pair(world: &World, random: &mut Random) -> (NodeId, NodeId) {
     let ids = world.ids();
-    let from = any_number(world, random);
+    let from = random_slot(world, random);
     let to = (from + 1 + random.below(ids.len() as u64 - 1) as usize) % ids.len();
     (ids[from], ids[to])
 }
 
 fn isolate(world: &World, random: &mut Random) {
     let ids = world.ids();
-    let (isolated, direction) = (ids[any_number(world, random)], random.below(3));
+    let (isolated, direction) = (ids[random_slot(world, random)], random.below(3));
     world.history.record(|| {
         format!("{isolated} is cut off ({})", ["both ways", "it is not heard", "it hears nothing"][direction as usize])
     });
@@ -78,7 +78,7 @@ fn isolate(world: &World, random: &mut Random) {
 }
 
 fn one_way(world: &World, random: &mut Random) {
-    let (from, to) = pair(world, random);
+    let (from, to) = random_pair(world, random);
     world.history.record(|| format!("{from} does not reach {to}"));
     world.network.cut(from, to);
 }
@@ -95,7 +95,7 @@ fn split(world: &World, random: &mut Random) {
 }
 
 async fn flap_link(world: &World, random: &mut Random) {
-    let (from, to) = pair(world, random);
+    let (from, to) = random_pair(world, random);
     world.history.record(|| format!("the link from {from} to {to} comes and goes"));
     for _ in 0..3 + random.below(6) {
         world.network.cut(from, to);
@@ -114,7 +114,7 @@ fn set_conditions(world: &World, random: &mut Random) {
         bytes_per_second: [0, 0, 20_000][random.below(3) as usize],
     };
     let everywhere = random.below(2) == 0;
-    let link = pair(world, random);
+    let link = random_pair(world, random);
     world
         .history
         .record(|| format!("weather: {conditions:?} {}", if everywhere { "everywhere" } else { "on one way" }));
@@ -129,7 +129,7 @@ fn set_conditions(world: &World, random: &mut Random) {
 }
 
 async fn crash(world: &World, random: &mut Random) {
-    let number = any_number(world, random);
+    let number = random_slot(world, random);
     world.crash(number, random).await;
     if random.below(3) == 0 {
         // Restarts before the other nodes have noticed.
@@ -160,7 +160,7 @@ fn restart(world: &World, random: &mut Random) {
 }
 
 /// The groups whose leaders are running.
-fn led(world: &World) -> Vec<Arc<Group>> {
+fn groups_with_leaders(world: &World) -> Vec<Arc<Group>> {
     let nodes = world.nodes();
     nodes
         .iter()
@@ -171,13 +171,14 @@ fn led(world: &World) -> Vec<Arc<Group>> {
         .collect()
 }
 
-fn one_led(world: &World, random: &mut Random) -> Option<Arc<Group>> {
-    let led = led(world);
-    (!led.is_empty()).then(|| Arc::clone(&led[random.below(led.len() as u64) as usize]))
+fn random_led_group(world: &World, random: &mut Random) -> Option<Arc<Group>> {
+    let groups_with_leaders = groups_with_leaders(world);
+    (!groups_with_leaders.is_empty())
+        .then(|| Arc::clone(&groups_with_leaders[random.below(groups_with_leaders.len() as u64) as usize]))
 }
 
 async fn transfer(world: &World, random: &mut Random) {
-    let Some(group) = one_led(world, random) else { return };
+    let Some(group) = random_led_group(world, random) else { return };
     // A transfer to itself would wait for ever.
     let own = group.leader().map(|leader| leader.0);
     let voters: Vec<u64> = group.members().voters.into_iter().filter(|voter| Some(*voter) != own).collect();
@@ -192,8 +193,8 @@ async fn transfer(world: &World, random: &mut Random) {
 
 /// Drains a node, then ends the draining.
 async fn drain(world: &World, random: &mut Random) {
-    let (asked, name) = (world.any_node(random), format!("n{}", 1 + any_number(world, random)));
-    let Some(node) = asked else { return };
+    let (chosen, name) = (world.any_node(random), format!("n{}", 1 + random_slot(world, random)));
+    let Some(node) = chosen else { return };
     for command in [ClusterCommand::Drain(name.clone()), ClusterCommand::Resume(name)] {
         world.history.record(|| format!("{}: {command:?}", node.id));
         // This fails without a quorum, or for the last serving node.
@@ -205,7 +206,7 @@ async fn drain(world: &World, random: &mut Random) {
 }
 
 async fn stop(world: &World, random: &mut Random) {
-    let number = any_number(world, random);
+    let number = random_slot(world, random);
     world.stop(number).await;
     if random.below(2) == 0 {
         world.start(number);
@@ -223,7 +224,7 @@ async fn compact(world: &World, random: &mut Random) {
     let Some(node) = world.any_node(random) else { return };
     let group = ShardId(random.below(u64::from(world.profile.shards) + 1) as u16);
     let Some(group) = node.groups().and_then(|groups| groups.get(group).cloned()) else { return };
-    // Drops the whole log, as when the journal is full, or only what no follower needs.
+    // Purge either the whole log, as when the journal is full, or only the entries that no follower needs.
     let up_to = (random.below(2) == 0).then_some(u64::MAX);
     world.history.record(|| format!("{} lets go of the log of group {}, {up_to:?}", node.id, group.id()));
     // This times out if the group has stopped.
@@ -231,7 +232,7 @@ async fn compact(world: &World, random: &mut Random) {
 }
 
 fn set_clock(world: &World, random: &mut Random) {
-    let number = any_number(world, random);
+    let number = random_slot(world, random);
     let now = world.clock(number).0;
     let to = Wall(now + random.below(200_000) - 100_000);
     world.history.record(|| format!("the clock of node {number} is set"));

@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The publishing client, and the number of the message among all of its own.
+/// Identifies a message by its publishing client and that client's sequence number.
 pub(super) type Publication = (usize, u64);
 
 /// The expiry interval of expiring messages.
 pub(super) const EXPIRY_SECONDS: u32 = 2;
 
-/// The first number of wills. The connection's number is added to it.
+/// The base of the sequence numbers of wills. The connection's number is added to it.
 pub(super) const FIRST_WILL: u64 = 1 << 40;
 
 /// The simulated time in milliseconds.
@@ -31,15 +31,15 @@ pub(super) fn text(message: &Message) -> String {
 /// The topics of the simulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Topic {
-    /// Some clients subscribe to it.
+    /// A topic that random clients subscribe to.
     Common(usize),
-    /// Retained; only this client publishes to it.
+    /// A retained topic that only this client publishes to.
     Own(usize),
-    /// Has a shared subscription.
+    /// The topic of the shared subscription.
     Shared,
     /// All clients subscribe to all wills.
     Will,
-    /// Its messages expire soon.
+    /// A topic whose messages expire quickly.
     Expiring,
 }
 
@@ -58,7 +58,7 @@ impl Topic {
         if self == Self::Shared { format!("$share/all/{}", self.name()) } else { self.name() }
     }
 
-    /// When a message expires that a node takes at the simulated time `taken_at`.
+    /// The expiry time of a message that a node accepts at the simulated time `taken_at`.
     fn expires_at(self, taken_at: u64) -> Option<u64> {
         (self == Self::Expiring).then_some(taken_at + u64::from(EXPIRY_SECONDS) * 1_000)
     }
@@ -69,13 +69,13 @@ impl Topic {
 pub(super) struct PublishedMessage {
     pub(super) topic: Topic,
     pub(super) exactly_once: bool,
-    /// The events of its first and its last PUBLISH.
+    /// The event numbers of the message's first and last PUBLISH.
     pub(super) first_sent: u64,
     pub(super) last_sent: u64,
-    /// The event of its acknowledgement. Subscribers must get it from then on.
+    /// The event number of the acknowledgement, after which delivery is guaranteed.
     pub(super) acknowledged: Option<u64>,
-    /// The simulated times from which on it may have expired, and has, in milliseconds. They count from its first PUBLISH and
-    /// from its acknowledgement.
+    /// The earliest and latest possible expiry, in simulated milliseconds. They count from the first PUBLISH and from
+    /// the acknowledgement respectively.
     pub(super) may_expire_at: Option<u64>,
     pub(super) expires_at: Option<u64>,
 }
@@ -97,7 +97,7 @@ pub(super) struct ClientRecord {
     pub(super) arrivals: BTreeMap<Publication, Arrival>,
     /// The number of the current connection.
     connection: u64,
-    /// The topics that it is certainly subscribed to, with the first and last event.
+    /// The client's confirmed subscriptions, each with the event numbers of its start and end.
     pub(super) subscribed: Vec<(Topic, u64, Option<u64>)>,
 }
 
@@ -111,7 +111,7 @@ struct HistoryState {
     counts: Counts,
 }
 
-/// The numbers of events.
+/// Event counters for the summary of a run.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Counts {
     pub(super) acknowledged: u64,
@@ -226,7 +226,7 @@ impl History {
         let now = state.event(|| format!("client {client} is subscribed to {topic:?}"));
         state.counts.subscribed += 1;
         let known = &mut state.clients[client].subscribed;
-        if !known.iter().any(|(of, _, until)| *of == topic && until.is_none()) {
+        if !known.iter().any(|(subscribed_topic, _, until)| *subscribed_topic == topic && until.is_none()) {
             known.push((topic, now, None));
         }
     }
@@ -235,8 +235,8 @@ impl History {
     pub(super) fn unsubscribes(&self, client: usize, topic: Topic) {
         let mut state = self.0.lock();
         let now = state.event(|| format!("client {client} unsubscribes from {topic:?}"));
-        for (of, _, until) in &mut state.clients[client].subscribed {
-            if *of == topic && until.is_none() {
+        for (subscribed_topic, _, until) in &mut state.clients[client].subscribed {
+            if *subscribed_topic == topic && until.is_none() {
                 *until = Some(now);
             }
         }
@@ -252,8 +252,8 @@ impl History {
         record.received.push(publication);
     }
 
-    /// Records what a live subscriber has received in one connection.
-    pub(super) fn heard_live(&self, at: NodeId, received: Vec<Publication>) {
+    /// Records the messages that a live subscriber received during one connection.
+    pub(super) fn record_live_messages(&self, at: NodeId, received: Vec<Publication>) {
         let mut state = self.0.lock();
         state.event(|| format!("a live subscriber at {at} is gone, and got {received:?}"));
         state.clients.push(ClientRecord { received, ..ClientRecord::default() });

@@ -1,5 +1,5 @@
-//! Faults that are injected into the code itself. The checks must find them, or their silence would prove nothing. They sit at
-//! the borders of a node (its disk, its network, and the broker's handle for the cluster), or switch a [`Safeguard`] off.
+//! Bugs that are injected on purpose, to prove that the checks detect them. Each either acts at a boundary of the node
+//! (its disk, its network or the broker's cluster handle), or disables a [`Safeguard`].
 
 use super::lasting_faults::LastingFault;
 use crate::member::Member;
@@ -50,12 +50,12 @@ pub(super) enum InjectedFault {
     NoEviction,
     /// Shards apply what a fenced process proposes late. Only the scripted scenario forces that.
     NoFence,
-    /// A process goes by the clock of its machine, and not by the time of the cluster.
+    /// A process uses its system clock instead of the cluster time.
     OwnClock,
     /// The end of a connection detaches its session before everything that it submitted is applied. Only the scripted
     /// scenario does this.
     EarlyDetach,
-    /// A node that lags goes on acknowledging, and has no routes to the sessions of a shard while it installs a snapshot.
+    /// A lagging node keeps acknowledging, and has no routes to a shard's sessions while it installs a snapshot.
     NoRoutesDuringSnapshot,
     /// A task that nothing joins panics.
     Panic,
@@ -64,7 +64,7 @@ pub(super) enum InjectedFault {
 }
 
 impl InjectedFault {
-    /// The name by which `NIGHTJAR_SIM_FAULT` selects it.
+    /// The name that selects this fault in `NIGHTJAR_SIM_FAULT`.
     pub(super) fn name(self) -> String {
         match self {
             Self::Without(safeguard) => format!("{safeguard:?}"),
@@ -72,8 +72,8 @@ impl InjectedFault {
         }
     }
 
-    /// The lasting fault in which it shows.
-    pub(super) fn shows_in(self) -> Option<LastingFault> {
+    /// The lasting fault that exposes this fault, if it needs one.
+    pub(super) fn required_lasting_fault(self) -> Option<LastingFault> {
         Some(match self {
             Self::OwnClock => LastingFault::WrongClock,
             Self::NoRoutesDuringSnapshot | Self::Without(Safeguard::LeaseForFollowers) => LastingFault::SlowLink,
@@ -90,8 +90,8 @@ impl InjectedFault {
         })
     }
 
-    /// Switches off what this fault is without, for the nodes on this thread.
-    pub(super) fn switch_safeguards(self) {
+    /// Disables the safeguards that this fault removes, for the nodes on this thread.
+    pub(super) fn disable_safeguards(self) {
         SWITCHED_OFF.set(match self {
             Self::Without(Safeguard::FenceForwarded) => vec![Safeguard::FenceForwarded, Safeguard::AnnounceFences],
             Self::Without(safeguard) => vec![safeguard],
@@ -102,14 +102,14 @@ impl InjectedFault {
         });
     }
 
-    /// Whether a violation is the one that this fault stands for. One that switches several things off causes others too.
-    pub(super) fn is_shown_by(self, violation: &str) -> bool {
+    /// Whether `violation` is the one that this fault should cause. Disabling several safeguards causes others too.
+    pub(super) fn explains_violation(self, violation: &str) -> bool {
         self != Self::NoRoutesDuringSnapshot || violation.contains("never gets")
     }
 }
 
-/// Found within a few seeds.
-pub(super) const FOUND: [InjectedFault; 15] = [
+/// The faults that random runs detect within a few seeds.
+pub(super) const QUICKLY_DETECTED: [InjectedFault; 15] = [
     InjectedFault::LyingDisk,
     InjectedFault::LostLog,
     InjectedFault::NoPublicationDedup,
@@ -126,8 +126,8 @@ pub(super) const FOUND: [InjectedFault; 15] = [
     InjectedFault::Without(Safeguard::ReplaceSlowLeader),
     InjectedFault::Without(Safeguard::ReplaceDistantLeader),
 ];
-/// Found rarely, because two events must coincide. The scripted scenarios force them.
-pub(super) const RARE: [InjectedFault; 6] = [
+/// The faults that random runs rarely detect, because two events must coincide. The scripted scenarios force them.
+pub(super) const RARELY_DETECTED: [InjectedFault; 6] = [
     InjectedFault::NoWillDedup,
     InjectedFault::NoBatchDedup,
     InjectedFault::NoEpoch,
@@ -136,9 +136,9 @@ pub(super) const RARE: [InjectedFault; 6] = [
     InjectedFault::NoEviction,
 ];
 
-/// The first number of wills among the publications of a session.
+/// The lowest publication number that denotes a will.
 const FIRST_WILL_PUBLICATION: u64 = 1 << 63;
-/// The incarnation of no process.
+/// An incarnation that matches no process.
 const NO_INCARNATION: u64 = 0;
 
 /// The broker's handle for the cluster, with the injected fault.
@@ -267,20 +267,20 @@ impl ClusterHandle for FaultyClusterHandle {
     }
 }
 
-/// Chooses the requests that are lost: from which node, to which, on which connection class.
+/// Decides whether a request is lost, given its sender, receiver and connection class.
 type IsLost = dyn Fn(NodeId, NodeId, ConnectionClass, &Request) -> bool + Send;
 
-/// The requests that a scenario has the network lose, to force an order of events.
+/// The requests that the network drops, so that a scenario can force an order of events.
 #[derive(Default)]
 pub(super) struct LostRequests(Mutex<Option<Box<IsLost>>>);
 
 impl LostRequests {
-    /// Loses all requests for which `is_lost` is true.
+    /// Drops all requests for which `is_lost` returns true.
     pub(super) fn set(&self, is_lost: impl Fn(NodeId, NodeId, ConnectionClass, &Request) -> bool + Send + 'static) {
         *self.0.lock() = Some(Box::new(is_lost));
     }
 
-    /// Loses no more requests.
+    /// Stops dropping requests.
     pub(super) fn clear(&self) {
         *self.0.lock() = None;
     }

@@ -1,10 +1,10 @@
-//! Faults that last while a majority of the nodes is well. Clients have to be served all the time, if not by every node.
+//! Long-lasting faults that leave a majority of the nodes healthy. Some nodes must serve clients throughout.
 //!
-//! Half of all runs have one. `NIGHTJAR_SIM_LASTING=WrongClock,SlowLink` gives one of these to each
-//! run, `all` any, and `none` none.
+//! Half of all runs have one. `NIGHTJAR_SIM_LASTING=WrongClock,SlowLink` gives every run one of the listed faults. The
+//! value `all` selects from all faults, and `none` disables them.
 
 use super::quiescence::{self, until};
-use super::service::{Service, is_served};
+use super::service::{ServiceCheck, is_served};
 use super::steady_publisher::SteadyPublisher;
 use super::world::{DAY_MS, FaultProfile, World};
 use super::{load, routine_events};
@@ -21,22 +21,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A fault that lasts.
+/// A fault that persists while service is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LastingFault {
-    /// Two nodes miss each other, and both reach all others.
+    /// Two nodes cannot reach each other, but both reach all other nodes.
     MissEachOther,
     /// A node reaches the others, and none of them reaches it; or the reverse.
     OneWay,
-    /// Two of five nodes die, or one of fewer.
+    /// A minority dies: two of five nodes, or one node of a smaller cluster.
     LostMinority,
     /// A node starts with a clock that is a day off, while another one is down.
     WrongClock,
-    /// A leader dies while votes move, and is back soon.
+    /// A leader dies during a membership change, and restarts soon.
     MovingVotes,
     /// A node lags behind a slow link, so that it gets a snapshot. It serves clients meanwhile.
     SlowLink,
-    /// All that a node sends is very slow, while others publish. Its heartbeats pass.
+    /// A node's uplink is very slow while other nodes publish. Its heartbeats still pass.
     SlowUplink,
     /// All links of a node have a long delay.
     LongDelay,
@@ -44,7 +44,8 @@ pub(super) enum LastingFault {
     Comeback,
     /// The disks take a second for each sync.
     SlowDisks,
-    /// A node is cut off with messages for other nodes in hand, until it is fenced. It is heard again before it hears of that.
+    /// A node with queued live messages is isolated until it is fenced. Its outbound links recover before it learns of
+    /// the fence.
     LateProcess,
     /// The live messages of a node do not get through for some seconds, while everything else does.
     StuckForwarding,
@@ -52,7 +53,7 @@ pub(super) enum LastingFault {
     Pause,
     /// Some or all nodes run for a quarter of the time. No client may be disconnected.
     Throttling,
-    /// A client of a paused node connects to another one. Its old connection may get no message.
+    /// A client of a paused node connects to another node. Its old connection must not receive any message.
     PausedTakeover,
 }
 
@@ -76,11 +77,11 @@ const ALL: [LastingFault; 15] = [
 
 /// The time after which a node counts as down.
 const DOWN_AFTER: Duration = Duration::from_millis(2_500);
-/// The time for a node to serve again that gets a snapshot.
+/// The time that a node which needs a snapshot gets to serve clients again.
 const COMEBACK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time for an operator's command.
+/// The timeout for an operator command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for the first step of a change of voters.
+/// The timeout for a group to enter joint consensus.
 const JOINT_TIMEOUT_MS: u64 = 2_000;
 
 /// The value of `NIGHTJAR_SIM_LASTING`, unless it is empty.
@@ -131,20 +132,20 @@ impl LastingFault {
             self,
             Self::SlowLink | Self::SlowUplink | Self::Comeback | Self::SlowDisks | Self::Pause | Self::Throttling
         ) {
-            // A store of a few KB would hold publishers back for each checkpoint.
+            // With a store of a few KB, every checkpoint would cause backpressure.
             (profile.journal_budget, profile.checkpoint_overlay_bytes) = (16 << 20, 16 << 20);
         }
     }
 
-    /// Lets the fault last for a while. Fails if the cluster does not serve before it, or for good.
+    /// Injects the fault for a while. Fails if the cluster does not serve clients beforehand, or never recovers.
     pub(super) async fn inject(self, world: &Arc<World>, random: &mut Random) -> Result<(), String> {
         quiescence::wait_until_serving(world).await?;
-        let mut service = Service::begin(world).await?;
+        let mut service = ServiceCheck::begin(world).await?;
         world.history.record(|| format!("{self:?} begins"));
         let count = world.count();
         match self {
             Self::MissEachOther => {
-                miss_each_other(world, random);
+                cut_one_link(world, random);
                 service.check(count - 1).await;
             }
             Self::OneWay => {
@@ -166,20 +167,20 @@ impl LastingFault {
             Self::SlowLink => slow_link(world, random, &mut service).await?,
             Self::SlowUplink => slow_uplink(world, random, &mut service).await,
             Self::LongDelay => {
-                let (of, delay) = (world.ids()[random.below(count as u64) as usize], 40 + random.below(400));
-                world.history.record(|| format!("the links of {of} have a delay of {delay} ms"));
-                world.delay_links(of, Duration::from_millis(delay));
+                let (target, delay) = (world.ids()[random.below(count as u64) as usize], 40 + random.below(400));
+                world.history.record(|| format!("the links of {target} have a delay of {delay} ms"));
+                world.delay_links(target, Duration::from_millis(delay));
                 service.check(count - 1).await;
             }
-            Self::Comeback => come_back(world, random).await,
+            Self::Comeback => restart_with_snapshot(world, random).await,
             Self::SlowDisks => {
                 let latency = 500 + random.below(1_000);
                 world.history.record(|| format!("a sync takes {latency} ms"));
                 (0..count).for_each(|number| world.set_disk_latency(number, latency));
-                service.patient().check(count).await;
+                service.allow_for_slow_disks().check(count).await;
                 service.check_takeover(random).await;
                 if random.below(2) == 0 {
-                    // Whatever it led gets new leaders, whose votes wait for the disks too.
+                    // The crashed node's groups need elections, whose votes also wait for the slow disks.
                     world.crash(random.below(count as u64) as usize, random).await;
                     service.check(count - 1).await;
                 }
@@ -200,9 +201,9 @@ impl LastingFault {
                 let extra = Duration::from_millis(random.below(5_000));
                 routine_events::assert_takeover_from_paused(world, (numbers[0], numbers[1]), extra).await;
             }
-            Self::LateProcess => late_process(world, random, &mut service).await,
+            Self::LateProcess => isolate_until_fenced(world, random, &mut service).await,
             Self::StuckForwarding => {
-                lose_forwarded(world, random);
+                drop_forwarded_messages(world, random);
                 task::sleep(Duration::from_millis(3_000 + random.below(5_000))).await;
                 world.lost_requests.clear();
                 service.check(count).await;
@@ -215,14 +216,14 @@ impl LastingFault {
     }
 }
 
-/// Numbers from 0 to below `count` in random order.
+/// The numbers in `0..count`, in random order.
 fn shuffled(count: usize, random: &mut Random) -> Vec<usize> {
     let mut numbers: Vec<(u64, usize)> = (0..count).map(|number| (random.next(), number)).collect();
     numbers.sort_unstable();
     numbers.into_iter().map(|(_, number)| number).collect()
 }
 
-fn miss_each_other(world: &World, random: &mut Random) {
+fn cut_one_link(world: &World, random: &mut Random) {
     let (ids, numbers) = (world.ids(), shuffled(world.count(), random));
     let (one, other, is_mutual) = (ids[numbers[0]], ids[numbers[1]], random.below(4) > 0);
     world.history.record(|| format!("{one} does not reach {other}; the reverse: {is_mutual}"));
@@ -234,24 +235,24 @@ fn miss_each_other(world: &World, random: &mut Random) {
 
 fn one_way(world: &World, random: &mut Random) {
     let ids = world.ids();
-    let (of, is_reached) = (ids[random.below(ids.len() as u64) as usize], random.below(2) == 0);
-    world.history.record(|| format!("{of} {}", if is_reached { "reaches nobody" } else { "is reached by nobody" }));
-    for other in ids.into_iter().filter(|other| *other != of) {
-        if is_reached { world.network.cut(of, other) } else { world.network.cut(other, of) }
+    let (target, is_reached) = (ids[random.below(ids.len() as u64) as usize], random.below(2) == 0);
+    world.history.record(|| format!("{target} {}", if is_reached { "reaches nobody" } else { "is reached by nobody" }));
+    for other in ids.into_iter().filter(|other| *other != target) {
+        if is_reached { world.network.cut(target, other) } else { world.network.cut(other, target) }
     }
 }
 
-/// Loses all that one of the nodes forwards, and returns that node.
-fn lose_forwarded(world: &World, random: &mut Random) -> NodeId {
-    let of = world.ids()[random.below(world.count() as u64) as usize];
-    world.history.record(|| format!("what {of} forwards is lost"));
+/// Drops all messages that a random node forwards, and returns that node.
+fn drop_forwarded_messages(world: &World, random: &mut Random) -> NodeId {
+    let target = world.ids()[random.below(world.count() as u64) as usize];
+    world.history.record(|| format!("what {target} forwards is lost"));
     let forward = ClusterRequest::Forward.number();
-    world.lost_requests.set(move |from, _, _, request| from == of && request.kind == forward);
-    of
+    world.lost_requests.set(move |from, _, _, request| from == target && request.kind == forward);
+    target
 }
 
-async fn late_process(world: &World, random: &mut Random, service: &mut Service) {
-    let (ids, late) = (world.ids(), lose_forwarded(world, random));
+async fn isolate_until_fenced(world: &World, random: &mut Random, service: &mut ServiceCheck) {
+    let (ids, late) = (world.ids(), drop_forwarded_messages(world, random));
     let others = || ids.iter().copied().filter(|other| *other != late);
     task::sleep(Duration::from_millis(200 + random.below(1_000))).await;
     world.history.record(|| format!("{late} is cut off"));
@@ -267,7 +268,8 @@ async fn late_process(world: &World, random: &mut Random, service: &mut Service)
     task::sleep(Duration::from_millis(1_000)).await;
 }
 
-/// With three voters for each shard, the votes of the first node have to move before the second one may die.
+/// Crashes a minority. With three voters per shard, the first node must be replaced as a voter before the second may
+/// die.
 async fn lose_minority(world: &Arc<World>, random: &mut Random) -> Result<(), String> {
     let lost = shuffled(world.count(), random).into_iter().take((world.count() - 1) / 2);
     for (at, number) in lost.enumerate() {
@@ -275,22 +277,23 @@ async fn lose_minority(world: &Arc<World>, random: &mut Random) -> Result<(), St
             let ids = world.ids();
             let is_down = |id: NodeId| world.nodes().iter().all(|node| node.id != id);
             let down: BTreeSet<u64> = ids.into_iter().filter(|id| is_down(*id)).map(|id| id.0).collect();
-            until(|| votes_missing(world, &down)).await?;
+            until(|| pending_voter_change(world, &down)).await?;
         }
         world.crash(number, random).await;
     }
     Ok(())
 }
 
-/// Why the votes that these nodes have in shards have not moved to others. The control group has enough voters.
-fn votes_missing(world: &World, without: &BTreeSet<u64>) -> Option<String> {
+/// Describes a group that has not yet replaced the voters in `without`, if any. The control group has enough voters and
+/// may keep them.
+fn pending_voter_change(world: &World, without: &BTreeSet<u64>) -> Option<String> {
     let nodes = world.nodes();
     (0..=world.profile.shards).map(ShardId).find_map(|id| {
         let mut groups = nodes.iter().filter_map(|node| node.groups()?.get(id));
         if !groups.clone().any(|group| group.leads()) {
             return Some(format!("group {id} has no leader"));
         }
-        // What the leader alone has appended is lost with it.
+        // Check every replica, because an entry that only the leader has is lost with it.
         groups.find_map(|group| {
             let members = group.members();
             if members.is_joint {
@@ -332,7 +335,7 @@ async fn move_votes(world: &Arc<World>, random: &mut Random) -> Result<(), Strin
     let Some(drained) = nodes.iter().find(|node| node.id != leader.id && voters.contains(&node.id.0)) else {
         return Ok(());
     };
-    // The new voter answers late, so that the first step takes a while.
+    // Delay the new voter's responses, so that joint consensus lasts a while.
     let delay = (Duration::from_millis(200), Duration::from_millis(200));
     for node in nodes.iter().filter(|node| !voters.contains(&node.id.0)) {
         world.set_conditions(node.id, leader.id, LinkConditions { delay, ..LinkConditions::default() });
@@ -353,17 +356,17 @@ async fn move_votes(world: &Arc<World>, random: &mut Random) -> Result<(), Strin
     task::sleep(Duration::from_millis(random.below(500))).await;
     world.heal();
     world.start(number.unwrap_or_default());
-    until(|| votes_missing(world, &BTreeSet::from([drained.id.0]))).await
+    until(|| pending_voter_change(world, &BTreeSet::from([drained.id.0]))).await
 }
 
-/// Everything that is sent to `to` waits for a slow link.
-fn set_speed(world: &World, to: NodeId, bytes_per_second: u64) {
+/// Limits the bandwidth of all links to the node `to`.
+fn limit_downlink(world: &World, to: NodeId, bytes_per_second: u64) {
     for from in world.ids().into_iter().filter(|from| *from != to) {
         world.set_conditions(from, to, LinkConditions { bytes_per_second, ..LinkConditions::default() });
     }
 }
 
-async fn slow_link(world: &Arc<World>, random: &mut Random, service: &mut Service) -> Result<(), String> {
+async fn slow_link(world: &Arc<World>, random: &mut Random, service: &mut ServiceCheck) -> Result<(), String> {
     let slow = random.below(world.count() as u64) as usize;
     let publisher = SteadyPublisher::start(&*world.node(slow).ok_or("a node is down before the fault")?).await?;
     let others: Vec<usize> = (0..world.count()).filter(|number| *number != slow).collect();
@@ -371,22 +374,22 @@ async fn slow_link(world: &Arc<World>, random: &mut Random, service: &mut Servic
     let id = world.ids()[slow];
     world.history.record(|| format!("{id} is behind a slow link"));
     world.set_disk_latency(slow, 20 + random.below(200));
-    set_speed(world, id, 50_000);
-    let short_of_room = (random.below(2) == 0).then(|| keep_dropping_logs(world));
+    limit_downlink(world, id, 50_000);
+    let log_purger = (random.below(2) == 0).then(|| keep_dropping_logs(world));
     task::sleep(Duration::from_millis(1_000 + random.below(5_000))).await;
     service.allow_for_slow_link(true).check(world.count() - 1).await;
-    set_speed(world, id, 0);
+    limit_downlink(world, id, 0);
     world.history.record(|| format!("the link to {id} is fast again"));
     task::sleep(Duration::from_millis(2_000 + random.below(3_000))).await;
     service.allow_for_slow_link(false).check(world.count() - 1).await;
     world.set_disk_latency(slow, 0);
-    drop((load, short_of_room));
+    drop((load, log_purger));
     quiescence::wait_until_serving(world).await?;
     publisher.end(world).await;
     Ok(())
 }
 
-async fn slow_uplink(world: &Arc<World>, random: &mut Random, service: &mut Service) {
+async fn slow_uplink(world: &Arc<World>, random: &mut Random, service: &mut ServiceCheck) {
     let slow = random.below(world.count() as u64) as usize;
     let others: Vec<usize> = (0..world.count()).filter(|number| *number != slow).collect();
     let id = world.ids()[slow];
@@ -409,7 +412,7 @@ async fn drop_logs(world: &World) {
     }
 }
 
-/// The journals are short of room, until the task is dropped.
+/// Keeps purging all logs, as if the journals were full, until the task is dropped.
 pub(super) fn keep_dropping_logs(world: &Arc<World>) -> task::AbortOnDrop {
     let world = Arc::clone(world);
     task::spawn_owned(async move {
@@ -419,26 +422,26 @@ pub(super) fn keep_dropping_logs(world: &Arc<World>) -> task::AbortOnDrop {
     })
 }
 
-async fn come_back(world: &Arc<World>, random: &mut Random) {
-    let away = random.below(world.count() as u64) as usize;
-    let others: Vec<usize> = (0..world.count()).filter(|number| *number != away).collect();
-    world.crash(away, random).await;
+async fn restart_with_snapshot(world: &Arc<World>, random: &mut Random) {
+    let offline = random.below(world.count() as u64) as usize;
+    let others: Vec<usize> = (0..world.count()).filter(|number| *number != offline).collect();
+    world.crash(offline, random).await;
     let _load = load::start(world, &others);
     task::sleep(DOWN_AFTER + Duration::from_millis(random.below(4_000))).await;
     drop_logs(world).await;
-    set_speed(world, world.ids()[away], 1_000_000);
-    world.start(away);
-    // The log moves on while the node writes the snapshot.
-    world.set_disk_latency(away, 30 + random.below(70));
+    limit_downlink(world, world.ids()[offline], 1_000_000);
+    world.start(offline);
+    // The log advances while the node writes the snapshot.
+    world.set_disk_latency(offline, 30 + random.below(70));
     let serves = async {
-        while !is_served(world, away, Duration::from_secs(5)).await {
+        while !is_served(world, offline, Duration::from_secs(5)).await {
             task::sleep(Duration::from_millis(100)).await;
         }
     };
-    let _short_of_room = keep_dropping_logs(world);
+    let _log_purger = keep_dropping_logs(world);
     if task::timeout(COMEBACK_TIMEOUT, serves).await.is_err() {
-        let id = world.ids()[away];
+        let id = world.ids()[offline];
         world.history.violation(format!("{id} is not back after {COMEBACK_TIMEOUT:?}, while others publish"));
     }
-    world.set_disk_latency(away, 0);
+    world.set_disk_latency(offline, 0);
 }

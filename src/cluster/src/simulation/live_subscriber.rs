@@ -1,5 +1,5 @@
-//! A subscriber whose session ends with its connection, so it gets messages live, from other nodes too. It may miss some that
-//! were acknowledged when a node is lost, but gets none twice, and no older one behind a newer one.
+//! A transient subscriber, which receives live messages from all nodes. It may miss acknowledged messages when a node
+//! is lost, but must never get duplicates or messages out of order.
 
 use super::client::parse;
 use super::scripted_client::{Client, SUBACK_TIMEOUT, without_session};
@@ -22,10 +22,12 @@ pub(super) async fn run(world: Arc<World>, mut random: Random) {
                 client.receive_for(Duration::from_secs(1)).await;
             }
             if world.clients_must_stop() {
-                // A repetition may come late.
+                // A duplicate may arrive late.
                 client.receive_all().await;
             }
         }
-        world.history.heard_live(node.id, client.received.iter().map(|text| parse(text.as_bytes())).collect());
+        world
+            .history
+            .record_live_messages(node.id, client.received.iter().map(|text| parse(text.as_bytes())).collect());
     }
 }

@@ -1,4 +1,4 @@
-//! Publishers of large retained messages. The logs move on by more than their followers are given time for.
+//! Publishers of large retained messages, which grow the logs faster than a slow follower can replicate them.
 
 use super::scripted_client::{Client, WORKLOAD_RETRY_INTERVAL, without_session};
 use super::world::World;
@@ -6,11 +6,11 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Each publishes to topics of its own.
+/// The number of publishers. Each has its own topics.
 const PUBLISHERS: usize = 2;
 const TOPICS: usize = 100;
 const PAYLOAD_BYTES: usize = 10_000;
-/// The pause between two messages: together they are up to 0.8 MB a second.
+/// The pause between two messages of a publisher.
 const INTERVAL: Duration = Duration::from_millis(50);
 
 /// Publishes at the nodes in these slots, until the tasks are dropped.

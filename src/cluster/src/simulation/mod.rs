@@ -8,19 +8,19 @@
 //! | `node`, `node_log` | a real broker and member, as `src/node` builds them; what they log |
 //! | `client`, `live_subscriber`, `mqtt_client` | random clients; their connections |
 //! | `faults` | random faults |
-//! | `lasting_faults`, `service`, `load`, `steady_publisher` | faults during which a majority is well and has to serve |
+//! | `lasting_faults`, `service`, `load`, `steady_publisher` | faults during which a healthy majority must serve clients |
 //! | `history`, `quiescence`, `reachability`, `check` | what clients sent and received, and whether it is right |
 //! | `streams` | a stream of the clients' topics, its reader, and their checks |
 //! | `replicas` | compares the replicas at every step |
 //! | `injected_faults` | faults in the code itself, which the checks must find |
 //! | `scenarios` | scripted runs that force the order of events in which a safeguard matters |
-//! | `impairments` | scripted runs in which a node is neither well nor down |
+//! | `impairments` | scripted runs with a degraded node |
 //! | `routine_events` | scripted pauses, outages and drains that clients must not notice |
 //! | `transfer` | measures how long a transfer of leadership stops a group |
 //!
-//! Simulated are the network (cuts, delays, lost and repeated requests), the disks (memory that loses what was not synced)
-//! and the clocks. [`nightjar_platform::simulation`] runs all tasks and threads in an order that follows from the seed, so a seed
-//! repeats its event log exactly.
+//! The simulation replaces the network (cuts, delays, lost and duplicated requests), the disks (memory that loses
+//! unsynced writes) and the clocks. [`nightjar_platform::simulation`] schedules all tasks and threads from the seed, so
+//! a seed reproduces its event log exactly.
 #![allow(clippy::unwrap_used)]
 
 mod check;
@@ -79,7 +79,7 @@ fn simulate(seed: u64, fault: InjectedFault) -> Outcome {
     simulation::run(seed, async {
         let mut random = Random(seed);
         let mut profile = FaultProfile::random(&mut random);
-        if let Some(lasting_fault) = fault.shows_in() {
+        if let Some(lasting_fault) = fault.required_lasting_fault() {
             lasting_fault.adapt(&mut profile);
         }
         let world = World::new(seed, profile, fault, &mut random);
@@ -119,10 +119,10 @@ async fn run_world(world: &Arc<World>, has_stream: bool, random: &mut Random) ->
     world.save_first_image();
     let clients = (0..world.profile.clients).map(|client| SimulatedClient::new(client, Random(random.next())));
     let tasks: Vec<_> = clients.map(|client| task::spawn(client.run(Arc::clone(world)))).collect();
-    let listens = task::spawn(live_subscriber::run(Arc::clone(world), Random(random.next())));
+    let live_subscriber_task = task::spawn(live_subscriber::run(Arc::clone(world), Random(random.next())));
     let steps = 15 + random.below(25);
     match world.profile.lasting_fault {
-        // Fewer of the others, since both take time.
+        // Inject fewer random faults, to limit the length of the run.
         Some(fault) => {
             faults::inject_faults(world, steps / 5, random).await;
             fault.inject(world, random).await?;
@@ -135,7 +135,7 @@ async fn run_world(world: &Arc<World>, has_stream: bool, random: &mut Random) ->
     for task in tasks {
         clients.push(task.await.map_err(|error| format!("a client has ended: {error}"))?);
     }
-    listens.await.map_err(|error| format!("the live subscriber has ended: {error}"))?;
+    live_subscriber_task.await.map_err(|error| format!("the live subscriber has ended: {error}"))?;
     let reader = match reader {
         Some(task) => Some(task.await.map_err(|error| format!("the stream reader has ended: {error}"))?),
         None => None,

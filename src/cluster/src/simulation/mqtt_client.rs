@@ -30,7 +30,7 @@ impl MqttConnection {
         Self { socket, buffer: Vec::new(), is_closed }
     }
 
-    /// Sends a packet. If the socket does not take it, the node is gone.
+    /// Sends a packet. A failed or partial write marks the connection as closed.
     pub(super) fn send(&mut self, packet: &Packet) {
         let mut bytes = Vec::new();
         encode(packet, Version::V5, &mut bytes);

@@ -34,8 +34,8 @@ use std::time::Duration;
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What a node is created from.
-pub(super) struct NodeSeed {
+/// The inputs for starting a simulated node.
+pub(super) struct NodeParts {
     pub(super) opened: RecoveredStore,
     pub(super) clock: Clock,
     /// The address of the node on the simulated network.
@@ -52,7 +52,7 @@ pub(super) struct NodeSeed {
     pub(super) disk: SimDisk,
 }
 
-/// One run of a node.
+/// One process of a node, from its start until it stops or crashes.
 pub(super) struct SimulatedNode {
     pub(super) id: NodeId,
     pub(super) member: Arc<Member>,
@@ -68,8 +68,8 @@ pub(super) struct SimulatedNode {
 }
 
 impl SimulatedNode {
-    pub(super) fn start(seed: NodeSeed, network: &Arc<SimNetwork>) -> Arc<Self> {
-        let NodeSeed {
+    pub(super) fn start(seed: NodeParts, network: &Arc<SimNetwork>) -> Arc<Self> {
+        let NodeParts {
             opened,
             clock,
             name,
@@ -151,18 +151,18 @@ impl SimulatedNode {
         })
     }
 
-    /// Reads a configuration with these limits.
+    /// Applies these queue limits, as a reload would.
     pub(super) fn set_queue_limits(&self, queue: QueueLimits) {
         self.process.within(|| self.broker.replace_limits(Limits::of_queues(queue)));
     }
 
-    /// Reads a configuration with these marks for memory and disk.
-    pub(super) fn set_marks(&self, memory: u64, disk: u64) {
+    /// Applies these memory and disk watermarks, as a reload would.
+    pub(super) fn set_watermarks(&self, memory: u64, disk: u64) {
         let limits = Limits::of_queues(QueueLimits::UNLIMITED).with_marks(memory, disk);
         self.process.within(|| self.broker.replace_limits(limits));
     }
 
-    /// Whether the running task is one of this node.
+    /// Whether the current task belongs to this node.
     pub(super) fn is_current(&self) -> bool {
         Process::current().is_some_and(|current| Arc::ptr_eq(&current, &self.process))
     }
@@ -171,8 +171,8 @@ impl SimulatedNode {
         self.member.incarnation()
     }
 
-    /// Whether the only voter has started alone, and no majority has confirmed its clock yet. Until then, stored messages do
-    /// not expire (docs/failover.md, "Clocks").
+    /// Whether the only voter has started alone, and no majority has confirmed its clock yet. Until then, stored
+    /// messages do not expire (docs/dev/failover.md, "Clocks").
     pub(super) fn awaits_clock_confirmation(&self) -> bool {
         let has_one_voter = self.groups().is_some_and(|groups| groups.control().members().voters.len() == 1);
         has_one_voter && self.broker.untrusted_time() > 0
@@ -233,7 +233,7 @@ impl SimulatedNode {
         self.process.kill();
     }
 
-    /// Stops what is left of the process.
+    /// Stops the remaining groups and threads of a killed process.
     pub(super) async fn shut_down(&self) {
         // A crash takes no time.
         self.disk.set_latency(0);
@@ -245,7 +245,7 @@ impl SimulatedNode {
         self.process.abort_threads();
     }
 
-    /// Stops the node in order.
+    /// Stops the node gracefully.
     pub(super) async fn stop(&self, network: &SimNetwork) {
         self.broker.begin_stop();
         let clients_left = async {

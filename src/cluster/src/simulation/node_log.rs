@@ -1,4 +1,4 @@
-//! Puts the log lines of all nodes into the event log of a run, between what the clients did.
+//! Interleaves the log lines of all nodes with the client events in a run's event log.
 
 use super::world::World;
 use std::io;
@@ -8,7 +8,7 @@ use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 
-/// Takes one line.
+/// Records each written log line as an event.
 struct EventWriter(Weak<World>);
 
 impl io::Write for EventWriter {

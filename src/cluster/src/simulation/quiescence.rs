@@ -12,11 +12,11 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time that this may take.
+/// The timeout for each wait in this module.
 const TIMEOUT_MS: u64 = 60_000;
 const POLL_INTERVAL_MS: u64 = 50;
 
-/// Polls until nothing is missing. Returns what is still missing after the timeout.
+/// Polls until `find_missing` returns `None`. After the timeout, returns its last result as the error.
 pub(super) async fn until(mut find_missing: impl FnMut() -> Option<String>) -> Result<(), String> {
     let mut waited = 0;
     while let Some(missing) = find_missing() {
@@ -44,7 +44,7 @@ pub(super) async fn wait_until_serving(world: &Arc<World>) -> Result<(), String>
     until(|| world.nodes().iter().find_map(|node| not_serving(node))).await
 }
 
-/// Ends the draining of nodes, which may have failed during the faults.
+/// Resumes the nodes that are still draining, because a `resume` command may have failed during the faults.
 async fn end_drains(world: &World) {
     for node in world.nodes() {
         let drained =
@@ -57,7 +57,7 @@ async fn end_drains(world: &World) {
     }
 }
 
-/// What a node knows of each group, for the report of a failure.
+/// Describes a node's view of each group, for a failure report.
 pub(super) fn describe_groups(node: &SimulatedNode) -> String {
     let groups = node.groups().into_iter().flat_map(|groups| {
         groups

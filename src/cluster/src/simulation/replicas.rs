@@ -8,7 +8,7 @@ use nightjar_shard::{Holder, QueueLimits, Session};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The longest text of entries in a report.
+/// The maximum length of the log entries in a report, in characters.
 const MAX_ENTRIES_TEXT: usize = 20_000;
 
 /// The compared state of a session.
@@ -25,12 +25,12 @@ struct SessionView {
     sent: u64,
     waiting: (u64, u64),
     limits: QueueLimits,
-    /// Who has which message of a shared subscription.
+    /// The member that holds each message of a shared subscription.
     held: Vec<(u64, Holder)>,
 }
 
 impl SessionView {
-    fn of(session: &Session) -> Self {
+    fn from_session(session: &Session) -> Self {
         Self {
             session: session.id().0,
             epoch: session.epoch(),
@@ -82,7 +82,7 @@ impl ReplicaComparison {
             }
             let mut queues: Vec<&Session> = state.groups().map(|(_, queue)| queue).collect();
             queues.sort_unstable_by_key(|queue| queue.id());
-            (index, state.sessions().chain(queues).map(SessionView::of).collect::<Vec<_>>())
+            (index, state.sessions().chain(queues).map(SessionView::from_session).collect::<Vec<_>>())
         };
         let (first, expected) = self.first_views.entry((shard, index)).or_insert_with(|| (node.id, views.clone()));
         if *expected != views {
@@ -102,7 +102,7 @@ impl ReplicaComparison {
     }
 }
 
-/// The entries of a log as text, as far as the log has them.
+/// Formats the entries in `from..=to` that the log still has.
 fn entries(node: &SimulatedNode, shard: ShardId, from: u64, to: u64) -> String {
     let log = node.store.group_log(shard);
     let read = log.read(from.max(log.state().first), to + 1, usize::MAX);

@@ -188,13 +188,13 @@ fn wills_wait_for_the_grace_period_unless_the_process_has_exited() {
     }
 }
 
-/// A client gives up on a paused node and connects to another one. Its first CONNECT is read only after the pause.
+/// A client abandons a paused node and connects to another one. Its first CONNECT is read only after the pause.
 #[test]
 fn a_connect_that_waited_through_a_pause_takes_no_session_over() {
     scenario(async |world| {
         let paused = node(world, 1);
         paused.process.pause();
-        assert!(Client::connect_soon(&paused, "device", with_session, 3 * SECOND).await.is_none());
+        assert!(Client::try_connect_within(&paused, "device", with_session, 3 * SECOND).await.is_none());
         let mut current = Client::connect(&node(world, 0), "device", with_session).await.unwrap();
         paused.process.resume();
         task::sleep(3 * SECOND).await;

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 /// The test that calls [`serve_parent`].
 const CHILD_TEST: &str = "simulation::tests::one_seed_in_this_process";
-/// Tells a child its seed, and the file for its outcome.
+/// The environment variable that passes a child its seed and the file for its outcome.
 const CHILD_VARIABLE: &str = "NIGHTJAR_SIM_CHILD";
 const FAULT_VARIABLE: &str = "NIGHTJAR_SIM_FAULT";
-/// The start of the violation of a child that exited without an outcome.
+/// The prefix of the violation that is reported when a child exits without an outcome.
 pub(super) const CHILD_DIED: &str = "the run died";
 /// The real time after which a run counts as stuck. Most take less than a second.
 const STUCK_AFTER: Duration = Duration::from_secs(300);
@@ -22,7 +22,8 @@ const STUCK_AFTER: Duration = Duration::from_secs(300);
 pub(super) fn fault_from_env() -> InjectedFault {
     let name = std::env::var(FAULT_VARIABLE).unwrap_or_default();
     let others = [InjectedFault::None, InjectedFault::Panic];
-    let all: Vec<_> = others.into_iter().chain(injected_faults::FOUND).chain(injected_faults::RARE).collect();
+    let all: Vec<_> =
+        others.into_iter().chain(injected_faults::QUICKLY_DETECTED).chain(injected_faults::RARELY_DETECTED).collect();
     let found = all.iter().find(|fault| name.is_empty() || fault.name() == name);
     let names: Vec<_> = all.iter().map(|fault| fault.name()).collect();
     *found.unwrap_or_else(|| panic!("unknown FAULT {name:?}: use one of {}", names.join(", ")))

@@ -1,8 +1,8 @@
-//! Scripted scenarios. Each forces an order of events in which one safeguard of the cluster matters. Its promise is kept, and
-//! is broken as soon as the safeguard is switched off.
+//! Scripted scenarios. Each forces an order of events in which one safeguard matters, and checks that a guarantee holds
+//! with the safeguard and is violated without it.
 //!
-//! Of three nodes the first leads all groups, unless a scenario says otherwise. Messages between nodes are lost or delayed on purpose, so
-//! the outcome does not depend on timing.
+//! By default there are three nodes, and the first leads all groups. Messages between nodes are dropped or delayed on
+//! purpose, so the outcome does not depend on timing.
 
 use super::injected_faults::InjectedFault;
 use super::lasting_faults::keep_dropping_logs;
@@ -30,7 +30,7 @@ use std::time::Duration;
 
 const SHARDS: u16 = 2;
 const CONTROL: ShardId = ShardId(SHARDS);
-/// Far longer than anything takes that happens at all.
+/// Far longer than any successful step takes.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -41,7 +41,7 @@ pub(super) fn profile() -> FaultProfile {
         shards: SHARDS,
         clients: 0,
         timing: RaftTiming::default(),
-        // Short, so that the times in a scenario are those for detecting its fault.
+        // A short grace period, so that a scenario's timings measure only the detection of its fault.
         options: MemberOptions {
             grace_period: Duration::from_secs(2),
             drain_delay: Duration::ZERO,
@@ -58,13 +58,17 @@ pub(super) fn profile() -> FaultProfile {
     }
 }
 
-/// Runs a scenario with the safeguard and without it. The scenario returns whether its promise was kept.
+/// Runs a scenario with and without the safeguard. The scenario returns whether its guarantee held.
 pub(super) fn check(fault: InjectedFault, scenario: impl AsyncFn(&Arc<World>) -> bool) {
-    check_in(profile(), fault, scenario);
+    check_with_profile(profile(), fault, scenario);
 }
 
-/// The same in another cluster than the usual one.
-pub(super) fn check_in(profile: FaultProfile, fault: InjectedFault, scenario: impl AsyncFn(&Arc<World>) -> bool) {
+/// Like [`check`], with a custom cluster profile.
+pub(super) fn check_with_profile(
+    profile: FaultProfile,
+    fault: InjectedFault,
+    scenario: impl AsyncFn(&Arc<World>) -> bool,
+) {
     assert!(run(profile, InjectedFault::None, &scenario), "the promise is broken");
     assert!(!run(profile, fault, &scenario), "the promise is kept with {fault:?}, so the scenario shows nothing");
 }
@@ -78,14 +82,14 @@ pub(super) fn run(profile: FaultProfile, fault: InjectedFault, scenario: &impl A
             transfer(&world, group, 0).await;
         }
         // The event log is needed most after a panic.
-        let is_kept = AssertUnwindSafe(scenario(&world)).catch_unwind().await;
+        let guarantee_holds = AssertUnwindSafe(scenario(&world)).catch_unwind().await;
         world.end().await;
         println!("with {fault:?}:\n  {}", world.history.events().join("\n  "));
-        let is_kept = is_kept.unwrap_or_else(|panic| resume_unwind(panic));
+        let guarantee_holds = guarantee_holds.unwrap_or_else(|panic| resume_unwind(panic));
         assert_eq!(world.take_panics(), [""; 0]);
         let violations = world.history.violations();
         assert!(fault != InjectedFault::None || violations.is_empty(), "{violations:?}");
-        is_kept
+        guarantee_holds
     })
 }
 
@@ -131,7 +135,7 @@ pub(super) fn client_in(world: &World, shard: u16) -> String {
     ids.into_iter().find(|id| store.shard_of(id) == ShardId(shard)).expect("there is one for each shard")
 }
 
-/// What a node knows of a client's session.
+/// Reads a client's session from a node's replica.
 pub(super) fn session<T>(node: &SimulatedNode, client_id: &str, read: impl FnOnce(&Session) -> T) -> Option<T> {
     node.store.lock(node.store.shard_of(client_id)).session_by_client(client_id).map(read)
 }
@@ -163,9 +167,9 @@ fn a_node_without_a_lease_acknowledges_nothing() {
     });
 }
 
-/// The same for the message of an operator.
+/// An isolated node also rejects a message that an operator publishes.
 #[test]
-fn a_node_without_a_lease_accepts_no_message_of_an_operator() {
+fn a_node_without_a_lease_rejects_operator_messages() {
     check(InjectedFault::NoLease, async |world| {
         let (leader, isolated) = (node(world, 0), node(world, 1));
         isolate(world, isolated.id);
@@ -178,7 +182,7 @@ fn a_node_without_a_lease_accepts_no_message_of_an_operator() {
 }
 
 /// 1. A client unsubscribes at an isolated node, which is fenced: the session keeps the subscription.
-/// 2. The node is back, and routes to it.
+/// 2. The node rejoins, and still routes messages to the subscription.
 #[test]
 fn an_unsubscribe_that_is_dropped_leaves_the_route() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
@@ -256,7 +260,7 @@ fn a_late_detach_does_not_end_the_next_connection() {
     });
 }
 
-/// Every batch is proposed twice. Its publisher has no session, so the message has no origin by which it could be recognized.
+/// Every batch is proposed twice. The publisher has no session, so the message has no origin to deduplicate it by.
 #[test]
 fn a_repeated_batch_is_applied_once() {
     check(InjectedFault::NoBatchDedup, async |world| {
@@ -300,13 +304,14 @@ fn a_repeated_will_is_delivered_once() {
     check(InjectedFault::NoWillDedup, async |world| {
         let (crashing, next, other) = (node(world, 0), node(world, 1), node(world, 2));
         let (client_id, watcher_id) = (client_in(world, 0), client_in(world, 1));
-        // The will is proposed to another node, where the fault is.
+        // The will must be proposed to another node, because the fault is injected in the request handler.
         transfer(world, ShardId(1), 1).await;
         transfer(world, CONTROL, 1).await;
         let mut watcher = Client::connect(&other, &watcher_id, with_session).await.unwrap();
         assert!(watcher.subscribe("will", TIMEOUT).await);
         drop(Client::connect(&other, &client_id, with_will(1)).await.unwrap());
-        let waits = |node: &SimulatedNode| session(node, &client_id, |it| !it.attached() && it.will().is_some());
+        let waits =
+            |node: &SimulatedNode| session(node, &client_id, |state| !state.attached() && state.will().is_some());
         until("the will is due soon", || waits(&crashing) == Some(true) && waits(&next) == Some(true)).await;
         let from_node = crashing.id;
         world
@@ -332,12 +337,12 @@ fn a_fenced_leader_does_not_publish_a_will_again() {
         assert!(watcher.subscribe("will", TIMEOUT).await);
         drop(Client::connect(&other, &client_id, with_will(1)).await.unwrap());
         until("the will is due soon", || session(&other, &client_id, Session::attached) == Some(false)).await;
-        let (of_node, before) = (isolated.id, isolated.store.submitted());
+        let (isolated_id, before) = (isolated.id, isolated.store.submitted());
         world
             .lost_requests
-            .set(move |from, _, class, request| from == of_node && is_replication(request, class, ShardId(1)));
+            .set(move |from, _, class, request| from == isolated_id && is_replication(request, class, ShardId(1)));
         until("the will is submitted", || isolated.store.submitted() > before).await;
-        isolate(world, of_node);
+        isolate(world, isolated_id);
         watcher.receive_one(TIMEOUT).await;
         drop(Client::connect_within(&other, &client_id, without_session, TIMEOUT).await);
         until("the will is forgotten", || other.store.lock(ShardId(1)).publishers().next().is_none()).await;
@@ -351,11 +356,11 @@ fn a_fenced_leader_does_not_publish_a_will_again() {
 }
 
 /// 1. A node attaches a client, whose will is due as soon as it leaves. The node is isolated before it learns of that.
-/// 2. The client gives up and connects elsewhere. So the node is fenced, and the will is published.
+/// 2. The client abandons the attempt and connects elsewhere, so the node is fenced and the will is published.
 /// 3. The node is back. It does not attach the abandoned connection again, whose will would be published again.
 #[test]
 fn an_abandoned_connect_leaves_one_will() {
-    let is_kept = run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+    let guarantee_holds = run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let (leader, isolated, other) = (node(world, 0), node(world, 1), node(world, 2));
         let mut watcher = Client::connect(&leader, "watcher", with_session).await.unwrap();
         assert!(watcher.subscribe("will", TIMEOUT).await);
@@ -380,7 +385,7 @@ fn an_abandoned_connect_leaves_one_will() {
         watcher.receive_all().await;
         watcher.received == ["will"] && client.ping(TIMEOUT).await
     });
-    assert!(is_kept);
+    assert!(guarantee_holds);
 }
 
 /// 1. A publisher's node cannot reach the shard of the subscriber with a QoS 2 message, and the connection ends.
@@ -404,7 +409,7 @@ fn a_session_stays_attached_until_all_is_applied() {
             detach(&slow, &publisher_id);
             until("it is detached", || session(&other, &publisher_id, Session::attached) == Some(false)).await;
         }
-        let early = Client::connect_soon(&other, &publisher_id, with_session, Duration::from_secs(1)).await;
+        let early = Client::try_connect_within(&other, &publisher_id, with_session, Duration::from_secs(1)).await;
         let is_early = early.is_some();
         if !is_early {
             world.lost_requests.clear();
@@ -432,21 +437,21 @@ fn a_late_batch_of_a_fenced_process_is_ignored() {
         let mut subscriber = Client::connect(&leader, "subscriber", with_session).await.unwrap();
         assert!(subscriber.subscribe("topic", TIMEOUT).await);
         let mut publisher = Client::connect(&isolated, "publisher", with_session).await.unwrap();
-        let of_node = isolated.id;
+        let isolated_id = isolated.id;
         let proposes = |request: &Request| (0..SHARDS).any(|shard| is_proposal(request, shard));
-        world.lost_requests.set(move |from, _, _, request| from == of_node && proposes(request));
+        world.lost_requests.set(move |from, _, _, request| from == isolated_id && proposes(request));
         let before = isolated.store.submitted();
         publisher.send_publish("topic", "once", QoS::ExactlyOnce, false);
         until("the message is submitted", || isolated.store.submitted() > before).await;
-        isolate(world, of_node);
+        isolate(world, isolated_id);
         let mut publisher = Client::connect_within(&other, "publisher", with_session, TIMEOUT).await;
         assert!(publisher.publish_again("topic", "once").await);
         // The node proposes again, and gets no entries from which it would learn anything.
         let has_proposed = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&has_proposed);
         world.lost_requests.set(move |from, to, _, request| {
-            flag.fetch_or(from == of_node && proposes(request), Ordering::SeqCst);
-            to == of_node && request.kind == ClusterRequest::Raft(RaftRpc::Append).number()
+            flag.fetch_or(from == isolated_id && proposes(request), Ordering::SeqCst);
+            to == isolated_id && request.kind == ClusterRequest::Raft(RaftRpc::Append).number()
         });
         world.heal();
         until("the node has proposed the message again", || has_proposed.load(Ordering::SeqCst)).await;
@@ -457,10 +462,10 @@ fn a_late_batch_of_a_fenced_process_is_ignored() {
 }
 
 /// 1. A node is isolated, and the leader of a shard changes.
-/// 2. The former leader answers a repeated batch of that node with an entry of the new term. The node does not take it for the
-///    leader of that term.
+/// 2. The former leader answers a repeated batch of that node with an entry of the new term. The node must not mistake
+/// it for the leader of that term.
 #[test]
-fn a_former_leader_gives_no_notice_in_the_term_of_the_next() {
+fn a_former_leader_sends_no_commit_notice_for_a_later_term() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let group = |number| Arc::clone(node(world, number).groups().unwrap().get(ShardId(0)).unwrap());
         let (term, applied) = (group(0).leadership().term, || node(world, 0).store.applied_state(ShardId(0)).point);
@@ -497,7 +502,7 @@ fn a_node_that_restarts_twice_in_an_idle_cluster_serves_promptly() {
     });
 }
 
-/// Drops the logs even for followers that lack them, until the task is dropped.
+/// Purges the logs even if followers still need them, until the task is dropped.
 fn force_snapshots(world: &Arc<World>) -> task::AbortOnDrop {
     SWITCHED_OFF.with_borrow_mut(|off| off.push(Safeguard::KeepLog));
     keep_dropping_logs(world)
@@ -506,7 +511,7 @@ fn force_snapshots(world: &Arc<World>) -> task::AbortOnDrop {
 /// 1. A node gets no entries of a subscriber's shard, and then a snapshot of it.
 /// 2. A message is published there while the snapshot has emptied the shard. It is not acknowledged without the subscriber.
 #[test]
-fn nothing_is_acknowledged_past_a_shard_that_a_snapshot_replaces() {
+fn no_acknowledged_message_skips_a_shard_during_snapshot_install() {
     check(InjectedFault::NoRoutesDuringSnapshot, async |world| {
         let (leader, lagging, shard) = (node(world, 0), node(world, 1), ShardId(1));
         let mut subscriber = Client::connect(&leader, &client_in(world, shard.0), with_session).await.unwrap();
@@ -529,12 +534,12 @@ fn nothing_is_acknowledged_past_a_shard_that_a_snapshot_replaces() {
 
 /// 1. A follower gets an entry and hears that it is committed, but its disk hangs.
 /// 2. The leader drops its log, and sends a snapshot that has no more than that entry.
-/// 3. The leader does not count on the follower's having it: after a crash its log would be shorter than it was.
+/// 3. The leader must not count the entry as replicated, because a crash of the follower would lose it.
 #[test]
 fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
     let one_shard = FaultProfile { shards: 1, ..profile() };
-    check_in(one_shard, InjectedFault::Without(Safeguard::SyncLogForSnapshot), async |world| {
-        // This leader stays, and its appends time out soon.
+    check_with_profile(one_shard, InjectedFault::Without(Safeguard::SyncLogForSnapshot), async |world| {
+        // Use the preferred leader, so that leadership does not move, and keep its append timeout short.
         let preferred = node(world, 0).member.node.control.lock().placement().of(ShardId(0))[0];
         let first = world.ids().iter().position(|id| *id == preferred).unwrap();
         transfer(world, ShardId(0), first).await;
@@ -557,17 +562,17 @@ fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
         until("the snapshot is sent", || is_sent.load(Ordering::SeqCst)).await;
         drop(dropping);
         task::sleep(Duration::from_secs(1)).await;
-        let is_lagging = || group.lagging_followers().iter().any(|(of, index)| *of == hanging && *index < entry);
-        let is_kept = is_lagging();
+        let is_lagging = || group.lagging_followers().iter().any(|(id, index)| *id == hanging && *index < entry);
+        let guarantee_holds = is_lagging();
         world.set_disk_latency(follower, 0);
         until("it has caught up", || !is_lagging()).await;
-        is_kept
+        guarantee_holds
     });
 }
 
 /// Detaches a client's session at once, as [`InjectedFault::EarlyDetach`] does.
 fn detach(node: &SimulatedNode, client_id: &str) {
-    let (session, epoch) = session(node, client_id, |it| (it.id(), it.epoch())).unwrap();
+    let (session, epoch) = session(node, client_id, |state| (state.id(), state.epoch())).unwrap();
     let now = node.member.node.clock.now();
     let detach = Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now };
     node.store.submit_ops(&mut vec![(node.store.shard_of(client_id), detach)], None);

@@ -11,7 +11,7 @@ use nightjar_platform::task;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The time for an answer, which a takeover may delay.
+/// The timeout for a response, which a takeover may delay.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time that the random workloads wait for a SUBACK.
 pub(super) const SUBACK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,22 +23,22 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The packet identifier of all publications: a scenario has one at a time.
 const PACKET_ID: u16 = 1;
 
-/// CONNECT of a client whose session ends with the connection.
+/// CONNECT options for a transient session.
 pub(super) fn without_session(_: &mut Connect) {}
 
-/// CONNECT of a client with a persistent session.
+/// CONNECT options for a persistent session.
 pub(super) fn with_session(connect: &mut Connect) {
     connect.clean_start = false;
     connect.properties.session_expiry = u32::MAX;
 }
 
-/// The same with a session that ends hours after the connection.
+/// CONNECT options for a persistent session that expires hours after the connection ends.
 pub(super) fn with_session_for_hours(connect: &mut Connect) {
     with_session(connect);
     connect.properties.session_expiry = SESSION_EXPIRY_SECONDS;
 }
 
-/// The same with a will, which is published this many seconds after the end of the connection.
+/// CONNECT options for a persistent session with a will that is delayed by `delay` seconds.
 pub(super) fn with_will(delay: u32) -> impl Fn(&mut Connect) {
     move |connect| {
         with_session(connect);
@@ -52,7 +52,7 @@ pub(super) struct Client {
     connection: MqttConnection,
     /// The payloads of all messages. QoS 2 messages that are sent again are left out.
     pub(super) received: Vec<String>,
-    /// Whether it found a session when it connected.
+    /// The Session Present flag of the CONNACK.
     pub(super) session_present: bool,
     /// Received QoS 2 messages, until PUBREL.
     pub(super) inbound: BTreeSet<u16>,
@@ -76,7 +76,7 @@ impl Client {
     }
 
     /// Tries to connect until `timeout` has passed.
-    pub(super) async fn connect_soon(
+    pub(super) async fn try_connect_within(
         node: &SimulatedNode,
         id: &str,
         options: impl Fn(&mut Connect),
@@ -100,16 +100,16 @@ impl Client {
         options: impl Fn(&mut Connect),
         timeout: Duration,
     ) -> Self {
-        Self::connect_soon(node, id, options, timeout).await.expect("the client is accepted in time")
+        Self::try_connect_within(node, id, options, timeout).await.expect("the client is accepted in time")
     }
 
-    /// Subscribes at QoS 2. Whether SUBACK comes in time.
+    /// Subscribes at QoS 2. Returns whether a successful SUBACK arrives in time.
     pub(super) async fn subscribe(&mut self, topic: &str, timeout: Duration) -> bool {
         self.send_subscribe(topic);
         self.suback(timeout).await
     }
 
-    /// Sends SUBSCRIBE only.
+    /// Sends SUBSCRIBE without waiting for the response.
     pub(super) fn send_subscribe(&mut self, topic: &str) {
         let options = SubscriptionOptions { qos: QoS::ExactlyOnce, ..SubscriptionOptions::default() };
         let filters = vec![(topic.to_owned(), options)];
@@ -117,14 +117,14 @@ impl Client {
         self.connection.send(&Packet::Subscribe(subscribe));
     }
 
-    /// Sends UNSUBSCRIBE only.
+    /// Sends UNSUBSCRIBE without waiting for the response.
     pub(super) fn send_unsubscribe(&mut self, topic: &str) {
         let filters = vec![topic.to_owned()];
         let unsubscribe = Unsubscribe { packet_id: PACKET_ID, user_properties: Default::default(), filters };
         self.connection.send(&Packet::Unsubscribe(unsubscribe));
     }
 
-    /// Whether SUBACK comes in time.
+    /// Returns whether a successful SUBACK arrives in time.
     pub(super) async fn suback(&mut self, timeout: Duration) -> bool {
         let suback = |packet: &Packet| match packet {
             Packet::SubAck(ack) => Some(!ack.codes[0].is_error()),
@@ -133,32 +133,32 @@ impl Client {
         self.wait_for(suback, timeout).await
     }
 
-    /// Publishes a message, and completes the exchange. Whether it was acknowledged.
+    /// Publishes a message and completes the exchange. Returns whether it was acknowledged.
     pub(super) async fn publish(&mut self, topic: &str, payload: &str, qos: QoS) -> bool {
         self.send_publish(topic, payload, qos, false);
         self.complete_publish(qos).await
     }
 
-    /// Publishes a QoS 2 message again that was not acknowledged on an earlier connection.
+    /// Resends a QoS 2 message that was not acknowledged on an earlier connection.
     pub(super) async fn publish_again(&mut self, topic: &str, payload: &str) -> bool {
         self.send_publish(topic, payload, QoS::ExactlyOnce, true);
         self.complete_publish(QoS::ExactlyOnce).await
     }
 
-    /// Publishes a retained message at QoS 1. Whether it was acknowledged.
+    /// Publishes a retained message at QoS 1. Returns whether it was acknowledged.
     pub(super) async fn retain(&mut self, topic: &str, payload: &str) -> bool {
         self.send_retained(topic, payload);
         self.complete_publish(QoS::AtLeastOnce).await
     }
 
-    /// Sends such a message only.
+    /// Sends a retained QoS 1 message without waiting for the response.
     pub(super) fn send_retained(&mut self, topic: &str, payload: &str) {
         let (qos, topic, payload) = (QoS::AtLeastOnce, topic.to_owned(), payload.as_bytes().to_vec());
         let publish = Publish { retain: true, qos, topic, packet_id: PACKET_ID, payload, ..Publish::default() };
         self.connection.send(&Packet::Publish(publish));
     }
 
-    /// Sends PUBLISH only.
+    /// Sends PUBLISH without waiting for the response.
     pub(super) fn send_publish(&mut self, topic: &str, payload: &str, qos: QoS, dup: bool) {
         let (topic, payload) = (topic.to_owned(), payload.as_bytes().to_vec());
         let publish = Publish { dup, qos, topic, packet_id: PACKET_ID, payload, ..Publish::default() };
@@ -233,7 +233,7 @@ impl Client {
         }
     }
 
-    /// Handles packets until `answer` returns whether one is a success. False if the connection ends, or nothing comes for
+    /// Handles packets until `answer` returns a result for one. Returns false if the connection ends or is idle for
     /// `timeout`.
     async fn wait_for(&mut self, answer: impl Fn(&Packet) -> Option<bool>, timeout: Duration) -> bool {
         loop {

@@ -1,5 +1,5 @@
-//! Checks that clients can connect, subscribe and publish in time during a lasting fault, as docs/failover.md states. Sessions
-//! of offline clients must still exist afterwards, with their messages.
+//! Checks that clients can connect, subscribe and publish in time during a lasting fault, as docs/dev/failover.md
+//! states. Sessions of offline clients must still exist afterwards, with their messages.
 
 use super::node::SimulatedNode;
 use super::quiescence::describe_groups;
@@ -17,34 +17,35 @@ use std::time::Duration;
 
 /// The time from the beginning of a fault until enough nodes serve again, in milliseconds.
 const FAILOVER_MS: u64 = 10_000;
-/// The time in which a client is let in, subscribes and publishes.
-const LIMIT: Duration = Duration::from_secs(5);
-/// The same beside a slow link. A leader behind it stays while its commits take less than two seconds, and a client waits for five.
+/// The time limit for a client to connect, subscribe and publish.
+const SERVICE_LIMIT: Duration = Duration::from_secs(5);
+/// The time limit with a slow link. A leader behind it stays while its commits take less than two seconds, and a client
+/// waits for five commits.
 const SLOW_LINK_LIMIT: Duration = Duration::from_secs(10);
-/// The same for slow disks.
-const PATIENT_LIMIT: Duration = Duration::from_secs(60);
-/// The least number of consecutive times that enough nodes must serve.
+/// The time limit with slow disks.
+const SLOW_DISK_LIMIT: Duration = Duration::from_secs(60);
+/// The number of consecutive rounds in which enough nodes must serve clients.
 const ROUNDS: usize = 3;
 const PAUSE: Duration = Duration::from_millis(1_000);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The clients that are away. With this many, most likely all shards have one.
-const AWAY: usize = 4;
-const AWAY_TOPIC: &str = "away";
+/// The number of offline clients, which is enough that every shard probably has one.
+const OFFLINE_CLIENTS: usize = 4;
+const OFFLINE_TOPIC: &str = "away";
 
-/// Clients that were at each node before the fault.
-pub(super) struct Service {
+/// Checks service during a fault, with one client that was connected to each node beforehand.
+pub(super) struct ServiceCheck {
     world: Arc<World>,
     limit: Duration,
-    /// By the node that each of them connected to first.
+    /// The clients, each with the node that it first connected to.
     clients: Vec<(NodeId, Client)>,
 }
 
-fn mover(id: NodeId) -> String {
+fn moving_client_id(id: NodeId) -> String {
     format!("was at {id}")
 }
 
-/// Whether the node in this slot lets a client in, and acknowledges its subscription and its message in time.
+/// Whether the node in `slot` accepts a client, and acknowledges its subscription and message within `limit`.
 pub(super) async fn is_served(world: &World, slot: usize, limit: Duration) -> bool {
     match world.node(slot) {
         Some(node) => serves(world, &node, &format!("asks {}", node.id), limit).await,
@@ -60,51 +61,54 @@ async fn serves(world: &World, node: &SimulatedNode, client_id: &str, limit: Dur
         is_done
     };
     let attempt = async || {
-        let Some(mut client) = Client::connect_soon(node, client_id, with_session, limit).await else { return false };
+        let Some(mut client) = Client::try_connect_within(node, client_id, with_session, limit).await else {
+            return false;
+        };
         step("CONNACK", true)
             && step("SUBACK", client.subscribe(client_id, limit).await)
             && step("PUBACK", client.publish(client_id, "served", QoS::AtLeastOnce).await)
     };
-    // Where an election takes many seconds, a node may send its clients away meanwhile. They come again.
-    let served = async { attempt().await || limit == PATIENT_LIMIT && attempt().await };
+    // If an election takes many seconds, the node may redirect its clients in the meantime, so retry once.
+    let served = async { attempt().await || limit == SLOW_DISK_LIMIT && attempt().await };
     task::timeout(limit, served).await == Ok(true)
 }
 
-impl Service {
-    /// Connects a client to each node, all of which serve.
+impl ServiceCheck {
+    /// Connects a client to each node. All nodes must be serving.
     pub(super) async fn begin(world: &Arc<World>) -> Result<Self, String> {
         let mut clients = Vec::new();
         let node = world.nodes().into_iter().next().ok_or("no node runs")?;
-        for number in 0..AWAY {
-            let id = format!("{AWAY_TOPIC} {number}");
-            let client = Client::connect_soon(&node, &id, with_session_for_hours, LIMIT).await;
-            if !client.ok_or("nobody is let in before the fault")?.subscribe(AWAY_TOPIC, LIMIT).await {
+        for number in 0..OFFLINE_CLIENTS {
+            let id = format!("{OFFLINE_TOPIC} {number}");
+            let client = Client::try_connect_within(&node, &id, with_session_for_hours, SERVICE_LIMIT).await;
+            if !client.ok_or("nobody is let in before the fault")?.subscribe(OFFLINE_TOPIC, SERVICE_LIMIT).await {
                 return Err("no SUBSCRIBE is answered before the fault".to_owned());
             }
         }
         for node in world.nodes() {
-            let client = Client::connect_soon(&node, &mover(node.id), with_session, LIMIT).await;
+            let client =
+                Client::try_connect_within(&node, &moving_client_id(node.id), with_session, SERVICE_LIMIT).await;
             let mut client = client.ok_or_else(|| format!("{} lets nobody in before the fault", node.id))?;
-            if !client.subscribe(&mover(node.id), LIMIT).await {
+            if !client.subscribe(&moving_client_id(node.id), SERVICE_LIMIT).await {
                 return Err(format!("{} answers no SUBSCRIBE before the fault", node.id));
             }
             clients.push((node.id, client));
         }
         if let Some((_, client)) = clients.first_mut() {
-            client.publish(AWAY_TOPIC, AWAY_TOPIC, QoS::AtLeastOnce).await;
+            client.publish(OFFLINE_TOPIC, OFFLINE_TOPIC, QoS::AtLeastOnce).await;
         }
-        Ok(Self { world: Arc::clone(world), limit: LIMIT, clients })
+        Ok(Self { world: Arc::clone(world), limit: SERVICE_LIMIT, clients })
     }
 
-    /// Gives the nodes more time.
-    pub(super) fn patient(&mut self) -> &mut Self {
-        self.limit = PATIENT_LIMIT;
+    /// Switches to the time limit for slow disks.
+    pub(super) fn allow_for_slow_disks(&mut self) -> &mut Self {
+        self.limit = SLOW_DISK_LIMIT;
         self
     }
 
-    /// Gives the nodes the time that they may need beside a slow link, or the usual one again.
+    /// Switches to the time limit for a slow link, or back to the normal limit.
     pub(super) fn allow_for_slow_link(&mut self, is_slow: bool) -> &mut Self {
-        self.limit = if is_slow { SLOW_LINK_LIMIT } else { LIMIT };
+        self.limit = if is_slow { SLOW_LINK_LIMIT } else { SERVICE_LIMIT };
         self
     }
 
@@ -117,15 +121,16 @@ impl Service {
     }
 
     async fn check_move(&self, from: NodeId, to: &[Arc<SimulatedNode>]) {
-        let is_served = async |node: &SimulatedNode| serves(&self.world, node, &mover(from), self.limit).await;
+        let is_served =
+            async |node: &SimulatedNode| serves(&self.world, node, &moving_client_id(from), self.limit).await;
         self.check_first(to, &format!("a client that was at {from}"), is_served).await;
     }
 
-    /// Only the route of a transient subscriber needs the control group.
+    /// Checks that a transient subscriber is served. Only its route needs the control group.
     async fn check_new_route(&self, at: &[Arc<SimulatedNode>]) {
         let filter = format!("new/{}", self.world.elapsed());
         let is_served = async |node: &SimulatedNode| {
-            let Some(mut client) = Client::connect_soon(node, &filter, without_session, self.limit).await else {
+            let Some(mut client) = Client::try_connect_within(node, &filter, without_session, self.limit).await else {
                 return false;
             };
             client.subscribe(&filter, self.limit).await
@@ -133,12 +138,12 @@ impl Service {
         self.check_first(at, "a transient subscriber", is_served).await;
     }
 
-    /// Checks that a client is served by the first of `nodes`. One that lags may have served a moment ago, and be without its lease
-    /// by now: the client goes on to the next then.
+    /// Checks that the first of `nodes` serves a client. If a lagging node has lost its lease in the meantime, the
+    /// client tries the next one.
     async fn check_first(
         &self,
         nodes: &[Arc<SimulatedNode>],
-        whom: &str,
+        client_description: &str,
         is_served: impl AsyncFn(&SimulatedNode) -> bool,
     ) {
         for node in nodes {
@@ -146,10 +151,10 @@ impl Service {
                 return;
             }
             if node.member.may_acknowledge() {
-                return self.fail(format!("{} does not serve {whom}", node.id));
+                return self.fail(format!("{} does not serve {client_description}", node.id));
             }
         }
-        self.fail(format!("no node serves {whom}"));
+        self.fail(format!("no node serves {client_description}"));
     }
 
     fn fail(&self, what: String) {
@@ -157,52 +162,52 @@ impl Service {
         self.world.history.violation(what);
     }
 
-    /// When all nodes serve again: checks that the clients that were away have their sessions.
+    /// Checks that the offline clients still have their sessions. Call it once all nodes serve again.
     pub(super) async fn end(self) {
         let Some(node) = self.world.nodes().into_iter().next() else { return };
-        let come_back = async |number: usize| {
-            let id = format!("{AWAY_TOPIC} {number}");
-            let client = Client::connect_soon(&node, &id, with_session_for_hours, PATIENT_LIMIT).await;
+        let reconnect = async |number: usize| {
+            let id = format!("{OFFLINE_TOPIC} {number}");
+            let client = Client::try_connect_within(&node, &id, with_session_for_hours, SLOW_DISK_LIMIT).await;
             let Some(mut client) = client else {
                 return self.world.history.violation(format!("{} does not let {id} in after the fault", node.id));
             };
             client.receive_all().await;
-            if !client.session_present || client.received != [AWAY_TOPIC] {
+            if !client.session_present || client.received != [OFFLINE_TOPIC] {
                 let (session_present, received) = (client.session_present, client.received);
                 self.world.history.violation(format!(
                     "{id} comes back: session present {session_present}, with {received:?} instead of its message"
                 ));
             }
         };
-        join_all((0..AWAY).map(come_back)).await;
+        join_all((0..OFFLINE_CLIENTS).map(reconnect)).await;
     }
 
-    /// The first `least` nodes that serve a client in time, or all that do.
-    async fn find_serving(&self, least: usize) -> Vec<Arc<SimulatedNode>> {
-        let ask = |node: Arc<SimulatedNode>| async {
+    /// The first `min_nodes` nodes that serve a client in time, or all that do.
+    async fn find_serving(&self, min_nodes: usize) -> Vec<Arc<SimulatedNode>> {
+        let probe = |node: Arc<SimulatedNode>| async {
             let is_served = serves(&self.world, &node, &format!("asks {}", node.id), self.limit).await;
             is_served.then_some(node)
         };
-        let mut asked: FuturesUnordered<_> = self.world.nodes().into_iter().map(ask).collect();
+        let mut probes: FuturesUnordered<_> = self.world.nodes().into_iter().map(probe).collect();
         let mut serving = Vec::new();
-        while serving.len() < least
-            && let Some(answer) = asked.next().await
+        while serving.len() < min_nodes
+            && let Some(answer) = probes.next().await
         {
             serving.extend(answer);
         }
         serving
     }
 
-    /// Checks that `least` nodes serve clients, and accept the clients of the others. The check continues beyond the failover
+    /// Checks that `min_nodes` nodes serve clients, and accept the clients of the others. The check continues beyond the failover
     /// time, because a fault may take seconds to have any effect.
-    pub(super) async fn check(&mut self, least: usize) {
+    pub(super) async fn check(&mut self, min_nodes: usize) {
         let begin = self.world.elapsed();
         let mut rounds = 0;
         let mut serving = loop {
             let is_after_failover = self.world.elapsed() - begin >= FAILOVER_MS;
-            let serving = self.find_serving(least).await;
+            let serving = self.find_serving(min_nodes).await;
             let after = self.world.elapsed() - begin;
-            if serving.len() >= least {
+            if serving.len() >= min_nodes {
                 rounds += 1;
                 if rounds >= ROUNDS && is_after_failover {
                     break serving;
@@ -214,7 +219,7 @@ impl Service {
             } else {
                 let ids: Vec<NodeId> = serving.iter().map(|node| node.id).collect();
                 return self.fail(format!(
-                    "after {after} ms only {ids:?} serve within {:?}, and {least} nodes have to",
+                    "after {after} ms only {ids:?} serve within {:?}, and {min_nodes} nodes have to",
                     self.limit
                 ));
             }

@@ -1,5 +1,5 @@
-//! A publisher that stays at one node and does not wait for acknowledgements, so that its messages are routed there whatever
-//! the node is doing. Its subscriber is away.
+//! A publisher that stays at one node and does not wait for acknowledgements, so that node routes messages in any
+//! state. The subscriber is offline.
 
 use super::mqtt_client::{MqttConnection, Received};
 use super::node::SimulatedNode;
@@ -17,15 +17,15 @@ const INTERVAL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct SteadyPublisher {
-    /// The numbers of its messages, which are their packet identifiers too.
+    /// The numbers of the acknowledged messages, which are also their packet identifiers.
     acknowledged: Arc<Mutex<Vec<u16>>>,
     task: task::AbortOnDrop,
 }
 
 impl SteadyPublisher {
-    /// Publishes at `node` until that closes the connection.
+    /// Publishes at `node` until it closes the connection.
     pub(super) async fn start(node: &SimulatedNode) -> Result<Self, String> {
-        let subscriber = Client::connect_soon(node, SUBSCRIBER, with_session, TIMEOUT).await;
+        let subscriber = Client::try_connect_within(node, SUBSCRIBER, with_session, TIMEOUT).await;
         if !subscriber.ok_or("the steady subscriber is not let in")?.subscribe(TOPIC, TIMEOUT).await {
             return Err("the steady subscriber gets no SUBACK".to_owned());
         }
@@ -36,11 +36,11 @@ impl SteadyPublisher {
         Ok(Self { acknowledged, task })
     }
 
-    /// When all nodes serve again: checks that the subscriber gets what was acknowledged.
+    /// Checks that the subscriber receives every acknowledged message. Call it once all nodes serve again.
     pub(super) async fn end(self, world: &World) {
         drop(self.task);
         let Some(node) = world.nodes().into_iter().next() else { return };
-        let Some(mut subscriber) = Client::connect_soon(&node, SUBSCRIBER, with_session, TIMEOUT).await else {
+        let Some(mut subscriber) = Client::try_connect_within(&node, SUBSCRIBER, with_session, TIMEOUT).await else {
             return world.history.violation(format!("{} does not let the steady subscriber in", node.id));
         };
         subscriber.receive_all().await;

@@ -19,7 +19,7 @@ use std::time::Duration;
 const NAME: &str = "history";
 /// The age is unlimited, so that a wrong clock cannot trim what the checks expect.
 const SETTINGS: &str = r#"{"topics": ["common/+", "own/+", "shared", "will", "brief"], "max_age": "unlimited"}"#;
-/// The connections within which the reader must get the rest of the stream when all faults have ended.
+/// The maximum number of connections that the reader may need for the rest of the stream after all faults have ended.
 const FINAL_CONNECTIONS: usize = 10;
 
 /// Creates the stream, and waits until all nodes know it.
@@ -31,8 +31,8 @@ pub(super) async fn create(world: &World) -> Result<(), String> {
             task::sleep(WORKLOAD_RETRY_INTERVAL).await;
         }
     });
-    let lacks_it = |node: &Arc<SimulatedNode>| Handle::new(Arc::clone(&node.broker)).streams().is_empty();
-    quiescence::until(|| world.nodes().into_iter().find(lacks_it).map(|node| format!("{} has no stream", node.id)))
+    let lacks_stream = |node: &Arc<SimulatedNode>| Handle::new(Arc::clone(&node.broker)).streams().is_empty();
+    quiescence::until(|| world.nodes().into_iter().find(lacks_stream).map(|node| format!("{} has no stream", node.id)))
         .await
 }
 
@@ -63,13 +63,13 @@ impl StreamReader {
         let mut reader = Self { random, received: Vec::new(), inbound: BTreeSet::new() };
         while !world.clients_must_stop() {
             let duration = Duration::from_millis(reader.random.below(1_500));
-            reader.visit(&world, duration).await;
+            reader.read_once(&world, duration).await;
         }
         reader
     }
 
     /// Connects to any node, repeats the SUBSCRIBE as client libraries do, and reads for a while.
-    async fn visit(&mut self, world: &World, duration: Duration) {
+    async fn read_once(&mut self, world: &World, duration: Duration) {
         task::sleep(Duration::from_millis(5 + self.random.below(200))).await;
         let Some(node) = world.any_node(&mut self.random) else { return };
         let Some(mut client) = Client::connect(&node, "stream reader", with_session).await else { return };
@@ -91,7 +91,7 @@ impl StreamReader {
         find_violations(world, &stored).into_iter().for_each(|what| world.history.violation(what));
         // The first visit also shows whether anything is repeated at the end.
         for _ in 0..FINAL_CONNECTIONS {
-            self.visit(world, Duration::from_secs(2)).await;
+            self.read_once(world, Duration::from_secs(2)).await;
             if self.received.len() >= stored.len() {
                 break;
             }

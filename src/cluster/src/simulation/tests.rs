@@ -22,7 +22,7 @@ fn default_seeds(count: u64) -> Range<u64> {
     first..first + count
 }
 
-/// The seeds in `NIGHTJAR_SIM_SEEDS`: one number, or `FROM..TO` without `TO`.
+/// The seeds in `NIGHTJAR_SIM_SEEDS`: one number, or the half-open range `FROM..TO`.
 fn seeds_from_env(default_count: u64) -> Range<u64> {
     let text = std::env::var("NIGHTJAR_SIM_SEEDS").unwrap_or_default();
     let number = |text: &str| text.parse::<u64>().expect("NIGHTJAR_SIM_SEEDS is a number or FROM..TO");
@@ -84,7 +84,7 @@ fn check_seeds(seeds: Range<u64>, fault: InjectedFault, run: fn(u64, InjectedFau
 }
 
 #[test]
-fn whatever_goes_wrong_the_promises_are_kept() {
+fn guarantees_hold_under_random_faults() {
     let [connected, published, acknowledged, delivered, recorded] =
         check_seeds(default_seeds(SEEDS), InjectedFault::None, run_seed);
     // Without traffic, the test would prove nothing.
@@ -129,7 +129,7 @@ fn many() {
 /// Passes the seeds that find `fault`, and their violations, to `each` until it breaks.
 fn search(seeds: Range<u64>, fault: InjectedFault, mut each: impl FnMut(u64, String) -> ControlFlow<()>) {
     // A child that dies does not show that a check detects the fault.
-    let is_detection = |violation: &String| !violation.starts_with(CHILD_DIED) && fault.is_shown_by(violation);
+    let is_detection = |violation: &String| !violation.starts_with(CHILD_DIED) && fault.explains_violation(violation);
     let violation = |seed| run_seed(seed, fault).violations.into_iter().find(is_detection);
     in_parallel(seeds, violation, |seed, found| found.map_or(ControlFlow::Continue(()), |what| each(seed, what)));
 }
@@ -154,7 +154,7 @@ fn every_injected_fault_is_found() {
         println!("{fault:?} is found by seed {seed}: {}", what.lines().next().unwrap_or_default());
         false
     };
-    let missed: Vec<_> = selected(injected_faults::FOUND).filter(is_missed).collect();
+    let missed: Vec<_> = selected(injected_faults::QUICKLY_DETECTED).filter(is_missed).collect();
     assert!(missed.is_empty(), "seeds {seeds:?} do not find {missed:?}");
 }
 
@@ -162,7 +162,7 @@ fn every_injected_fault_is_found() {
 #[test]
 #[ignore = "a table for the reader"]
 fn how_soon_each_fault_is_found() {
-    for fault in selected(injected_faults::FOUND.into_iter().chain(injected_faults::RARE)) {
+    for fault in selected(injected_faults::QUICKLY_DETECTED.into_iter().chain(injected_faults::RARELY_DETECTED)) {
         search(seeds_from_env(100), fault, |seed, what| {
             println!("{fault:?}, seed {seed}: {what}");
             ControlFlow::Continue(())

@@ -93,8 +93,8 @@ fn stalls(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) ->
     })
 }
 
-/// The longest pause.
-fn worst(loss: f64, sync_ms: u64, gap: u64) -> u64 {
+/// The longest stall of any transfer, in milliseconds.
+fn longest_stall(loss: f64, sync_ms: u64, gap: u64) -> u64 {
     let conditions = LinkConditions {
         delay: (Duration::from_millis(1), Duration::from_millis(4)),
         loss,
@@ -107,22 +107,22 @@ fn worst(loss: f64, sync_ms: u64, gap: u64) -> u64 {
 }
 
 #[test]
-fn a_transfer_under_proposals_holds_a_group_up_for_no_longer_than_an_election() {
+fn a_transfer_under_load_stalls_a_group_for_at_most_an_election() {
     for gap in [2, 10] {
-        assert!(worst(0.0, 0, gap) < HANG_MS);
+        assert!(longest_stall(0.0, 0, gap) < HANG_MS);
     }
 }
 
-/// The former leader starts no election of its own while the next one waits for the disks, and that one does not hand the group on.
+/// The former leader starts no election while its successor waits for the disks, and the successor keeps the group.
 #[test]
 fn a_transfer_on_slow_disks_takes_one_election() {
     const SYNC_MS: u64 = 1_200;
-    assert!(worst(0.0, SYNC_MS, 100) < 12 * SYNC_MS);
+    assert!(longest_stall(0.0, SYNC_MS, 100) < 12 * SYNC_MS);
 }
 
-/// Real connections lose no single requests: TCP repeats them, or the connection breaks, which is noticed at once.
+/// Real connections do not lose individual requests: TCP retransmits them, or the connection fails visibly.
 #[test]
 #[ignore = "a figure for the reader"]
 fn how_long_a_transfer_takes_where_a_tenth_of_all_requests_is_lost() {
-    worst(0.1, 0, 10);
+    longest_stall(0.1, 0, 10);
 }

@@ -5,7 +5,7 @@
 use super::history::{self, History};
 use super::injected_faults::{InjectedFault, LostRequests};
 use super::lasting_faults::LastingFault;
-use super::node::{NodeSeed, SimulatedNode};
+use super::node::{NodeParts, SimulatedNode};
 use super::replicas::ReplicaComparison;
 use crate::raft::RaftTiming;
 use crate::rpc::{LinkConditions, SimNetwork};
@@ -25,7 +25,7 @@ use tempfile::TempDir;
 
 /// A day in milliseconds.
 pub(super) const DAY_MS: u64 = 86_400_000;
-/// The size of a journal whose segments are used again soon.
+/// A journal size so small that segments are soon reused.
 pub(super) const JOURNAL_BUDGET: u64 = 256 << 10;
 
 /// The properties of a run, which follow from its seed.
@@ -46,7 +46,7 @@ pub(super) struct FaultProfile {
     pub(super) clocks_agree: bool,
     /// The largest speed difference of a clock, in thousandths.
     pub(super) max_drift: u64,
-    /// What full queues do. `None` if they have no limits.
+    /// The overflow policy of queues, or `None` if they are unlimited.
     pub(super) queue_overflow: Option<Overflow>,
     pub(super) lasting_fault: Option<LastingFault>,
 }
@@ -97,12 +97,12 @@ impl FaultProfile {
         profile
     }
 
-    /// Whether full queues may lose what was acknowledged.
+    /// Whether full queues may drop acknowledged messages.
     pub(super) fn may_drop(&self) -> bool {
         matches!(self.queue_overflow, Some(Overflow::DropOldest | Overflow::DropNewest))
     }
 
-    /// Limits as somebody may configure them.
+    /// Random queue limits with this profile's overflow policy.
     fn random_limits(&self, random: &mut Random) -> QueueLimits {
         let limits = |policy| QueueLimits {
             messages: [3, 10, 40][random.below(3) as usize],
@@ -113,7 +113,7 @@ impl FaultProfile {
     }
 }
 
-/// A node's disk, clock and folder, which outlive its process.
+/// A node's disk, clock and data directory, which outlive its process.
 struct NodeSlotState {
     disk: SimDisk,
     tables: Arc<SimTables>,
@@ -123,11 +123,11 @@ struct NodeSlotState {
     /// Thousandths of a millisecond that the clock does not show yet.
     fraction: u64,
     checkpoint_overlay_bytes: usize,
-    /// The data folder for the cluster identity; everything else is on the simulated disk.
+    /// The directory for the cluster identity. All other data is on the simulated disk.
     folder: TempDir,
     id: NodeId,
     running: Option<Arc<SimulatedNode>>,
-    /// The data when the cluster had just formed.
+    /// A disk image from just after the cluster formed.
     first_image: Option<(SimDisk, Arc<SimTables>)>,
 }
 
@@ -143,14 +143,14 @@ pub(super) struct World {
     queue_limits: Mutex<QueueLimits>,
     stopping_clients: AtomicBool,
     replicas: Mutex<ReplicaComparison>,
-    /// Not in the history, which may be locked when a panic happens.
+    /// Panic reports. They are kept outside the history, which may be locked during a panic.
     panics: Mutex<Vec<String>>,
 }
 
 impl World {
     /// Creates the world of the running simulation.
     pub(super) fn new(seed: u64, profile: FaultProfile, fault: InjectedFault, random: &mut Random) -> Arc<Self> {
-        fault.switch_safeguards();
+        fault.disable_safeguards();
         let slot = |number: usize| {
             let disk = SimDisk::new(seed.wrapping_mul(31).wrapping_add(number as u64));
             if fault == InjectedFault::LyingDisk {
@@ -261,7 +261,7 @@ impl World {
         }
     }
 
-    /// Starts a node, for the first time or again. The process has only its machine's clock to go by.
+    /// Starts or restarts a node. The new process knows only its system clock, not the cluster time.
     pub(super) fn start(&self, number: usize) {
         {
             let clock = &mut self.slots.lock()[number].clock;
@@ -272,7 +272,7 @@ impl World {
         let slot = &mut slots[number];
         slot.id = NodeId(opened.store().node());
         slot.disk.set_jitter(self.profile.disk_jitter);
-        let seed_of_node = NodeSeed {
+        let parts = NodeParts {
             opened,
             clock: slot.clock.clone(),
             name: node_name(number),
@@ -289,7 +289,7 @@ impl World {
         };
         // Joining the network calls back into this world, so the lock must be free.
         drop(slots);
-        let node = SimulatedNode::start(seed_of_node, &self.network);
+        let node = SimulatedNode::start(parts, &self.network);
         let wills = node.wills();
         self.history.record(|| format!("{} starts as {}, with the wills {wills:?}", node.id, node.incarnation()));
         self.slots.lock()[number].running = Some(node);
@@ -309,7 +309,7 @@ impl World {
         disk.fail_in(1 + random.below(4));
         node.shut_down().await;
         disk.power_cut();
-        let disk = self.next_life(number);
+        let disk = self.reopen_disk(number);
         while random.below(4) == 0 {
             // Crashes during the restart.
             disk.fail_in(1 + random.below(12));
@@ -323,12 +323,12 @@ impl World {
         }
     }
 
-    /// Stops a node in order.
+    /// Stops a node gracefully.
     pub(super) async fn stop(&self, number: usize) {
         let Some(node) = self.take_running(number) else { return };
         self.history.record(|| format!("{} is told to stop", node.id));
         node.stop(&self.network).await;
-        self.next_life(number);
+        self.reopen_disk(number);
     }
 
     /// Pauses the process of a node for `duration`.
@@ -365,7 +365,7 @@ impl World {
     }
 
     /// Separates the disk from the old process, whose threads may still write.
-    fn next_life(&self, number: usize) -> SimDisk {
+    fn reopen_disk(&self, number: usize) -> SimDisk {
         let slot = &mut self.slots.lock()[number];
         slot.disk = slot.disk.next_process();
         slot.tables = Arc::new(slot.tables.next_process(&slot.disk));
@@ -405,12 +405,12 @@ impl World {
         self.slots.lock()[number].disk.set_latency(millis);
     }
 
-    /// Sets the memory for changes from which on a node writes a checkpoint, for its next start.
+    /// Sets the size of in-memory changes that triggers a checkpoint, from the node's next start on.
     pub(super) fn set_checkpoint_overlay_bytes(&self, number: usize, bytes: usize) {
         self.slots.lock()[number].checkpoint_overlay_bytes = bytes;
     }
 
-    /// Lets the checkpoints of a node wait, or go on.
+    /// Pauses or resumes the checkpoints of a node.
     pub(super) fn pause_checkpoints(&self, number: usize, is_paused: bool) {
         self.slots.lock()[number].tables.set_paused(is_paused);
     }
@@ -429,19 +429,19 @@ impl World {
         self.network.set_conditions(from, to, conditions);
     }
 
-    /// Limits all that a node sends.
-    pub(super) fn slow_down_uplink(&self, of: NodeId, bytes_per_second: u64) {
-        for to in self.ids().into_iter().filter(|to| *to != of) {
-            self.set_conditions(of, to, LinkConditions { bytes_per_second, ..LinkConditions::default() });
+    /// Limits the bandwidth of all links from a node.
+    pub(super) fn slow_down_uplink(&self, node: NodeId, bytes_per_second: u64) {
+        for to in self.ids().into_iter().filter(|to| *to != node) {
+            self.set_conditions(node, to, LinkConditions { bytes_per_second, ..LinkConditions::default() });
         }
     }
 
-    /// Delays all that a node sends and receives.
-    pub(super) fn delay_links(&self, of: NodeId, delay: Duration) {
+    /// Adds a delay to all links to and from a node.
+    pub(super) fn delay_links(&self, node: NodeId, delay: Duration) {
         let conditions = LinkConditions { delay: (delay, delay), ..LinkConditions::default() };
-        for other in self.ids().into_iter().filter(|other| *other != of) {
-            self.set_conditions(of, other, conditions);
-            self.set_conditions(other, of, conditions);
+        for other in self.ids().into_iter().filter(|other| *other != node) {
+            self.set_conditions(node, other, conditions);
+            self.set_conditions(other, node, conditions);
         }
     }
 

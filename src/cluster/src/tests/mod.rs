@@ -1,5 +1,5 @@
 //! Several nodes in one process, without brokers: every submission is applied on all nodes, once and in order.
-// A test may wait by the clock.
+// These tests may use the real clock.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 pub(crate) mod fixtures;
@@ -102,7 +102,7 @@ impl Node {
 pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !condition() {
-        assert!(begin.elapsed() < TIMEOUT, "in vain: {what}");
+        assert!(begin.elapsed() < TIMEOUT, "timed out: {what}");
         task::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -169,7 +169,7 @@ async fn cluster(network: &Arc<SimNetwork>, folders: &[tempfile::TempDir]) -> Ve
     nodes
 }
 
-/// Has the control group know all nodes, since only those get leases.
+/// Registers all nodes with the control group, because only registered nodes get leases.
 async fn register(nodes: &[Node]) {
     let registration = |node: &Node| NodeRegistration {
         id: node.id,
@@ -209,7 +209,8 @@ fn submit_everywhere(nodes: &mut [Node], numbers: std::ops::Range<u64>) {
 
 /// Checks that the messages of an incarnation are there once, in order and without gaps, at least `min_count` of them.
 fn check_sequence(found: &[(u64, u64)], incarnation: u64, min_count: u64) {
-    let numbers: Vec<u64> = found.iter().filter(|(of, _)| *of == incarnation).map(|(_, number)| *number).collect();
+    let numbers: Vec<u64> =
+        found.iter().filter(|(sender, _)| *sender == incarnation).map(|(_, number)| *number).collect();
     let expected: Vec<u64> = (0..numbers.len() as u64).collect();
     assert_eq!(numbers, expected, "of incarnation {incarnation}");
     assert!(numbers.len() as u64 >= min_count, "of incarnation {incarnation}: {} of {min_count}", numbers.len());
@@ -253,22 +254,22 @@ fn acknowledged_submissions_survive_the_loss_of_a_node() {
         submit_everywhere(&mut nodes, 0..200);
         // Stop the leader of the first shard during the load.
         until("some of it is acknowledged", || nodes.iter().all(|node| node.acknowledged() > 20)).await;
-        let place = nodes.iter().position(|node| node.groups.get(ShardId(0)).unwrap().leads()).unwrap_or(0);
-        let lost = nodes.remove(place);
+        let position = nodes.iter().position(|node| node.groups.get(ShardId(0)).unwrap().leads()).unwrap_or(0);
+        let lost = nodes.remove(position);
         let (lost_incarnation, lost_acknowledged) = (lost.incarnation, lost.acknowledged());
         lost.stop(&network).await;
         submit_everywhere(&mut nodes, 200..400);
         until("all is acknowledged", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
         // Restart it with another incarnation.
-        let restarted = Node::start(&network, folders[place].path(), 9).await;
-        let whole = |store: &Store| (0..SHARD_COUNT).map(|shard| queue(store, shard)).collect::<Vec<_>>();
+        let restarted = Node::start(&network, folders[position].path(), 9).await;
+        let all_queues = |store: &Store| (0..SHARD_COUNT).map(|shard| queue(store, shard)).collect::<Vec<_>>();
         // Every node has what it acknowledged itself, so equal queues contain all of that.
         until("all have the same", || {
-            let expected = whole(&nodes[0].store);
-            nodes.iter().chain([&restarted]).all(|node| whole(&node.store) == expected)
+            let expected = all_queues(&nodes[0].store);
+            nodes.iter().chain([&restarted]).all(|node| all_queues(&node.store) == expected)
         })
         .await;
-        let expected = whole(&nodes[0].store);
+        let expected = all_queues(&nodes[0].store);
         for found in &expected {
             for incarnation in (1..=3).filter(|incarnation| *incarnation != lost_incarnation) {
                 check_sequence(found, incarnation, 400);
@@ -293,14 +294,14 @@ fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
         nodes[0].barriers.subscription_barrier().await.unwrap();
 
         // Isolate the leader of the control group, so that another node grants leases.
-        let place = nodes.iter().position(|node| node.groups.control().leads()).unwrap_or(0);
-        let isolated = nodes.remove(place);
+        let position = nodes.iter().position(|node| node.groups.control().leads()).unwrap_or(0);
+        let isolated = nodes.remove(position);
         for node in &nodes {
             network.cut(isolated.id, node.id);
             network.cut(node.id, isolated.id);
         }
         submit_everywhere(&mut nodes, 0..5);
-        until("the rest goes on", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
+        until("the majority commits", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
         let barrier = nodes[0].barriers.subscription_barrier().await;
         assert!(barrier.is_ok() && !isolated.barriers.may_acknowledge(), "only when it has no lease any more");
         assert!(index(&isolated) < index(&nodes[0]));
@@ -320,7 +321,7 @@ fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
 }
 
 #[test]
-fn a_group_that_panics_is_known_to_have_ended() {
+fn a_panicked_group_reports_a_fatal_error() {
     run(async {
         let (network, folders) = (SimNetwork::new(6), folders(1));
         let node = Node::start(&network, folders[0].path(), 1).await;
@@ -332,7 +333,7 @@ fn a_group_that_panics_is_known_to_have_ended() {
 }
 
 #[test]
-fn a_batch_that_comes_again_is_not_proposed_twice() {
+fn a_retried_batch_is_not_proposed_twice() {
     run(async {
         let (network, folders) = (SimNetwork::new(5), folders(1));
         let node = Node::start(&network, folders[0].path(), 1).await;
@@ -346,7 +347,7 @@ fn a_batch_that_comes_again_is_not_proposed_twice() {
         nightjar_proposals::internal::encode_batch(Batch { incarnation: 7, sequence: 1 }, &[op], &mut batch);
         let batch = Bytes::from(batch);
         let propose = || node.replicator.handle_proposal(node.id, group.id(), &batch);
-        // Its node asks again before it has an answer, and once more after the first one was lost.
+        // The proposer retries before the response arrives, and again as if the response had been lost.
         let (first, second) = tokio::join!(propose(), propose());
         assert!(first.is_ok() && second.is_ok() && propose().await.is_ok());
         let log = node.store.group_log(group.id());

@@ -20,11 +20,11 @@ use tokio::sync::Notify;
 /// The bytes of log entries that a node holds in memory.
 const MAX_CACHED_LOG_BYTES: usize = 1 << 20;
 
-type Receivers = (Arc<Groups>, Arc<Replicator>, Arc<Barriers>);
+type RequestTargets = (Arc<Groups>, Arc<Replicator>, Arc<Barriers>);
 
 /// Passes requests to a node, once it exists.
 #[derive(Default)]
-struct TestHandler(Mutex<Option<Receivers>>);
+struct TestHandler(Mutex<Option<RequestTargets>>);
 
 impl RpcHandler for TestHandler {
     fn handle(

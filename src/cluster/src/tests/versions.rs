@@ -83,7 +83,7 @@ impl RunningNode {
         let config = Config::default();
         let access = Access {
             auth: Auth::from_settings(&config.auth, false, clock.clone(), None)
-                .unwrap_or_else(|_| panic!("nothing is asked for")),
+                .unwrap_or_else(|_| panic!("the default settings are valid")),
             policy: Policy::Open,
             exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,
@@ -100,7 +100,7 @@ impl RunningNode {
         Self { member, thread: thread.unwrap() }
     }
 
-    async fn serves(&self) {
+    async fn wait_until_ready(&self) {
         let mut readiness = self.member.readiness();
         let is_ready = task::timeout(TIMEOUT, readiness.wait_for(|is_ready| *is_ready)).await.is_ok();
         assert!(is_ready, "the node does not serve: {:?}", self.member.status());
@@ -113,13 +113,13 @@ impl RunningNode {
     }
 
     /// Waits until the node stops by itself with this error.
-    async fn fails(self, why: &str) {
+    async fn expect_failure(self, why: &str) {
         until("it ends by itself", || self.thread.is_finished()).await;
         let error = self.thread.join().unwrap().unwrap_err().to_string();
         assert!(error.contains("incompatible with the cluster") && error.contains(why), "{error}");
     }
 
-    fn spoken(&self) -> u16 {
+    fn cluster_protocol(&self) -> u16 {
         self.member.status().protocol
     }
 }
@@ -136,10 +136,13 @@ fn the_protocol_version_rises_with_the_last_upgrade() {
             nodes.push(RunningNode::start(&slots, number, 5));
         }
         for node in &nodes {
-            node.serves().await;
+            node.wait_until_ready().await;
         }
         for number in 0..3 {
-            assert!(nodes.iter().all(|node| node.spoken() == 5), "before node {number} has the newer program");
+            assert!(
+                nodes.iter().all(|node| node.cluster_protocol() == 5),
+                "before node {number} has the newer program"
+            );
             nodes.remove(number).end().unwrap();
             // Version 10 is too far ahead of version 5, version 9 is not.
             let newest = RunningNode::start(&slots, number, 10);
@@ -147,24 +150,24 @@ fn the_protocol_version_rises_with_the_last_upgrade() {
                 // The other nodes refuse it, so it cannot know whether they have upgraded.
                 0 => {
                     let why = || newest.member.status().unready().unwrap_or_default();
-                    until("it says why it does not come in", || why().contains("version 10")).await;
+                    until("the node reports why it cannot join", || why().contains("version 10")).await;
                     newest.end().unwrap();
                 }
-                2 => newest.fails("version 10").await,
+                2 => newest.expect_failure("version 10").await,
                 // The outcome depends on which node leads.
                 _ => drop(newest.end()),
             }
             nodes.insert(number, RunningNode::start(&slots, number, 9));
-            nodes[number].serves().await;
+            nodes[number].wait_until_ready().await;
         }
-        until("all speak the newest version", || nodes.iter().all(|node| node.spoken() == 9)).await;
+        until("all speak the newest version", || nodes.iter().all(|node| node.cluster_protocol() == 9)).await;
         let versions = nodes[0].member.status().nodes.iter().map(|node| node.version).collect::<Vec<_>>();
         assert_eq!(versions, [9; 3]);
 
         nodes.remove(1).end().unwrap();
-        RunningNode::start(&slots, 1, 5).fails("version 5").await;
+        RunningNode::start(&slots, 1, 5).expect_failure("version 5").await;
         nodes.insert(1, RunningNode::start(&slots, 1, 9));
-        nodes[1].serves().await;
+        nodes[1].wait_until_ready().await;
         nodes.into_iter().for_each(|node| node.end().unwrap());
     });
 }

@@ -36,7 +36,7 @@ pub(super) fn open(folder: &std::path::Path) -> (Store, Arc<Mutex<Applier>>) {
     (store, Arc::new(Mutex::new(applier)))
 }
 
-struct Folders;
+struct TempStoreBuilder;
 
 struct Guard {
     _folder: tempfile::TempDir,
@@ -49,7 +49,7 @@ impl Drop for Guard {
     }
 }
 
-impl StoreBuilder<Types, LogStore, GroupStateMachine, Guard> for Folders {
+impl StoreBuilder<Types, LogStore, GroupStateMachine, Guard> for TempStoreBuilder {
     async fn build(&self) -> Result<(Guard, LogStore, GroupStateMachine), StorageError<Types>> {
         let folder = tempfile::tempdir().unwrap();
         let (store, applier) = open(folder.path());
@@ -69,7 +69,9 @@ impl StoreBuilder<Types, LogStore, GroupStateMachine, Guard> for Folders {
 #[test]
 fn openrafts_own_suite_passes() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(Suite::<Types, LogStore, GroupStateMachine, Folders, Guard>::test_all(Folders)).unwrap();
+    runtime
+        .block_on(Suite::<Types, LogStore, GroupStateMachine, TempStoreBuilder, Guard>::test_all(TempStoreBuilder))
+        .unwrap();
 }
 
 /// The payload of the retained message that these tests write.

@@ -1,6 +1,6 @@
-//! What a leader concludes from the answers to a snapshot.
+//! How a leader interprets the responses to a snapshot.
 
-use super::Folders;
+use super::TempStoreBuilder;
 use crate::raft::codec::{ChunkId, encode_snapshot_response};
 use crate::raft::snapshot_sender::{SendError, SnapshotOffer};
 use crate::raft::types::vote;
@@ -11,8 +11,8 @@ use openraft::testing::log::StoreBuilder as _;
 use std::cell::Cell;
 
 #[tokio::test]
-async fn a_refusal_that_is_repeated_in_a_later_term_is_no_success() {
-    let (_guard, _, machine) = Folders.build().await.unwrap();
+async fn a_rejection_repeated_in_a_later_term_is_not_a_success() {
+    let (_guard, _, machine) = TempStoreBuilder.build().await.unwrap();
     let (offer, transfers) = (SnapshotOffer::new(&machine.store, machine.group), Cell::new(0));
     let send = async |term, answer| {
         let call = |rpc, _, _| {

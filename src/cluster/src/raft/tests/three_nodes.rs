@@ -26,8 +26,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 const SHARD: ShardId = ShardId(0);
-/// From this batch on, each has a large message too.
-const LARGE: u64 = 100;
+/// Batches from this sequence number on also contain a large message.
+const FIRST_LARGE_BATCH: u64 = 100;
 
 fn timing() -> RaftTiming {
     RaftTiming { heartbeat: Duration::from_millis(30), election_timeout: Duration::from_millis(150), kept_entries: 0 }
@@ -156,7 +156,7 @@ fn entry(sequence: u64) -> Bytes {
     let retain =
         |topic: &str, payload: &[u8]| Op::Retain { message: Arc::new(Message::new(topic, &[], payload)), now: Wall(1) };
     let last = retain("the/last", &sequence.to_be_bytes());
-    let large = (sequence >= LARGE).then(|| retain(&format!("large/{}", sequence % 20), &[7; 100_000]));
+    let large = (sequence >= FIRST_LARGE_BATCH).then(|| retain(&format!("large/{}", sequence % 20), &[7; 100_000]));
     let mut entry = Vec::new();
     let ops: Vec<Op> = large.into_iter().chain([last]).collect();
     nightjar_proposals::internal::encode_batch(Batch { incarnation: 5, sequence }, &ops, &mut entry);
@@ -178,12 +178,12 @@ async fn commit(nodes: &[&Node], sequence: u64) {
     }
 }
 
-async fn all_have(nodes: &[&Node], sequence: u64) {
+async fn wait_until_applied(nodes: &[&Node], sequence: u64) {
     until(&format!("all have {sequence}"), || nodes.iter().all(|node| retained_value(&node.store, SHARD) == sequence))
         .await;
 }
 
-async fn three(network: &Arc<SimNetwork>, folders: &[tempfile::TempDir]) -> [Node; 3] {
+async fn start_three_nodes(network: &Arc<SimNetwork>, folders: &[tempfile::TempDir]) -> [Node; 3] {
     let nodes = [
         Node::start(network, folders[0].path()).await,
         Node::start(network, folders[1].path()).await,
@@ -202,11 +202,11 @@ async fn three(network: &Arc<SimNetwork>, folders: &[tempfile::TempDir]) -> [Nod
 fn committed_entries_survive_the_loss_of_any_node() {
     run(async {
         let (network, folders) = (SimNetwork::new(1), folders(3));
-        let [a, b, c] = three(&network, &folders).await;
+        let [a, b, c] = start_three_nodes(&network, &folders).await;
         for sequence in 1..=20 {
             commit(&[&a, &b, &c], sequence).await;
         }
-        all_have(&[&a, &b, &c], 20).await;
+        wait_until_applied(&[&a, &b, &c], 20).await;
         let stopped = leader(&[&a, &b, &c]).await.id;
         let (stopped, running): (Vec<Node>, Vec<Node>) = [a, b, c].into_iter().partition(|node| node.id == stopped);
         let folder = folders.iter().find(|folder| stopped[0].store.folder() == folder.path()).unwrap();
@@ -217,11 +217,11 @@ fn committed_entries_survive_the_loss_of_any_node() {
             commit(&[&running[0], &running[1]], sequence).await;
         }
         let restarted = Node::start(&network, folder.path()).await;
-        all_have(&[&running[0], &running[1], &restarted], 40).await;
+        wait_until_applied(&[&running[0], &running[1], &restarted], 40).await;
         // A repeated batch has no effect.
         commit(&[&running[0], &running[1], &restarted], 3).await;
         commit(&[&running[0], &running[1], &restarted], 41).await;
-        all_have(&[&running[0], &running[1], &restarted], 41).await;
+        wait_until_applied(&[&running[0], &running[1], &restarted], 41).await;
         for node in running.into_iter().chain([restarted]) {
             node.stop(&network).await;
         }
@@ -250,7 +250,7 @@ fn a_restarted_leader_is_elected_without_waiting_for_its_own_timeout() {
         })
         .await;
         commit(&[&restarted], 2).await;
-        all_have(&[&restarted, &follower], 2).await;
+        wait_until_applied(&[&restarted, &follower], 2).await;
         restarted.stop(&network).await;
         follower.stop(&network).await;
     });
@@ -260,9 +260,9 @@ fn a_restarted_leader_is_elected_without_waiting_for_its_own_timeout() {
 fn a_follower_that_lags_far_gets_a_snapshot() {
     run(async {
         let (network, folders) = (SimNetwork::new(2), folders(3));
-        let [a, b, c] = three(&network, &folders).await;
+        let [a, b, c] = start_three_nodes(&network, &folders).await;
         commit(&[&a, &b, &c], 1).await;
-        all_have(&[&a, &b, &c], 1).await;
+        wait_until_applied(&[&a, &b, &c], 1).await;
         let stopped = [&a, &b, &c].into_iter().find(|node| !node.shard().leads()).unwrap().id;
         let (stopped, running): (Vec<Node>, Vec<Node>) = [a, b, c].into_iter().partition(|node| node.id == stopped);
         let folder = folders.iter().find(|folder| stopped[0].store.folder() == folder.path()).unwrap();
@@ -283,15 +283,15 @@ fn a_follower_that_lags_far_gets_a_snapshot() {
             .await;
         }
         let restarted = Node::start(&network, folder.path()).await;
-        all_have(&[&restarted], 60).await;
+        wait_until_applied(&[&restarted], 60).await;
         until("it was a snapshot", || restarted.snapshots.replaced.load(Ordering::SeqCst) == 1).await;
         commit(&[&running[0], &running[1], &restarted], 61).await;
-        all_have(&[&restarted], 61).await;
+        wait_until_applied(&[&restarted], 61).await;
         // After a restart, the node has the snapshot as its own state.
         let folder = folder.path();
         restarted.stop(&network).await;
         let restarted = Node::start(&network, folder).await;
-        all_have(&[&restarted], 61).await;
+        wait_until_applied(&[&restarted], 61).await;
         assert_eq!(restarted.snapshots.replaced.load(Ordering::SeqCst), 0);
         for node in running.into_iter().chain([restarted]) {
             node.stop(&network).await;
@@ -300,7 +300,7 @@ fn a_follower_that_lags_far_gets_a_snapshot() {
 }
 
 #[test]
-fn a_snapshot_goes_on_after_its_link_was_lost_and_the_log_behind_it_stays() {
+fn a_snapshot_resumes_after_a_lost_link_and_later_entries_are_retained() {
     run(async {
         let (network, folders) = (SimNetwork::new(6), folders(2));
         let leader = Node::start(&network, folders[0].path()).await;
@@ -319,8 +319,8 @@ fn a_snapshot_goes_on_after_its_link_was_lost_and_the_log_behind_it_stays() {
             })
             .await;
         };
-        commit_all(1..LARGE + 40).await;
-        compact_up_to(LARGE).await;
+        commit_all(1..FIRST_LARGE_BATCH + 40).await;
+        compact_up_to(FIRST_LARGE_BATCH).await;
 
         let follower = Node::start(&network, folders[1].path()).await;
         let delay = Duration::from_millis(20);
@@ -331,17 +331,17 @@ fn a_snapshot_goes_on_after_its_link_was_lost_and_the_log_behind_it_stays() {
         until("a part of the snapshot is there", || chunks() > 3).await;
         network.cut(leader.id, follower.id);
         let before = chunks();
-        // The log goes on, and may be dropped up to the snapshot only.
+        // The log keeps growing, and may be purged only up to the snapshot.
         let offered = leader.store.group_log(SHARD).state().last.index;
-        commit_all(LARGE + 40..LARGE + 80).await;
+        commit_all(FIRST_LARGE_BATCH + 40..FIRST_LARGE_BATCH + 80).await;
         for _ in 0..5 {
             leader.shard().compact(Some(u64::MAX)).await.unwrap();
             task::sleep(Duration::from_millis(20)).await;
         }
         assert!(leader.store.group_log(SHARD).state().purged.index <= offered);
         network.restore(leader.id, follower.id);
-        all_have(&[&follower], LARGE + 79).await;
-        assert_eq!(follower.snapshots.replaced.load(Ordering::SeqCst), 1, "what follows came as log");
+        wait_until_applied(&[&follower], FIRST_LARGE_BATCH + 79).await;
+        assert_eq!(follower.snapshots.replaced.load(Ordering::SeqCst), 1, "later entries came from the log");
         assert_eq!(
             follower.handler.snapshot_begins.load(Ordering::SeqCst),
             1,
@@ -358,7 +358,7 @@ fn a_snapshot_goes_on_after_its_link_was_lost_and_the_log_behind_it_stays() {
 fn a_minority_commits_nothing() {
     run(async {
         let (network, folders) = (SimNetwork::new(3), folders(3));
-        let [a, b, c] = three(&network, &folders).await;
+        let [a, b, c] = start_three_nodes(&network, &folders).await;
         commit(&[&a, &b, &c], 1).await;
         let all = [&a, &b, &c];
         let old = leader(&all).await;
@@ -371,18 +371,18 @@ fn a_minority_commits_nothing() {
         let alone = Arc::clone(old.shard());
         let attempt = task::spawn(async move { alone.propose(entry(9)).await });
         commit(&others, 2).await;
-        all_have(&others, 2).await;
+        wait_until_applied(&others, 2).await;
         assert!(old.shard().read_index().await.is_err());
         assert_eq!(retained_value(&old.store, SHARD), 1);
         for other in &others {
             network.restore(old.id, other.id);
             network.restore(other.id, old.id);
         }
-        all_have(&[&a, &b, &c], 2).await;
+        wait_until_applied(&[&a, &b, &c], 2).await;
         assert!(attempt.await.unwrap().is_err());
         // The old leader's batch 9 was never committed.
         commit(&[&a, &b, &c], 3).await;
-        all_have(&[&a, &b, &c], 3).await;
+        wait_until_applied(&[&a, &b, &c], 3).await;
         for node in [a, b, c] {
             node.stop(&network).await;
         }
@@ -403,7 +403,7 @@ fn members_and_leaders_change_during_proposals() {
         for node in [&second, &third] {
             first.shard().add_learner(node.id, true).await.unwrap();
         }
-        all_have(&[&second, &third], 1).await;
+        wait_until_applied(&[&second, &third], 1).await;
         first.shard().change_voters(&BTreeSet::from([first.id, second.id, third.id]), &BTreeSet::new()).await.unwrap();
         commit(&[&first, &second, &third], 2).await;
         first.shard().transfer_leadership(second.id).await.unwrap();
@@ -439,15 +439,15 @@ fn a_voter_with_a_longer_log_campaigns_instead() {
         let c = Node::start_with(&network, folders[2].path(), slow).await;
         a.shard().initialize(&[a.id, b.id, c.id].into()).await.unwrap();
         commit(&[&a], 1).await;
-        all_have(&[&a, &b, &c], 1).await;
+        wait_until_applied(&[&a, &b, &c], 1).await;
         network.cut(a.id, c.id);
         commit(&[&a], 2).await;
         a.stop(&network).await;
         // This node lacks the last entry.
         c.shard().campaign(c.shard().leadership()).await.unwrap();
-        until("the one that does know leads", || b.shard().leads()).await;
+        until("the voter with the longer log leads", || b.shard().leads()).await;
         commit(&[&b], 3).await;
-        all_have(&[&b, &c], 3).await;
+        wait_until_applied(&[&b, &c], 3).await;
         for node in [b, c] {
             node.stop(&network).await;
         }

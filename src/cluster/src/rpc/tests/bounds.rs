@@ -8,7 +8,7 @@ use tokio_stream::StreamExt as _;
 #[tokio::test]
 async fn a_payload_that_is_too_large_is_refused() {
     let (a, b) = pair().await;
-    // The largest MQTT packet, which is larger than a queue with other items takes.
+    // The largest MQTT packet exceeds the queue limit, but an empty queue accepts it.
     let big = vec![7; 256 << 20];
     assert_eq!(a.call_bulk(b.id, ECHO, big).await.map(|answer| answer.len()), Ok(256 << 20));
     assert_eq!(a.call_bulk(b.id, ECHO, vec![0; MAX_PAYLOAD_BYTES + 1]).await, Err(CallError::TooLarge));
@@ -45,7 +45,7 @@ async fn a_node_handles_a_limited_number_of_requests_at_a_time() {
     assert_eq!(
         a.network.call(b.id, ConnectionClass::Heartbeat, request(ECHO, "beat"), TIMEOUT).await,
         Ok("beat".into()),
-        "a class by itself"
+        "each class has its own limit"
     );
     assert_eq!(b.handler.received.lock().iter().filter(|(_, class, _)| *class == ConnectionClass::Bulk).count(), 2);
     b.handler.gate.add_permits(10);

@@ -1,4 +1,4 @@
-//! Calls and answers, and connections that are lost and made again.
+//! Calls, responses and reconnection.
 
 use crate::rpc::dial;
 use crate::rpc::handshake::Handshake;
@@ -16,9 +16,9 @@ async fn every_connection_class_carries_requests_and_answers() {
         let answer = a.network.call(b.id, class, request(ECHO, "hello"), TIMEOUT).await;
         assert_eq!(answer, Ok("hello".into()));
     }
-    assert_eq!(a.call_bulk(b.id, ECHO, "").await, Ok(Bytes::new()), "an empty answer is one");
+    assert_eq!(a.call_bulk(b.id, ECHO, "").await, Ok(Bytes::new()), "an empty response is valid");
     assert_eq!(a.call_bulk(b.id, REFUSE, "").await, Err(CallError::Refused(RemoteError::new(42, "not today"))));
-    assert_eq!(a.call_bulk(NodeId(9), ECHO, "").await, Err(CallError::Unreachable), "nobody has told us of it");
+    assert_eq!(a.call_bulk(NodeId(9), ECHO, "").await, Err(CallError::Unreachable), "the node is unknown");
     assert!(b.handler.received.lock().iter().all(|(from, _, request)| *from == a.id && request.group == 7));
 }
 
@@ -51,7 +51,7 @@ async fn a_call_times_out() {
     let call = a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, "late"), Duration::from_millis(20));
     assert_eq!(call.await, Err(CallError::TimedOut));
     b.handler.gate.add_permits(1);
-    assert_eq!(a.call_bulk(b.id, ECHO, "next").await, Ok("next".into()), "the late answer disturbs nobody");
+    assert_eq!(a.call_bulk(b.id, ECHO, "next").await, Ok("next".into()), "the late response is ignored");
 }
 
 #[tokio::test]
@@ -90,18 +90,18 @@ async fn a_fast_answer_overtakes_a_slow_one() {
 async fn calls_in_flight_fail_at_once_when_the_connection_is_lost() {
     let (a, b) = pair().await;
     let call = a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, ""), TIMEOUT);
-    until("it came", || !b.handler.received.lock().is_empty()).await;
+    until("the request arrives", || !b.handler.received.lock().is_empty()).await;
     b.network.stop();
     assert_eq!(call.await, Err(CallError::Unreachable));
-    until("told", || a.handler.count_lost(b.id, ConnectionClass::Bulk) == 1).await;
-    // The first call waits for one more attempt to connect, the second for nothing.
+    until("the loss is reported", || a.handler.count_lost(b.id, ConnectionClass::Bulk) == 1).await;
+    // The first call waits for one more connection attempt, and the second fails at once.
     for _ in 0..2 {
         assert_eq!(a.call_bulk(b.id, ECHO, "").await, Err(CallError::Unreachable));
     }
 }
 
 #[tokio::test]
-async fn a_connection_is_made_again_after_a_restart() {
+async fn a_node_reconnects_after_its_peer_restarts() {
     let (a, b) = pair().await;
     let (id, address) = (b.id, b.address);
     drop(b);
@@ -163,9 +163,9 @@ async fn a_new_connection_of_a_node_replaces_the_old_one() {
 #[derive(Clone, Copy, PartialEq)]
 enum ProxyMode {
     Open,
-    /// Keeps them open, but passes nothing on.
+    /// Keeps connections open, but forwards nothing.
     Silent,
-    /// Closes them.
+    /// Closes the current connections.
     Cutting,
 }
 
@@ -197,7 +197,7 @@ async fn a_call_right_after_a_loss_waits_for_the_next_connection() {
     a.set_peers(&[(b.id, address)]);
     a.connected(b.id, ConnectionClass::Bulk).await;
     let started = std::time::Instant::now();
-    until("grown", || started.elapsed() > Duration::from_millis(1100)).await;
+    until("the connection is stable", || started.elapsed() > Duration::from_millis(1100)).await;
     mode.send_replace(ProxyMode::Cutting);
     until("lost", || a.handler.count_lost(b.id, ConnectionClass::Bulk) == 1).await;
     assert_eq!(a.call_bulk(b.id, ECHO, "there?").await, Ok("there?".into()));
@@ -210,7 +210,7 @@ async fn keep_alive_detects_a_silent_node() {
     a.set_peers(&[(b.id, address)]);
     a.connected(b.id, ConnectionClass::Heartbeat).await;
     let call = a.network.call(b.id, ConnectionClass::Heartbeat, request(WAIT, ""), TIMEOUT);
-    until("it came", || !b.handler.received.lock().is_empty()).await;
+    until("the request arrives", || !b.handler.received.lock().is_empty()).await;
     mode.send_replace(ProxyMode::Silent);
     let started = std::time::Instant::now();
     assert_eq!(call.await, Err(CallError::Unreachable));
@@ -218,7 +218,7 @@ async fn keep_alive_detects_a_silent_node() {
     assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
 }
 
-/// Passes connections on to `to`, with 100 kB a second in that direction.
+/// Proxies connections to `to`, limited to 100 kB per second in that direction.
 async fn slow_proxy(to: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -241,7 +241,7 @@ async fn slow_proxy(to: SocketAddr) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_request_that_takes_longer_than_the_keep_alive_gets_through_at_the_second_time() {
+async fn a_request_slower_than_the_keep_alive_succeeds_on_the_second_attempt() {
     let (a, b) = (NodeConfig::node(1).start().await, NodeConfig::node(2).start().await);
     a.set_peers(&[(b.id, slow_proxy(b.address).await)]);
     a.connected(b.id, ConnectionClass::Bulk).await;

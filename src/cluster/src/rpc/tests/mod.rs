@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Far longer than anything takes that works.
+/// Far longer than any successful operation takes.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The protocol version of the test nodes.

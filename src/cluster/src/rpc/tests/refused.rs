@@ -44,7 +44,7 @@ fn every_field_of_a_handshake_is_checked() {
     assert_eq!(changed(|hello| hello.lane = 2), HandshakeError::ConnectionClass);
     assert_eq!(changed(|hello| hello.lane = 0), HandshakeError::ConnectionClass);
     assert_eq!(changed(|hello| hello.name = "x".repeat(257)), HandshakeError::LongName);
-    assert_eq!(ours.check(None, None), Err(HandshakeError::Silent));
+    assert_eq!(ours.check(None, None), Err(HandshakeError::Missing));
 }
 
 type Change = fn(&mut proto::Hello);
@@ -100,7 +100,7 @@ async fn connections_to_the_wrong_node_or_cluster_stay_down() {
 
 /// After a refusal a node waits for five seconds, unless the other one connects to it.
 #[tokio::test]
-async fn a_node_that_connects_is_connected_to_at_once() {
+async fn an_inbound_connection_triggers_an_immediate_reconnect() {
     let stranger = NodeConfig { cluster: "herd", ..NodeConfig::node(2) }.start().await;
     let (a, id, address) = (NodeConfig::node(1).start().await, stranger.id, stranger.address);
     a.set_peers(&[(id, address)]);
@@ -206,18 +206,18 @@ async fn a_certificate_may_be_for_the_discovery_name() {
 async fn nodes_without_a_certificate_of_the_authority_are_refused() {
     let ca = TestCa::new();
     let b = secured(2, &ca.files("b", &["127.0.0.1"])).start().await;
-    // Trusts this authority, but has a certificate of another.
+    // This node trusts the cluster's CA, but has a certificate from another CA.
     let foreign = TlsFiles { ca: ca.files("c", &["c"]).ca, ..TestCa::new().files("foreign", &["127.0.0.1"]) };
     let other = TestCa::new();
     let foreign_files = other.files("foreign", &["127.0.0.1"]);
     let foreign = TlsFiles { certificate: foreign_files.certificate, key: foreign_files.key, ..foreign };
-    // Has no certificate.
+    // This node has no certificate.
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.authority.certificate().as_bytes()).unwrap()).unwrap();
     let provider = nightjar_crypto::tls_provider();
-    let nobody = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-    let nobody = Arc::new(nobody.with_root_certificates(roots).with_no_client_auth());
-    let bare = Tls { client: nobody, ..Tls::read(&foreign).unwrap() };
+    let anonymous_client = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let anonymous_client = Arc::new(anonymous_client.with_root_certificates(roots).with_no_client_auth());
+    let bare = Tls { client: anonymous_client, ..Tls::read(&foreign).unwrap() };
     for security in [Security::Tls(Tls::read(&foreign).unwrap()), Security::Tls(bare), Security::Plain] {
         let a = NodeConfig { security, ..NodeConfig::node(1) }.start().await;
         a.set_peers(&[(b.id, b.address)]);

@@ -1,4 +1,4 @@
-//! The simulated network, in time that passes only while all wait.
+//! Tests of the simulated network, with tokio's clock paused.
 
 use crate::rpc::tests::*;
 use crate::rpc::{LinkConditions, SimEndpoint, SimNetwork};
@@ -34,11 +34,11 @@ async fn requests_keep_their_order_and_delays_do_not_add_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_direction_is_cut_and_restored_by_itself() {
+async fn each_direction_is_cut_and_restored_independently() {
     let network = SimNetwork::new(1);
     let ((a, a_handler), (b, b_handler)) = (join(&network, 1), join(&network, 2));
     let call = a.call(B, ConnectionClass::Heartbeat, request(WAIT, ""), TIMEOUT);
-    until("it came", || b_handler.received.lock().len() == 1).await;
+    until("the request arrives", || b_handler.received.lock().len() == 1).await;
     network.cut(A, B);
     assert_eq!(call.await, Err(CallError::Unreachable), "it was in flight");
     assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO, ""), TIMEOUT).await, Err(CallError::Unreachable));
@@ -53,7 +53,7 @@ async fn one_direction_is_cut_and_restored_by_itself() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_and_duplicated_requests_follow_from_the_seed() {
+async fn the_seed_determines_lost_and_duplicated_requests() {
     async fn run(seed: u64) -> Vec<u8> {
         let network = SimNetwork::new(seed);
         let ((a, _), (_b, handler)) = (join(&network, 1), join(&network, 2));
@@ -97,7 +97,7 @@ async fn a_node_that_left_is_unreachable_until_it_joins_again() {
     let network = SimNetwork::new(1);
     let ((a, a_handler), (_b, b_handler)) = (join(&network, 1), join(&network, 2));
     let call = a.call(B, ConnectionClass::Bulk, request(WAIT, ""), TIMEOUT);
-    until("it came", || b_handler.received.lock().len() == 1).await;
+    until("the request arrives", || b_handler.received.lock().len() == 1).await;
     network.leave(B);
     assert_eq!(call.await, Err(CallError::Unreachable));
     let (_b, _) = join(&network, 2);
@@ -106,7 +106,7 @@ async fn a_node_that_left_is_unreachable_until_it_joins_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_link_delays_each_connection_class_by_itself() {
+async fn a_slow_link_delays_each_connection_class_independently() {
     let network = SimNetwork::new(1);
     let ((a, _), (_b, _)) = (join(&network, 1), join(&network, 2));
     network.set_conditions(A, B, LinkConditions { bytes_per_second: 10_000, ..LinkConditions::default() });

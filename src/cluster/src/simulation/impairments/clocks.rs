@@ -5,7 +5,7 @@ use crate::operator::commands::ClusterCommand;
 use crate::safeguard::Safeguard;
 use crate::simulation::client::SESSION_EXPIRY_SECONDS;
 use crate::simulation::injected_faults::InjectedFault;
-use crate::simulation::scenarios::{TIMEOUT, check, check_in, client_in, node, profile, run, session, until};
+use crate::simulation::scenarios::{TIMEOUT, check, check_with_profile, client_in, node, profile, run, session, until};
 use crate::simulation::scripted_client::{Client, with_session_for_hours};
 use crate::simulation::service::is_served;
 use crate::simulation::world::{DAY_MS, FaultProfile, World};
@@ -15,10 +15,10 @@ use nightjar_shard::Session;
 use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
 
-/// The power fails everywhere. Two nodes start, one of them with yesterday's clock. A session that is left then does not expire
-/// a day early.
+/// After a total power failure, two nodes start, one with a clock that is a day behind. A session that disconnects then
+/// must not expire a day early.
 #[test]
-fn a_clock_that_is_behind_does_not_decide_after_a_start_of_all() {
+fn a_slow_clock_does_not_set_the_time_after_a_full_restart() {
     check(InjectedFault::Without(Safeguard::RecordedTime), async |world| {
         let before = world.clock(0);
         for number in 0..world.count() {
@@ -26,21 +26,24 @@ fn a_clock_that_is_behind_does_not_decide_after_a_start_of_all() {
         }
         world.set_clock(0, Wall(before.0 - DAY_MS));
         [0, 1].into_iter().for_each(|number| world.start(number));
-        let mut is_kept = true;
+        let mut guarantee_holds = true;
         for (node, shard) in world.nodes().iter().zip(0..) {
             let id = client_in(world, shard);
             drop(Client::connect_within(node, &id, with_session_for_hours, TIMEOUT).await);
             until("it has left", || session(node, &id, Session::attached) == Some(false)).await;
             let expires = session(node, &id, Session::expires).flatten().unwrap();
-            is_kept &= expires.0 >= before.0 + u64::from(SESSION_EXPIRY_SECONDS) * 1_000;
+            guarantee_holds &= expires.0 >= before.0 + u64::from(SESSION_EXPIRY_SECONDS) * 1_000;
         }
-        assert!(!is_kept || node(world, 1).broker.untrusted_time() >= DAY_MS / 2, "the later clock may be wrong too");
-        is_kept
+        assert!(
+            !guarantee_holds || node(world, 1).broker.untrusted_time() >= DAY_MS / 2,
+            "the later clock may be wrong too"
+        );
+        guarantee_holds
     });
 }
 
-/// A drain has left one voter. The power fails everywhere, and the voter starts alone, with a clock that is off by so many
-/// milliseconds. Returns its number.
+/// Drains the cluster to one voter, crashes all nodes, and starts only the voter, with a clock that is off by `off_ms`.
+/// Returns the voter's slot number.
 async fn start_only_voter(world: &World, off_ms: i64) -> usize {
     node(world, 0).member.command(ClusterCommand::Drain("n3".to_owned())).await.unwrap();
     task::sleep(10 * SECOND).await;
@@ -56,8 +59,8 @@ async fn start_only_voter(world: &World, off_ms: i64) -> usize {
     voter
 }
 
-/// Starts the other nodes, whose clocks are right. Whether the session of "client" is there after a while.
-async fn is_kept_when_others_start(world: &World, voter: usize) -> bool {
+/// Starts the other nodes, whose clocks are correct. Returns whether the session of "client" survives.
+async fn session_survives_when_others_start(world: &World, voter: usize) -> bool {
     task::sleep(10 * SECOND).await;
     (0..world.count()).filter(|number| *number != voter).for_each(|number| world.start(number));
     task::sleep(10 * SECOND).await;
@@ -65,25 +68,25 @@ async fn is_kept_when_others_start(world: &World, voter: usize) -> bool {
 }
 
 #[test]
-fn nothing_expires_by_tomorrows_clock_of_the_only_voter() {
-    check_in(
+fn a_sole_voter_with_a_fast_clock_expires_nothing() {
+    check_with_profile(
         FaultProfile { shards: 1, ..profile() },
         InjectedFault::Without(Safeguard::DistrustLoneClock),
         async |world| {
             drop(Client::connect(&node(world, 0), "client", with_session_for_hours).await.unwrap());
             let voter = start_only_voter(world, DAY_MS.cast_signed()).await;
-            let is_kept = is_kept_when_others_start(world, voter).await;
+            let guarantee_holds = session_survives_when_others_start(world, voter).await;
             assert_eq!(node(world, voter).broker.untrusted_time(), 0, "most clocks agree");
-            is_kept
+            guarantee_holds
         },
     );
 }
 
 #[test]
-fn a_session_that_was_left_by_yesterdays_clock_stays_when_the_time_is_put_right() {
+fn a_session_detached_under_a_slow_clock_survives_the_correction() {
     assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
         let voter = start_only_voter(world, -DAY_MS.cast_signed()).await;
         drop(Client::connect(&node(world, voter), "client", with_session_for_hours).await.unwrap());
-        is_kept_when_others_start(world, voter).await
+        session_survives_when_others_start(world, voter).await
     }));
 }

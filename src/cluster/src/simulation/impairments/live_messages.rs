@@ -8,7 +8,9 @@ use crate::safeguard::{SWITCHED_OFF, Safeguard};
 use crate::simulation::injected_faults::InjectedFault;
 use crate::simulation::mqtt_client::{MqttConnection, Received};
 use crate::simulation::node::SimulatedNode;
-use crate::simulation::scenarios::{TIMEOUT, check, check_in, is_replication, isolate, node, profile, run, until};
+use crate::simulation::scenarios::{
+    TIMEOUT, check, check_with_profile, is_replication, isolate, node, profile, run, until,
+};
 use crate::simulation::scripted_client::{Client, with_session, with_will, without_session};
 use crate::simulation::world::{FaultProfile, World};
 use nightjar_base::ShardId;
@@ -16,10 +18,11 @@ use nightjar_mqtt::{Connect, Packet, QoS, Version};
 use nightjar_platform::task;
 use std::sync::Arc;
 
-/// 1. Two followers miss each other. A client of the one connects to the other, which has fewer clients.
-/// 2. It is sent on as soon as that node sends its own clients away. No node advises to start or replace another.
+/// 1. Two followers cannot reach each other. A client of the first connects to the second, which has fewer clients.
+/// 2. The client is redirected as soon as the second node redirects its own. No node advises starting or replacing
+/// another.
 #[test]
-fn a_connect_across_a_cut_link_is_sent_on() {
+fn a_connect_across_a_cut_link_is_redirected() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let (old, new) = (node(world, 1), node(world, 2));
         let _clients = [
@@ -50,13 +53,13 @@ fn is_forward(request: &Request) -> bool {
     request.kind == ClusterRequest::Forward.number()
 }
 
-/// 1. Of five nodes, one gets no entries of the control group. A live message for it waits at another one.
-/// 2. That one is cut off and fenced. Its publisher goes on at a third node.
-/// 3. The first message gets through at last, to a node that has not applied the fence. It does not come behind the second.
+/// 1. One of five nodes receives no control group entries. A live message for it is queued at a second node.
+/// 2. The second node is isolated and fenced. Its publisher continues at a third node.
+/// 3. The old message finally reaches the first node, which has not applied the fence. It must not follow the new one.
 #[test]
-fn a_node_that_lags_takes_nothing_of_a_fenced_process_behind_newer_messages() {
+fn a_lagging_node_drops_late_messages_from_a_fenced_process() {
     let five = FaultProfile { nodes: 5, shards: 1, ..profile() };
-    check_in(five, InjectedFault::Without(Safeguard::AnnounceFences), async |world| {
+    check_with_profile(five, InjectedFault::Without(Safeguard::AnnounceFences), async |world| {
         roles(world).await;
         let leads = |node: &Arc<SimulatedNode>| node.groups().unwrap().all().any(|group| group.leads());
         let followers: Vec<_> = world.nodes().into_iter().filter(|node| !leads(node)).collect();
@@ -84,23 +87,23 @@ fn a_node_that_lags_takes_nothing_of_a_fenced_process_behind_newer_messages() {
     });
 }
 
-/// 1. Two followers miss each other, and live messages wait at the one for the other.
-/// 2. Their publisher connects again four seconds later. It waits until the link counts as cut, and no longer.
-///    The messages are dropped then, so they cannot come behind its next ones.
+/// 1. Two followers cannot reach each other, and live messages queue up between them.
+/// 2. The publisher reconnects four seconds later, and waits only until the link counts as down. The queued messages
+/// are then dropped, so they cannot arrive after its next ones.
 #[test]
-fn a_publisher_waits_for_a_cut_link_only_until_that_counts_as_cut() {
+fn a_publisher_waits_for_a_cut_link_only_until_the_cut_is_detected() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
-        let (stays, set_aside) = (node(world, 1), node(world, 2));
-        let subscriber = live_subscriber(&set_aside).await;
-        let mut publisher = Client::connect(&stays, "publisher", without_session).await.unwrap();
-        let _other = Client::connect(&stays, "other", without_session).await.unwrap();
-        world.network.cut(stays.id, set_aside.id);
+        let (serving, excluded) = (node(world, 1), node(world, 2));
+        let subscriber = live_subscriber(&excluded).await;
+        let mut publisher = Client::connect(&serving, "publisher", without_session).await.unwrap();
+        let _other = Client::connect(&serving, "other", without_session).await.unwrap();
+        world.network.cut(serving.id, excluded.id);
         assert!(publisher.publish("topic", "waits", QoS::AtLeastOnce).await);
         // Without clients the node is not fenced, so the queue for it stays.
         drop(subscriber);
         task::sleep(4 * SECOND).await;
-        Client::connect_soon(&stays, "publisher", without_session, 2 * SECOND).await.is_some()
-            && stays.member.forwarding.waiting_bytes() == 0
+        Client::try_connect_within(&serving, "publisher", without_session, 2 * SECOND).await.is_some()
+            && serving.member.forwarding.waiting_bytes() == 0
     }));
 }
 
@@ -118,28 +121,28 @@ fn a_publisher_waits_for_its_live_messages_while_the_link_is_not_cut() {
             let mut publisher = Client::connect_within(&new, "publisher", with_session, TIMEOUT).await;
             assert!(publisher.publish("topic", "second", QoS::AtLeastOnce).await);
         };
-        let is_mended = async {
+        let repair = async {
             task::sleep(7 * SECOND).await;
             world.lost_requests.clear();
         };
-        tokio::join!(moves, is_mended);
+        tokio::join!(moves, repair);
         subscriber.receive_all().await;
         subscriber.received == ["first", "second"]
     });
 }
 
 /// 1. The leader of the shard publishes the will of a client. Its live messages do not get through for three seconds.
-/// 2. The client is back at another node meanwhile. What it publishes there does not come before its will.
+/// 2. The client reconnects at another node in the meantime. Its next message must not overtake its will.
 #[test]
 fn a_will_is_not_overtaken_by_the_next_message_of_its_client() {
     check(InjectedFault::Without(Safeguard::WaitForForwarded), async |world| {
-        let (leader, home) = (node(world, 0).id, node(world, 1));
+        let (leader, client_node) = (node(world, 0).id, node(world, 1));
         let mut subscriber = Client::connect(&node(world, 2), "subscriber", without_session).await.unwrap();
         assert!(subscriber.subscribe("will", TIMEOUT).await);
         world.lost_requests.set(move |from, _, _, request| from == leader && is_forward(request));
-        drop(Client::connect(&home, "client", with_will(0)).await.unwrap());
+        drop(Client::connect(&client_node, "client", with_will(0)).await.unwrap());
         task::sleep(SECOND).await;
-        let mut client = Client::connect(&home, "client", with_session).await.unwrap();
+        let mut client = Client::connect(&client_node, "client", with_session).await.unwrap();
         assert!(client.publish("will", "back", QoS::AtLeastOnce).await);
         task::sleep(2 * SECOND).await;
         world.lost_requests.clear();
@@ -148,18 +151,19 @@ fn a_will_is_not_overtaken_by_the_next_message_of_its_client() {
     });
 }
 
-/// A client gives up while its CONNECT waits for its last will to reach another node. That attempt leaves no will.
+/// A client abandons a CONNECT that is waiting for its previous will to reach another node. That attempt publishes no
+/// will.
 #[test]
-fn a_connect_that_is_given_up_behind_a_will_leaves_no_will() {
+fn a_connect_abandoned_while_waiting_for_a_will_publishes_no_will() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let mut subscriber = Client::connect(&node(world, 2), "subscriber", without_session).await.unwrap();
         assert!(subscriber.subscribe("will", TIMEOUT).await);
-        // At the leader it waits for the task that publishes the will, elsewhere for its own copy.
-        for home in [node(world, 0), node(world, 1)] {
+        // At the leader, the CONNECT waits for the task that publishes the will. Elsewhere it waits for the local copy.
+        for client_node in [node(world, 0), node(world, 1)] {
             world.lost_requests.set(|_, _, _, request| is_forward(request));
-            drop(Client::connect(&home, "client", with_will(0)).await.unwrap());
+            drop(Client::connect(&client_node, "client", with_will(0)).await.unwrap());
             task::sleep(SECOND).await;
-            assert!(Client::connect_soon(&home, "client", with_will(0), 2 * SECOND).await.is_none());
+            assert!(Client::try_connect_within(&client_node, "client", with_will(0), 2 * SECOND).await.is_none());
             world.lost_requests.clear();
             subscriber.receive_all().await;
         }
@@ -168,7 +172,7 @@ fn a_connect_that_is_given_up_behind_a_will_leaves_no_will() {
 }
 
 /// 1. The last subscriber of a filter leaves, while the control group commits nothing for twelve seconds.
-/// 2. Another one subscribes meanwhile. The removal of the route is committed late, and it gets messages all the same.
+/// 2. A new client subscribes in the meantime. It receives messages although the route's removal is committed late.
 #[test]
 fn a_route_that_is_removed_late_is_published_again() {
     check(InjectedFault::Without(Safeguard::RepeatRoutes), async |world| {
@@ -191,8 +195,8 @@ fn a_route_that_is_removed_late_is_published_again() {
     });
 }
 
-/// With a heartbeat every six seconds, live messages over a link with some delay arrive. Of two nodes that miss each other, one
-/// stops serving.
+/// With a heartbeat every six seconds, live messages still cross a link with some delay. If two nodes cannot reach each
+/// other, one stops serving.
 #[test]
 fn rare_heartbeats_lose_no_live_message_and_find_a_cut_link() {
     let timing = RaftTiming { heartbeat: 6 * SECOND, election_timeout: 20 * SECOND, ..RaftTiming::default() };
@@ -216,7 +220,8 @@ fn rare_heartbeats_lose_no_live_message_and_find_a_cut_link() {
     }));
 }
 
-/// The link from a node that leads nothing carries 30 kB a second, so a full batch of live messages takes nine. All of them arrive.
+/// The link from a follower carries 30 kB per second, so a full batch of live messages takes nine seconds. All of them
+/// arrive.
 #[test]
 fn live_messages_get_through_a_slow_link() {
     assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
@@ -235,7 +240,7 @@ fn live_messages_get_through_a_slow_link() {
     }));
 }
 
-/// The route for a long filter takes two and a half seconds to the leader, each time that it is proposed. The SUBACK comes.
+/// Each proposal of a long filter's route takes 2.5 seconds to reach the leader. The SUBACK still arrives.
 #[test]
 fn a_route_gets_through_a_slow_link() {
     check(InjectedFault::Without(Safeguard::WaitLongerForControl), async |world| {

@@ -32,7 +32,7 @@ fn voters(node: &SimulatedNode, shard: u16) -> BTreeSet<u64> {
 /// Waits until the one shard of a larger cluster has its three voters. Returns the numbers of its leader, of its other voters,
 /// and of the other nodes.
 async fn roles(world: &World) -> (usize, Vec<usize>, Vec<usize>) {
-    // Leaders have moved to their places by then.
+    // Wait until the leaders have moved to their preferred nodes.
     task::sleep(15 * SECOND).await;
     let (ids, first) = (world.ids(), node(world, 0));
     let leader = first.groups().unwrap().get(ShardId(0)).unwrap().leader();
@@ -43,15 +43,15 @@ async fn roles(world: &World) -> (usize, Vec<usize>, Vec<usize>) {
     (leader, followers, learners)
 }
 
-/// Submits a retained message of so many bytes, for which no client waits.
+/// Submits a retained message of `bytes` bytes, for which no client waits.
 fn submit_retained(node: &SimulatedNode, bytes: usize) {
     let message = Arc::new(Message::new("large", &[], &vec![0; bytes]));
     let retain = Op::Retain { message, now: node.member.node.clock.now() };
     node.store.submit_ops(&mut vec![(node.store.shard_of("large"), retain)], None);
 }
 
-/// Room for large entries, so that no checkpoint holds them back.
-fn roomy() -> FaultProfile {
+/// A profile with enough space for large entries, so that no checkpoint delays them.
+fn large_store_profile() -> FaultProfile {
     let (journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes) = (128 << 20, 64 << 20, 64 << 20);
     FaultProfile { journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes, ..profile() }
 }

@@ -1,13 +1,15 @@
 //! Slow, distant and lossy links, and the choice of leaders across them.
 
-use super::{REDIRECTED, SECOND, is_ready, roles, roomy, submit_retained, voters};
+use super::{REDIRECTED, SECOND, is_ready, large_store_profile, roles, submit_retained, voters};
 use crate::operator::commands::ClusterCommand;
 use crate::raft::RaftTiming;
 use crate::requests::ClusterRequest;
 use crate::rpc::{ConnectionClass, LinkConditions};
 use crate::safeguard::{SWITCHED_OFF, Safeguard};
 use crate::simulation::injected_faults::InjectedFault;
-use crate::simulation::scenarios::{TIMEOUT, check, check_in, is_replication, node, profile, run, transfer, until};
+use crate::simulation::scenarios::{
+    TIMEOUT, check, check_with_profile, is_replication, node, profile, run, transfer, until,
+};
 use crate::simulation::scripted_client::{Client, with_session, without_session};
 use crate::simulation::service::is_served;
 use crate::simulation::world::{FaultProfile, World};
@@ -21,13 +23,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Bytes a second.
+/// The bandwidth of a slow uplink, in bytes per second.
 const SLOW_UPLINK: u64 = 8_000;
 
-/// All that a follower sends is very slow. Its heartbeats pass, its messages do not. The others answer SUBSCRIBE and take its
-/// clients.
+/// A follower's uplink is so slow that heartbeats pass but messages do not. The other nodes still answer SUBSCRIBE, and
+/// accept its clients.
 #[test]
-fn a_node_with_a_very_slow_uplink_holds_nobody_up() {
+fn a_very_slow_uplink_does_not_block_other_nodes() {
     check(InjectedFault::Without(Safeguard::GiveUpWhenStalled), async |world| {
         let (leader, slow) = (node(world, 0), node(world, 1));
         let mut publisher = Client::connect(&slow, "publisher", with_session).await.unwrap();
@@ -40,17 +42,18 @@ fn a_node_with_a_very_slow_uplink_holds_nobody_up() {
         }
         assert_eq!(publisher.next_reason(4 * SECOND).await, REDIRECTED);
         assert!(slow.member.status().unready().is_some_and(|why| why.contains("writes are not reaching")));
-        assert!(Client::connect_soon(&leader, "publisher", with_session, 5 * SECOND).await.is_some());
+        assert!(Client::try_connect_within(&leader, "publisher", with_session, 5 * SECOND).await.is_some());
         world.heal();
         is_served(world, 1, TIMEOUT).await
     });
 }
 
-/// All that the preferred leader sends is very slow. Another node takes over before any client is redirected, and keeps the shard.
+/// The preferred leader's uplink is very slow. Another node takes over before any client is redirected, and keeps the
+/// shard.
 #[test]
 fn a_leader_with_a_very_slow_uplink_is_replaced() {
-    check_in(
-        FaultProfile { shards: 1, ..roomy() },
+    check_with_profile(
+        FaultProfile { shards: 1, ..large_store_profile() },
         InjectedFault::Without(Safeguard::ReplaceSlowLeader),
         async |world| {
             let (leader, followers, _) = roles(world).await;
@@ -69,25 +72,27 @@ fn a_leader_with_a_very_slow_uplink_is_replaced() {
     );
 }
 
-/// The leader of the control group sends so slowly that its heartbeats queue up, and it misses all others. They hear that in its
-/// answers, and replace it before it takes them for dead.
+/// The control leader's heartbeats queue up on its slow uplink, so it suspects all other nodes. They learn this from
+/// its responses, and replace it before it marks them as down.
 #[test]
 fn a_leader_whose_heartbeats_queue_up_is_replaced() {
     check(InjectedFault::Without(Safeguard::IgnoreOldReports), async |world| {
         let incarnations = || [1, 2].map(|number| node(world, number).incarnation());
         let before = incarnations();
-        // Its padded heartbeats still come so often that the others do not miss it.
+        // The leader's padded heartbeats still arrive often enough that it is not suspected.
         world.slow_down_uplink(node(world, 0).id, 1_800);
         task::sleep(5 * SECOND).await;
         is_served(world, 1, SECOND).await && incarnations() == before
     });
 }
 
-/// No entry of the leader gets through, and for a moment now and then it misses one of the voters, as behind a link that is nearly
-/// choked. The voters replace it.
+/// None of the leader's entries get through, and it intermittently suspects one voter, as on a nearly saturated link.
+/// The voters replace it.
 #[test]
 fn a_slow_leader_that_keeps_missing_a_voter_is_replaced() {
-    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+    assert!(run(FaultProfile { shards: 1, ..large_store_profile() }, InjectedFault::None, &async |world: &Arc<
+        World,
+    >| {
         let (leader, followers, _) = roles(world).await;
         let (slow, missed, other) = (node(world, leader).id, node(world, followers[0]).id, node(world, followers[1]));
         let group = other.groups().unwrap().get(ShardId(0)).unwrap();
@@ -103,10 +108,12 @@ fn a_slow_leader_that_keeps_missing_a_voter_is_replaced() {
     }));
 }
 
-/// A slow leader of all groups renews no lease either. The other voters replace it all the same.
+/// A slow leader of all groups also renews no leases. The other voters still replace it.
 #[test]
-fn a_slow_leader_that_has_left_all_without_a_lease_is_replaced() {
-    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+fn a_slow_leader_that_renews_no_leases_is_replaced() {
+    assert!(run(FaultProfile { shards: 1, ..large_store_profile() }, InjectedFault::None, &async |world: &Arc<
+        World,
+    >| {
         let (leader, followers, _) = roles(world).await;
         let slow = node(world, leader).id;
         transfer(world, ShardId(1), leader).await;
@@ -120,10 +127,12 @@ fn a_slow_leader_that_has_left_all_without_a_lease_is_replaced() {
     }));
 }
 
-/// All links are so slow that each leader is. They do not replace each other for ever.
+/// All links are slow, so every leader is slow. The nodes must not keep replacing each other.
 #[test]
 fn the_last_slow_leader_stays() {
-    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+    assert!(run(FaultProfile { shards: 1, ..large_store_profile() }, InjectedFault::None, &async |world: &Arc<
+        World,
+    >| {
         let (sender, ids) = (node(world, 0), world.ids());
         for (from, to) in ids.iter().flat_map(|from| ids.iter().map(move |to| (*from, *to))) {
             world.set_conditions(from, to, LinkConditions { bytes_per_second: 20_000, ..LinkConditions::default() });
@@ -138,11 +147,13 @@ fn the_last_slow_leader_stays() {
     }));
 }
 
-/// 1. A slow leader was replaced, and its successor stops in order.
-/// 2. The third node gets the shard, though the slow one is preferred: without the second, nobody could replace it.
+/// 1. A slow leader was replaced, and its successor shuts down gracefully.
+/// 2. The third node gets the shard although the slow node is preferred, because no majority could replace it again.
 #[test]
-fn a_slow_leader_is_the_last_choice_of_one_that_stops() {
-    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+fn a_stopping_leader_avoids_a_slow_successor() {
+    assert!(run(FaultProfile { shards: 1, ..large_store_profile() }, InjectedFault::None, &async |world: &Arc<
+        World,
+    >| {
         let (slow, followers, _) = roles(world).await;
         world.slow_down_uplink(world.ids()[slow], SLOW_UPLINK);
         submit_retained(&node(world, followers[0]), 150_000);
@@ -155,8 +166,8 @@ fn a_slow_leader_is_the_last_choice_of_one_that_stops() {
     }));
 }
 
-/// 1. The leader of the shard takes four seconds for one commit, and then leads no more.
-/// 2. A while later another node gets no entries. It has no more time for that than ever.
+/// 1. The shard's leader takes four seconds for one commit, and then transfers its leadership.
+/// 2. Later, another node receives no entries. The old slow commit must not extend that node's lease.
 #[test]
 fn a_slow_commit_of_a_former_leader_keeps_no_lease_alive() {
     assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
@@ -185,7 +196,7 @@ fn a_slow_commit_of_a_former_leader_keeps_no_lease_alive() {
 #[test]
 fn no_vote_moves_to_a_node_that_lags() {
     let four = FaultProfile { nodes: 4, shards: 1, ..profile() };
-    check_in(four, InjectedFault::Without(Safeguard::CatchUpBeforeVoting), async |world| {
+    check_with_profile(four, InjectedFault::Without(Safeguard::CatchUpBeforeVoting), async |world| {
         let (leader, followers, learners) = roles(world).await;
         let (leader, drained, lagging) = (node(world, leader), world.ids()[followers[0]], world.ids()[learners[0]]);
         world.lost_requests.set(move |_, to, class, request| {
@@ -193,21 +204,21 @@ fn no_vote_moves_to_a_node_that_lags() {
         });
         leader.member.command(ClusterCommand::Drain(drained.to_string())).await.unwrap();
         task::sleep(10 * SECOND).await;
-        let is_kept = !voters(&leader, 0).contains(&lagging.0);
+        let guarantee_holds = !voters(&leader, 0).contains(&lagging.0);
         let (advice, name) = (leader.member.status().advice.join("; "), format!("n{}", learners[0] + 1));
-        assert!(!is_kept || advice.contains(&format!("{name} is behind")), "{advice}");
+        assert!(!guarantee_holds || advice.contains(&format!("{name} is behind")), "{advice}");
         world.lost_requests.clear();
         until("the vote moves", || !voters(&leader, 0).contains(&drained.0)).await;
-        is_kept
+        guarantee_holds
     });
 }
 
-/// What all nodes send to the leader is very slow. Their clients stay, since they would wait just as long elsewhere, and another
-/// node takes over.
+/// All links to the leader are very slow. Another node takes over. Clients stay connected, because they would wait just
+/// as long elsewhere.
 #[test]
 fn a_leader_that_is_slow_to_receive_is_replaced() {
     let fault = InjectedFault::Without(Safeguard::ReplaceAwaitedLeader);
-    check_in(FaultProfile { shards: 1, ..roomy() }, fault, async |world| {
+    check_with_profile(FaultProfile { shards: 1, ..large_store_profile() }, fault, async |world| {
         let (leader, followers, _) = roles(world).await;
         let mut publishers = Vec::new();
         for late in followers.into_iter().map(|number| node(world, number)) {
@@ -224,10 +235,10 @@ fn a_leader_that_is_slow_to_receive_is_replaced() {
     });
 }
 
-/// Two of five nodes have very slow uplinks. They send their clients away, and the leader stays.
+/// Two of five nodes have very slow uplinks. They redirect their clients, and the leader stays.
 #[test]
 fn a_slow_minority_does_not_replace_the_leader() {
-    let five = FaultProfile { nodes: 5, shards: 1, ..roomy() };
+    let five = FaultProfile { nodes: 5, shards: 1, ..large_store_profile() };
     assert!(run(five, InjectedFault::None, &async |world: &Arc<World>| {
         let (leader, followers, _) = roles(world).await;
         transfer(world, ShardId(1), leader).await;
@@ -244,10 +255,11 @@ fn a_slow_minority_does_not_replace_the_leader() {
     }));
 }
 
-/// One follower gets no entries of the shard, and the other one dies. The leader is not ready, and sends its publisher away.
+/// One follower receives no entries of the shard, and the other dies. The leader is not ready, and redirects its
+/// publisher.
 #[test]
 fn a_leader_whose_last_voter_is_behind_is_not_ready() {
-    check_in(
+    check_with_profile(
         FaultProfile { shards: 1, ..profile() },
         InjectedFault::Without(Safeguard::GiveUpWhenStalled),
         async |world| {
@@ -266,10 +278,13 @@ fn a_leader_whose_last_voter_is_behind_is_not_ready() {
     );
 }
 
-/// Both followers have very slow uplinks, so they take their leader for slow. Each tries to lead, and the shard goes back.
+/// Both followers have very slow uplinks, so their leader seems slow to them. Each tries to lead, and the shard returns
+/// to the first leader.
 #[test]
 fn a_leader_that_was_blamed_for_the_links_of_others_comes_back() {
-    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+    assert!(run(FaultProfile { shards: 1, ..large_store_profile() }, InjectedFault::None, &async |world: &Arc<
+        World,
+    >| {
         let (leader, followers, _) = roles(world).await;
         followers.iter().for_each(|number| world.slow_down_uplink(world.ids()[*number], 20_000));
         for _ in 0..3 {
@@ -281,13 +296,13 @@ fn a_leader_that_was_blamed_for_the_links_of_others_comes_back() {
     }));
 }
 
-/// Loses the full packets of node `of`. As with TCP, all behind such a packet waits until the connection is reopened.
-fn lose_full_packets(world: &Arc<World>, of: NodeId) {
+/// Drops the full-size packets of `sender`. As with TCP, later data is blocked until the connection is reopened.
+fn lose_full_packets(world: &Arc<World>, sender: NodeId) {
     const MTU: usize = 1_400;
     const RECONNECT_MS: u64 = 5_000;
     let stuck_until = Mutex::<BTreeMap<(NodeId, ConnectionClass), u64>>::default();
     world.lost_requests.set(move |from, to, class, request| {
-        if from != of {
+        if from != sender {
             return false;
         }
         let (mut stuck_until, now) = (stuck_until.lock(), crate::simulation::history::elapsed());
@@ -319,8 +334,8 @@ fn a_node_whose_full_packets_are_lost_counts_as_cut_off() {
     });
 }
 
-/// The links of the node that leads all groups have a delay at which heartbeats pass, and leases hardly or not at all. The other
-/// two serve.
+/// The leader of all groups has a link delay at which heartbeats work but leases barely do. The other two nodes serve
+/// clients.
 #[test]
 fn a_distant_leader_is_replaced() {
     for delay in [100, 200, 300].map(Duration::from_millis) {
@@ -332,9 +347,10 @@ fn a_distant_leader_is_replaced() {
     }
 }
 
-/// Round trips to the preferred leader are now too long for leases, now not. It does not get its group back again and again.
+/// Round trips to the preferred leader are intermittently too long for leases. Its group must not keep moving back to
+/// it.
 #[test]
-fn a_leader_that_is_distant_now_and_then_stays_replaced() {
+fn an_intermittently_distant_leader_stays_replaced() {
     assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
         let (leader, followers, _) = roles(world).await;
         let term = || node(world, followers[0]).groups().unwrap().get(ShardId(0)).unwrap().leadership().term;
@@ -350,8 +366,8 @@ fn a_leader_that_is_distant_now_and_then_stays_replaced() {
     }));
 }
 
-/// Round trips take longer than `cluster.heartbeat`, and are short enough for leases. The control group still takes a route after
-/// it has been idle for long.
+/// Round trips exceed `cluster.heartbeat`, but are short enough for leases. The control group still commits a route
+/// after a long idle period.
 #[test]
 fn a_heartbeat_may_be_shorter_than_a_round_trip() {
     let timing = RaftTiming { heartbeat: Duration::from_millis(50), ..RaftTiming::default() };
@@ -363,7 +379,8 @@ fn a_heartbeat_may_be_shorter_than_a_round_trip() {
     }));
 }
 
-/// The links of a follower have a delay at which its leases end soon after they begin. It serves, or says that it is not ready.
+/// A follower's link delay makes its leases expire soon after they begin. It either serves clients or reports that it
+/// is not ready.
 #[test]
 fn a_distant_follower_is_ready_only_if_it_serves() {
     for delay in [60, 100, 125].map(Duration::from_millis) {

@@ -4,7 +4,7 @@ use super::{REDIRECTED, SECOND, is_ready, roles, voters};
 use crate::rpc::ConnectionClass;
 use crate::safeguard::Safeguard;
 use crate::simulation::injected_faults::InjectedFault;
-use crate::simulation::scenarios::{TIMEOUT, check, check_in, node, profile, run, transfer, until};
+use crate::simulation::scenarios::{TIMEOUT, check, check_with_profile, node, profile, run, transfer, until};
 use crate::simulation::scripted_client::{Client, without_session};
 use crate::simulation::service::is_served;
 use crate::simulation::world::{FaultProfile, World};
@@ -14,14 +14,14 @@ use nightjar_platform::task;
 use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
 
-/// 1. Two of the three voters of a shard die, of five nodes. Its leader is one of them, or is left. The control group goes on.
-/// 2. A node takes a message for that shard, and then that of another client.
+/// 1. In a cluster of five, two of a shard's three voters die, with or without its leader. The control group survives.
+/// 2. A node accepts a message for that shard, and then a message from another client.
 /// 3. Both publishers are told to use another node, and no node is ready. The node serves again when most voters are back.
 #[test]
-fn nobody_waits_for_ever_behind_a_shard_without_a_majority() {
+fn publishers_are_redirected_when_a_shard_has_no_majority() {
     let five = FaultProfile { nodes: 5, shards: 1, ..profile() };
     for does_leader_die in [true, false] {
-        check_in(five, InjectedFault::Without(Safeguard::GiveUpWhenStalled), async |world| {
+        check_with_profile(five, InjectedFault::Without(Safeguard::GiveUpWhenStalled), async |world| {
             let (leader, followers, learners) = roles(world).await;
             let dead = [followers[0], if does_leader_die { leader } else { followers[1] }];
             let stalled = node(world, if does_leader_die { learners[0] } else { leader });
@@ -57,7 +57,7 @@ fn nobody_waits_for_ever_behind_a_shard_without_a_majority() {
 fn the_vote_of_a_node_whose_disk_hangs_moves() {
     let four = FaultProfile { nodes: 4, shards: 1, ..profile() };
     for does_leader_hang in [false, true] {
-        check_in(four, InjectedFault::Without(Safeguard::MoveVotesOfHanging), async |world| {
+        check_with_profile(four, InjectedFault::Without(Safeguard::MoveVotesOfHanging), async |world| {
             let (leader, followers, learners) = roles(world).await;
             let (hanging, spare) = (if does_leader_hang { leader } else { followers[0] }, node(world, learners[0]));
             world.set_disk_latency(hanging, 1_000_000);
@@ -74,9 +74,10 @@ fn the_vote_of_a_node_whose_disk_hangs_moves() {
     }
 }
 
-/// The disks of both followers hang. Nothing can be committed: no node is ready, each names the disks, and publishers are told.
+/// The disks of both followers hang, so nothing commits. No node is ready, every status names the disks, and publishers
+/// are redirected.
 #[test]
-fn nobody_is_ready_while_most_disks_hang() {
+fn no_node_is_ready_while_most_disks_hang() {
     check(InjectedFault::Without(Safeguard::NoticeHangingMajority), async |world| {
         let mut publisher = Client::connect(&node(world, 0), "publisher", without_session).await.unwrap();
         [1, 2].into_iter().for_each(|number| world.set_disk_latency(number, 1_000_000));
@@ -87,7 +88,7 @@ fn nobody_is_ready_while_most_disks_hang() {
         for node in world.nodes() {
             let advice = node.member.status().advice;
             assert!(
-                !is_ready(&node) && advice.iter().any(|of| of.contains("the disk of n2 is unresponsive")),
+                !is_ready(&node) && advice.iter().any(|line| line.contains("the disk of n2 is unresponsive")),
                 "{advice:?}"
             );
         }
@@ -96,8 +97,8 @@ fn nobody_is_ready_while_most_disks_hang() {
     });
 }
 
-/// A voter has started and gets no entries of the shards, as while it waits for a snapshot. All nodes say that the shards lack a
-/// replica, though it is up.
+/// A restarted voter receives no shard entries, as if it were waiting for a snapshot. All nodes report a missing
+/// replica, although the voter is up.
 #[test]
 fn a_voter_that_lacks_the_data_is_no_replica() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
@@ -112,9 +113,9 @@ fn a_voter_that_lacks_the_data_is_no_replica() {
         world.start(1);
         until("it is up", || node(world, 0).member.status().nodes_up() == 3).await;
         task::sleep(SECOND).await;
-        let is_told = missing() == [usize::from(shards); 3];
+        let is_reported = missing() == [usize::from(shards); 3];
         world.lost_requests.clear();
         until("it has caught up", || missing() == [0; 3]).await;
-        is_told
+        is_reported
     }));
 }
