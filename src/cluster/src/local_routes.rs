@@ -58,7 +58,8 @@ impl RoutePublisher {
 
     /// Completes when all changes made so far are committed.
     pub(super) fn committed(&self) -> impl Future<Output = ()> + use<> {
-        let (mut published, version) = (self.published.subscribe(), self.filters.lock().version());
+        let mut published = self.published.subscribe();
+        let version = self.filters.lock().version();
         if *published.borrow() < version {
             self.changed.notify_one();
         }

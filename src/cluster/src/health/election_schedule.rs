@@ -89,10 +89,8 @@ mod tests {
         for round in 0..3 {
             let begin = round * 2 * ELECTION_MS;
             for now in (begin..begin + 2 * ELECTION_MS).step_by(50) {
-                let (b, c) = (
-                    b_schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &order, B, Tick(now)),
-                    c_schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &order, C, Tick(now)),
-                );
+                let b = b_schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &order, B, Tick(now));
+                let c = c_schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &order, C, Tick(now));
                 assert_eq!(b, now == begin, "{now}");
                 assert_eq!(c, now == begin + ELECTION_MS, "{now}");
             }

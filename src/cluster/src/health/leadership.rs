@@ -120,7 +120,8 @@ impl GroupHealth<'_> {
     /// Without a lease, this node would lose because of its shorter log, or transfer the group back at once. However,
     /// the slow leader may be the reason why it has no lease.
     fn challenge_delay(&self, leader: NodeId, timeouts: Timeouts) -> Option<u64> {
-        let (view, slowness) = (self.view, self.view.node(leader).report.slowness);
+        let view = self.view;
+        let slowness = self.view.node(leader).report.slowness;
         if !view.node(view.own).report.lacks_lease || slowness == Some(Slowness::Distant) {
             return Some(0);
         }
@@ -150,7 +151,8 @@ mod tests {
         let mut view =
             View::new(ids[own], ids.map(|id| (id, NodeHealth { is_reached: true, ..NodeHealth::default() })).into());
         change(&mut view, ids);
-        let (leadership, members) = (Leadership { term: 1, leader: Some(ids[own]) }, Members::of_voters([1, 2, 3]));
+        let leadership = Leadership { term: 1, leader: Some(ids[own]) };
+        let members = Members::of_voters([1, 2, 3]);
         check(GroupHealth { view: &view, control: &control, id: SHARD, leadership, members }, ids);
     }
 

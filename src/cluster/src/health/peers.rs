@@ -62,7 +62,8 @@ impl Peers {
     pub(crate) fn set_nodes(&mut self, nodes: &BTreeSet<NodeId>, marked_down: &BTreeSet<NodeId>) {
         self.peers.retain(|node, _| nodes.contains(node));
         for node in nodes.iter().filter(|node| **node != self.own) {
-            let (peer, is_marked_down) = (self.peers.entry(*node).or_default(), marked_down.contains(node));
+            let peer = self.peers.entry(*node).or_default();
+            let is_marked_down = marked_down.contains(node);
             if peer.is_marked_down && !is_marked_down {
                 // Keep the witness role: it rarely changes, and resetting it would flip the placement until the next
                 // heartbeat.
@@ -218,7 +219,9 @@ mod tests {
             }
             is_shard_awaited(&view(&peers, Tick(0)), ShardId(0))
         };
-        let (healthy, late, stalled) = ((false, false), (true, false), (true, true));
+        let healthy = (false, false);
+        let late = (true, false);
+        let stalled = (true, true);
         assert!(is_awaited([late, late, late, healthy]) && is_awaited([stalled, stalled, late, late]));
         assert!(!is_awaited([late, late, healthy, healthy]) && !is_awaited([stalled, stalled, late, healthy]));
     }

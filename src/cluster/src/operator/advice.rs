@@ -87,7 +87,8 @@ pub(super) fn advice(
 /// A warning if draining has left too few active nodes for three voters.
 pub(super) fn single_voter_advice(control: &Control) -> Option<String> {
     let count = |stage: Stage| control.members().filter(|node| node.stage() == stage).count();
-    let (active, replicas) = (count(Stage::Active), control.settings()?.replicas);
+    let active = count(Stage::Active);
+    let replicas = control.settings()?.replicas;
     (replicas >= 3 && active < 3 && active + count(Stage::Draining) >= 3).then(|| {
         "with fewer than three active nodes, each shard has one voter, so acknowledged messages \
          may be on only one disk: add a node, or cancel the drain (nightjar ctl cluster resume)"

@@ -242,8 +242,8 @@ pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
         .map(|node| {
             let replaceable = requests.is_replaceable(node.id());
             let status = node_status(node, local.id, groups, replaceable);
-            let (up, drained) =
-                (up.contains(&node.id()), status.drained && is_emptied(broker.map(Arc::as_ref), view, node));
+            let up = up.contains(&node.id());
+            let drained = status.drained && is_emptied(broker.map(Arc::as_ref), view, node);
             let last_seen = if up { None } else { Some(Time(last_seen(view, node, local.clock.now()))) };
             NodeStatus { up, drained, last_seen, ..status }
         })

@@ -103,9 +103,11 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
     }
 
     fn send(&mut self, request: Append) {
-        let (begin, timeout) = (Types::now(), self.peer.pace.timeout(self.usual_timeout));
-        let (before, is_pipelined, has_more_parts) =
-            (request.prev_log_id, !self.in_flight.is_empty(), self.requests.rest.is_some());
+        let begin = Types::now();
+        let timeout = self.peer.pace.timeout(self.usual_timeout);
+        let before = request.prev_log_id;
+        let is_pipelined = !self.in_flight.is_empty();
+        let has_more_parts = self.requests.rest.is_some();
         let last = request.entries.last().map(RaftEntry::log_id).or(before);
         let request = codec::encode_append(request);
         let bytes = request.len();

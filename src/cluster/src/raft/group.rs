@@ -105,12 +105,15 @@ impl Group {
         up_nodes: &Arc<Mutex<BTreeSet<NodeId>>>,
         disk_pace: &Arc<DiskPace>,
     ) -> Result<Self, GroupError> {
-        let (rpc_client, pace) = (Arc::clone(&config.rpc_client), Arc::clone(disk_pace));
-        let (is_shard, proposers) = (id.0 < config.store.shard_count(), Arc::default());
+        let rpc_client = Arc::clone(&config.rpc_client);
+        let pace = Arc::clone(disk_pace);
+        let is_shard = id.0 < config.store.shard_count();
+        let proposers = Arc::default();
         let network =
             RaftNetworkClients { rpc_client, group: id, is_shard, disk_pace: pace, proposers: Arc::clone(&proposers) };
         let log = config.store.group_log(id);
-        let (applier, apply_handler) = (Arc::clone(&config.applier), Arc::clone(&config.apply_handler));
+        let applier = Arc::clone(&config.applier);
+        let apply_handler = Arc::clone(&config.apply_handler);
         let snapshot_offers = Arc::<SnapshotOffers>::default();
         let machine = GroupStateMachine {
             group: id,
@@ -128,7 +131,8 @@ impl Group {
             snapshot_offers,
             up_nodes: Arc::clone(up_nodes),
         };
-        let (disk_pace, last_campaign_permit) = (Arc::clone(disk_pace), Mutex::default());
+        let disk_pace = Arc::clone(disk_pace);
+        let last_campaign_permit = Mutex::default();
         Ok(Self { id, node, raft, log, kept_log, proposers, disk_pace, snapshot_receiver, last_campaign_permit })
     }
 
@@ -203,7 +207,8 @@ impl Group {
     pub async fn on_commit_notice(&self, notice: Bytes) {
         let Ok(request) = codec::decode_append(notice.clone()) else { return };
         // The entry arrives on another connection, possibly after the notice.
-        let (index, mut metrics) = (entry_id_of(request.prev_log_id).index, self.raft.metrics());
+        let index = entry_id_of(request.prev_log_id).index;
+        let mut metrics = self.raft.metrics();
         let has_entry = async { while self.progress().1 < index && metrics.changed().await.is_ok() {} };
         let _ = task::timeout(self.disk_pace.election_time(), has_entry).await;
         // If this fails, the proposal is repeated and answered again.
@@ -545,7 +550,8 @@ impl Group {
     /// Otherwise openraft would reject that pre-vote for a whole election timeout, to protect the same leader. It may
     /// be the only possible candidate, for example if the followers have not yet learned that they are voters.
     async fn release_former_leader(&self, request: &VoteRequest<Types>) -> Result<(), Fatal<Types>> {
-        let (known, candidate) = (self.raft.server_metrics().borrow_watched().vote, request.vote.leader_id);
+        let known = self.raft.server_metrics().borrow_watched().vote;
+        let candidate = request.vote.leader_id;
         if known.committed && known.leader_id.voted_for == candidate.voted_for && known.leader_id.term < candidate.term
         {
             let _ = self.raft.handle_transfer_leader(TransferLeaderRequest::new(known, NO_NODE, None)).await?;

@@ -48,7 +48,9 @@ impl Groups {
         let may_lose_entries = config.store.durability() != Durability::Sync;
         let [for_shards, for_control] =
             [config.shard_timing, config.control_timing].map(|timing| raft_config(timing, may_lose_entries));
-        let (mut groups, up_nodes, disk_pace) = (Vec::new(), Arc::default(), Arc::default());
+        let mut groups = Vec::new();
+        let up_nodes = Arc::default();
+        let disk_pace = Arc::default();
         for id in 0..=config.store.shard_count() {
             let raft_config = if id < config.store.shard_count() { &for_shards } else { &for_control };
             let group =

@@ -24,7 +24,8 @@ impl LogStore {
     async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
         loop {
             let state = self.0.state();
-            let (from, to) = (from.max(state.first.saturating_sub(1)) + 1, to.min(state.last.index) + 1);
+            let from = from.max(state.first.saturating_sub(1)) + 1;
+            let to = to.min(state.last.index) + 1;
             if from >= to {
                 return Ok(Vec::new());
             }

@@ -193,7 +193,10 @@ impl RaftNetworkV2<Types> for RaftPeer {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let (client, to, class, group) = (Arc::clone(&self.rpc_client), self.to, self.class, self.group);
+        let client = Arc::clone(&self.rpc_client);
+        let to = self.to;
+        let class = self.class;
+        let group = self.group;
         let send_notice = move |notice| {
             client.notify(
                 to,

@@ -278,7 +278,8 @@ impl Barriers {
     /// Returns when `node` has applied these entries, or has no lease.
     async fn wait_for_node(self: Arc<Self>, node: NodeId, indexes: Bytes) {
         let applied = async {
-            let (request, mut timeout) = (ClusterRequest::WaitApplied.to_node(indexes.clone()), FIRST_APPLY_TIMEOUT);
+            let request = ClusterRequest::WaitApplied.to_node(indexes.clone());
+            let mut timeout = FIRST_APPLY_TIMEOUT;
             while self.rpc_client.call(node, ConnectionClass::Bulk, request.clone(), timeout).await.is_err() {
                 task::sleep(RETRY_INTERVAL).await;
                 timeout = (timeout * 2).min(COMMIT_TIMEOUT);

@@ -87,7 +87,8 @@ impl Barriers {
     /// As the control leader: asks a majority to confirm that it knows no later leader. Unlike a Raft heartbeat, this
     /// request is answered even while the voter writes to a slow disk.
     async fn confirm_leadership(&self) -> bool {
-        let (control, requested_at) = (self.groups.control(), self.clock.tick());
+        let control = self.groups.control();
+        let requested_at = self.clock.tick();
         let (leadership, members) = (control.leadership(), control.members());
         let is_possible = leadership.leader == Some(self.node)
             && Safeguard::FollowDisks.is_on()
@@ -101,7 +102,8 @@ impl Barriers {
             let answer = self.rpc_client.call(voter, ConnectionClass::Heartbeat, request, RENEW_TIMEOUT);
             async move { answer.await.ok().map(|_| voter.0) }
         });
-        let (mut answers, mut confirmed) = (others.collect::<FuturesUnordered<_>>(), vec![self.node.0]);
+        let mut answers = others.collect::<FuturesUnordered<_>>();
+        let mut confirmed = vec![self.node.0];
         while !members.is_majority(|voter| confirmed.contains(&voter)) {
             match answers.next().await {
                 Some(voter) => confirmed.extend(voter),
@@ -190,7 +192,8 @@ impl Barriers {
         let age = recent_proof.unwrap_or(0);
         // An unregistered incarnation gets no lease, because barriers do not wait for it.
         let granted = if is_registered {
-            let (proved, mut separation) = (Tick(now.0.saturating_sub(age)), self.separation.lock());
+            let proved = Tick(now.0.saturating_sub(age));
+            let mut separation = self.separation.lock();
             lease_grantor.renew((from, &renewal), (self.node, &mut separation), proved, now)
         } else {
             Err(Denial::Fenced)
@@ -207,7 +210,8 @@ impl Barriers {
     /// last lease has expired. Returns whether it is revoked.
     #[must_use]
     pub fn revoke(&self, node: &Node, incarnation: IncarnationId, silence_ms: u64) -> bool {
-        let (mut lease_grantor, now) = (self.lease_grantor.lock(), self.clock.tick());
+        let mut lease_grantor = self.lease_grantor.lock();
+        let now = self.clock.tick();
         lease_grantor.as_mut().is_some_and(|(_, lease_grantor)| {
             lease_grantor.revoke(node.id(), incarnation, node.version(), silence_ms, now)
         })

@@ -85,7 +85,8 @@ impl ReplicatorState {
     ) -> Arc<Self> {
         let proposal_queue = Mutex::new(ProposalQueue::new(incarnation.load(Ordering::SeqCst), shards));
         let submissions = Mutex::new(submissions);
-        let (applied, pause_detector) = (watch::Sender::new(()), PauseDetector::new(clock.tick()));
+        let applied = watch::Sender::new(());
+        let pause_detector = PauseDetector::new(clock.tick());
         Arc::new(Self {
             shards,
             incarnation,
@@ -300,7 +301,8 @@ impl Replicator {
         let watch = |group: &Arc<Group>| task::spawn_owned(Arc::clone(&self).resend_to_new_leaders(Arc::clone(group)));
         let _watches: Vec<task::AbortOnDrop> = self.groups.shards().map(watch).collect();
         let (mut poll, mut compaction) = (task::interval(CHECK_INTERVAL), task::interval(COMPACT_INTERVAL));
-        let (mut stalled_followers, mut last_sent) = (StalledFollowers::default(), self.state.clock.tick());
+        let mut stalled_followers = StalledFollowers::default();
+        let mut last_sent = self.state.clock.tick();
         loop {
             // Ignore batches that were already due at the last send: they are waiting for a leader.
             let due = self.state.proposal_queue.lock().due_after(last_sent);

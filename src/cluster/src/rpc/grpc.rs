@@ -116,9 +116,11 @@ impl GrpcNetwork {
         settings: RpcSettings,
         handler: Arc<dyn RpcHandler>,
     ) -> Self {
-        let (cluster, security) = (watch::Sender::new(None), watch::Sender::new(security));
+        let cluster = watch::Sender::new(None);
+        let security = watch::Sender::new(security);
         let shared = Arc::new(Shared { me, cluster, security, settings, handler });
-        let (inbound, peers) = (Arc::new(InboundConnections::default()), Arc::new(Peers::default()));
+        let inbound = Arc::new(InboundConnections::default());
+        let peers = Arc::new(Peers::default());
         let server = RpcServer::new(Arc::clone(&shared), Arc::clone(&inbound), Arc::clone(&peers));
         let listener = Mutex::new(Some(RpcListener::open(socket, Arc::clone(&shared), server)));
         Self { shared, peers, inbound, listener }
@@ -214,7 +216,8 @@ impl RpcClient for GrpcNetwork {
         payload: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let (security, address) = (self.shared.security.subscribe(), address.to_owned());
+        let security = self.shared.security.subscribe();
+        let address = address.to_owned();
         let own = self.shared.me.version;
         let (protocol, newest) = (legacy_version(own).into(), own.into());
         let request = proto::ProbeQuestion { protocol, newest, kind: kind.into(), payload };

@@ -100,7 +100,9 @@ impl Handshake<'_> {
         if hello.name.len() > MAX_NAME_BYTES || hello.address.len() > MAX_NAME_BYTES {
             return Err(HandshakeError::LongName);
         }
-        let (incarnation, name, address) = (IncarnationId(hello.home), hello.name.into(), hello.address.into());
+        let incarnation = IncarnationId(hello.home);
+        let name = hello.name.into();
+        let address = hello.address.into();
         Ok((Peer { node, incarnation, name, address, version }, class))
     }
 }

@@ -81,7 +81,9 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, accepted: mpsc::Send
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let (shared, accepted, log_once) = (Arc::clone(&shared), accepted.clone(), Arc::clone(&log_once));
+                let shared = Arc::clone(&shared);
+                let accepted = accepted.clone();
+                let log_once = Arc::clone(&log_once);
                 task::spawn_isolated(async move {
                     let why = match task::timeout(HANDSHAKE_TIMEOUT, secure(&shared, stream, permit)).await {
                         Ok(Ok(socket)) => return drop(accepted.send(socket).await),

@@ -114,7 +114,8 @@ impl NetworkState {
         let conditions = self.conditions(from, to);
         let (shortest, longest) = conditions.delay;
         // Always draw both numbers, so that changing the conditions does not shift the random sequence.
-        let (is_lost, share) = (self.next_random() < conditions.loss, self.next_random());
+        let is_lost = self.next_random() < conditions.loss;
+        let share = self.next_random();
         (!is_lost).then(|| shortest + longest.saturating_sub(shortest).mul_f64(share))
     }
 }
@@ -265,7 +266,9 @@ impl LinkTask {
             self.transfer(request.payload.len()).await;
             let duplicate = is_duplicated.then(|| request.clone());
             let handled = self.to.handler.handle(&self.from, self.class, request);
-            let (network, from, to) = (Weak::clone(&self.network), self.from.node, self.to.peer.node);
+            let network = Weak::clone(&self.network);
+            let from = self.from.node;
+            let to = self.to.peer.node;
             task::spawn(async move {
                 let outcome = handled.await;
                 let size = outcome.as_ref().map_or(0, Bytes::len);

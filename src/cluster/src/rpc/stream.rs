@@ -102,7 +102,8 @@ impl Socket {
         security: watch::Receiver<Security>,
         permit: OwnedSemaphorePermit,
     ) -> Result<Self, ConnectError> {
-        let (closed_by_peer, _permit) = (ClosedByPeer::default(), Some(permit));
+        let closed_by_peer = ClosedByPeer::default();
+        let _permit = Some(permit);
         let Security::Tls(tls) = security.borrow().clone() else {
             return Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed: None, _permit });
         };

@@ -183,7 +183,8 @@ impl Trust {
     fn new(authorities: Vec<CertificateDer<'static>>) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         authorities.into_iter().try_for_each(|root| roots.add(root)).map_err(|error| error.to_string())?;
-        let (roots, provider) = (Arc::new(roots), nightjar_crypto::tls_provider());
+        let roots = Arc::new(roots);
+        let provider = nightjar_crypto::tls_provider();
         let servers = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
         Ok(Self {

@@ -194,7 +194,8 @@ pub(super) fn describe_state(node: &SimulatedNode) -> String {
             describe_queue(node, &state, queue, &mut out);
         }
         for entry in streams::entries(node, &state) {
-            let (text, arrived) = (text(&entry.message), entry.arrived.map(|arrived| arrived.wall()));
+            let text = text(&entry.message);
+            let arrived = entry.arrived.map(|arrived| arrived.wall());
             writeln!(out, "stream {} {} {text} {arrived:?}", entry.sequence, entry.message.topic()).unwrap();
         }
         for publisher in state.publishers() {

@@ -264,7 +264,8 @@ impl ClientConnection<'_> {
 
     /// Publishes at QoS 1.
     fn publish_qos1(&mut self, topic: Topic) {
-        let (number, packet_id) = (self.client_state.number(), self.client_state.packet_id());
+        let number = self.client_state.number();
+        let packet_id = self.client_state.packet_id();
         let publication = (self.client_state.client, number);
         self.world.history.published(publication, topic, false);
         self.qos1_in_flight.insert(packet_id, number);
@@ -316,7 +317,8 @@ impl ClientConnection<'_> {
     fn unsubscribe(&mut self, topic: Topic) {
         self.client_state.subscribed.remove(&topic);
         self.world.history.unsubscribes(self.client_state.client, topic);
-        let (packet_id, filters) = (self.client_state.packet_id(), vec![topic.filter()]);
+        let packet_id = self.client_state.packet_id();
+        let filters = vec![topic.filter()];
         self.connection.send(&Packet::Unsubscribe(Unsubscribe { packet_id, user_properties: Vec::new(), filters }));
     }
 
@@ -361,7 +363,8 @@ impl ClientConnection<'_> {
     }
 
     fn on_publish(&mut self, message: &Publish) {
-        let (publication, packet_id) = (parse(&message.payload), message.packet_id);
+        let publication = parse(&message.payload);
+        let packet_id = message.packet_id;
         let expired_for = self.world.history.expired_for(publication, self.world.elapsed());
         // A message that was sent before it expired may be sent again at any time.
         if expired_for > EXPIRY_TOLERANCE_MS && !message.dup && self.enforces_expiry {

@@ -63,7 +63,8 @@ fn random_pair(world: &World, random: &mut Random) -> (NodeId, NodeId) {
 
 fn isolate(world: &World, random: &mut Random) {
     let ids = world.ids();
-    let (isolated, direction) = (ids[random_slot(world, random)], random.below(3));
+    let isolated = ids[random_slot(world, random)];
+    let direction = random.below(3);
     world.history.record(|| {
         format!("{isolated} is cut off ({})", ["both ways", "it is not heard", "it hears nothing"][direction as usize])
     });
@@ -193,7 +194,8 @@ async fn transfer(world: &World, random: &mut Random) {
 
 /// Drains a node, then ends the draining.
 async fn drain(world: &World, random: &mut Random) {
-    let (chosen, name) = (world.any_node(random), format!("n{}", 1 + random_slot(world, random)));
+    let chosen = world.any_node(random);
+    let name = format!("n{}", 1 + random_slot(world, random));
     let Some(node) = chosen else { return };
     for command in [ClusterCommand::Drain(name.clone()), ClusterCommand::Resume(name)] {
         world.history.record(|| format!("{}: {command:?}", node.id));

@@ -167,7 +167,8 @@ impl LastingFault {
             Self::SlowLink => slow_link(world, random, &mut service).await?,
             Self::SlowUplink => slow_uplink(world, random, &mut service).await,
             Self::LongDelay => {
-                let (target, delay) = (world.ids()[random.below(count as u64) as usize], 40 + random.below(400));
+                let target = world.ids()[random.below(count as u64) as usize];
+                let delay = 40 + random.below(400);
                 world.history.record(|| format!("the links of {target} have a delay of {delay} ms"));
                 world.delay_links(target, Duration::from_millis(delay));
                 service.check(count - 1).await;
@@ -225,7 +226,9 @@ fn shuffled(count: usize, random: &mut Random) -> Vec<usize> {
 
 fn cut_one_link(world: &World, random: &mut Random) {
     let (ids, numbers) = (world.ids(), shuffled(world.count(), random));
-    let (one, other, is_mutual) = (ids[numbers[0]], ids[numbers[1]], random.below(4) > 0);
+    let one = ids[numbers[0]];
+    let other = ids[numbers[1]];
+    let is_mutual = random.below(4) > 0;
     world.history.record(|| format!("{one} does not reach {other}; the reverse: {is_mutual}"));
     world.network.cut(one, other);
     if is_mutual {
@@ -235,7 +238,8 @@ fn cut_one_link(world: &World, random: &mut Random) {
 
 fn one_way(world: &World, random: &mut Random) {
     let ids = world.ids();
-    let (target, is_reached) = (ids[random.below(ids.len() as u64) as usize], random.below(2) == 0);
+    let target = ids[random.below(ids.len() as u64) as usize];
+    let is_reached = random.below(2) == 0;
     world.history.record(|| format!("{target} {}", if is_reached { "reaches nobody" } else { "is reached by nobody" }));
     for other in ids.into_iter().filter(|other| *other != target) {
         if is_reached { world.network.cut(target, other) } else { world.network.cut(other, target) }
@@ -252,7 +256,8 @@ fn drop_forwarded_messages(world: &World, random: &mut Random) -> NodeId {
 }
 
 async fn isolate_until_fenced(world: &World, random: &mut Random, service: &mut ServiceCheck) {
-    let (ids, late) = (world.ids(), drop_forwarded_messages(world, random));
+    let ids = world.ids();
+    let late = drop_forwarded_messages(world, random);
     let others = || ids.iter().copied().filter(|other| *other != late);
     task::sleep(Duration::from_millis(200 + random.below(1_000))).await;
     world.history.record(|| format!("{late} is cut off"));

@@ -46,7 +46,8 @@ impl MqttConnection {
         let mut buffer = [0; 4096];
         loop {
             if let Some(frame) = frame::peek(&self.buffer, MAX_PACKET_SIZE, Version::V5).unwrap() {
-                let (packet, size) = (decode(&frame, Version::V5).unwrap(), frame.size);
+                let packet = decode(&frame, Version::V5).unwrap();
+                let size = frame.size;
                 self.buffer.drain(..size);
                 return Received::Packet(packet);
             }

@@ -127,7 +127,9 @@ impl SimulatedNode {
             is_stopped: AtomicBool::new(false),
         });
         let worker = process.within(|| broker.start_thread(true, None));
-        let (running_member, network, reason) = (Arc::clone(&member), Arc::clone(&faulty_network), Arc::clone(&ended));
+        let running_member = Arc::clone(&member);
+        let network = Arc::clone(&faulty_network);
+        let reason = Arc::clone(&ended);
         process.spawn(async move {
             let task = running_member.run_with_network(network, opened);
             if let Err(error) = running_member.run_until_stopped(task).await {

@@ -468,7 +468,8 @@ fn a_late_batch_of_a_fenced_process_is_ignored() {
 fn a_former_leader_sends_no_commit_notice_for_a_later_term() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let group = |number| Arc::clone(node(world, number).groups().unwrap().get(ShardId(0)).unwrap());
-        let (term, applied) = (group(0).leadership().term, || node(world, 0).store.applied_state(ShardId(0)).point);
+        let term = group(0).leadership().term;
+        let applied = || node(world, 0).store.applied_state(ShardId(0)).point;
         isolate(world, node(world, 2).id);
         group(0).transfer_leadership(node(world, 1).id).await.unwrap();
         until("the next leader has committed", || applied().term > term).await;
@@ -513,7 +514,9 @@ fn force_snapshots(world: &Arc<World>) -> task::AbortOnDrop {
 #[test]
 fn no_acknowledged_message_skips_a_shard_during_snapshot_install() {
     check(InjectedFault::NoRoutesDuringSnapshot, async |world| {
-        let (leader, lagging, shard) = (node(world, 0), node(world, 1), ShardId(1));
+        let leader = node(world, 0);
+        let lagging = node(world, 1);
+        let shard = ShardId(1);
         let mut subscriber = Client::connect(&leader, &client_in(world, shard.0), with_session).await.unwrap();
         assert!(subscriber.subscribe("topic", TIMEOUT).await);
         let mut publisher = Client::connect(&lagging, &client_in(world, 0), with_session).await.unwrap();
@@ -544,8 +547,10 @@ fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
         let first = world.ids().iter().position(|id| *id == preferred).unwrap();
         transfer(world, ShardId(0), first).await;
         SWITCHED_OFF.with_borrow_mut(|off| off.push(Safeguard::FollowDisks));
-        let (leader, follower) = (node(world, first), (first + 1) % world.count());
-        let (group, hanging) = (Arc::clone(leader.groups().unwrap().get(ShardId(0)).unwrap()), world.ids()[follower]);
+        let leader = node(world, first);
+        let follower = (first + 1) % world.count();
+        let group = Arc::clone(leader.groups().unwrap().get(ShardId(0)).unwrap());
+        let hanging = world.ids()[follower];
         let mut client = Client::connect(&leader, "client", without_session).await.unwrap();
         task::sleep(Duration::from_secs(1)).await;
         world.set_disk_latency(follower, 1_000_000);

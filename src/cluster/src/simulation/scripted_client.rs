@@ -153,7 +153,9 @@ impl Client {
 
     /// Sends a retained QoS 1 message without waiting for the response.
     pub(super) fn send_retained(&mut self, topic: &str, payload: &str) {
-        let (qos, topic, payload) = (QoS::AtLeastOnce, topic.to_owned(), payload.as_bytes().to_vec());
+        let qos = QoS::AtLeastOnce;
+        let topic = topic.to_owned();
+        let payload = payload.as_bytes().to_vec();
         let publish = Publish { retain: true, qos, topic, packet_id: PACKET_ID, payload, ..Publish::default() };
         self.connection.send(&Packet::Publish(publish));
     }

@@ -56,7 +56,8 @@ pub(super) async fn is_served(world: &World, slot: usize, limit: Duration) -> bo
 async fn serves(world: &World, node: &SimulatedNode, client_id: &str, limit: Duration) -> bool {
     let begin = world.elapsed();
     let step = |name: &str, is_done: bool| {
-        let (not, after) = (if is_done { "" } else { "no " }, world.elapsed() - begin);
+        let not = if is_done { "" } else { "no " };
+        let after = world.elapsed() - begin;
         world.history.record(|| format!("'{client_id}' has {not}{name} of {} after {after} ms", node.id));
         is_done
     };

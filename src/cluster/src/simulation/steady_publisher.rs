@@ -61,7 +61,9 @@ async fn publish(mut connection: MqttConnection, acknowledged: Arc<Mutex<Vec<u16
             Received::Closed => return,
             Received::TimedOut => {
                 let Some(packet_id) = numbers.next() else { return };
-                let (qos, topic, payload) = (QoS::AtLeastOnce, TOPIC.to_owned(), packet_id.to_string().into_bytes());
+                let qos = QoS::AtLeastOnce;
+                let topic = TOPIC.to_owned();
+                let payload = packet_id.to_string().into_bytes();
                 connection.send(&Packet::Publish(Publish { qos, topic, packet_id, payload, ..Publish::default() }));
             }
         }

@@ -99,7 +99,9 @@ impl StreamReader {
         let expected: Vec<_> = stored.iter().map(|entry| text(&entry.message)).collect();
         if self.received != expected {
             let at = self.received.iter().zip(&expected).take_while(|(one, other)| one == other).count();
-            let (found, expected, offset) = (self.received.get(at), expected.get(at), at + 1);
+            let found = self.received.get(at);
+            let expected = expected.get(at);
+            let offset = at + 1;
             world.history.violation(format!("the stream reader gets {found:?} for {expected:?} at offset {offset}"));
         }
     }

@@ -49,7 +49,8 @@ fn run_twice(seed: u64, fault: InjectedFault) -> Outcome {
     let (mut first, second) = (run_seed(seed, fault), run_seed(seed, fault));
     if first.events != second.events {
         let common = first.events.iter().zip(&second.events).take_while(|(one, other)| one == other).count();
-        let (one, other) = (first.events.get(common), second.events.get(common));
+        let one = first.events.get(common);
+        let other = second.events.get(common);
         first.violations.push(format!("the second run differs:\n    {one:?}\n    {other:?}"));
         first.events.truncate(common);
     }

@@ -38,7 +38,8 @@ impl RpcHandler for TestHandler {
             return Box::pin(async { Err(RemoteError::new(9, "not yet")) });
         };
         let Request { group, kind, payload } = request;
-        let (group, request) = (ShardId(group), ClusterRequest::from_number(kind).unwrap());
+        let group = ShardId(group);
+        let request = ClusterRequest::from_number(kind).unwrap();
         Box::pin(async move {
             match request {
                 ClusterRequest::Raft(rpc) => {
@@ -79,8 +80,10 @@ pub(super) struct TestNode {
 impl TestNode {
     /// Starts a node with this store and incarnation.
     pub(super) async fn start(opened: RecoveredStore, incarnation: IncarnationId, network: &Arc<SimNetwork>) -> Self {
-        let (id, shards) = (NodeId(opened.store().node()), opened.store().shard_count());
-        let (clock, handler) = (Clock::machine(), Arc::new(TestHandler::default()));
+        let id = NodeId(opened.store().node());
+        let shards = opened.store().shard_count();
+        let clock = Clock::machine();
+        let handler = Arc::new(TestHandler::default());
         let timing = RaftTiming {
             heartbeat: Duration::from_millis(30),
             election_timeout: Duration::from_millis(150),

@@ -65,7 +65,8 @@ impl RunningNode {
         };
         let disk = slot.disk.next_process();
         let tables = Arc::new(slot.tables.next_process(&disk));
-        let (opened, listen) = (open(config, &disk, &tables).unwrap(), slot.address());
+        let opened = open(config, &disk, &tables).unwrap();
+        let listen = slot.address();
         let settings = ClusterSettings {
             max_cached_log_bytes: MAX_CACHED_LOG_BYTES,
             listen,

@@ -13,7 +13,8 @@ use std::cell::Cell;
 #[tokio::test]
 async fn a_rejection_repeated_in_a_later_term_is_not_a_success() {
     let (_guard, _, machine) = TempStoreBuilder.build().await.unwrap();
-    let (offer, transfers) = (SnapshotOffer::new(&machine.store, machine.group), Cell::new(0));
+    let offer = SnapshotOffer::new(&machine.store, machine.group);
+    let transfers = Cell::new(0);
     let send = async |term, answer| {
         let call = |rpc, _, _| {
             transfers.set(transfers.get() + u64::from(rpc == RaftRpc::SnapshotBegin));

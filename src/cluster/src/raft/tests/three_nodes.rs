@@ -118,7 +118,8 @@ impl Node {
         let control: Arc<Mutex<dyn StateMachine>> = Arc::new(Mutex::new(control));
         let replication = Replication { control, submitted: Box::new(|| {}), most_held: 1 << 20, founding: None };
         let (store, applier, _) = opened.start_replica(Box::new(IgnoreEffects), replication).unwrap();
-        let (handler, snapshots) = (Arc::new(GroupsHandler::default()), Arc::new(SnapshotCounter::default()));
+        let handler = Arc::new(GroupsHandler::default());
+        let snapshots = Arc::new(SnapshotCounter::default());
         let peer = Peer {
             node: id,
             incarnation: IncarnationId(id.0),

@@ -125,7 +125,9 @@ async fn a_node_that_moves_is_found_at_its_new_address() {
 
 #[tokio::test]
 async fn a_new_connection_of_a_node_replaces_the_old_one() {
-    let (b, me, cluster) = (NodeConfig::node(2).start().await, peer(1), "flock".into());
+    let b = NodeConfig::node(2).start().await;
+    let me = peer(1);
+    let cluster = "flock".into();
     let handshake = Handshake { me: &me, cluster: &cluster };
     let hello = handshake.hello(b.id, ConnectionClass::Bulk);
     let mut connections = Vec::new();

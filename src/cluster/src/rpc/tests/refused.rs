@@ -102,7 +102,9 @@ async fn connections_to_the_wrong_node_or_cluster_stay_down() {
 #[tokio::test]
 async fn an_inbound_connection_triggers_an_immediate_reconnect() {
     let stranger = NodeConfig { cluster: "herd", ..NodeConfig::node(2) }.start().await;
-    let (a, id, address) = (NodeConfig::node(1).start().await, stranger.id, stranger.address);
+    let a = NodeConfig::node(1).start().await;
+    let id = stranger.id;
+    let address = stranger.address;
     a.set_peers(&[(id, address)]);
     assert_eq!(a.call_bulk(id, ECHO, "").await, Err(CallError::Unreachable));
     drop(stranger);

@@ -52,6 +52,8 @@ fn submit_retained(node: &SimulatedNode, bytes: usize) {
 
 /// A profile with enough space for large entries, so that no checkpoint delays them.
 fn large_store_profile() -> FaultProfile {
-    let (journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes) = (128 << 20, 64 << 20, 64 << 20);
+    let journal_budget = 128 << 20;
+    let max_cached_log_bytes = 64 << 20;
+    let checkpoint_overlay_bytes = 64 << 20;
     FaultProfile { journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes, ..profile() }
 }

@@ -198,14 +198,17 @@ fn no_vote_moves_to_a_node_that_lags() {
     let four = FaultProfile { nodes: 4, shards: 1, ..profile() };
     check_with_profile(four, InjectedFault::Without(Safeguard::CatchUpBeforeVoting), async |world| {
         let (leader, followers, learners) = roles(world).await;
-        let (leader, drained, lagging) = (node(world, leader), world.ids()[followers[0]], world.ids()[learners[0]]);
+        let leader = node(world, leader);
+        let drained = world.ids()[followers[0]];
+        let lagging = world.ids()[learners[0]];
         world.lost_requests.set(move |_, to, class, request| {
             to == lagging && class != ConnectionClass::Heartbeat && request.group == 0
         });
         leader.member.command(ClusterCommand::Drain(drained.to_string())).await.unwrap();
         task::sleep(10 * SECOND).await;
         let guarantee_holds = !voters(&leader, 0).contains(&lagging.0);
-        let (advice, name) = (leader.member.status().advice.join("; "), format!("n{}", learners[0] + 1));
+        let advice = leader.member.status().advice.join("; ");
+        let name = format!("n{}", learners[0] + 1);
         assert!(!guarantee_holds || advice.contains(&format!("{name} is behind")), "{advice}");
         world.lost_requests.clear();
         until("the vote moves", || !voters(&leader, 0).contains(&drained.0)).await;
@@ -265,7 +268,8 @@ fn a_leader_whose_last_voter_is_behind_is_not_ready() {
         async |world| {
             let (number, followers, _) = roles(world).await;
             transfer(world, ShardId(1), number).await;
-            let (leader, lagging) = (node(world, number), world.ids()[followers[0]]);
+            let leader = node(world, number);
+            let lagging = world.ids()[followers[0]];
             world
                 .lost_requests
                 .set(move |_, to, class, request| to == lagging && is_replication(request, class, ShardId(0)));
@@ -305,7 +309,8 @@ fn lose_full_packets(world: &Arc<World>, sender: NodeId) {
         if from != sender {
             return false;
         }
-        let (mut stuck_until, now) = (stuck_until.lock(), crate::simulation::history::elapsed());
+        let mut stuck_until = stuck_until.lock();
+        let now = crate::simulation::history::elapsed();
         let until = stuck_until.entry((to, class)).or_default();
         if request.payload.len() > MTU && now >= *until {
             *until = now + RECONNECT_MS;

@@ -59,7 +59,8 @@ fn the_vote_of_a_node_whose_disk_hangs_moves() {
     for does_leader_hang in [false, true] {
         check_with_profile(four, InjectedFault::Without(Safeguard::MoveVotesOfHanging), async |world| {
             let (leader, followers, learners) = roles(world).await;
-            let (hanging, spare) = (if does_leader_hang { leader } else { followers[0] }, node(world, learners[0]));
+            let hanging = if does_leader_hang { leader } else { followers[0] };
+            let spare = node(world, learners[0]);
             world.set_disk_latency(hanging, 1_000_000);
             assert!(is_served(world, learners[0], TIMEOUT).await);
             task::sleep(6 * SECOND).await;
