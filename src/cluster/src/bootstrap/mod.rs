@@ -1,9 +1,9 @@
 //! Forms, joins and rejoins a cluster, in whatever order nodes are started.
 //!
 //! ```text
-//! the data folder names the cluster ────────────────────────────────────────┐
 //! the data directory names the cluster ─────────────────────────────────────┐
-//! all first members are up, new, and see each other ─► one forms a cluster ─┴─► groups run ─► registered ─► clients
+//! a known node belongs to one ─► ask it to join ────────────────────────────┤
+//! all initial members are up and see each other ─────► one forms a cluster ─┴─► groups run ─► registered ─► clients
 //! ```
 
 pub(crate) mod admission;

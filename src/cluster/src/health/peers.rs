@@ -253,11 +253,11 @@ mod tests {
 
     #[test]
     fn a_stale_request_does_not_replace_a_newer_report() {
-        let (mut peers, at) = (two_peers(), |clock, report| HealthReport { clock: Wall(clock), ..report });
-        peers.on_reply(B, at(900, report_suspecting(&[C])), Tick(0));
-        peers.on_request(B, at(100, report_suspecting(&[])), Tick(1));
+        let (mut peers, with_clock) = (two_peers(), |clock, report| HealthReport { clock: Wall(clock), ..report });
+        peers.on_reply(B, with_clock(900, report_suspecting(&[C])), Tick(0));
+        peers.on_request(B, with_clock(100, report_suspecting(&[])), Tick(1));
         assert!(view(&peers, Tick(1)).suspects(B, C));
-        peers.on_request(B, at(200, report_suspecting(&[])), Tick(TIMEOUT));
+        peers.on_request(B, with_clock(200, report_suspecting(&[])), Tick(TIMEOUT));
         assert!(!view(&peers, Tick(TIMEOUT)).suspects(B, C), "its clock may have been set back");
     }
 

@@ -463,7 +463,7 @@ fn a_late_batch_of_a_fenced_process_is_ignored() {
 
 /// 1. A node is isolated, and the leader of a shard changes.
 /// 2. The former leader answers a repeated batch of that node with an entry of the new term. The node must not mistake
-/// it for the leader of that term.
+///    it for the leader of that term.
 #[test]
 fn a_former_leader_sends_no_commit_notice_for_a_later_term() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {

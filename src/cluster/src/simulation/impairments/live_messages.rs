@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 /// 1. Two followers cannot reach each other. A client of the first connects to the second, which has fewer clients.
 /// 2. The client is redirected as soon as the second node redirects its own. No node advises starting or replacing
-/// another.
+///    another.
 #[test]
 fn a_connect_across_a_cut_link_is_redirected() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
@@ -89,7 +89,7 @@ fn a_lagging_node_drops_late_messages_from_a_fenced_process() {
 
 /// 1. Two followers cannot reach each other, and live messages queue up between them.
 /// 2. The publisher reconnects four seconds later, and waits only until the link counts as down. The queued messages
-/// are then dropped, so they cannot arrive after its next ones.
+///    are then dropped, so they cannot arrive after its next ones.
 #[test]
 fn a_publisher_waits_for_a_cut_link_only_until_the_cut_is_detected() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
