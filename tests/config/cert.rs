@@ -1,4 +1,4 @@
-//! `nightjar cert dev --node`: what the nodes of a cluster need to believe each other.
+//! `nightjar cert`: development certificates for servers, clients and cluster nodes, and their revocation.
 
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-fn dev(dir: &Path, arguments: &[&str]) -> Output {
+fn cert_dev(dir: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     command.args(["cert", "dev"]).arg(dir).args(arguments).env_clear().output().unwrap()
 }
@@ -28,8 +28,13 @@ fn key(dir: &Path, name: &str) -> PrivateKeyDer<'static> {
     PrivateKeyDer::from_pem_file(dir.join(format!("{name}.key"))).unwrap()
 }
 
-/// Performs a TLS handshake: node `from` connects to node `to` as `host`. Each trusts the authority in its own folder.
-fn connect((from, dialler): (&Path, &str), (to, host_of): (&Path, &str), host: &str) -> Result<(), rustls::Error> {
+/// Performs a TLS handshake between two nodes, each given as a directory and a name. The client verifies the server's
+/// certificate for `host`. Each node trusts the CA in its own directory.
+fn connect(
+    (from, client_name): (&Path, &str),
+    (to, server_name): (&Path, &str),
+    host: &str,
+) -> Result<(), rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let roots = |dir| {
         let mut roots = RootCertStore::empty();
@@ -39,12 +44,12 @@ fn connect((from, dialler): (&Path, &str), (to, host_of): (&Path, &str), host: &
     let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots(from))
-        .with_client_auth_cert(chain(from, dialler), key(from, dialler))?;
+        .with_client_auth_cert(chain(from, client_name), key(from, client_name))?;
     let nodes = WebPkiClientVerifier::builder_with_provider(roots(to), Arc::clone(&provider)).build().unwrap();
     let server = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(nodes)
-        .with_single_cert(chain(to, host_of), key(to, host_of))?;
+        .with_single_cert(chain(to, server_name), key(to, server_name))?;
     let mut client = ClientConnection::new(Arc::new(client), ServerName::try_from(host.to_owned()).unwrap())?;
     let mut server = ServerConnection::new(Arc::new(server))?;
     while client.is_handshaking() || server.is_handshaking() {
@@ -62,14 +67,15 @@ fn connect((from, dialler): (&Path, &str), (to, host_of): (&Path, &str), host: &
 
 #[test]
 fn certificates_of_nodes_work_in_both_directions() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path().join("tls");
-    let made = dev(&dir, &["--node", "node1", "--node", "node2.example.org", "--node", "10.0.0.3", "--node", "node1"]);
-    assert!(made.status.success(), "{}", output_text(&made));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("tls");
+    let output =
+        cert_dev(&dir, &["--node", "node1", "--node", "node2.example.org", "--node", "10.0.0.3", "--node", "node1"]);
+    assert!(output.status.success(), "{}", output_text(&output));
     assert!(
-        output_text(&made).contains("cluster-ca, 10.0.0.3, node1, node2.example.org (.pem and .key)"),
+        output_text(&output).contains("cluster-ca, 10.0.0.3, node1, node2.example.org (.pem and .key)"),
         "{}",
-        output_text(&made)
+        output_text(&output)
     );
     let nodes = ["10.0.0.3", "node1", "node2.example.org"];
     let mut files = vec!["10.0.0.3.key", "10.0.0.3.pem", "cluster-ca.key", "cluster-ca.pem", "node1.key", "node1.pem"];
@@ -89,8 +95,8 @@ fn certificates_of_nodes_work_in_both_directions() {
     assert!(connect((&dir, "node1"), (&dir, "node2.example.org"), "node1").is_err(), "each has its own name");
 
     // Neither side trusts the authority of another run.
-    let other = folder.path().join("other");
-    assert!(dev(&other, &["--node", "node1"]).status.success());
+    let other = temp_dir.path().join("other");
+    assert!(cert_dev(&other, &["--node", "node1"]).status.success());
     assert!(connect((&dir, "node1"), (&other, "node1"), "node1").is_err(), "the dialling end");
     for file in ["node1.pem", "node1.key"] {
         fs::copy(dir.join(file), other.join(file)).unwrap();
@@ -100,15 +106,15 @@ fn certificates_of_nodes_work_in_both_directions() {
 
 #[test]
 fn files_are_only_replaced_with_force() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path();
-    assert!(dev(dir, &["--node", "node1"]).status.success());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    assert!(cert_dev(dir, &["--node", "node1"]).status.success());
     let before = fs::read(dir.join("cluster-ca.pem")).unwrap();
     for (options, file) in [
         (&["--node", "node1", "--node", "node2"][..], "node1.pem"),
         (&["--node", "node2", "--new-authority"], "cluster-ca.pem"),
     ] {
-        let again = dev(dir, options);
+        let again = cert_dev(dir, options);
         assert_eq!(again.status.code(), Some(1));
         assert!(
             output_text(&again).contains(&format!("{file} already exists; use --force to overwrite it")),
@@ -117,64 +123,64 @@ fn files_are_only_replaced_with_force() {
         );
         assert_eq!(super::names_in(dir), ["cluster-ca.key", "cluster-ca.pem", "node1.key", "node1.pem"]);
     }
-    assert!(dev(dir, &["--node", "node1", "--force"]).status.success());
+    assert!(cert_dev(dir, &["--node", "node1", "--force"]).status.success());
     assert_eq!(fs::read(dir.join("cluster-ca.pem")).unwrap(), before);
-    assert!(dev(dir, &["--node", "node1", "--new-authority", "--force"]).status.success());
+    assert!(cert_dev(dir, &["--node", "node1", "--new-authority", "--force"]).status.success());
     assert_ne!(fs::read(dir.join("cluster-ca.pem")).unwrap(), before);
-    assert_eq!(dev(dir, &["--dns", "nodes.example"]).status.code(), Some(2));
+    assert_eq!(cert_dev(dir, &["--dns", "nodes.example"]).status.code(), Some(2));
 }
 
 #[test]
 fn new_authority_with_force_replaces_the_server_ca() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
     let read = || ["ca.crt", "ca.key", "server.crt", "client.crt"].map(|name| fs::read(dir.join(name)).unwrap());
-    assert!(dev(dir, &[]).status.success());
+    assert!(cert_dev(dir, &[]).status.success());
     let before = read();
 
-    let refused = dev(dir, &["--new-authority"]);
+    let refused = cert_dev(dir, &["--new-authority"]);
     assert!(output_text(&refused).contains("ca.crt already exists"), "{}", output_text(&refused));
     assert_eq!((refused.status.code(), read()), (Some(1), before.clone()));
 
-    let replaced = dev(dir, &["--new-authority", "--force"]);
+    let replaced = cert_dev(dir, &["--new-authority", "--force"]);
     assert!(replaced.status.success(), "{}", output_text(&replaced));
     assert!(read().iter().zip(&before).all(|(new, old)| new != old), "every file is replaced");
 }
 
 #[test]
 fn another_nodes_certificate_has_the_same_authority() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path();
-    assert!(dev(dir, &["--node", "node1"]).status.success());
-    assert!(dev(dir, &["--node", "node2"]).status.success());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    assert!(cert_dev(dir, &["--node", "node1"]).status.success());
+    assert!(cert_dev(dir, &["--node", "node2"]).status.success());
     connect((dir, "node1"), (dir, "node2"), "node2").unwrap();
-    assert!(dev(dir, &["--node", "node3", "--dns", "nodes.example"]).status.success());
+    assert!(cert_dev(dir, &["--node", "node3", "--dns", "nodes.example"]).status.success());
     connect((dir, "node1"), (dir, "node3"), "nodes.example").unwrap();
     assert!(connect((dir, "node1"), (dir, "node2"), "nodes.example").is_err());
     fs::remove_file(dir.join("cluster-ca.key")).unwrap();
-    let without = dev(dir, &["--node", "node4"]);
+    let without = cert_dev(dir, &["--node", "node4"]);
     assert_eq!(without.status.code(), Some(1), "nobody can sign without the key");
     assert!(output_text(&without).contains("cluster-ca.key"), "{}", output_text(&without));
 }
 
 #[test]
 fn the_name_of_a_node_must_be_a_host() {
-    let folder = tempfile::tempdir().unwrap();
-    let dir = folder.path();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
     for host in ["../node1", "a/b", "..", "", "cluster-ca", "*.example.org", "node1:7883"] {
-        let refused = dev(dir, &["--node", host]);
+        let refused = cert_dev(dir, &["--node", host]);
         assert_eq!(refused.status.code(), Some(2), "{host}: {}", output_text(&refused));
     }
-    assert_eq!(dev(dir, &["--node", "node1", "--name", "broker"]).status.code(), Some(2));
-    assert_eq!(dev(dir, &["--node", "node1", "--client", "ann"]).status.code(), Some(2));
+    assert_eq!(cert_dev(dir, &["--node", "node1", "--name", "broker"]).status.code(), Some(2));
+    assert_eq!(cert_dev(dir, &["--node", "node1", "--client", "ann"]).status.code(), Some(2));
     assert!(super::names_in(dir).is_empty());
 }
 
 #[test]
-fn a_server_with_another_name_keeps_those_of_its_machine() {
-    let folder = tempfile::tempdir().unwrap();
-    assert!(dev(folder.path(), &["--name", "broker.example.org"]).status.success());
-    let server = CertificateDer::from_pem_file(folder.path().join("server.crt")).unwrap();
+fn a_server_certificate_with_a_custom_name_includes_loopback_names() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    assert!(cert_dev(temp_dir.path(), &["--name", "broker.example.org"]).status.success());
+    let server = CertificateDer::from_pem_file(temp_dir.path().join("server.crt")).unwrap();
     let names = nightjar_transport::certificate::summarize(&server).unwrap().names;
     assert_eq!(names, ["broker.example.org", "localhost", "127.0.0.1", "::1"]);
 }
@@ -188,17 +194,17 @@ fn further_devices_are_issued_and_revoked_with_the_existing_authority() {
     let revoke = |dir: &Path, file: &Path| {
         Command::new(env!("CARGO_BIN_EXE_nightjar")).args(["cert", "revoke"]).arg(dir).arg(file).output().unwrap()
     };
-    assert!(dev(dir, &[]).status.success());
+    assert!(cert_dev(dir, &[]).status.success());
     let authority = read("ca.crt");
     for arguments in [&["--client", "lost"][..], &["--client", "pump"], &["--client", "../valve"], &["--force"]] {
-        let output = dev(dir, arguments);
+        let output = cert_dev(dir, arguments);
         assert!(output.status.success() && read("ca.crt") == authority, "{}", output_text(&output));
     }
-    assert!(!dev(dir, &["--client", "pump"]).status.success());
-    assert!(!dev(dir, &["--client", "ca", "--force"]).status.success());
+    assert!(!cert_dev(dir, &["--client", "pump"]).status.success());
+    assert!(!cert_dev(dir, &["--client", "ca", "--force"]).status.success());
 
     let other = tempfile::tempdir().unwrap();
-    assert!(dev(other.path(), &[]).status.success());
+    assert!(cert_dev(other.path(), &[]).status.success());
     assert!(!revoke(dir, &other.path().join("client.crt")).status.success());
     assert!(revoke(dir, &dir.join("lost.crt")).status.success());
     broker.configure(

@@ -1,4 +1,4 @@
-//! The section `[cluster]`: compatible settings, and errors for the others.
+//! The `[cluster]` section: valid settings, and the errors for invalid or incompatible ones.
 
 use super::Setup;
 use nightjar::config::Changes;
@@ -9,9 +9,9 @@ use std::time::Duration;
 /// All required settings, without TLS.
 const PLAIN: &str = "[cluster]\nlisten = \"10.0.0.1:7883\"\ninsecure = true\n";
 
-/// A file that begins with `PLAIN`, so `more` starts in line 4.
-fn with(more: &str) -> Setup {
-    Setup::file(&format!("{PLAIN}{more}"))
+/// A config file that starts with `PLAIN`, so `extra` starts on line 4.
+fn cluster_setup(extra: &str) -> Setup {
+    Setup::file(&format!("{PLAIN}{extra}"))
 }
 
 #[test]
@@ -44,29 +44,29 @@ fn every_key_is_read() {
 fn a_node_without_cluster_listen_is_a_single_node() {
     let config = Setup::without_file().config();
     assert_eq!((config.cluster.listen, config.cluster.advertised(), &*config.cluster.name()), (None, None, ""));
-    // Defaults can be written explicitly, earlier ones too.
+    // The defaults can be set explicitly, including the defaults of earlier releases.
     for replicas in [3, 5] {
         let written = format!("[cluster]\nlisten = \"off\"\nreplicas = {replicas}\nnodes = []\ninsecure = false\n");
         Setup::file(&written).config();
     }
-    let mistakes = Setup::file(
+    let errors = Setup::file(
         "[cluster]\nadvertise = \"a:1\"\nname = \"a\"\nnodes = [\"a:1\"]\ndns = \"a:1\"\nmembers = 2\nreplicas = 1\n\
          ca = \"a\"\ncertificate = \"a\"\nkey = \"a\"\ninsecure = true\nclients = \"a:1\"\nheartbeat = \"1s\"\n\
          election = \"3s\"\n",
     )
-    .mistakes();
-    assert_eq!(mistakes.len(), 13, "{mistakes:?}");
-    for (line, mistake) in (2..).zip(mistakes) {
-        assert!(mistake.starts_with(&format!("FILE:{line}: cluster.")), "{mistake}");
-        assert!(mistake.ends_with(": expected cluster.listen to be set as well"), "{mistake}");
+    .errors();
+    assert_eq!(errors.len(), 13, "{errors:?}");
+    for (line, error) in (2..).zip(errors) {
+        assert!(error.starts_with(&format!("FILE:{line}: cluster.")), "{error}");
+        assert!(error.ends_with(": expected cluster.listen to be set as well"), "{error}");
     }
 }
 
 #[test]
 fn the_advertised_address_defaults_to_the_listen_address() {
-    let cluster = with("").config().cluster;
+    let cluster = cluster_setup("").config().cluster;
     assert_eq!((cluster.advertised().as_deref(), &*cluster.name()), (Some("10.0.0.1:7883"), "10.0.0.1:7883"));
-    let cluster = with("advertise = \"node1:7883\"").config().cluster;
+    let cluster = cluster_setup("advertise = \"node1:7883\"").config().cluster;
     assert_eq!((cluster.advertised().as_deref(), &*cluster.name()), (Some("node1:7883"), "node1:7883"));
 }
 
@@ -81,15 +81,15 @@ fn cluster_settings_can_come_from_environment_and_set() {
         .config()
         .cluster;
     assert_eq!((cluster.nodes, cluster.replicas), (vec!["a:7883".to_owned(), "b:7883".to_owned()], 1));
-    let cluster = with("dns = \"nodes.example.org:7883\"").set("cluster.members=5").config().cluster;
+    let cluster = cluster_setup("dns = \"nodes.example.org:7883\"").set("cluster.members=5").config().cluster;
     assert_eq!((cluster.dns.as_deref(), cluster.members), (Some("nodes.example.org:7883"), 5));
-    let typo = Setup::without_file().variable("NIGHTJAR_CLUSTER__REPLICSA", "5").mistakes();
+    let typo = Setup::without_file().variable("NIGHTJAR_CLUSTER__REPLICSA", "5").errors();
     assert!(typo[0].ends_with("no such setting; did you mean cluster.replicas?"), "{typo:?}");
 }
 
 #[test]
 fn values_out_of_range_are_refused() {
-    for (more, told) in [
+    for (extra, expected) in [
         ("replicas = 0", "cluster.replicas: expected an integer from 1 to 7, found 0"),
         ("replicas = 8", "cluster.replicas: expected an integer from 1 to 7, found 8"),
         ("dns = \"a:1\"\nmembers = 65", "cluster.members: expected an integer from 1 to 64, found 65"),
@@ -102,23 +102,24 @@ fn values_out_of_range_are_refused() {
         ("election = \"2m\"", "cluster.election: expected a duration from 100ms to 1m"),
         ("ca = 5", "cluster.ca: expected a path, or \"none\", found 5"),
     ] {
-        let mistakes = with(more).mistakes();
-        let key = told.split_once(' ').unwrap().0;
-        let of_key: Vec<&String> = mistakes.iter().filter(|line| line.contains(&format!(": {key} "))).collect();
-        assert!(of_key.len() == 1 && of_key[0].contains(told), "{more}: {mistakes:?}");
+        let errors = cluster_setup(extra).errors();
+        let key = expected.split_once(' ').unwrap().0;
+        let key_errors: Vec<&String> = errors.iter().filter(|line| line.contains(&format!(": {key} "))).collect();
+        assert!(key_errors.len() == 1 && key_errors[0].contains(expected), "{extra}: {errors:?}");
     }
-    // Mistakes that only follow from an invalid `listen` are not reported.
-    let mistakes = Setup::file("[cluster]\nlisten = \"node1:7883\"\nnodes = [\"node1:7883\"]").mistakes();
-    assert_eq!(mistakes.len(), 1, "{mistakes:?}");
-    assert!(mistakes[0].starts_with("FILE:2: cluster.listen: expected an IP address and a port"), "{mistakes:?}");
+    // Errors that are only a consequence of an invalid `listen` are not reported.
+    let errors = Setup::file("[cluster]\nlisten = \"node1:7883\"\nnodes = [\"node1:7883\"]").errors();
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    assert!(errors[0].starts_with("FILE:2: cluster.listen: expected an IP address and a port"), "{errors:?}");
 }
 
 #[test]
 fn incompatible_settings_are_refused() {
-    let among = "expected the list to include this node's advertised address, \"10.0.0.1:7883\" (cluster.advertise)";
-    for (more, told) in [
-        ("nodes = [\"a:1\", \"b:1\"]", format!("FILE:4: cluster.nodes: {among}")),
-        ("nodes = [\"10.0.0.1:7884\"]", format!("FILE:4: cluster.nodes: {among}")),
+    let not_listed =
+        "expected the list to include this node's advertised address, \"10.0.0.1:7883\" (cluster.advertise)";
+    for (extra, expected) in [
+        ("nodes = [\"a:1\", \"b:1\"]", format!("FILE:4: cluster.nodes: {not_listed}")),
+        ("nodes = [\"10.0.0.1:7884\"]", format!("FILE:4: cluster.nodes: {not_listed}")),
         (
             "nodes = [\"10.0.0.1:7883\", \"A:1\", \"a:1\"]",
             "FILE:4: cluster.nodes: expected each node once, found \"a:1\" twice".to_owned(),
@@ -157,31 +158,31 @@ fn incompatible_settings_are_refused() {
             "FILE:2: cluster.listen: 10.0.0.1:7883 is already used by admin.address".to_owned(),
         ),
     ] {
-        let mistakes = with(more).mistakes();
-        assert_eq!(mistakes.len(), 1, "{more}: {mistakes:?}");
-        assert!(mistakes[0].contains(&told), "{more}: {mistakes:?}");
+        let errors = cluster_setup(extra).errors();
+        assert_eq!(errors.len(), 1, "{extra}: {errors:?}");
+        assert!(errors[0].contains(&expected), "{extra}: {errors:?}");
     }
-    with("heartbeat = \"400ms\"").config();
-    with("[mqtt]\nmax_packet_size = \"16MiB\"").config();
+    cluster_setup("heartbeat = \"400ms\"").config();
+    cluster_setup("[mqtt]\nmax_packet_size = \"16MiB\"").config();
     let many: Vec<String> = (1..=64).map(|node| format!("\"n{node}:1\"")).collect();
     let many = format!("nodes = [\"10.0.0.1:7883\", {}]", many.join(", "));
-    assert_eq!(with(&many).mistakes(), ["FILE:4: cluster.nodes: expected at most 64 nodes, found 65"]);
+    assert_eq!(cluster_setup(&many).errors(), ["FILE:4: cluster.nodes: expected at most 64 nodes, found 65"]);
 }
 
 #[test]
 fn an_unreachable_listen_address_needs_an_advertised_one() {
     for listen in ["0.0.0.0:7883", "[::]:7883", "[::ffff:0.0.0.0]:7883", "10.0.0.1:0"] {
         let file = format!("[cluster]\nlisten = \"{listen}\"\ninsecure = true\nnodes = [\"a:1\"]\n");
-        let mistakes = Setup::file(&file).mistakes();
-        assert_eq!(mistakes.len(), 1, "{mistakes:?}");
-        assert!(mistakes[0].contains(": cluster.advertise: missing: other nodes cannot connect to "), "{mistakes:?}");
+        let errors = Setup::file(&file).errors();
+        assert_eq!(errors.len(), 1, "{errors:?}");
+        assert!(errors[0].contains(": cluster.advertise: missing: other nodes cannot connect to "), "{errors:?}");
         Setup::file(&file).set("cluster.advertise=a:1").config();
     }
 }
 
 #[test]
 fn a_cluster_listener_needs_tls_or_an_explicit_setting() {
-    let bare = Setup::file("[cluster]\nlisten = \"127.0.0.1:7883\"").mistakes();
+    let bare = Setup::file("[cluster]\nlisten = \"127.0.0.1:7883\"").errors();
     assert_eq!(bare.len(), 1, "{bare:?}");
     assert!(
         bare[0].starts_with("FILE:2: cluster.insecure: without TLS any host that reaches cluster.listen"),
@@ -189,25 +190,26 @@ fn a_cluster_listener_needs_tls_or_an_explicit_setting() {
     );
     let tls = "[cluster]\nlisten = \"10.0.0.1:7883\"\nca = \"a\"\ncertificate = \"b\"\nkey = \"c\"\n";
     Setup::file(tls).config();
-    let both = Setup::file(&format!("{tls}insecure = true\n")).mistakes();
+    let both = Setup::file(&format!("{tls}insecure = true\n")).errors();
     assert_eq!(both.len(), 1, "{both:?}");
     assert!(both[0].starts_with("FILE:6: cluster.insecure: expected false when cluster.ca"), "{both:?}");
     for key in ["ca", "certificate", "key"] {
         let without: String =
             tls.lines().filter(|line| !line.starts_with(&format!("{key} ="))).collect::<Vec<_>>().join("\n");
-        let mistakes = Setup::file(&without).mistakes();
-        assert_eq!(mistakes.len(), 1, "{mistakes:?}");
-        assert!(mistakes[0].contains(&format!(": cluster.{key}: missing: expected a path")), "{mistakes:?}");
+        let errors = Setup::file(&without).errors();
+        assert_eq!(errors.len(), 1, "{errors:?}");
+        assert!(errors[0].contains(&format!(": cluster.{key}: missing: expected a path")), "{errors:?}");
     }
 }
 
 #[test]
 fn cluster_settings_need_a_restart() {
-    let changed =
-        with("ca = \"a\"\ncertificate = \"b\"\nkey = \"c\"\nreplicas = 4").set("cluster.insecure=false").config();
+    let changed = cluster_setup("ca = \"a\"\ncertificate = \"b\"\nkey = \"c\"\nreplicas = 4")
+        .set("cluster.insecure=false")
+        .config();
     let keys = ["ca", "certificate", "key", "listen", "replicas"].map(|key| format!("cluster.{key}"));
     let changes = Changes { needs_restart: keys.to_vec(), ..Changes::default() };
     assert_eq!(Config::default().changes(&changed), changes);
-    let other = changed.clone().changes(&with("replicas = 3").set("store.shards=4").config());
+    let other = changed.clone().changes(&cluster_setup("replicas = 3").set("store.shards=4").config());
     assert_eq!(other.fixed, ["cluster.replicas", "store.shards"]);
 }

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) const SECRET: &str = "a9aef4d861b6d7c24efc9eca24d92945a4cee5d6813a958f1fb330fae7938bbe";
-const OTHER: &str = "83a7a7bf836321c6335d11d2c63018d0dd6b5aa3bda9ff0c9de3886f4f5542ca";
+const OTHER_SECRET: &str = "83a7a7bf836321c6335d11d2c63018d0dd6b5aa3bda9ff0c9de3886f4f5542ca";
 
-/// The CA of `SECRET`, made with `openssl kdf … HKDF` and `openssl req -x509` from the documented derivation.
+/// The CA for `SECRET`, created with `openssl kdf … HKDF` and `openssl req -x509` from the documented derivation.
 const EXPECTED_CA: &str = "-----BEGIN CERTIFICATE-----
 MIIBBjCBuQIUEuYXOEhdhKyM1YPiFpMQygVdjO4wBQYDK2VwMCUxIzAhBgNVBAMM
 Gk5pZ2h0amFyIGNsdXN0ZXIgc2VjcmV0IHYxMCAXDTI2MTIzMDIzNTgwN1oYDzIx
@@ -30,8 +30,8 @@ aXb09isENnpPnKZSg6V/T3hK2M9JnOhRVg4=
 
 const LISTEN: &str = "[cluster]\nlisten = \"127.0.0.1:7883\"\n";
 
-fn with(more: &str) -> Setup {
-    Setup::file(&format!("{LISTEN}{more}"))
+fn cluster_setup(extra: &str) -> Setup {
+    Setup::file(&format!("{LISTEN}{extra}"))
 }
 
 /// Whether `EXPECTED_CA` accepts the certificate for a server and for a client, at this Unix time.
@@ -50,7 +50,7 @@ fn is_accepted(certificate: &CertificateDer<'_>, seconds: u64) -> bool {
 /// Runs `check-config --effective` in the setup's directory. Returns the exit code and all output.
 fn check_config(setup: &Setup) -> (Option<i32>, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    command.args(["check-config", "--effective", "--config"]).arg(setup.path()).current_dir(setup.folder.path());
+    command.args(["check-config", "--effective", "--config"]).arg(setup.path()).current_dir(setup.directory.path());
     let output = command.env_clear().envs(setup.sources.environment.clone()).output().unwrap();
     (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
@@ -62,7 +62,7 @@ fn the_derivation_matches_the_test_vector_at_any_time() {
     for years in [0, 60, 8_000] {
         assert!(is_accepted(&credentials.certificate, years * 365 * 86_400), "{years} years after 1970");
     }
-    assert!(!is_accepted(&NodeCredentials::derive(OTHER).unwrap().certificate, 0));
+    assert!(!is_accepted(&NodeCredentials::derive(OTHER_SECRET).unwrap().certificate, 0));
     assert_ne!(NodeCredentials::derive(SECRET).unwrap().key, credentials.key, "each node has its own key");
 }
 
@@ -73,9 +73,9 @@ fn the_first_secret_of_a_file_is_used_however_the_file_was_saved() {
     let utf16 = format!("\u{feff}{SECRET}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (bytes, count) in [
         (SECRET.into(), 1),
-        (format!("\u{feff}{SECRET}\r\n\u{feff}{OTHER}\r\n").into_bytes(), 2),
-        (format!("\n# {OTHER}\n\t{SECRET}  # since May\n\n").into_bytes(), 1),
-        (format!("{SECRET} {OTHER}").into_bytes(), 2),
+        (format!("\u{feff}{SECRET}\r\n\u{feff}{OTHER_SECRET}\r\n").into_bytes(), 2),
+        (format!("\n# {OTHER_SECRET}\n\t{SECRET}  # since May\n\n").into_bytes(), 1),
+        (format!("{SECRET} {OTHER_SECRET}").into_bytes(), 2),
         (utf16, 1),
     ] {
         fs::write(&path, &bytes).unwrap();
@@ -96,8 +96,8 @@ fn secrets_from_common_generators_are_accepted() {
 
 #[test]
 fn check_config_names_the_defect_of_a_secret_without_showing_it() {
-    let setup = with("secret_file = \"file\"\n");
-    let path = setup.folder.path().join("file");
+    let setup = cluster_setup("secret_file = \"file\"\n");
+    let path = setup.directory.path().join("file");
     let refused = |expected: &str| {
         let (code, output) = check_config(&setup);
         assert!(code == Some(2) && output.contains(":3: cluster.secret_file: file: "), "{output}");
@@ -108,7 +108,7 @@ fn check_config_names_the_defect_of_a_secret_without_showing_it() {
     for (text, expected) in [
         (String::new(), "expected a secret, found only blank lines or comments; generate a secret with"),
         (format!("\n#{SECRET}\n"), "found only blank lines or comments"),
-        (format!("{OTHER}\n{}\n", &SECRET[..31]), "the secret in line 2 has 31 characters, expected 32 to 1024"),
+        (format!("{OTHER_SECRET}\n{}\n", &SECRET[..31]), "the secret in line 2 has 31 characters, expected 32 to 1024"),
         (SECRET.repeat(17), "has 1088 characters"),
         ("correct horse battery staple and more words".into(), "has 7 characters"),
         (format!("{SECRET}\u{200b}"), "contains an invisible or non-ASCII character"),
@@ -129,19 +129,27 @@ fn check_config_names_the_defect_of_a_secret_without_showing_it() {
 
 #[test]
 fn the_secret_is_never_shown() {
-    let valid = with("").variable("NIGHTJAR_CLUSTER__SECRET", SECRET);
+    let valid = cluster_setup("").variable("NIGHTJAR_CLUSTER__SECRET", SECRET);
     assert!(!format!("{:?}", valid.load().unwrap()).contains(&SECRET[..12]));
     for (setup, code, expected) in [
         (valid, 0, "secret = \"***\" # environment NIGHTJAR_CLUSTER__SECRET"),
         (
-            with("").variable("NIGHTJAR_CLUSTER__SECRET", &SECRET[..20]),
+            cluster_setup("").variable("NIGHTJAR_CLUSTER__SECRET", &SECRET[..20]),
             2,
             "32 characters, such as the output of `openssl rand",
         ),
-        (with("").variable("NIGHTJAR_CLUSTER__SECRET", &SECRET.repeat(2)), 2, "cluster.secret: the secret in line 1"),
-        (with("").variable("NIGHTJAR_CLUSTER__SECRET_FILE", SECRET), 2, "looks like a secret: use cluster.secret"),
-        (with("").variable("NIGHTJAR_CLUSTER_SECRET", SECRET), 2, "no such setting"),
-        (with(&format!("secret = [\"{SECRET}\"]")), 2, "hidden because it is a secret"),
+        (
+            cluster_setup("").variable("NIGHTJAR_CLUSTER__SECRET", &SECRET.repeat(2)),
+            2,
+            "cluster.secret: the secret in line 1",
+        ),
+        (
+            cluster_setup("").variable("NIGHTJAR_CLUSTER__SECRET_FILE", SECRET),
+            2,
+            "looks like a secret: use cluster.secret",
+        ),
+        (cluster_setup("").variable("NIGHTJAR_CLUSTER_SECRET", SECRET), 2, "no such setting"),
+        (cluster_setup(&format!("secret = [\"{SECRET}\"]")), 2, "hidden because it is a secret"),
         (Setup::file(&format!("cluster.secret = \"{SECRET}\"")), 2, "expected cluster.listen to be set as well"),
     ] {
         let (found, output) = check_config(&setup);
@@ -163,24 +171,24 @@ fn a_secret_excludes_the_other_security_settings() {
             "cluster.insecure: expected false when cluster.secret_file is set: a secret enables TLS",
         ),
     ] {
-        assert_eq!(with(&format!("secret_file = \"file\"\n{line}")).mistakes(), [format!("FILE:4: {expected}")]);
+        assert_eq!(cluster_setup(&format!("secret_file = \"file\"\n{line}")).errors(), [format!("FILE:4: {expected}")]);
     }
 }
 
 #[test]
 fn a_reload_applies_a_secret_unless_it_turns_tls_on() {
-    let secret = |secret: &str| with(&format!("secret = \"{secret}\"")).config();
+    let secret = |secret: &str| cluster_setup(&format!("secret = \"{secret}\"")).config();
     let keys = |keys: &[&str]| keys.iter().map(|key| format!("cluster.{key}")).collect::<Vec<_>>();
     let applied = |names| Changes { applied: keys(names), ..Changes::default() };
-    assert_eq!(secret(SECRET).changes(&secret(OTHER)), applied(&["secret"]));
-    let certificates = with("ca = \"a\"\ncertificate = \"b\"\nkey = \"c\"").config();
-    let file = with("secret_file = \"file\"").config();
+    assert_eq!(secret(SECRET).changes(&secret(OTHER_SECRET)), applied(&["secret"]));
+    let certificates = cluster_setup("ca = \"a\"\ncertificate = \"b\"\nkey = \"c\"").config();
+    let file = cluster_setup("secret_file = \"file\"").config();
     assert_eq!(certificates.changes(&file), applied(&["ca", "certificate", "key", "secret_file"]));
     let restart = Changes { needs_restart: keys(&["insecure", "secret"]), ..Changes::default() };
-    assert_eq!(with("insecure = true").config().changes(&secret(SECRET)), restart);
+    assert_eq!(cluster_setup("insecure = true").config().changes(&secret(SECRET)), restart);
 }
 
 #[test]
-fn variables_that_earlier_releases_ignored_are_no_typos() {
+fn variables_that_earlier_releases_ignored_are_still_ignored() {
     assert_eq!(Setup::without_file().variable("NIGHTJAR_SECRET", SECRET).config(), Config::default());
 }

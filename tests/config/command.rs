@@ -1,4 +1,4 @@
-//! The program itself: what it prints and how it exits.
+//! The output and exit codes of the `nightjar` command.
 
 use super::Setup;
 use std::fs;
@@ -11,7 +11,7 @@ fn nightjar(arguments: &[&str]) -> Output {
 }
 
 /// Runs a command that must succeed, with `input` piped to it. The input must fit in the pipe's buffer.
-fn piped(directory: &Path, arguments: &str, input: &[u8]) -> Output {
+fn run_with_input(directory: &Path, arguments: &str, input: &[u8]) -> Output {
     let (reader, mut writer) = std::io::pipe().unwrap();
     writer.write_all(input).unwrap();
     drop(writer);
@@ -21,8 +21,8 @@ fn piped(directory: &Path, arguments: &str, input: &[u8]) -> Output {
     output
 }
 
-/// The output of both commands for an invalid config file. Neither may start anything.
-fn refused_by_both(file: &Path) -> String {
+/// Asserts that `serve` and `check-config` reject a config file with the same error, and returns that error.
+fn startup_error(file: &Path) -> String {
     let file = file.to_str().unwrap();
     let serve = nightjar(&["serve", "--config", file]);
     let check = nightjar(&["check-config", "--config", file]);
@@ -34,34 +34,34 @@ fn refused_by_both(file: &Path) -> String {
 }
 
 #[test]
-fn f68_config_file_is_not_there() {
+fn f68_missing_config_file() {
     let setup = Setup::without_file();
-    let reported = refused_by_both(&setup.path());
+    let reported = startup_error(&setup.path());
     assert!(reported.starts_with(&format!("{}: does not exist", setup.path().display())), "{reported}");
 }
 
 #[test]
-fn f68_config_file_is_a_folder() {
+fn f68_config_file_is_a_directory() {
     let setup = Setup::without_file();
-    let reported = refused_by_both(setup.folder.path());
+    let reported = startup_error(setup.directory.path());
     assert!(
-        reported.starts_with(&format!("{}: is a directory, expected a file", setup.folder.path().display())),
+        reported.starts_with(&format!("{}: is a directory, expected a file", setup.directory.path().display())),
         "{reported}"
     );
 }
 
 #[test]
-fn f68_an_include_that_is_not_there() {
+fn f68_missing_include() {
     let setup = Setup::file("# a\ninclude = [\"more.toml\"]\n");
-    let reported = refused_by_both(&setup.path());
-    let missing = setup.folder.path().join("more.toml");
+    let reported = startup_error(&setup.path());
+    let missing = setup.directory.path().join("more.toml");
     assert!(reported.contains(&format!("{}: does not exist", missing.display())), "{reported}");
 }
 
 #[test]
 fn f68_unknown_key_on_line_7() {
     let setup = Setup::file("# a\n# b\n# c\n# d\n# e\n[store]\nshard = 16\n");
-    let reported = refused_by_both(&setup.path());
+    let reported = startup_error(&setup.path());
     assert!(
         reported.contains("nightjar.toml:7: store.shard: no such setting; did you mean store.shards?"),
         "{reported}"
@@ -71,7 +71,7 @@ fn f68_unknown_key_on_line_7() {
 #[test]
 fn f68_value_of_the_wrong_type() {
     let setup = Setup::file("[store]\nshards = \"many\"\n");
-    let reported = refused_by_both(&setup.path());
+    let reported = startup_error(&setup.path());
     assert!(
         reported.contains("nightjar.toml:2: store.shards: expected an integer from 1 to 1024, found \"many\""),
         "{reported}"
@@ -82,7 +82,7 @@ fn f68_value_of_the_wrong_type() {
 fn f68_two_listeners_on_one_port() {
     let setup =
         Setup::file("[listeners.a]\naddress = \"127.0.0.1:1883\"\n[listeners.b]\naddress = \"127.0.0.1:1883\"\n");
-    let reported = refused_by_both(&setup.path());
+    let reported = startup_error(&setup.path());
     assert!(
         reported.contains("nightjar.toml:4: listeners.b.address: 127.0.0.1:1883 is already used by listeners.a"),
         "{reported}"
@@ -90,14 +90,14 @@ fn f68_two_listeners_on_one_port() {
 }
 
 #[test]
-fn f68_text_that_is_no_toml() {
+fn f68_invalid_toml() {
     let setup = Setup::file("[store]\nshards = [\n");
-    let reported = refused_by_both(&setup.path());
+    let reported = startup_error(&setup.path());
     assert!(reported.contains("nightjar.toml:2: ") || reported.contains("nightjar.toml:3: "), "{reported}");
     fs::write(setup.path(), b"[store]\nshards = \xff\n").unwrap();
-    assert!(refused_by_both(&setup.path()).contains("expected text in UTF-8"));
+    assert!(startup_error(&setup.path()).contains("expected text in UTF-8"));
     fs::write(setup.path(), "[store]\nshards = 1\nshards = 2\n").unwrap();
-    assert!(refused_by_both(&setup.path()).contains("nightjar.toml:3: "));
+    assert!(startup_error(&setup.path()).contains("nightjar.toml:3: "));
 }
 
 #[test]
@@ -112,34 +112,34 @@ fn a_valid_config_is_reported_as_valid() {
 }
 
 #[test]
-fn mistakes_in_settings_and_in_files_are_reported_together() {
+fn errors_in_settings_and_in_files_are_reported_together() {
     let setup = Setup::file(
         "[listeners.a]\naddress = \"127.0.0.1:1883\"\nanonymous = 3\n[listeners.tls]\naddress = \"127.0.0.1:8883\"\n\
          certificate = \"no.crt\"\nkey = \"no.key\"\n[auth]\npassword_file = \"nobody\"\n",
     );
-    let refused = refused_by_both(&setup.path());
+    let refused = startup_error(&setup.path());
     let keys = ["listeners.a.anonymous", "listeners.tls.certificate", "listeners.tls.key", "auth.password_file"];
     assert!(refused.contains("4 errors"), "{refused}");
     assert!(refused.lines().zip(keys).all(|(line, key)| line.contains(key)), "{refused}");
 }
 
 #[test]
-fn check_config_creates_no_data_folder() {
+fn check_config_creates_no_data_directory() {
     let setup = Setup::without_file();
-    let data = setup.folder.path().join("data");
+    let data = setup.directory.path().join("data");
     let checked = nightjar(&["check-config", "--data", data.to_str().unwrap()]);
     assert_eq!(checked.status.code(), Some(0), "{checked:?}");
     assert!(!data.exists());
 }
 
 #[test]
-fn store_commands_refuse_other_folders() {
+fn store_commands_reject_paths_without_a_store() {
     let setup = Setup::file("");
-    for folder in [setup.folder.path().to_owned(), setup.path(), setup.folder.path().join("none")] {
+    for directory in [setup.directory.path().to_owned(), setup.path(), setup.directory.path().join("none")] {
         for command in ["export", "set-aside"] {
-            let done = nightjar(&["store", command, "--data", folder.to_str().unwrap()]);
-            assert_eq!(done.status.code(), Some(1), "{done:?}");
-            assert!(String::from_utf8_lossy(&done.stderr).contains(folder.to_str().unwrap()), "{done:?}");
+            let output = nightjar(&["store", command, "--data", directory.to_str().unwrap()]);
+            assert_eq!(output.status.code(), Some(1), "{output:?}");
+            assert!(String::from_utf8_lossy(&output.stderr).contains(directory.to_str().unwrap()), "{output:?}");
         }
     }
     assert!(setup.path().exists());
@@ -157,7 +157,7 @@ fn the_short_flags_of_mosquitto_are_accepted() {
     let setup = Setup::file("[store]\nshards = 4\n[listeners.public]\naddress = \"0.0.0.0:2883\"\n");
     let effective = |flags: &str| {
         let arguments = format!("check-config --effective -c nightjar.toml {flags}");
-        String::from_utf8(piped(setup.folder.path(), &arguments, b"").stdout).unwrap()
+        String::from_utf8(run_with_input(setup.directory.path(), &arguments, b"").stdout).unwrap()
     };
     let config = effective("-p 1884 -p 1885 -v");
     for expected in ["shards = 4 # ", "\"127.0.0.1:1884\"", "\"127.0.0.1:1885\"", "level = \"debug\""] {
@@ -173,7 +173,8 @@ fn mosquitto_habits_get_a_one_line_hint_without_the_password() {
     let setup = Setup::without_file();
     let refused = |arguments: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-        let output = command.args(arguments.split(' ')).env_clear().current_dir(setup.folder.path()).output().unwrap();
+        let output =
+            command.args(arguments.split(' ')).env_clear().current_dir(setup.directory.path()).output().unwrap();
         assert!(output.status.code() == Some(2) && output.stdout.is_empty(), "{arguments}: {output:?}");
         String::from_utf8(output.stderr).unwrap()
     };
@@ -196,7 +197,7 @@ fn mosquitto_habits_get_a_one_line_hint_without_the_password() {
         assert!(hint.contains(expected) && hint.lines().count() == 1, "{arguments}: {hint}");
         assert!(!hint.contains("hunter2"), "{arguments}: {hint}");
     }
-    assert!(super::names_in(setup.folder.path()).is_empty());
+    assert!(super::names_in(setup.directory.path()).is_empty());
     // Misspellings still get the parser's suggestions.
     assert!(refused("passwd remov users ann").contains("'remove'"));
     assert!(refused("passwd add users ann --stdn").contains("'--stdin'"));
@@ -205,9 +206,9 @@ fn mosquitto_habits_get_a_one_line_hint_without_the_password() {
 #[test]
 fn certificates_and_passwords_can_be_piped() {
     let setup = Setup::without_file();
-    let run = |arguments: &str, input: &[u8]| piped(setup.folder.path(), arguments, input).stdout;
+    let run = |arguments: &str, input: &[u8]| run_with_input(setup.directory.path(), arguments, input).stdout;
     run("cert dev tls", b"");
-    let shown = run("cert show -", &fs::read(setup.folder.path().join("tls/server.crt")).unwrap());
+    let shown = run("cert show -", &fs::read(setup.directory.path().join("tls/server.crt")).unwrap());
     assert!(shown.starts_with(b"subject: "));
     run("passwd add users ann --password-file -", b"secret\n");
     run("passwd check users ann --stdin", b"secret\n");
@@ -216,9 +217,9 @@ fn certificates_and_passwords_can_be_piped() {
 #[test]
 fn a_certificate_can_be_read_from_a_socket() {
     let setup = Setup::without_file();
-    piped(setup.folder.path(), "cert dev tls", b"");
+    run_with_input(setup.directory.path(), "cert dev tls", b"");
     let (mut ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
-    ours.write_all(&fs::read(setup.folder.path().join("tls/server.crt")).unwrap()).unwrap();
+    ours.write_all(&fs::read(setup.directory.path().join("tls/server.crt")).unwrap()).unwrap();
     drop(ours);
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     let shown = command.args(["cert", "show", "-"]).stdin(std::os::fd::OwnedFd::from(theirs)).output().unwrap();
@@ -229,7 +230,7 @@ fn a_certificate_can_be_read_from_a_socket() {
 fn passwd_says_that_a_reload_is_needed() {
     let setup = Setup::without_file();
     for arguments in ["passwd add users ann --stdin", "passwd change users ann --stdin", "passwd remove users ann"] {
-        let output = piped(setup.folder.path(), arguments, b"secret\n");
+        let output = run_with_input(setup.directory.path(), arguments, b"secret\n");
         assert!(output.stdout.is_empty(), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains("nightjar ctl reload"), "{output:?}");
     }
@@ -258,21 +259,23 @@ fn version_and_help_are_complete() {
 }
 
 #[test]
-fn the_journal_of_systemd_is_told_the_priority_of_each_line() {
+fn log_lines_have_a_priority_prefix_only_for_the_systemd_journal() {
     use std::io::{BufRead as _, BufReader};
     use std::os::fd::OwnedFd;
     use std::os::unix::{fs::MetadataExt as _, net::UnixStream};
 
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let (ours, theirs) = UnixStream::pair().unwrap();
     let theirs = std::fs::File::from(OwnedFd::from(theirs));
-    let found = theirs.metadata().unwrap();
+    let metadata = theirs.metadata().unwrap();
     let start = |stream: String, log: std::process::Stdio| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-        command.args(["serve", "--listen", "127.0.0.1:0", "--set", "admin.address=off", "--data"]).arg(folder.path());
+        command
+            .args(["serve", "--listen", "127.0.0.1:0", "--set", "admin.address=off", "--data"])
+            .arg(directory.path());
         command.env_clear().env("JOURNAL_STREAM", stream).stderr(log).spawn().unwrap()
     };
-    let mut broker = start(format!("{}:{}", found.dev(), found.ino()), theirs.into());
+    let mut broker = start(format!("{}:{}", metadata.dev(), metadata.ino()), theirs.into());
     let first = BufReader::new(ours).lines().next().unwrap().unwrap();
     broker.kill().unwrap();
     broker.wait().unwrap();

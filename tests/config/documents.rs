@@ -1,4 +1,4 @@
-//! The documents that anybody meets first say what is there.
+//! Checks that the README, the manual and generated files are consistent with the repository.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ fn manifests() -> Vec<PathBuf> {
 #[test]
 fn every_dependency_is_documented() {
     let reasons = fs::read_to_string(root().join("docs/dev/dependencies.md")).unwrap();
-    let mut seen = 0;
+    let mut checked = 0;
     for manifest in manifests() {
         let text = fs::read_to_string(&manifest).unwrap();
         let mut table = "";
@@ -30,23 +30,23 @@ fn every_dependency_is_documented() {
                 && let Some((name, _)) = line.split_once('=')
             {
                 let name = name.trim().trim_end_matches(".workspace");
-                seen += 1;
-                let accounted = name.starts_with("nightjar-") || reasons.contains(&format!("`{name}`"));
-                assert!(accounted, "{name} of {} has no line in docs/dev/dependencies.md", manifest.display());
+                checked += 1;
+                let is_documented = name.starts_with("nightjar-") || reasons.contains(&format!("`{name}`"));
+                assert!(is_documented, "{name} of {} has no line in docs/dev/dependencies.md", manifest.display());
             }
         }
     }
-    assert!(seen > 20, "the manifests were not read: {seen}");
+    assert!(checked > 20, "the manifests were not read: {checked}");
 }
 
 /// The anchor of a heading.
 fn anchor(heading: &str) -> String {
-    let kept = |character: &char| character.is_alphanumeric() || matches!(character, ' ' | '-' | '_');
+    let is_kept = |character: &char| character.is_alphanumeric() || matches!(character, ' ' | '-' | '_');
     heading
         .trim()
         .to_lowercase()
         .chars()
-        .filter(kept)
+        .filter(is_kept)
         .map(|character| if character == ' ' { '-' } else { character })
         .collect()
 }
@@ -56,9 +56,9 @@ fn assert_resolves(page: &Path, target: &str) {
     let path = if file.is_empty() { page.to_owned() } else { page.parent().unwrap().join(file) };
     assert!(path.exists(), "{} points to {target}", page.display());
     let Some(heading) = heading else { return };
-    let there = fs::read_to_string(&path).unwrap();
-    let mut headings = there.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#'));
-    assert!(headings.any(|one| anchor(one) == heading), "{} points to {target}", page.display());
+    let text = fs::read_to_string(&path).unwrap();
+    let mut headings = text.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#'));
+    assert!(headings.any(|candidate| anchor(candidate) == heading), "{} points to {target}", page.display());
 }
 
 /// `tests/deploy/metrics.rs` checks the link of each alert.
@@ -100,33 +100,34 @@ fn the_table_of_contents_lists_every_page() {
 
 #[test]
 fn links_in_the_manual_are_valid() {
-    let folders = ["docs", "docs/dev"].into_iter().flat_map(|folder| fs::read_dir(root().join(folder)).unwrap());
-    let docs = folders.map(|entry| entry.unwrap().path());
+    let directories =
+        ["docs", "docs/dev"].into_iter().flat_map(|directory| fs::read_dir(root().join(directory)).unwrap());
+    let docs = directories.map(|entry| entry.unwrap().path());
     let top = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(|name| root().join(name));
-    let mut seen = 0;
-    for page in docs.filter(|path| path.extension().is_some_and(|of| of == "md")).chain(top) {
+    let mut checked = 0;
+    for page in docs.filter(|path| path.extension().is_some_and(|extension| extension == "md")).chain(top) {
         let text = fs::read_to_string(&page).unwrap();
         for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             if target.starts_with("https://") {
                 continue;
             }
-            seen += 1;
+            checked += 1;
             assert_resolves(&page, target);
         }
     }
-    assert!(seen > 100, "{seen}");
+    assert!(checked > 100, "{checked}");
 }
 
 #[test]
 fn the_generated_cluster_protocol_is_up_to_date() {
     let file = fs::read(root().join("proto/nightjar/cluster/v1/cluster.proto")).unwrap();
     let code = fs::read_to_string(root().join("src/cluster/src/rpc/proto.rs")).unwrap();
-    let mark = format!("// cluster.proto: {:016x}\n", nightjar_base::fnv1a(&file));
-    assert!(code.starts_with(&mark), "cluster.proto has changed: run `make proto`");
+    let header = format!("// cluster.proto: {:016x}\n", nightjar_base::fnv1a(&file));
+    assert!(code.starts_with(&header), "cluster.proto has changed: run `make proto`");
 }
 
 #[test]
-fn the_figures_of_the_readme_are_those_of_the_measurements() {
+fn readme_figures_match_the_performance_page() {
     let read = |page| fs::read_to_string(root().join(page)).unwrap();
     let (readme, measurements) = (read("README.md"), read("docs/performance.md"));
     let section = readme.split("\n## ").find(|section| section.starts_with("Figures")).unwrap();

@@ -1,4 +1,4 @@
-//! The examples of the manual, as they stand there: each configuration has no mistake, and each command is known.
+//! Checks that every example configuration in the manual is valid and that every example command exists.
 
 use super::Setup;
 use nightjar::config::internal::Config;
@@ -6,41 +6,46 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// The folders of the files in the examples.
-const FOLDERS: [&str; 2] = ["/etc/nightjar", "/run/secrets"];
+/// The directories that the examples refer to.
+const EXAMPLE_DIRECTORIES: [&str; 2] = ["/etc/nightjar", "/run/secrets"];
 
-/// The README and every page, with its name.
+/// The path and text of the README and of every page of the manual.
 fn pages() -> Vec<(String, String)> {
     let root = Path::new(".");
-    let folders = ["docs", "docs/dev"].into_iter().flat_map(|folder| fs::read_dir(root.join(folder)).unwrap());
-    let docs = folders.map(|entry| entry.unwrap().path());
-    let pages = docs.filter(|path| path.extension().is_some_and(|of| of == "md")).chain([root.join("README.md")]);
+    let directories =
+        ["docs", "docs/dev"].into_iter().flat_map(|directory| fs::read_dir(root.join(directory)).unwrap());
+    let docs = directories.map(|entry| entry.unwrap().path());
+    let pages =
+        docs.filter(|path| path.extension().is_some_and(|extension| extension == "md")).chain([root.join("README.md")]);
     pages.map(|path| (path.display().to_string(), fs::read_to_string(path).unwrap())).collect()
 }
 
-/// The blocks of a page in one language.
+/// The page's fenced code blocks in the given language.
 fn blocks<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
     let opening = format!("```{language}\n");
     page.split(&*opening).skip(1).filter_map(|rest| rest.split_once("```")).map(|(block, _)| block).collect()
 }
 
-/// The program, with the authorities in `folder` in place of the system's.
-fn nightjar(folder: &Path, arguments: &[&str]) -> Output {
+/// Runs `nightjar` in `directory`, trusting the CA in that directory instead of the system's CAs.
+fn nightjar(directory: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
-    command.current_dir(folder);
-    command.args(arguments).env_clear().env("SSL_CERT_FILE", folder.join("tls/ca.crt")).output().unwrap()
+    command.current_dir(directory);
+    command.args(arguments).env_clear().env("SSL_CERT_FILE", directory.join("tls/ca.crt")).output().unwrap()
 }
 
-/// Makes the files in `folder` that the examples use: certificates and keys, password files, secrets.
-fn make_files(folder: &Path, page: &str) {
-    let tls = folder.join("tls");
-    let made = nightjar(folder, &["cert", "dev", tls.to_str().unwrap()]);
-    assert!(made.status.success(), "{made:?}");
-    fs::create_dir(folder.join("conf.d")).unwrap();
-    let named = FOLDERS.iter().chain(&["."]).flat_map(|at| page.split(&format!("\"{at}/")).skip(1).collect::<Vec<_>>());
+/// Creates the files that the page's examples use: certificates, keys, password files and secrets.
+fn create_files(directory: &Path, page: &str) {
+    let tls = directory.join("tls");
+    let output = nightjar(directory, &["cert", "dev", tls.to_str().unwrap()]);
+    assert!(output.status.success(), "{output:?}");
+    fs::create_dir(directory.join("conf.d")).unwrap();
+    let named = EXAMPLE_DIRECTORIES
+        .iter()
+        .chain(&["."])
+        .flat_map(|prefix| page.split(&format!("\"{prefix}/")).skip(1).collect::<Vec<_>>());
     let names = named.filter_map(|rest| rest.split('"').next());
     for name in names.filter(|name| !name.starts_with("tls/") && !name.contains('*') && !name.ends_with("data")) {
-        let made = match name {
+        let contents = match name {
             _ if name.ends_with("key") => fs::read(tls.join("server.key")).unwrap(),
             _ if name.ends_with("ca.crt") || name.ends_with("ca.pem") => fs::read(tls.join("ca.crt")).unwrap(),
             _ if [".crt", ".pem", "certificate"].iter().any(|end| name.ends_with(end)) => {
@@ -50,45 +55,49 @@ fn make_files(folder: &Path, page: &str) {
             "jwks.json" => br#"{"keys": [{"kty": "oct", "k": "YSBzZWNyZXQgb2Ygc29tZSBsZW5ndGg"}]}"#.to_vec(),
             _ => super::cluster_secret::SECRET.into(),
         };
-        fs::write(folder.join(name), made).unwrap();
+        fs::write(directory.join(name), contents).unwrap();
     }
 }
 
 #[test]
 fn every_example_is_a_valid_configuration() {
-    let mut seen = 0;
+    let mut count = 0;
     for (name, page) in pages() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let examples = blocks(&page, "toml");
         if !examples.is_empty() {
-            make_files(folder.path(), &page);
+            create_files(directory.path(), &page);
         }
         for example in examples {
-            seen += 1;
-            let here = folder.path().to_str().unwrap();
-            let setup = Setup::file(&FOLDERS.iter().fold(example.to_owned(), |text, at| text.replace(at, here)));
-            let checked = nightjar(folder.path(), &["check-config", "--config", setup.path().to_str().unwrap()]);
+            count += 1;
+            let directory_path = directory.path().to_str().unwrap();
+            let setup = Setup::file(
+                &EXAMPLE_DIRECTORIES
+                    .iter()
+                    .fold(example.to_owned(), |text, prefix| text.replace(prefix, directory_path)),
+            );
+            let checked = nightjar(directory.path(), &["check-config", "--config", setup.path().to_str().unwrap()]);
             let reported = String::from_utf8_lossy(&checked.stderr);
             assert_eq!(checked.status.code(), Some(0), "{name}\n{example}\n{reported}");
         }
     }
-    assert!(seen > 20, "{seen}");
+    assert!(count > 20, "{count}");
 }
 
-/// The words of a shell line without quotes; none for a comment.
+/// Splits a shell line into words, removing quotes and comments.
 fn words(line: &str) -> Vec<String> {
-    let (mut words, mut quote, mut within) = (Vec::new(), None, false);
+    let (mut words, mut quote, mut in_word) = (Vec::new(), None, false);
     for character in line.trim().trim_start_matches("$ ").chars() {
         if quote.is_none() && character.is_whitespace() {
-            within = false;
+            in_word = false;
             continue;
         }
-        if character == '#' && !within {
+        if character == '#' && !in_word {
             break;
         }
-        if !within {
+        if !in_word {
             words.push(String::new());
-            within = true;
+            in_word = true;
         }
         match (character, quote) {
             ('\'' | '"', None) => quote = Some(character),
@@ -101,28 +110,29 @@ fn words(line: &str) -> Vec<String> {
 
 #[test]
 fn every_command_in_the_manual_exists() {
-    let mut seen = 0;
+    let mut count = 0;
     for (name, page) in pages() {
         let page = page.replace("\\\n", " ");
         for line in blocks(&page, "sh").into_iter().chain(blocks(&page, "console")).flat_map(str::lines) {
             let words = words(line);
-            // Commands such as `docker exec nightjar …` are not ours.
-            let user = if words.first().is_some_and(|word| word == "sudo") { 1 } else { 0 };
-            let user = user + if words.get(user).is_some_and(|word| word == "-u") { 2 } else { 0 };
-            let is_ours = |word: &String| matches!(&**word, "nightjar" | "target/release/nightjar");
-            if !words.get(user).is_some_and(is_ours) {
+            // Check only lines that run `nightjar` directly or through `sudo`, not `docker exec nightjar …`.
+            let program_index = if words.first().is_some_and(|word| word == "sudo") { 1 } else { 0 };
+            let program_index =
+                program_index + if words.get(program_index).is_some_and(|word| word == "-u") { 2 } else { 0 };
+            let is_nightjar = |word: &String| matches!(&**word, "nightjar" | "target/release/nightjar");
+            if !words.get(program_index).is_some_and(is_nightjar) {
                 continue;
             }
-            // The rest of the shell line does not belong to the program.
-            let ends = |word: &String| matches!(&**word, "&" | "&&" | "|" | ";") || word.starts_with('>');
-            let arguments = words[user + 1..].iter().take_while(|word| !ends(word)).map(String::as_str);
+            // The arguments end at a shell operator or redirection.
+            let is_operator = |word: &String| matches!(&**word, "&" | "&&" | "|" | ";") || word.starts_with('>');
+            let arguments = words[program_index + 1..].iter().take_while(|word| !is_operator(word)).map(String::as_str);
             let arguments: Vec<&str> = arguments.chain(["--help"]).collect();
             let reported = nightjar(Path::new("/"), &arguments);
             assert!(reported.status.success(), "{name}: {line}\n{}", String::from_utf8_lossy(&reported.stderr));
-            seen += 1;
+            count += 1;
         }
     }
-    assert!(seen > 40, "{seen}");
+    assert!(count > 40, "{count}");
 }
 
 #[test]

@@ -15,7 +15,7 @@ const BCRYPT: &str = "$2b$06$abcdefghijklmnopqrstuuxLa0AkDDSrQ9VwNnETzOsObiucpMY
 
 fn setup(options: &str, acl: Option<&str>) -> Import {
     let acl_option = acl.map_or("", |_| "auth_opt_files_acl_path {folder}/acl\n");
-    let import = Import::of(&format!(
+    let import = Import::new(&format!(
         "listener 1883 127.0.0.1\nallow_anonymous true\nauth_plugin /x/go-auth.so\nauth_opt_backends files\n\
          auth_opt_files_password_path {{folder}}/pw\n{acl_option}{options}\n"
     ));
@@ -34,7 +34,7 @@ fn rights(import: &Import, user: &str) -> Rights {
 #[test]
 fn only_hashes_of_the_configured_hasher_are_imported() {
     for (options, expected) in [
-        // Password files also try a salt as UTF-8.
+        // Verification also tries the salt as UTF-8, so dan's hash works too.
         ("", &["ann", "bob", "dan"][..]),
         ("auth_opt_hasher pbkdf2\nauth_opt_files_hasher bcrypt", &["cid"]),
         ("auth_opt_hasher_salt_encoding utf-8", &["dan"]),

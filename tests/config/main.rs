@@ -1,4 +1,5 @@
-//! The configuration as an operator meets it: files, variables, flags, the messages, the exit codes, the manual.
+//! Tests of the configuration from an operator's view: files, environment variables, flags, error messages, exit codes
+//! and the manual.
 #![allow(clippy::unwrap_used)]
 
 mod cert;
@@ -22,22 +23,22 @@ use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;
 
-/// A folder with one config file in it.
+/// Configuration sources for a test, with a temporary directory for the config file.
 struct Setup {
-    folder: TempDir,
+    directory: TempDir,
     sources: Sources,
 }
 
 impl Setup {
     fn file(text: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("nightjar.toml");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("nightjar.toml");
         fs::write(&file, text).unwrap();
-        Self { folder, sources: Sources { file: Some(file), ..Sources::default() } }
+        Self { directory, sources: Sources { file: Some(file), ..Sources::default() } }
     }
 
     fn without_file() -> Self {
-        Self { folder: tempfile::tempdir().unwrap(), sources: Sources::default() }
+        Self { directory: tempfile::tempdir().unwrap(), sources: Sources::default() }
     }
 
     fn variable(mut self, name: &str, value: &str) -> Self {
@@ -61,7 +62,7 @@ impl Setup {
     }
 
     fn path(&self) -> PathBuf {
-        self.folder.path().join("nightjar.toml")
+        self.directory.path().join("nightjar.toml")
     }
 
     fn load(&self) -> Result<Loaded, ConfigErrors> {
@@ -69,13 +70,13 @@ impl Setup {
     }
 
     fn config(&self) -> Config {
-        self.load().unwrap_or_else(|mistakes| panic!("{mistakes}")).config
+        self.load().unwrap_or_else(|errors| panic!("{errors}")).config
     }
 
-    /// All mistakes as lines, without the file's path.
-    fn mistakes(&self) -> Vec<String> {
-        let mistakes = self.load().expect_err("there are mistakes").to_string();
-        mistakes.lines().map(|line| line.replace(&format!("{}:", self.path().display()), "FILE:")).collect()
+    /// The configuration errors, one per line, with the file's path replaced by `FILE`.
+    fn errors(&self) -> Vec<String> {
+        let errors = self.load().expect_err("the configuration is invalid").to_string();
+        errors.lines().map(|line| line.replace(&format!("{}:", self.path().display()), "FILE:")).collect()
     }
 }
 
@@ -90,7 +91,7 @@ fn the_example_file_names_every_key_with_its_default() {
     let path = "deploy/nightjar.toml";
     assert_eq!(fs::read_to_string(path).unwrap(), Config::example(), "run `make config-docs`");
     let sources = Sources { file: Some(path.into()), ..Sources::default() };
-    let loaded = Config::load(&sources).unwrap_or_else(|mistakes| panic!("{mistakes}"));
+    let loaded = Config::load(&sources).unwrap_or_else(|errors| panic!("{errors}"));
     assert_eq!(loaded.config, Config::default());
     // Every line of the effective configuration comes from the file, so no key is missing in it.
     assert!(!loaded.effective().contains("# default"), "{}", loaded.effective());
@@ -115,9 +116,9 @@ fn the_effective_configuration_can_be_loaded_again() {
     assert_eq!(again, loaded.config);
 }
 
-/// What is in a folder, by name.
-fn names_in(folder: &std::path::Path) -> Vec<String> {
-    let names = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+/// The sorted names of a directory's entries.
+fn names_in(directory: &std::path::Path) -> Vec<String> {
+    let names = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<String> = names.collect();
     names.sort();
     names

@@ -1,16 +1,17 @@
-//! Every mistake is reported with its place and key, the expected value, and a similar key if there is one.
+//! Every configuration error is reported with its location, its key, the expected value, and a similar key if there is
+//! one.
 
 use super::Setup;
 
 #[test]
-fn all_mistakes_are_reported_in_file_order() {
+fn all_errors_are_reported_in_file_order() {
     let setup = Setup::file(
         "[node]\ndata = 5\n\n[store]\nshard = 4\nshards = 0\n[mqtt]\nmax_qos = 3\n[log]\nformat = \"xml\"\n",
     )
     .variable("NIGHTJAR_LOG__LEVLE", "debug")
     .set("limits.half_open=many");
     assert_eq!(
-        setup.mistakes(),
+        setup.errors(),
         [
             "FILE:2: node.data: expected a path, found 5",
             "FILE:5: store.shard: no such setting; did you mean store.shards?",
@@ -25,7 +26,7 @@ fn all_mistakes_are_reported_in_file_order() {
 
 #[test]
 fn an_invalid_value_is_reported_with_the_expected_one() {
-    for (file, told) in [
+    for (file, expected) in [
         ("[store]\nshards = \"16\"", "store.shards: expected an integer from 1 to 1024, found \"16\""),
         ("[store]\nshards = 16.5", "store.shards: expected an integer from 1 to 1024, found 16.5"),
         ("[mqtt]\ntopic_policies = ['a retain', 'b retian']", "found the entry \"b retian\""),
@@ -43,15 +44,15 @@ fn an_invalid_value_is_reported_with_the_expected_one() {
         ("[listeners.a]\naddress = \"127.0.0.1:65536\"", "expected an IP address and a port"),
         ("[listeners.a]\nstrict = true", "listeners.a.address: missing: expected an IP address and a port"),
     ] {
-        let mistakes = Setup::file(file).mistakes();
-        assert_eq!(mistakes.len(), 1, "{file}: {mistakes:?}");
-        assert!(mistakes[0].contains(told), "{file}: {mistakes:?}");
+        let errors = Setup::file(file).errors();
+        assert_eq!(errors.len(), 1, "{file}: {errors:?}");
+        assert!(errors[0].contains(expected), "{file}: {errors:?}");
     }
 }
 
 #[test]
 fn an_unknown_key_is_reported_with_a_similar_one() {
-    for (file, told) in [
+    for (file, expected) in [
         ("[stroe]\nshards = 1", "FILE:2: stroe.shards: no such setting; did you mean store.shards?"),
         ("[Store]\nshards = 1", "FILE:2: Store.shards: no such setting; did you mean store.shards?"),
         ("shards = 1", "FILE:1: shards: no such setting; did you mean store.shards?"),
@@ -92,49 +93,49 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
             "FILE:2: listeners.Main.strict: the name of a listener may contain only lower-case letters",
         ),
     ] {
-        let mistakes = Setup::file(file).mistakes();
-        assert!(mistakes[0].starts_with(told), "{file}: {mistakes:?}");
+        let errors = Setup::file(file).errors();
+        assert!(errors[0].starts_with(expected), "{file}: {errors:?}");
     }
-    let mistakes = Setup::without_file().variable("NIGHTJAR_DATA", "/tmp").mistakes();
-    assert_eq!(mistakes, ["environment NIGHTJAR_DATA: data: no such setting; did you mean node.data?"]);
-    let mistakes = Setup::without_file().variable("NIGHTJAR_STORE", "/tmp").mistakes();
-    assert_eq!(mistakes, ["environment NIGHTJAR_STORE: store: expected a table of settings, found a string"]);
-    let mistakes = Setup::without_file().set("store.shards").mistakes();
-    assert_eq!(mistakes, ["--set: expected KEY=VALUE, such as store.shards=16, found no \"=\""]);
+    let errors = Setup::without_file().variable("NIGHTJAR_DATA", "/tmp").errors();
+    assert_eq!(errors, ["environment NIGHTJAR_DATA: data: no such setting; did you mean node.data?"]);
+    let errors = Setup::without_file().variable("NIGHTJAR_STORE", "/tmp").errors();
+    assert_eq!(errors, ["environment NIGHTJAR_STORE: store: expected a table of settings, found a string"]);
+    let errors = Setup::without_file().set("store.shards").errors();
+    assert_eq!(errors, ["--set: expected KEY=VALUE, such as store.shards=16, found no \"=\""]);
 }
 
 #[test]
 fn incompatible_settings_are_refused() {
-    let limits = Setup::without_file().set("limits.outbox_max=1KiB").mistakes();
+    let limits = Setup::without_file().set("limits.outbox_max=1KiB").errors();
     assert_eq!(limits, ["--set: limits.outbox_high: expected at most the value of limits.outbox_max"]);
-    let store = Setup::file("[store]\njournal_budget = \"1MiB\"").mistakes();
+    let store = Setup::file("[store]\njournal_budget = \"1MiB\"").errors();
     assert_eq!(store, ["FILE:2: store.journal_budget: expected at least four times store.segment_size"]);
     let listeners = "[listeners.a]\naddress = \"127.0.0.1:1883\"\n[listeners.b]\naddress = \"127.0.0.1:1883\"";
-    let listeners = Setup::file(listeners).mistakes();
+    let listeners = Setup::file(listeners).errors();
     assert_eq!(listeners, ["FILE:4: listeners.b.address: 127.0.0.1:1883 is already used by listeners.a"]);
     let list = "[[listeners]]\naddress = \"127.0.0.1:1883\"\n[[listeners]]\naddress = \"127.0.0.1:1883\"";
     assert_eq!(
-        Setup::file(list).mistakes(),
+        Setup::file(list).errors(),
         ["FILE:4: listeners.2.address: 127.0.0.1:1883 is already used by listeners.1"]
     );
-    // Each of these gets its own port.
+    // Listeners on port 0 do not conflict, because each gets its own port.
     Setup::without_file().listen("127.0.0.1:0").listen("127.0.0.1:0").config();
 }
 
 #[test]
 fn a_public_anonymous_listener_needs_an_explicit_setting() {
     for address in ["0.0.0.0:1883", "[::]:1883", "192.168.1.10:1883", "[::ffff:127.0.0.1]:1883"] {
-        let mistakes = Setup::without_file().listen(address).mistakes();
-        assert_eq!(mistakes.len(), 1);
-        assert!(mistakes[0].contains("there is no authentication"), "{mistakes:?}");
-        assert!(mistakes[0].contains("--anonymous"), "{mistakes:?}");
+        let errors = Setup::without_file().listen(address).errors();
+        assert_eq!(errors.len(), 1);
+        assert!(errors[0].contains("there is no authentication"), "{errors:?}");
+        assert!(errors[0].contains("--anonymous"), "{errors:?}");
     }
 }
 
 #[test]
-fn control_characters_in_mistakes_are_escaped() {
+fn control_characters_in_errors_are_escaped() {
     let setup = Setup::file("[store]\n\"sh\\u001b[2Jards\" = 1\ndurability = \"\\u001b]0;owned\\u0007\"\n");
-    for line in setup.mistakes() {
+    for line in setup.errors() {
         assert!(!line.chars().any(char::is_control), "{line:?}");
     }
 }
@@ -158,7 +159,7 @@ fn an_invalid_value_is_not_also_reported_as_missing() {
         (public, "jwt_secret = 'short'", "jwt_secret"),
         (public, "jwt_secret_file = 5", "jwt_secret_file"),
     ] {
-        let errors = Setup::file(&format!("{table}\n{settings}")).mistakes();
+        let errors = Setup::file(&format!("{table}\n{settings}")).errors();
         assert!(errors.len() == 1 && errors[0].contains(&format!(".{key}: expected")), "{settings}: {errors:?}");
     }
 }
@@ -171,7 +172,7 @@ fn a_mosquitto_conf_points_to_the_importer() {
         ("[auth]\npassword_file '/etc/passwords'\n", false),
         ("password_file = /etc/passwords\n", false),
     ] {
-        let errors = Setup::file(file).mistakes();
+        let errors = Setup::file(file).errors();
         assert_eq!(errors.len(), 1, "{errors:?}");
         assert_eq!(errors[0].contains("nightjar import mosquitto --conf"), is_mosquitto, "{errors:?}");
     }
@@ -188,12 +189,12 @@ fn a_mosquitto_option_points_to_the_setting_and_the_importer() {
         ("bridges.hub.remote_username", "bridges.NAME.username"),
     ] {
         let line = format!("{key}=1");
-        for errors in [Setup::file(&line).mistakes(), Setup::without_file().set(&line).mistakes()] {
+        for errors in [Setup::file(&line).errors(), Setup::without_file().set(&line).errors()] {
             assert!(errors[0].contains(&format!("use {setting} (`nightjar import mosquitto`")), "{errors:?}");
         }
     }
     for line in ["admin.port=1", "cluster.certfile=a", "bridges.hub.port=1"] {
-        let errors = Setup::without_file().set(line).mistakes();
+        let errors = Setup::without_file().set(line).errors();
         assert!(!errors[0].contains("listeners"), "{errors:?}");
     }
 }
@@ -201,7 +202,7 @@ fn a_mosquitto_option_points_to_the_setting_and_the_importer() {
 #[test]
 fn a_nonexistent_setting_is_never_suggested() {
     for line in ["listener.main.port=1", "listener.main.host=a", "bridge.hub.port=1"] {
-        let errors = Setup::without_file().set(line).mistakes();
+        let errors = Setup::without_file().set(line).errors();
         assert!(!errors[0].contains("did you mean"), "{errors:?}");
     }
 }

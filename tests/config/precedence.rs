@@ -1,4 +1,4 @@
-//! Who wins, and where a value came from.
+//! The precedence of configuration sources, and the reported origin of each value.
 
 use super::Setup;
 use nightjar::config::{Anonymous, Durability, Overflow};
@@ -87,7 +87,7 @@ fn listen_flags_replace_all_listeners() {
     let config = Setup::file(file).listen("127.0.0.1:0").listen("[::1]:1884").config();
     let addresses: Vec<_> = config.listeners.iter().map(|listener| listener.address.to_string()).collect();
     assert_eq!(addresses, ["127.0.0.1:0", "[::1]:1884"]);
-    // A setting can still be changed with them.
+    // `--set` still applies to a listener that `--listen` defines.
     let config = Setup::without_file().listen("127.0.0.1:0").set("listeners.main.strict=true").config();
     assert!(config.listeners[0].strict);
 }
@@ -103,13 +103,14 @@ fn the_anonymous_flag_applies_to_every_listener() {
 }
 
 #[test]
-fn a_loopback_listener_needs_no_names_of_this_machine() {
-    let open = |line: &str| Setup::file(&format!("[listeners.a]\n{line}")).config().listeners[0].anonymous_clients;
-    assert_eq!(open("address = \"127.0.0.1:5\""), Anonymous::Local);
-    assert_eq!(open("address = \"[::1]:5\""), Anonymous::Local);
-    assert_eq!(open("address = \"0.0.0.0:5\"\nanonymous = \"local\""), Anonymous::Local);
-    assert_eq!(open("address = \"127.0.0.1:5\"\nanonymous = true"), Anonymous::All);
-    assert_eq!(open("address = \"127.0.0.1:5\"\nanonymous = false"), Anonymous::No);
+fn a_loopback_listener_allows_local_anonymous_clients_by_default() {
+    let anonymous_clients =
+        |line: &str| Setup::file(&format!("[listeners.a]\n{line}")).config().listeners[0].anonymous_clients;
+    assert_eq!(anonymous_clients("address = \"127.0.0.1:5\""), Anonymous::Local);
+    assert_eq!(anonymous_clients("address = \"[::1]:5\""), Anonymous::Local);
+    assert_eq!(anonymous_clients("address = \"0.0.0.0:5\"\nanonymous = \"local\""), Anonymous::Local);
+    assert_eq!(anonymous_clients("address = \"127.0.0.1:5\"\nanonymous = true"), Anonymous::All);
+    assert_eq!(anonymous_clients("address = \"127.0.0.1:5\"\nanonymous = false"), Anonymous::No);
 }
 
 #[test]
@@ -144,7 +145,8 @@ fn listeners_can_be_a_list() {
     let file = "[[listeners]]\naddress = \"127.0.0.1:1\"\n[[listeners]]\naddress = \"0.0.0.0:2\"\nanonymous = true";
     let setup = || Setup::file(file).variable("NIGHTJAR_LISTENERS__1__STRICT", "true");
     let config = setup().config();
-    let listeners: Vec<_> = config.listeners.iter().map(|one| (&*one.name, port(one), one.strict)).collect();
+    let listeners: Vec<_> =
+        config.listeners.iter().map(|listener| (&*listener.name, port(listener), listener.strict)).collect();
     assert_eq!(listeners, [("1", 1, true), ("2", 2, false)]);
     assert_eq!(Setup::file(&setup().load().unwrap().effective()).config(), config);
 }

@@ -51,10 +51,10 @@ fn tokens_are_trimmed_and_keys_keep_their_whitespace_with_a_warning() {
     assert_eq!(config.admin.token.unwrap().reveal(), "0123456789abcdef");
     assert_eq!(config.admin.read_token.unwrap().reveal(), "fedcba9876543210");
     assert_eq!(config.auth.jwt_secret.unwrap().reveal(), "0123456789abcdef ");
-    let (code, text) = run(setup.folder.path(), "nightjar check-config --config nightjar.toml >&2");
+    let (code, text) = run(setup.directory.path(), "nightjar check-config --config nightjar.toml >&2");
     assert!(code == 0 && text.contains("auth.jwt_secret ends with whitespace"), "{text}");
     fs::write(&file, "# the token\n0123456789abcdef\n").unwrap();
-    assert!(setup.mistakes()[0].contains("several lines"));
+    assert!(setup.errors()[0].contains("several lines"));
 }
 
 #[test]
