@@ -128,7 +128,7 @@ fn a_change_of_a_bridge_records_the_old_values_and_reports_the_new_address() {
     let (admin, remote) = (AdminClient::open(&[]), crate::support::Broker::start());
     let old = format!("mqtt://127.0.0.1:{}", remote.port());
     ok(admin.send("PUT", "/api/v1/bridges/hub", &json!({"address": old, "topics": ["sensors/# out 1"]})));
-    wait_until("it connects", WAIT_TIMEOUT, || admin.get("/api/v1/bridges/hub").json()["state"] == "connected");
+    wait_until("the bridge connects", WAIT_TIMEOUT, || admin.get("/api/v1/bridges/hub").json()["state"] == "connected");
     let typos = json!({"address": "mqtt://127.0.0.1:1", "topics": ["sensor/# out 1"]});
     assert_eq!(ok(admin.send("PATCH", "/api/v1/bridges/hub", &typos)).json()["address"], typos["address"]);
     let detail = admin.audit().pop().unwrap()["detail"].as_str().unwrap().to_owned();

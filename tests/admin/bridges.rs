@@ -65,7 +65,9 @@ fn a_bridge_is_added_listed_paused_and_removed() {
     assert!(shown["speaks"].as_str().unwrap().contains('5'), "{shown}");
     admin.broker.v5("near").publish("up/1", "hello", 1);
     assert_eq!(remote_client.expect_payload("hello").topic, "plant/up/1");
-    wait_until("it is acknowledged", WAIT_TIMEOUT, || admin.get("/api/v1/bridges/hub").json()["acknowledged"] == 1);
+    wait_until("the message is acknowledged", WAIT_TIMEOUT, || {
+        admin.get("/api/v1/bridges/hub").json()["acknowledged"] == 1
+    });
     let shown = admin.get("/api/v1/bridges/hub").json();
     let rule = &shown["rules"][0];
     assert_eq!((&rule["sent"]["messages"], &rule["sent"]["bytes"]), (&json!(1), &json!(5)), "{shown}");
@@ -284,7 +286,9 @@ fn bridge_changes_are_not_persisted_with_an_in_memory_store() {
 #[test]
 fn readiness_does_not_depend_on_bridges() {
     let admin = AdminClient::open(&["bridges.hub.address=mqtt://127.0.0.1:1", "bridges.hub.topics=a"]);
-    wait_until("it fails", WAIT_TIMEOUT, || admin.get("/api/v1/bridges/hub").json()["failures"].as_u64() > Some(0));
+    wait_until("the bridge fails to connect", WAIT_TIMEOUT, || {
+        admin.get("/api/v1/bridges/hub").json()["failures"].as_u64() > Some(0)
+    });
     assert_eq!(admin.get("/readyz").status, 200);
 }
 
@@ -318,7 +322,7 @@ fn the_metrics_count_the_messages_of_a_bridge() {
         ])
     });
     admin.send("POST", "/api/v1/bridges/hub/pause", &json!({}));
-    wait_until("it is paused", WAIT_TIMEOUT, || {
+    wait_until("the bridge is paused", WAIT_TIMEOUT, || {
         has(&[
             "nightjar_bridge_connected{bridge=\"hub\"} 0",
             "nightjar_bridge_state{bridge=\"hub\",state=\"paused\"} 1",

@@ -124,7 +124,7 @@ fn long_names_neither_hide_clients_nor_fill_the_terminal() {
         client.expect_closed();
     }
     let mut status = String::new();
-    wait_until("it is told", secs(10), || {
+    wait_until("the status reports the problem", secs(10), || {
         status = ctl_output(&admin, &["ctl", "status"]);
         status.contains("was disconnected 3 times")
     });
@@ -145,7 +145,7 @@ fn explain_names_the_reason() {
     let none = ctl_output(&admin, &["ctl", "explain", "sleeper", "two"]);
     assert!(none.starts_with("no: subscription"), "{none}");
     client.disconnect();
-    wait_until("it is away", secs(10), || admin.get("/api/v1/status").json()["clients"]["connected"] == 0);
+    wait_until("the client is offline", secs(10), || admin.get("/api/v1/status").json()["clients"]["connected"] == 0);
     assert!(ctl_output(&admin, &["ctl", "explain", "sleeper", "one/x"]).starts_with("yes"));
     let offline = ctl_output(&admin, &["ctl", "explain", "sleeper", "zero"]);
     assert!(offline.starts_with("no: queue") && offline.contains("QoS 0"), "{offline}");

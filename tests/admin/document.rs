@@ -28,7 +28,8 @@ fn entries(object: &Value) -> impl Iterator<Item = (&str, &Value)> {
 
 /// Each operation with its method and path.
 pub(crate) fn operations(document: &Value) -> impl Iterator<Item = (&str, &str, &Value)> {
-    entries(&document["paths"]).flat_map(|(path, of)| entries(of).map(move |(method, one)| (method, path, one)))
+    entries(&document["paths"])
+        .flat_map(|(path, methods)| entries(methods).map(move |(method, one)| (method, path, one)))
 }
 
 /// The objects in `value` at any depth, each with its path.
@@ -110,8 +111,8 @@ fn every_response_parameter_and_field_has_a_description() {
         let summary = operation["summary"].as_str().unwrap();
         for (status, response) in entries(&operation["responses"]) {
             let meaning = resolve(&document, response)["description"].as_str().unwrap();
-            let is_stock =
-                meaning.split(' ').count() < 4 || STOCK_PHRASES.iter().any(|of| meaning.to_lowercase().contains(of));
+            let is_stock = meaning.split(' ').count() < 4
+                || STOCK_PHRASES.iter().any(|phrase| meaning.to_lowercase().contains(phrase));
             assert!(!is_stock && meaning != summary, "{method} {path}: {meaning:?} does not say what {status} means");
             assert!(
                 !status.starts_with('2') || successes.insert(meaning),
@@ -178,7 +179,7 @@ fn differences(document: &Value, schema: &Value, value: &Value, place: &str) -> 
     }
     for (name, field) in entries(value) {
         match field_schema(schema, name) {
-            Some(of) => found.extend(differences(document, of, field, &format!("{place}.{name}"))),
+            Some(field_schema) => found.extend(differences(document, field_schema, field, &format!("{place}.{name}"))),
             None => found.push(format!("{place}.{name} is not documented")),
         }
     }
@@ -190,13 +191,14 @@ fn differences(document: &Value, schema: &Value, value: &Value, place: &str) -> 
 #[test]
 fn the_schema_check_detects_mismatches() {
     let document = nightjar::admin::document();
-    let of = |name: &str, value: Value| differences(&document, &document["components"]["schemas"][name], &value, "it");
+    let check =
+        |name: &str, value: Value| differences(&document, &document["components"]["schemas"][name], &value, "it");
     assert_eq!(
-        of("Published", json!({"reason": 1, "more": 2})),
+        check("Published", json!({"reason": 1, "more": 2})),
         ["it.more is not documented", "it.reason: 1 is no \"string\"", "it.code is missing"]
     );
-    assert_eq!(of("Severity", json!("warning")).len(), 0);
-    assert_eq!(of("Severity", json!("mild")).len(), 1);
+    assert_eq!(check("Severity", json!("warning")).len(), 0);
+    assert_eq!(check("Severity", json!("mild")).len(), 1);
 }
 
 /// A broker whose requests and answers are all compared with the document that it serves.
@@ -232,12 +234,12 @@ impl ValidatingClient {
             template.split('/').count() == path.split('/').count()
                 && template.split('/').zip(path.split('/')).all(is_same)
         };
-        let found =
-            operations(&self.document).find(|(of, template, _)| of.eq_ignore_ascii_case(method) && fits(template));
+        let found = operations(&self.document)
+            .find(|(documented, template, _)| documented.eq_ignore_ascii_case(method) && fits(template));
         let (_, _, operation) = found.unwrap_or_else(|| panic!("{request} is not documented"));
         for (name, _) in query.split('&').filter_map(|pair| pair.split_once('=')) {
             assert!(
-                items(&operation["parameters"]).any(|of| of["name"] == name),
+                items(&operation["parameters"]).any(|parameter| parameter["name"] == name),
                 "{request}: {name} is not documented"
             );
         }
@@ -491,7 +493,8 @@ fn documented_methods_and_token_requirements_match_the_router() {
         assert_eq!(served, entries(methods).map(|(method, _)| method).collect(), "{path}");
         let is_open = api.admin.request("TRACE", &example_of(path), &[], None).status != 401;
         assert!(
-            entries(methods).all(|(_, one)| items(&one["security"]).any(|of| *of == json!({})) == is_open),
+            entries(methods)
+                .all(|(_, one)| items(&one["security"]).any(|requirement| *requirement == json!({})) == is_open),
             "{path}"
         );
     }

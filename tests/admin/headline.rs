@@ -28,7 +28,9 @@ pub(crate) fn create_offline_session(admin: &AdminClient, id: &str, filter: &str
     let mut client = Connect::v5(id).clean(false).expiry(300).open(&admin.broker);
     client.subscribe(filter, qos);
     client.disconnect();
-    wait_until("it is away", secs(10), || admin.get(&format!("/api/v1/sessions/{id}")).json()["connected"] == false);
+    wait_until("the client is offline", secs(10), || {
+        admin.get(&format!("/api/v1/sessions/{id}")).json()["connected"] == false
+    });
 }
 
 /// A client that receives one message and never acknowledges it.
@@ -287,7 +289,7 @@ fn retries_do_not_reset_the_start_time_of_a_bridge_outage() {
     let since = wait_for_alert(&admin, "bridge_down", "hub")["since"].take();
     let failures = || admin.get("/api/v1/bridges/hub").json()["failures"].as_u64().unwrap();
     let (before, state_since) = (failures(), admin.get("/api/v1/bridges/hub").json()["since"].take());
-    wait_until("it has tried again", secs(30), || failures() > before + 1);
+    wait_until("the bridge has retried", secs(30), || failures() > before + 1);
     assert_eq!(wait_for_alert(&admin, "bridge_down", "hub")["since"], since);
     assert_eq!(admin.get("/api/v1/bridges/hub").json()["since"], state_since);
 }

@@ -169,7 +169,7 @@ fn deleting_a_session_publishes_its_will() {
     watcher.subscribe("w", 0);
     let will = Will::new("w", "gone").delay(3_000);
     Connect::v5("a").clean(false).expiry(3_600).will(will).open(&admin.broker).fin();
-    wait_until("it is gone", secs(10), || admin.get("/api/v1/clients/a").status == 404);
+    wait_until("the client is disconnected", secs(10), || admin.get("/api/v1/clients/a").status == 404);
     wait_until("the will waits", secs(10), || admin.get("/api/v1/sessions/a").json()["will_due"].is_string());
     assert_eq!(admin.delete("/api/v1/sessions/a").status, 204);
     watcher.expect_payload("gone");

@@ -118,7 +118,7 @@ fn the_accept_header_can_select_the_prometheus_text_format() {
         for line in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
             let (name, kind) = line.split_once(' ').unwrap();
             assert!(
-                ["counter", "gauge", "histogram"].contains(&kind) && METRICS.iter().any(|of| of.name == name),
+                ["counter", "gauge", "histogram"].contains(&kind) && METRICS.iter().any(|metric| metric.name == name),
                 "{line}"
             );
         }

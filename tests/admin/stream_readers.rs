@@ -112,7 +112,9 @@ fn a_reader_whose_position_was_trimmed_learns_how_many_it_skipped() {
     let mut reader = connect.open(&admin.broker);
     reader.subscribe("$stream/plant", 1);
     reader.disconnect();
-    wait_until("it is offline", WAIT_TIMEOUT, || admin.get("/api/v1/status").json()["clients"]["connected"] == 0);
+    wait_until("the reader is offline", WAIT_TIMEOUT, || {
+        admin.get("/api/v1/status").json()["clients"]["connected"] == 0
+    });
     publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 1..501);
     admin.ctl(&["stream", "trim", "plant", "--yes"]);
     let first = admin.stream("plant")["first_offset"].as_u64().unwrap();

@@ -71,7 +71,7 @@ fn a_cancelled_replay_queues_nothing_more() {
     let mut receiver = remote.v5("receiver");
     receiver.subscribe("plant/#", 1);
     let id = start_replay(&admin, "hub")["id"].as_str().unwrap().to_owned();
-    wait_until("it is under way", WAIT_TIMEOUT, || latest_replay(&admin)["queued"] == 100);
+    wait_until("the replay is in progress", WAIT_TIMEOUT, || latest_replay(&admin)["queued"] == 100);
     assert!(admin.ctl(&["replay", "cancel", &id]).contains("cancelled"));
     ok(admin.send("POST", "/api/v1/bridges/hub/resume", &Value::Null));
     (0..100).for_each(|number| drop(receiver.expect_payload(number.to_string())));
@@ -80,7 +80,7 @@ fn a_cancelled_replay_queues_nothing_more() {
     ok(admin.send("POST", "/api/v1/bridges/hub/pause", &Value::Null));
     start_replay(&admin, "hub");
     ok(admin.delete("/api/v1/bridges/hub"));
-    wait_until("it fails", WAIT_TIMEOUT, || latest_replay(&admin)["error"] == "the bridge was removed");
+    wait_until("the replay fails", WAIT_TIMEOUT, || latest_replay(&admin)["error"] == "the bridge was removed");
 }
 
 #[test]

@@ -164,14 +164,14 @@ fn a_stream_is_trimmed_by_size_and_age_but_a_lowered_limit_waits() {
     admin.ctl(&["stream", "set", "plant", "--topic", "plant/#", "--max-bytes", "64KiB"]);
     admin.ctl(&["stream", "set", "brief", "--topic", "plant/#", "--max-age", "1s"]);
     publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 1..2_001);
-    wait_until("it is trimmed", WAIT_TIMEOUT, || admin.stream("plant")["bytes"].as_u64() <= Some(65_536));
+    wait_until("the stream is trimmed", WAIT_TIMEOUT, || admin.stream("plant")["bytes"].as_u64() <= Some(65_536));
     let kept = admin.history("stream=plant");
     assert!(kept.len() > 400 && kept.iter().all(|item| item["payload"].as_str() == Some(&item["offset"].to_string())));
 
     assert!(admin.ctl(&["stream", "set", "plant", "--max-bytes", "4KiB"]).contains("ctl stream trim plant"));
     // The same task trims both streams.
     admin.broker.v5("publisher").publish("plant/a", "last", 1);
-    wait_until("it has aged", WAIT_TIMEOUT, || admin.stream("brief")["messages"] == 0);
+    wait_until("the messages have expired", WAIT_TIMEOUT, || admin.stream("brief")["messages"] == 0);
     assert!(admin.history("stream=plant").len() > 400);
     wait_until("an alert warns", WAIT_TIMEOUT, || admin.has_alert("stream_limit_lowered"));
     for command in ["trim", "remove"] {
@@ -259,7 +259,9 @@ fn a_nearly_full_disk_trims_streams_and_raises_an_alert() {
     rustix::fs::fallocate(other, rustix::fs::FallocateFlags::empty(), 0, 300 << 20).unwrap();
     // More than the free space, in steps that the broker's checks can follow.
     for _ in 0..30 {
-        wait_until("it is trimmed", SLOW_TIMEOUT, || admin.stream("plant")["bytes"].as_u64() < Some(20_000_000));
+        wait_until("the stream is trimmed", SLOW_TIMEOUT, || {
+            admin.stream("plant")["bytes"].as_u64() < Some(20_000_000)
+        });
         publish_10_mb();
     }
     wait_until("an alert says so", SLOW_TIMEOUT, || admin.has_alert("stream_trimmed"));

@@ -16,7 +16,9 @@ pub(crate) fn explain(admin: &AdminClient, about: &str) -> Value {
 pub(crate) fn sentences(response: &Value, about: &str) -> Vec<String> {
     let answers = response["answers"].as_array().unwrap().iter();
     let all = answers.flat_map(|response| response["sentences"].as_array().unwrap());
-    all.filter(|sentence| sentence["about"] == about).map(|of| of["text"].as_str().unwrap().to_owned()).collect()
+    all.filter(|sentence| sentence["about"] == about)
+        .map(|sentence| sentence["text"].as_str().unwrap().to_owned())
+        .collect()
 }
 
 pub(crate) fn alert_kinds(admin: &AdminClient) -> Vec<String> {
@@ -54,7 +56,7 @@ fn a_refused_publisher_is_found_by_client_id_user_topic_and_address() {
     );
     let pair = admin.get("/api/v1/explain?client=panel&topic=hall%2Fpress%2Ftemp").json();
     assert!(pair["summary"].as_str().unwrap().contains("press-1 was refused"), "{pair}");
-    wait_until("it is an alert", secs(10), || alert_kinds(&admin) == ["client_refused"]);
+    wait_until("the refusal raises an alert", secs(10), || alert_kinds(&admin) == ["client_refused"]);
     let alert = &admin.get("/api/v1/alerts").json()["alerts"][0];
     assert_eq!((&alert["subject"], &alert["link"]), (&json!("press-1"), &json!("#/clients/press-1")), "{alert}");
     // A request without a token reveals no client names.
@@ -68,7 +70,9 @@ fn a_refused_publisher_is_found_by_client_id_user_topic_and_address() {
     assert_eq!(sentences(&lamp, "published"), ["press-1 published last."]);
     assert_eq!(sentences(&lamp, "receivers"), ["panel receives this topic."]);
     press.disconnect();
-    wait_until("its end is known", secs(10), || !sentences(&explain(&admin, "press-1"), "disconnected").is_empty());
+    wait_until("the disconnection is explained", secs(10), || {
+        !sentences(&explain(&admin, "press-1"), "disconnected").is_empty()
+    });
     assert_eq!(sentences(&explain(&admin, "hall/lamp"), "published"), ["press-1 published last."]);
     assert_eq!(admin.get("/api/v1/explain?about=nobody").status, 404);
 }
@@ -80,7 +84,7 @@ fn a_bridge_that_is_down_is_found_by_its_name_and_from_a_client() {
     let (mut meter, mut lamp) = (admin.broker.v5("meter"), admin.broker.v5("lamp"));
     meter.publish("up/power", "1", 1);
     lamp.publish("hall/lamp", "on", 1);
-    wait_until("it is an alert", secs(30), || alert_kinds(&admin) == ["bridge_down"]);
+    wait_until("the bridge raises an alert", secs(30), || alert_kinds(&admin) == ["bridge_down"]);
     let alert = admin.get("/api/v1/alerts").json()["alerts"][0]["text"].as_str().unwrap().to_owned();
     assert_eq!(sentences(&explain(&admin, "hub"), "connection"), [&*alert]);
     let note = format!("A bridge problem may affect this client: {alert}");
@@ -94,7 +98,7 @@ fn a_full_queue_and_repeated_takeovers_raise_alerts() {
     let mut away = Connect::v5("away").clean(false).expiry(300).open(&admin.broker);
     away.subscribe("t", 1);
     away.disconnect();
-    wait_until("it is away", secs(10), || admin.get("/api/v1/status").json()["clients"]["connected"] == 0);
+    wait_until("the client is offline", secs(10), || admin.get("/api/v1/status").json()["clients"]["connected"] == 0);
     let mut publisher = admin.broker.v5("publisher");
     for _ in 0..5 {
         publisher.publish("t", "x", 1);
@@ -124,7 +128,7 @@ fn an_expiring_bridge_certificate_raises_an_alert() {
     let (certificate, key) = (path("bridge.pem", &signed.certificate), path("bridge.key", &signed.key));
     let bridge = json!({"address": "mqtts://127.0.0.1:1", "topics": ["a"], "mode": "paused", "certificate": certificate, "key": key});
     assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge).status, 200);
-    wait_until("it is told", secs(10), || alert_kinds(&admin) == ["certificate_expiring"]);
+    wait_until("the certificate raises an alert", secs(10), || alert_kinds(&admin) == ["certificate_expiring"]);
     let metrics = admin.get("/metrics").text();
     assert!(metrics.contains("nightjar_alert_subjects{alert=\"certificate_expiring\",bridge=\"hub\"}"), "{metrics}");
     let reported = admin.get("/api/v1/alerts").json()["headline"].to_string();
@@ -210,7 +214,7 @@ fn responses_to_retained_changes_are_accurate_when_a_queue_is_full() {
     // Retain Handling 2 suppresses the retained messages.
     away.subscribe("a/#", 0x21);
     away.disconnect();
-    wait_until("its queue refuses", secs(10), || client.publish("a/x", "fills it", 1) == 0x97);
+    wait_until("the full queue refuses a message", secs(10), || client.publish("a/x", "fills it", 1) == 0x97);
     assert_eq!(admin.send("PUT", "/api/v1/retained/a%2F0", &json!({"payload": "new"})).status, 409);
     assert_eq!(sentences(&explain(&admin, "a/0"), "published"), ["client published last."]);
     assert_eq!(admin.delete("/api/v1/retained/a%2F0?notify=true").status, 204);
@@ -299,18 +303,18 @@ fn client_presence_is_correct_after_a_crash() {
         admin.get(&path).json()["payload_text"].as_str().unwrap_or_default().to_owned()
     };
     let lamp = admin.broker.v311("hall/lamp");
-    wait_until("it is there", secs(10), || read(&admin, "state") == "1");
+    wait_until("the client is shown as online", secs(10), || read(&admin, "state") == "1");
     let details: Value = serde_json::from_str(&read(&admin, "details")).unwrap();
     assert_eq!((&details["connected"], &details["why"]), (&json!(true), &json!("connected")), "{details}");
     admin.broker.crash();
-    wait_until("it is away after the crash", secs(10), || read(&admin, "state") == "0");
+    wait_until("the client is shown as offline after the crash", secs(10), || read(&admin, "state") == "0");
     drop(lamp);
     let lamp = admin.broker.v311("hall/lamp");
-    wait_until("it is back", secs(10), || read(&admin, "state") == "1");
+    wait_until("the client is shown as online again", secs(10), || read(&admin, "state") == "1");
     let again = admin.broker.v311("hall/lamp");
     drop(lamp);
     again.disconnect();
-    wait_until("it has left", secs(10), || read(&admin, "state") == "0");
+    wait_until("the client is shown as offline", secs(10), || read(&admin, "state") == "0");
     assert!(read(&admin, "details").contains("client disconnected"), "{}", read(&admin, "details"));
     let mut watcher = admin.broker.v5("watcher");
     watcher.subscribe("$SYS/broker/connection/client/hall/lamp/+", 1);

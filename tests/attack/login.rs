@@ -83,7 +83,7 @@ fn forged_proxy_headers_are_rejected() {
         let stream = connect_from(source, port).unwrap();
         send_until_closed(&stream, header);
         send_until_closed(&stream, &connect);
-        wait_until("it is closed", secs(10), || is_closed(&stream));
+        wait_until("the connection is closed", secs(10), || is_closed(&stream));
     }
     let signature = b"\r\n\r\n\0\r\nQUIT\n";
     let long = [&signature[..], &[0x21, 0x11, 0xff, 0xff], &[0; 2_000]].concat();

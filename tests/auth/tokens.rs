@@ -87,13 +87,13 @@ fn a_token_needs_one_of_the_audiences() {
 #[test]
 fn a_configured_mount_point_claim_is_required() {
     let broker = start("jwt_mount_point_claim = 'org.id'", "");
-    let of = |tenant: &Value| signed_token(&json!({"org": {"id": tenant}}));
-    let mut observer = connect(&broker, "observer", &of(&json!(7)));
+    let token_for = |tenant: &Value| signed_token(&json!({"org": {"id": tenant}}));
+    let mut observer = connect(&broker, "observer", &token_for(&json!(7)));
     for (tenant, topic) in [("7", "x"), ("7/a", "a/x"), ("7/b/", "b/x")] {
-        assert_eq!(full_topic(&mut connect(&broker, "c", &of(&tenant.into())), &mut observer), topic);
+        assert_eq!(full_topic(&mut connect(&broker, "c", &token_for(&tenant.into())), &mut observer), topic);
     }
     for invalid in json!([null, "", true, ["a"], "+", "a/#", "$SYS", "%c"]).as_array().unwrap() {
-        assert_eq!(login(&broker, "c", "", &of(invalid)), 0x86, "{invalid}");
+        assert_eq!(login(&broker, "c", "", &token_for(invalid)), 0x86, "{invalid}");
     }
     broker.wait_log(&["refused", "org.id", "mount point"]);
 }

@@ -116,9 +116,9 @@ fn a_backup_at_most_doubles_acknowledgement_latency() {
     let p99 = |what: &str| {
         let mut latencies = burst::publish(broker.port(), "t/x", 10_000, 4).latencies;
         latencies.sort();
-        let of = |percent: usize| latencies[latencies.len() * percent / 100];
-        println!("{what}: PUBACK after {:.2?} (half), {:.2?} (99 of 100)", of(50), of(99));
-        of(99)
+        let percentile = |percent: usize| latencies[latencies.len() * percent / 100];
+        println!("{what}: PUBACK after {:.2?} (half), {:.2?} (99 of 100)", percentile(50), percentile(99));
+        percentile(99)
     };
     let mut session = Connect::v311("away").clean(false).open(&broker);
     session.subscribe("t/#", 1);

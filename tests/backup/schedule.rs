@@ -19,7 +19,7 @@ fn the_newest_files_are_kept() {
     let directory = broker.data().join("backups");
     let names = || {
         let all = if directory.exists() { list_files(&directory) } else { Default::default() };
-        let whole = all.into_iter().filter(|name| name.extension().is_some_and(|of| of == "backup"));
+        let whole = all.into_iter().filter(|name| name.extension().is_some_and(|extension| extension == "backup"));
         whole.collect::<Vec<_>>()
     };
     wait_until("a backup exists", secs(30), || !names().is_empty());

@@ -91,7 +91,7 @@ fn a_paused_bridge_queues_and_a_draining_one_only_sends() {
     broker.reload();
     assert_eq!(expect_payloads(&mut there, 20), (0..20).map(|number| number.to_string()).collect::<Vec<_>>());
     let left = |line: &str| line.contains("disconnected client=\"hub.") && line.contains("client disconnected");
-    wait_until("it has left the remote", WAIT_TIMEOUT, || remote.log().lines().any(left));
+    wait_until("the bridge has disconnected from the remote", WAIT_TIMEOUT, || remote.log().lines().any(left));
     publish(broker.port(), "a/x", "new here", 1);
     let mut here = subscriber(broker.port(), "here", &["a/#"]);
     publish(remote.port(), "a/x", "new there", 1);
@@ -131,7 +131,7 @@ fn removing_a_bridge_deletes_its_state_and_remote_session() {
     let broker = start_bridged(&hub(remote.port(), r##"["a/# both 1"]"##, "client_id = \"theirs\"\n"));
     wait_state(&broker, "1");
     assert!(broker.ctl_command(&["bridge", "remove", "hub"]).status().unwrap().success());
-    wait_until("its state is gone", WAIT_TIMEOUT, || {
+    wait_until("the bridge's state is gone", WAIT_TIMEOUT, || {
         let mut late_subscriber = subscriber(broker.port(), "late", &["$SYS/broker/connection/hub/state"]);
         matches!(late_subscriber.read_packet(SILENCE_TIMEOUT), super::support::Read::Timeout)
     });

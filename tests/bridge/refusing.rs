@@ -353,7 +353,7 @@ fn a_remote_that_disconnects_on_qos_2_gets_qos_1() {
         wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
     }
     assert_eq!(bridge_status_field(&broker, "set_aside.closed_at"), "0");
-    wait_until("it is shown", WAIT_TIMEOUT, || {
+    wait_until("the limitation is shown", WAIT_TIMEOUT, || {
         bridge_status_field(&broker, "limitations") == "QoS 2 (messages are sent with QoS 1)"
     });
 }

@@ -267,7 +267,7 @@ fn test_server(server: &Server) -> String {
     let mut lost = missing.by_remote;
     let mut here = session.open(&broker);
     cells.push(yes(collect_numbers(&mut here, COUNT).len() == COUNT).to_owned());
-    wait_until("it is connected again", secs(60), || status(&broker)["state"] == "connected");
+    wait_until("the bridge is connected again", secs(60), || status(&broker)["state"] == "connected");
 
     // The remote is killed, and the bridge queues messages for it.
     drop(remote);

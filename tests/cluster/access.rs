@@ -88,10 +88,10 @@ fn a_reload_of_all_nodes_locks_out_a_removed_user() {
     write(folder.path(), "passwords", &ann);
     let answer = cluster.ctl(0, &["reload"]);
     assert_eq!(answer["others"].as_array().map(Vec::len), Some(2), "{answer}");
-    assert!(answer["others"].as_array().unwrap().iter().all(|of| of["reloaded"] == false), "{answer}");
+    assert!(answer["others"].as_array().unwrap().iter().all(|other| other["reloaded"] == false), "{answer}");
     there.ping();
     let answer = cluster.ctl(0, &["reload", "--all"]);
-    assert!(answer["others"].as_array().unwrap().iter().all(|of| of["reloaded"] == true), "{answer}");
+    assert!(answer["others"].as_array().unwrap().iter().all(|other| other["reloaded"] == true), "{answer}");
     there.expect_disconnect(&[0x87, 0x98]);
     for node in 0..3 {
         assert_eq!(connect("again").open_any(&cluster[node]).1, 0x86, "node {node}");
@@ -188,7 +188,7 @@ impl Model {
 
     /// Records an acknowledged message. `here` is the client that is connected to the publisher's node, if any.
     fn record_publish(&mut self, topic: &str, text: &str, here: Option<(&str, &Credentials)>) {
-        let is_queued = |(id, session): &(&String, &Session)| match here.filter(|(of, _)| of == id) {
+        let is_queued = |(id, session): &(&String, &Session)| match here.filter(|(client_id, _)| client_id == id) {
             Some((_, credentials)) => self.is_authorized(credentials.user, credentials.has_grants, topic),
             // The session is offline, and its next token may grant the topic.
             None => session.owner != Some(DYNSEC_USER) || self.is_authorized(session.owner, false, topic),
@@ -308,7 +308,7 @@ impl World {
             client.disconnect();
         }
         // Wait until the node has stopped using the credentials of this connection.
-        wait_until("it has left", secs(30), || {
+        wait_until("the client is offline", secs(30), || {
             self.cluster.ctl(node, &["sessions", "show", &id])["connected"] == false
         });
     }
@@ -337,8 +337,9 @@ impl World {
                 assert_eq!(code < 0x80, is_allowed, "{context} retains: {code:#x}");
                 assert_eq!(client.subscribe(&kept, 0) < 0x80, is_allowed, "{context}");
                 if is_allowed {
-                    let is_kept =
-                        |packet: &Packet| matches!(packet, Packet::Publish(of) if of.topic == kept).then_some(());
+                    let is_kept = |packet: &Packet| {
+                        matches!(packet, Packet::Publish(publish) if publish.topic == kept).then_some(())
+                    };
                     client.recv_where("the retained message", is_kept);
                     client.unsubscribe(&kept);
                 }
@@ -548,7 +549,7 @@ fn authorization_matches_the_model_across_nodes_and_user_changes() {
             45 => {
                 path("passwords", &lines(&["helper", "ann", "bob"]));
                 let answer = world.cluster.ctl(node, &["reload", "--all"]);
-                assert!(answer["others"].as_array().unwrap().iter().all(|of| of["reloaded"] == true), "{answer}");
+                assert!(answer["others"].as_array().unwrap().iter().all(|other| other["reloaded"] == true), "{answer}");
                 all_credentials[3].is_invalid = true;
             }
             75 => {

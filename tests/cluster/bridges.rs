@@ -120,7 +120,7 @@ fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
     (0..COUNT / 2).for_each(|_| take(&mut seen));
     // Some messages have arrived, some are in flight.
     cluster.kill(second);
-    while seen.values().any(|of| !of.contains(&(COUNT - 1))) {
+    while seen.values().any(|numbers| !numbers.contains(&(COUNT - 1))) {
         take(&mut seen);
     }
     remote_subscriber.expect_nothing();
@@ -223,7 +223,7 @@ fn a_bridge_removed_from_one_config_file_runs_on_another_node() {
         cluster.ctl(owner, &["reload"]);
         remaining.retain(|node| *node != owner);
     }
-    wait_until("its queue is reported", WAIT_TIMEOUT, || {
+    wait_until("the bridge's queue is reported", WAIT_TIMEOUT, || {
         cluster.ctl(0, &["alerts"]).to_string().contains("bridge_missing")
     });
     cluster.ctl(0, &["bridge", "remove", "hub", "--yes"]);
@@ -283,7 +283,7 @@ fn a_new_cluster_keeps_the_overrides_of_its_first_node() {
     let mut cluster = Cluster::prepare(3);
     cluster.configure_standalone(1);
     cluster.start_again(1);
-    wait_until("its admin API is open", WAIT_TIMEOUT, || !cluster.ctl(1, &["bridge", "list"]).is_null());
+    wait_until("the node's admin API is open", WAIT_TIMEOUT, || !cluster.ctl(1, &["bridge", "list"]).is_null());
     let address = format!("mqtt://127.0.0.1:{}", remote.port());
     cluster.ctl(1, &["bridge", "add", "hub", "--address", &address, "--topic", "t/# out 1"]);
     cluster.wait_bridge(&[1]);

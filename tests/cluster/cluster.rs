@@ -160,7 +160,7 @@ impl Cluster {
     pub(crate) fn leader(&self, node: usize) -> Option<usize> {
         let status = self.status(node);
         let nodes = status["nodes"].as_array()?;
-        let name = nodes.iter().find(|of| of["id"] == status["control_leader"])?["name"].as_str()?;
+        let name = nodes.iter().find(|entry| entry["id"] == status["control_leader"])?["name"].as_str()?;
         name.strip_prefix('n')?.parse::<usize>().ok()?.checked_sub(1)
     }
 
@@ -194,7 +194,7 @@ impl Cluster {
         // Other nodes may have changed their ports since this config file was written.
         self.configure(node);
         let name = format!("n{}", node + 1);
-        wait_until("it may be replaced", START_TIMEOUT, || {
+        wait_until("the node can be replaced", START_TIMEOUT, || {
             self.ctl_output(asked, &["cluster", "replace", &name]).status.success()
         });
         self.start_again(node);
@@ -273,7 +273,7 @@ impl Cluster {
 
     /// Like [`Self::configure`], with explicit ports. `first` has the ports of the initial members.
     pub(crate) fn configure_at(&self, node: usize, listen_port: u16, advertised: u16, first: &[u16]) {
-        let first = first.iter().enumerate().map(|(of, port)| format!("\"{}:{port}\"", self.address(of)));
+        let first = first.iter().enumerate().map(|(index, port)| format!("\"{}:{port}\"", self.address(index)));
         let (first, own) = (first.collect::<Vec<_>>().join(", "), self.address(node));
         self.nodes[node].configure(&format!(
             "[listeners.mqtt]\naddress = \"{own}:{{port}}\"\nanonymous = true\n[cluster]\nlisten = \

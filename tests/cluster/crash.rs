@@ -159,9 +159,12 @@ struct Outages(Vec<(Fault, Outage)>);
 impl Outages {
     fn print(&self) {
         for name in self.0.iter().map(|(fault, _)| fault.name()).collect::<BTreeSet<_>>() {
-            let of: Vec<Outage> = self.0.iter().filter(|(fault, _)| fault.name() == name).map(|(_, of)| *of).collect();
-            for (who, time) in [("others", (|of| of.others) as fn(&Outage) -> Duration), ("its own", |of| of.moved)] {
-                let mut times: Vec<Duration> = of.iter().map(time).collect();
+            let outages: Vec<Outage> =
+                self.0.iter().filter(|(fault, _)| fault.name() == name).map(|(_, outage)| *outage).collect();
+            for (who, time) in
+                [("others", (|outage| outage.others) as fn(&Outage) -> Duration), ("its own", |outage| outage.moved)]
+            {
+                let mut times: Vec<Duration> = outages.iter().map(time).collect();
                 times.sort();
                 let part = |percent: usize| times.get((times.len() * percent / 100).min(times.len().saturating_sub(1)));
                 if let (Some(median), Some(most), Some(worst)) = (part(50), part(90), times.last()) {
@@ -254,7 +257,7 @@ fn leader(cluster: &Cluster, random: &mut Random) -> usize {
 /// The entry of `node` in the cluster status of node `asked`.
 fn node_status(cluster: &Cluster, asked: usize, node: usize) -> Value {
     let (status, name) = (cluster.status(asked), format!("n{}", node + 1));
-    status["nodes"].as_array().into_iter().flatten().find(|of| of["name"] == *name).cloned().unwrap_or_default()
+    status["nodes"].as_array().into_iter().flatten().find(|entry| entry["name"] == *name).cloned().unwrap_or_default()
 }
 
 /// A node that is neither of these.
@@ -322,13 +325,13 @@ fn inject_fault(
             cluster.heal();
         }
         Fault::InboundRefused => {
-            cluster.others(node).into_iter().for_each(|of| cluster.set_link(of, node, LinkMode::Refused));
+            cluster.others(node).into_iter().for_each(|peer| cluster.set_link(peer, node, LinkMode::Refused));
             time = probe();
             std::thread::sleep(ms(random.below(6_000)));
             cluster.heal();
         }
         Fault::Lag => {
-            cluster.others(node).into_iter().for_each(|of| cluster.set_link(of, node, LinkMode::Slow));
+            cluster.others(node).into_iter().for_each(|peer| cluster.set_link(peer, node, LinkMode::Slow));
             time = probe();
             let mut publisher = RetryingPublisher::at(cluster.port(other), "large");
             for number in 0..LARGE_MESSAGES {
@@ -345,10 +348,10 @@ fn inject_fault(
             cluster.set_packet_loss(0);
         }
         Fault::KillTwo => {
-            [node, third].into_iter().for_each(|of| cluster.kill(of));
+            [node, third].into_iter().for_each(|member| cluster.kill(member));
             time = probe();
             std::thread::sleep(ms(random.below(4_000)));
-            [node, third].into_iter().for_each(|of| cluster.start_again(of));
+            [node, third].into_iter().for_each(|member| cluster.start_again(member));
         }
         Fault::KillWhileVotesMove => {
             let name = format!("n{}", third + 1);
@@ -365,7 +368,7 @@ fn inject_fault(
             cluster.wait_for_voters();
         }
         Fault::WrongClock(hours) => {
-            [third, node].into_iter().for_each(|of| cluster.terminate(of));
+            [third, node].into_iter().for_each(|member| cluster.terminate(member));
             time = probe();
             set_clock(cluster, node, hours);
             cluster.start_again(node);

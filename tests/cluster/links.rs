@@ -65,8 +65,8 @@ impl LinkState {
             let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
             files.filter_map(|file| fs::read_link(file.path()).ok()).any(|link| link.as_os_str() == &*socket)
         };
-        let of = |at: &Mutex<Option<u32>>| at.lock().expect("the mutex is not poisoned").is_some_and(has);
-        self.pids.iter().position(of)
+        let is_owner = |at: &Mutex<Option<u32>>| at.lock().expect("the mutex is not poisoned").is_some_and(has);
+        self.pids.iter().position(is_owner)
     }
 }
 

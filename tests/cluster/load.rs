@@ -21,32 +21,32 @@ pub(crate) struct Load {
 }
 
 fn publishers() -> Vec<Publisher> {
-    let of = |name: &str, version: u8, qos: u8, takeover: bool| {
-        let mut of = Publisher::new(Connect::of(version, name).persistent(), name, &format!("c/{name}"), qos);
-        (of.window, of.pause, of.takeover) = (10, ms(30), takeover);
-        of
+    let new_publisher = |name: &str, version: u8, qos: u8, takeover: bool| {
+        let mut publisher = Publisher::new(Connect::of(version, name).persistent(), name, &format!("c/{name}"), qos);
+        (publisher.window, publisher.pause, publisher.takeover) = (10, ms(30), takeover);
+        publisher
     };
     vec![
-        of("one", V311, 1, false),
-        of("two", V5, 2, false),
-        of("one-taken", V5, 1, true),
-        of("two-taken", V311, 2, true),
+        new_publisher("one", V311, 1, false),
+        new_publisher("two", V5, 2, false),
+        new_publisher("one-taken", V5, 1, true),
+        new_publisher("two-taken", V311, 2, true),
     ]
 }
 
 fn subscribers() -> Vec<Subscriber> {
-    let of = |name: &str, version: u8, qos: u8| {
+    let new_subscriber = |name: &str, version: u8, qos: u8| {
         Subscriber::new(Connect::of(version, name).persistent(), name, &["c/#"], qos)
     };
-    let mut taken = of("taken-2", V311, 2);
+    let mut taken = new_subscriber("taken-2", V311, 2);
     taken.takeover = true;
     vec![
-        of("steady-1", V311, 1),
-        of("steady-2", V5, 2),
+        new_subscriber("steady-1", V311, 1),
+        new_subscriber("steady-2", V5, 2),
         taken,
-        of("away-1", V5, 1),
-        of("away-2", V31, 2),
-        of("away-3", V5, 2),
+        new_subscriber("away-1", V5, 1),
+        new_subscriber("away-2", V31, 2),
+        new_subscriber("away-3", V5, 2),
     ]
 }
 
@@ -89,10 +89,10 @@ impl Load {
     /// Waits until every publisher has received another acknowledgement.
     #[track_caller]
     pub(crate) fn wait_more(&self) {
-        let acked = |of: &Arc<Progress>| of.acked.load(Ordering::SeqCst);
+        let acked = |progress: &Arc<Progress>| progress.acked.load(Ordering::SeqCst);
         let before: Vec<u64> = self.progress.iter().map(acked).collect();
         wait_until("everybody publishes", STALL_TIMEOUT, || {
-            self.progress.iter().zip(&before).all(|(of, before)| acked(of) > *before)
+            self.progress.iter().zip(&before).all(|(progress, before)| acked(progress) > *before)
         });
     }
 
@@ -118,7 +118,11 @@ impl Load {
         for subscriber in subscribers {
             explain_duplicates(&subscriber);
             history.sessions.insert(subscriber.name.clone(), (subscriber.connects, subscriber.session_losses));
-            let deliver = |of: Delivered| Delivery { publisher: of.publisher, seq: of.seq, qos: of.qos };
+            let deliver = |delivered: Delivered| Delivery {
+                publisher: delivered.publisher,
+                seq: delivered.seq,
+                qos: delivered.qos,
+            };
             let delivered = subscriber.delivered.into_iter().map(deliver).collect();
             history.readers.insert(subscriber.name, Reader { qos: subscriber.qos, is_group: false, delivered });
         }
@@ -134,9 +138,9 @@ fn random_port(ports: &[u16], random: &mut Random) -> u16 {
 #[track_caller]
 pub(crate) fn finish(load: Load, ports: &[u16]) {
     let history = load.end(ports);
-    let acked: usize = history.streams.values().map(|of| of.acked.len()).sum();
-    let delivered: usize = history.readers.values().map(|of| of.delivered.len()).sum();
-    let connects: u64 = history.sessions.values().map(|of| of.0).sum();
+    let acked: usize = history.streams.values().map(|stream| stream.acked.len()).sum();
+    let delivered: usize = history.readers.values().map(|reader| reader.delivered.len()).sum();
+    let connects: u64 = history.sessions.values().map(|counts| counts.0).sum();
     let verdict = checker::check(&history, &mut |line| println!("  {line}"));
     println!("acknowledged {acked}, delivered {delivered}, connects {connects}; {verdict:?}");
     assert_eq!(verdict, Verdict::default());
@@ -144,10 +148,13 @@ pub(crate) fn finish(load: Load, ports: &[u16]) {
 }
 
 /// Explains the first duplicate at QoS 2, if there is one.
-fn explain_duplicates(of: &Subscriber) {
+fn explain_duplicates(subscriber: &Subscriber) {
     let mut seen = BTreeSet::new();
-    let twice = of.delivered.iter().filter(|d| d.qos == 2).find(|d| !seen.insert((&d.publisher, d.seq)));
+    let twice = subscriber.delivered.iter().filter(|d| d.qos == 2).find(|d| !seen.insert((&d.publisher, d.seq)));
     if let Some(d) = twice {
-        of.explain(&format!("{}:{}", d.publisher, d.seq)).iter().for_each(|line| println!("  {}: {line}", of.name));
+        subscriber
+            .explain(&format!("{}:{}", d.publisher, d.seq))
+            .iter()
+            .for_each(|line| println!("  {}: {line}", subscriber.name));
     }
 }

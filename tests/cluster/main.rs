@@ -145,7 +145,7 @@ fn is_accepted(port: u16, topic: &str, limit: Duration) -> bool {
     let id = client.send_publish(Publish::new(topic, "?").qos(1));
     while begin.elapsed() < limit {
         match client.read_packet(ms(50)) {
-            Read::Packet(Packet::Ack { id: of, code, .. }) if of == id => return code < 0x80,
+            Read::Packet(Packet::Ack { id: acked_id, code, .. }) if acked_id == id => return code < 0x80,
             Read::Closed => return false,
             _ => {}
         }

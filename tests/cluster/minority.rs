@@ -13,7 +13,7 @@ const USE_ANOTHER_SERVER: u8 = 0x9c;
 /// Waits until the node logs that it has lost the quorum.
 #[track_caller]
 fn wait_without_quorum(cluster: &Cluster, node: usize) {
-    wait_until("it knows that it is cut off", WAIT_TIMEOUT, || {
+    wait_until("the node detects the loss of quorum", WAIT_TIMEOUT, || {
         let log = cluster[node].log();
         log.lines().rev().find(|line| line.contains(" quorum: ")).is_some_and(|line| line.contains("lost"))
     });
@@ -204,14 +204,16 @@ fn a_returning_node_restores_the_quorum_when_the_leader_dies() {
         } else {
             cluster.pause(back)
         }
-        wait_until("it is marked as down", WAIT_TIMEOUT, || cluster[third].log().matches(DOWN).count() > seen);
+        wait_until("the node is marked as down", WAIT_TIMEOUT, || cluster[third].log().matches(DOWN).count() > seen);
         cluster.pause(leader);
         if is_killed {
             cluster.launch(back)
         } else {
             cluster.resume(back)
         }
-        wait_until("there is another leader", WAIT_TIMEOUT, || cluster.leader(third).is_some_and(|of| of != leader));
+        wait_until("there is another leader", WAIT_TIMEOUT, || {
+            cluster.leader(third).is_some_and(|current| current != leader)
+        });
         let mut client = cluster.connect_client(third, &Connect::v5("probe"));
         assert_eq!(client.subscribe("t", 1), 1);
         client.disconnect();

@@ -29,10 +29,10 @@ fn messages_acknowledged_by_a_lost_node_survive_on_the_others_f54() {
             others.iter().map(|at| RetryingPublisher::at(cluster.port(*at), &format!("pen {at}"))).collect();
         cluster.kill(lost);
         for number in 0..20 {
-            let (of, text) = (number % 2, format!("{number} of the others"));
-            let time = publishers[of].publish(&topic, &text, 1 + number as u8 % 2);
+            let (index, text) = (number % 2, format!("{number} of the others"));
+            let time = publishers[index].publish(&topic, &text, 1 + number as u8 % 2);
             if number < 2 {
-                println!("node {lost} lost: {:?} until {} takes a message", time, others[of]);
+                println!("node {lost} lost: {:?} until {} takes a message", time, others[index]);
                 assert!(time < secs(10), "an election takes no longer");
             }
             wanted.push(text);
@@ -102,7 +102,7 @@ fn two_of_three_nodes_can_restart_at_the_same_time_f51() {
             cluster.terminate_together(&pair);
         }
         // Without a majority nothing is acknowledged, and the log says why.
-        wait_until("it knows that it is alone", WAIT_TIMEOUT, || {
+        wait_until("the node detects the loss of quorum", WAIT_TIMEOUT, || {
             cluster[third]
                 .log()
                 .lines()

@@ -103,7 +103,7 @@ fn a_leader_that_reaches_no_majority_is_replaced() {
     for node in &others[1..3] {
         cluster.set_link(leader, *node, LinkMode::Closed);
     }
-    wait_until("another node leads", secs(30), || cluster.leader(others[3]).is_some_and(|of| of != leader));
+    wait_until("another node leads", secs(30), || cluster.leader(others[3]).is_some_and(|current| current != leader));
     let mut client = cluster.connect_client(others[3], &Connect::v5("kept").persistent());
     assert_eq!((client.subscribe("t", 1), client.publish("t", "served", 1)), (1, 0));
 }

@@ -85,7 +85,7 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
             let again = matches!(exchange.stage, ExchangeStage::Sent | ExchangeStage::PubrecLost);
             exchange.complete(client, again);
         }
-        let wanted: BTreeMap<String, usize> = exchanges.iter().map(|of| (of.text.clone(), 1)).collect();
+        let wanted: BTreeMap<String, usize> = exchanges.iter().map(|exchange| (exchange.text.clone(), 1)).collect();
         assert_eq!(receive([&mut kept], wanted.len()), wanted, "node {lost} lost");
         let seen = drain(&mut live, ms(100));
         assert!(seen.iter().all(|(text, count)| wanted.contains_key(text) && *count == 1), "{seen:?}");

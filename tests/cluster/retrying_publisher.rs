@@ -100,7 +100,9 @@ fn send_and_wait_for_ack(client: &mut Client, bytes: &[u8], kind: u8, id: u16) -
     let begin = Instant::now();
     while begin.elapsed() < secs(10) {
         match client.read_packet(secs(1)) {
-            Read::Packet(Packet::Ack { kind: of, id: by, code, .. }) if (of, by) == (kind, id) => return Some(code),
+            Read::Packet(Packet::Ack { kind: ack_kind, id: by, code, .. }) if (ack_kind, by) == (kind, id) => {
+                return Some(code);
+            }
             Read::Packet(Packet::Disconnect { .. }) | Read::Closed => return None,
             Read::Packet(_) | Read::Timeout => {}
         }

@@ -123,12 +123,12 @@ fn after_unsuback_no_messages_arrive_from_any_node() {
     let cluster = Cluster::start(3);
     let mut client = subscriber(&cluster, 0, &Connect::v5("subscribes"), "t");
     let mut publishers: Vec<Client> = (0..3).map(|node| cluster[node].v5(&format!("publishes {node}"))).collect();
-    publishers.iter_mut().for_each(|of| assert_eq!(of.publish("t", "before", 1), 0));
+    publishers.iter_mut().for_each(|publisher| assert_eq!(publisher.publish("t", "before", 1), 0));
     (0..3).for_each(|_| drop(client.expect_payload("before")));
     assert_eq!(client.unsubscribe("t"), 0);
-    for of in &mut publishers {
+    for publisher in &mut publishers {
         // Another node may still have a route, which is harmless.
-        assert!([0, 0x10].contains(&of.publish("t", "after", 1)));
+        assert!([0, 0x10].contains(&publisher.publish("t", "after", 1)));
     }
     client.expect_nothing();
 }

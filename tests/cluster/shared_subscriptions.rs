@@ -110,7 +110,8 @@ fn offline_members_only_get_messages_while_none_is_connected() {
     assert_eq!(payloads(&mut here, texts.len()), texts);
     here.disconnect();
     let texts = publish("none is there");
-    let mut members: Vec<Client> = [2, 0].iter().zip([0, 1]).map(|(at, of)| connect(of).open(&cluster[*at])).collect();
+    let mut members: Vec<Client> =
+        [2, 0].iter().zip([0, 1]).map(|(at, index)| connect(index).open(&cluster[*at])).collect();
     assert!(members.iter().all(|member| member.session_present));
     assert_eq!(receive(&mut members, texts.len()), each_once(texts));
     let texts = publish("both are there");
@@ -120,9 +121,10 @@ fn offline_members_only_get_messages_while_none_is_connected() {
 #[test]
 fn messages_are_spread_evenly_over_members_of_all_nodes() {
     let cluster = Cluster::start(3);
-    let open = |node: usize, of: usize| subscriber(&cluster, node, &Connect::v5(&format!("{node} {of}")), "$share/g/t");
+    let open =
+        |node: usize, index: usize| subscriber(&cluster, node, &Connect::v5(&format!("{node} {index}")), "$share/g/t");
     let mut alone = open(0, 0);
-    let mut many: Vec<Client> = (0..8).map(|of| open(1, of)).collect();
+    let mut many: Vec<Client> = (0..8).map(|index| open(1, index)).collect();
     let mut client = cluster[2].v5("publishes");
     let texts: Vec<String> = (0..90).map(|number| number.to_string()).collect();
     texts.iter().for_each(|text| assert_eq!(client.publish("t", text, 1), 0));

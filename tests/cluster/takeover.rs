@@ -62,7 +62,7 @@ fn an_expired_session_is_deleted_at_every_node() {
     let cluster = Cluster::start(3);
     let connect = Connect::v5("short").clean(false).expiry(1);
     leave_session(&cluster, 0, &connect, "t");
-    crate::support::wait_until("it is gone", crate::WAIT_TIMEOUT, || {
+    crate::support::wait_until("the session has expired", crate::WAIT_TIMEOUT, || {
         let mut client = cluster[1].v5("publishes");
         let code = client.publish("t", "anybody?", 1);
         client.disconnect();
@@ -74,8 +74,8 @@ fn an_expired_session_is_deleted_at_every_node() {
 /// The next packets as text: `publish ID PAYLOAD`, with `again` for DUP, or `release ID`.
 fn next_packets(client: &mut Client, count: usize) -> Vec<String> {
     let short = |packet: Packet| match packet {
-        Packet::Publish(of) => {
-            format!("publish {} {}{}", of.id, of.text(), if of.dup { " again" } else { "" })
+        Packet::Publish(publish) => {
+            format!("publish {} {}{}", publish.id, publish.text(), if publish.dup { " again" } else { "" })
         }
         Packet::Ack { kind: PUBREL, id, .. } => format!("release {id}"),
         other => format!("{other:?}"),
@@ -112,12 +112,15 @@ fn messages_in_flight_to_a_client_continue_at_another_node() {
         let mut new = connect.open(&cluster[node]);
         assert!(new.session_present);
         old.expect_disconnect(&[0x8e]);
-        let mut wanted: Vec<String> =
-            ones[2..].iter().chain(&twos[4..]).map(|of| format!("publish {} {} again", of.id, of.text())).collect();
-        wanted.extend(twos[2..4].iter().map(|of| format!("release {}", of.id)));
+        let mut wanted: Vec<String> = ones[2..]
+            .iter()
+            .chain(&twos[4..])
+            .map(|publish| format!("publish {} {} again", publish.id, publish.text()))
+            .collect();
+        wanted.extend(twos[2..4].iter().map(|publish| format!("release {}", publish.id)));
         let mut seen = next_packets(&mut new, wanted.len());
         let order = |seen: &[String], kind: &str| -> Vec<String> {
-            seen.iter().filter(|of| of.contains(kind)).cloned().collect()
+            seen.iter().filter(|line| line.contains(kind)).cloned().collect()
         };
         let ones_seen = order(&seen, "one");
         assert_eq!(ones_seen, order(&wanted, "one"), "in their order");
@@ -173,16 +176,16 @@ fn moving_sessions_lose_and_duplicate_nothing() {
     let (is_finished, mut history) = (AtomicBool::new(false), History::default());
     let mut subscribers = [1, 2].map(|qos| {
         let name = format!("reads-{qos}");
-        let mut of = Subscriber::new(Connect::of(3 + qos, &name).persistent(), &name, &["c/#"], qos);
-        of.takeover = true;
-        of.open(ports[0], secs(10)).expect("first connect").disconnect();
-        of
+        let mut subscriber = Subscriber::new(Connect::of(3 + qos, &name).persistent(), &name, &["c/#"], qos);
+        subscriber.takeover = true;
+        subscriber.open(ports[0], secs(10)).expect("first connect").disconnect();
+        subscriber
     });
     let mut publishers = [1, 2].map(|qos| {
         let name = format!("writes-{qos}");
-        let mut of = Publisher::new(Connect::of(V5, &name).persistent(), &name, &format!("c/{qos}"), qos);
-        (of.takeover, of.pause) = (true, ms(5));
-        of
+        let mut publisher = Publisher::new(Connect::of(V5, &name).persistent(), &name, &format!("c/{qos}"), qos);
+        (publisher.takeover, publisher.pause) = (true, ms(5));
+        publisher
     });
     std::thread::scope(|scope| {
         let (is_finished, ports) = (&is_finished, &ports);
@@ -190,7 +193,9 @@ fn moving_sessions_lose_and_duplicate_nothing() {
             scope.spawn(move || {
                 for turn in 0.. {
                     let goal = publisher.acked.len() + 50;
-                    publisher.run(ports[turn % 3], &|of| of.acked.len() >= goal || is_finished.load(Ordering::SeqCst));
+                    publisher.run(ports[turn % 3], &|client| {
+                        client.acked.len() >= goal || is_finished.load(Ordering::SeqCst)
+                    });
                     if is_finished.load(Ordering::SeqCst) {
                         return publisher.finish(ports[turn % 3]);
                     }
@@ -203,7 +208,7 @@ fn moving_sessions_lose_and_duplicate_nothing() {
                 scope.spawn(move || {
                     for turn in 0..MOVES {
                         let goal = subscriber.delivered.len() + 40;
-                        subscriber.run(ports[(turn + 1) % 3], &|of| of.delivered.len() >= goal);
+                        subscriber.run(ports[(turn + 1) % 3], &|client| client.delivered.len() >= goal);
                     }
                 })
             })
@@ -220,10 +225,10 @@ fn moving_sessions_lose_and_duplicate_nothing() {
     for mut subscriber in subscribers {
         subscriber.drain(ports[0], secs(1));
         history.sessions.insert(subscriber.name.clone(), (subscriber.connects, subscriber.session_losses));
-        let deliver = |of: &crate::support::persist::Delivered| Delivery {
-            publisher: of.publisher.clone(),
-            seq: of.seq,
-            qos: of.qos,
+        let deliver = |delivered: &crate::support::persist::Delivered| Delivery {
+            publisher: delivered.publisher.clone(),
+            seq: delivered.seq,
+            qos: delivered.qos,
         };
         let delivered = subscriber.delivered.iter().map(deliver).collect();
         history.readers.insert(subscriber.name.clone(), Reader { qos: subscriber.qos, is_group: false, delivered });

@@ -102,7 +102,7 @@ fn a_new_cluster_keeps_the_users_of_its_first_node() {
     let mut cluster = Cluster::prepare(3);
     cluster.configure_standalone(1);
     cluster.start_again(1);
-    wait_until("its admin API is open", WAIT_TIMEOUT, || !cluster.ctl(1, &["user", "list"]).is_null());
+    wait_until("the node's admin API is open", WAIT_TIMEOUT, || !cluster.ctl(1, &["user", "list"]).is_null());
     initialize(&cluster, 1);
     cluster.terminate(1);
     cluster.configure(1);
@@ -273,7 +273,7 @@ fn a_bridge_has_the_permissions_of_its_new_user_on_every_node() {
     }
     for node in 0..3 {
         let mut sender = cluster.connect_client(node, &login("sender"));
-        wait_until("it routes to the bridge", WAIT_TIMEOUT, || sender.publish("t", node.to_string(), 1) == 0);
+        wait_until("the node routes to the bridge", WAIT_TIMEOUT, || sender.publish("t", node.to_string(), 1) == 0);
         remote_subscriber.expect_payload(node.to_string());
     }
 }

@@ -97,12 +97,13 @@ fn a_voter_change_completes_although_its_leader_dies() {
     cluster.start_again(leader);
     wait_until("the drained node has no roles", secs(30), || {
         let status = cluster.status(others[0]);
-        let node = |of: &&Value| of["name"] == *name;
+        let node = |entry: &&Value| entry["name"] == *name;
         let drained = status["nodes"]
             .as_array()
-            .is_some_and(|nodes| nodes.iter().find(node).is_some_and(|of| of["drained"] == true));
+            .is_some_and(|nodes| nodes.iter().find(node).is_some_and(|entry| entry["drained"] == true));
         drained
-            && status["nodes"].as_array().into_iter().flatten().filter_map(|of| of["votes"].as_u64()).sum::<u64>() == 12
+            && status["nodes"].as_array().into_iter().flatten().filter_map(|entry| entry["votes"].as_u64()).sum::<u64>()
+                == 12
     });
 }
 

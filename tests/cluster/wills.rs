@@ -69,20 +69,20 @@ fn wills_of_a_lost_node_are_published_once_unless_the_client_returned_f53() {
 fn a_will_is_cancelled_by_disconnect_or_a_new_connection() {
     let cluster = Cluster::start(3);
     let mut reader = subscriber(&cluster, 1, &Connect::v5("reads"), "wills/#");
-    let of = |name: &str, delay| Connect::v5(name).persistent().will(will(name, 1).delay(delay));
-    of("goodbye", 0).open(&cluster[0]).disconnect();
+    let with_will = |name: &str, delay| Connect::v5(name).persistent().will(will(name, 1).delay(delay));
+    with_will("goodbye", 0).open(&cluster[0]).disconnect();
     // Disconnected, and back at another node within the delay.
-    of("back", 2).open(&cluster[0]).fin();
-    let back = of("back", 2).open(&cluster[2]);
+    with_will("back", 2).open(&cluster[0]).fin();
+    let back = with_will("back", 2).open(&cluster[2]);
     assert!(back.session_present);
     // Taken over: the session and the delay continue.
-    let mut old = of("moved", 2).open(&cluster[0]);
-    let moved = of("moved", 2).open(&cluster[2]);
+    let mut old = with_will("moved", 2).open(&cluster[0]);
+    let moved = with_will("moved", 2).open(&cluster[2]);
     old.expect_disconnect(&[0x8e]);
     // DISCONNECT with 0x04 requests the will.
-    of("wanted", 0).open(&cluster[0]).disconnect_with(4, &[]);
+    with_will("wanted", 0).open(&cluster[0]).disconnect_with(4, &[]);
     assert_eq!(reader.expect_publish().text(), "wanted");
-    of("mark", 3).open(&cluster[2]).fin();
+    with_will("mark", 3).open(&cluster[2]).fin();
     assert_eq!(reader.expect_publish().text(), "mark", "what was due before it did not come");
     back.disconnect();
     moved.disconnect();
@@ -121,7 +121,7 @@ fn wills_of_an_isolated_node_are_published_at_most_once_f53() {
     for mode in [LinkMode::Silent, LinkMode::Closed] {
         cluster.set_links_of(0, mode);
         cluster[0].wait_log(&["lost quorum"]);
-        wait_until("it is given up", WAIT_TIMEOUT, || {
+        wait_until("the node is marked as down", WAIT_TIMEOUT, || {
             [1, 2].iter().any(|node| cluster[*node].log().contains("marked down"))
         });
         cluster.heal();

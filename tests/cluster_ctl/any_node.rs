@@ -119,7 +119,7 @@ fn every_node_shows_a_bridge_as_its_owner_sees_it() {
 fn answers_name_the_nodes_that_they_cover() {
     let [one, mut two, mut three] = three();
     for node in [&one, &two] {
-        wait_until("it is ready", CLUSTER_TIMEOUT, || node.run(&["health"]).status.success());
+        wait_until("the node is ready", CLUSTER_TIMEOUT, || node.run(&["health"]).status.success());
     }
     for command in
         ["log get", "log set info", "config", "store", "status --figures", "acl test - c publish a", "reload --local"]

@@ -30,9 +30,10 @@ fn every_node_reports_the_same_alerts_and_can_run_their_commands() {
             reported.contains("a bridge is not connected") && reported.contains("two clients use the same client ID")
         });
         let alerts = get(node, "/api/v1/alerts")["alerts"].take();
-        let of = |kind: &str| alerts.as_array().unwrap().iter().filter(|of| of["kind"] == kind).collect::<Vec<_>>();
-        assert_eq!((of("bridge_down").len(), of("client_taken_over").len()), (1, 1), "{alerts}");
-        let command: Vec<&str> = of("bridge_down")[0]["command"].as_str().unwrap().split(' ').skip(2).collect();
+        let of_kind =
+            |kind: &str| alerts.as_array().unwrap().iter().filter(|alert| alert["kind"] == kind).collect::<Vec<_>>();
+        assert_eq!((of_kind("bridge_down").len(), of_kind("client_taken_over").len()), (1, 1), "{alerts}");
+        let command: Vec<&str> = of_kind("bridge_down")[0]["command"].as_str().unwrap().split(' ').skip(2).collect();
         assert!(ctl(node, &command).contains("refused"), "{command:?}");
     }
     drop(twins);
@@ -93,7 +94,7 @@ fn incomplete_results_name_the_dead_node_and_charts_keep_its_history() {
         assert!(is_named && output.status.code() == Some(code), "{arguments:?}: {}", text(&output));
     }
     three.launch();
-    wait_until("it has its past back", CLUSTER_TIMEOUT, || has_history(&three));
+    wait_until("the node has its history again", CLUSTER_TIMEOUT, || has_history(&three));
 }
 
 #[test]
@@ -101,14 +102,14 @@ fn presence_topics_remain_until_all_nodes_disable_presence() {
     let mut nodes = three_nodes_with_presence();
     let _lamp = nodes[0].client(&Connect::v5("lamp"));
     let topics = |node: &Node| ctl(node, &["--json", "retained", "list", "$SYS/broker/connection/client/#"]);
-    wait_until("it is there", CLUSTER_TIMEOUT, || topics(&nodes[0]).contains("lamp/state"));
+    wait_until("the presence message is retained", CLUSTER_TIMEOUT, || topics(&nodes[0]).contains("lamp/state"));
     for at in [2, 1, 0] {
         assert!(topics(&nodes[0]).contains("lamp/state"));
         nodes[at].kill();
         nodes[at].presence = false;
         nodes[at].launch();
         nodes[at].wait_formed(3);
-        wait_until("it is told", CLUSTER_TIMEOUT, || {
+        wait_until("the status reports the differing setting", CLUSTER_TIMEOUT, || {
             at == 0 || ctl(&nodes[0], &["status", "--figures"]).contains("sys.presence is enabled on")
         });
     }

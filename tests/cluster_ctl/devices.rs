@@ -88,7 +88,8 @@ fn a_disconnected_client_is_listed_once_until_it_returns() {
     sensor.disconnect();
     expect(json!([["sensor", "n1"]]));
 
-    let _clients = [Connect::v5("clean"), Connect::v5("kept").clean(false).expiry(300)].map(|of| three.client(&of));
+    let _clients =
+        [Connect::v5("clean"), Connect::v5("kept").clean(false).expiry(300)].map(|connect| three.client(&connect));
     three.kill();
     expect(json!([["clean", "n3"], ["kept", "n3"], ["sensor", "n1"]]));
     assert_eq!(column(&listed()["items"], "persistent"), [false, true, false]);
@@ -191,7 +192,7 @@ fn the_history_of_a_topic_has_each_message_of_each_node_once() {
         }
         page = history("hall%2Ftemp", &format!("cursor={}", page["cursor"].as_str().unwrap()));
         let mut payloads: Vec<String> =
-            page["messages"].as_array().unwrap().iter().map(|of| text(of).unwrap()).collect();
+            page["messages"].as_array().unwrap().iter().map(|message| text(message).unwrap()).collect();
         payloads.sort();
         assert_eq!(payloads, [0, 1, 2].map(|at| format!("{round}.{at}")));
     }

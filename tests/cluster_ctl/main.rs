@@ -30,7 +30,7 @@ fn a_node_can_be_drained_resumed_and_removed() {
     assert_eq!(node(&seen, "n2")["clients"], format!("127.0.0.1:{}", two.mqtt_port));
     let table = one.ctl(&["status"]);
     assert!(table.contains("STAGE") && table.contains("n3") && table.contains("control_leader"), "{table}");
-    wait_until("its listeners are open", CLUSTER_TIMEOUT, || one.run(&["health"]).status.success());
+    wait_until("the node's listeners are open", CLUSTER_TIMEOUT, || one.run(&["health"]).status.success());
 
     let mut kept = three.client(&Connect::v5("kept").clean(false).expiry(300));
     kept.subscribe("a/#", 1);
@@ -55,8 +55,8 @@ fn a_node_can_be_drained_resumed_and_removed() {
     assert!(unready.contains("being drained"), "{unready}");
     one.ctl(&["drain", "n3", "--wait"]);
     let drained = one.status();
-    let of = node(&drained, "n3");
-    assert_eq!((&of["leads"], &of["votes"], &of["stage"]), (&0.into(), &0.into(), &"draining".into()), "{drained}");
+    let n3 = node(&drained, "n3");
+    assert_eq!((&n3["leads"], &n3["votes"], &n3["stage"]), (&0.into(), &0.into(), &"draining".into()), "{drained}");
 
     // Messages published in the meantime are available at every node.
     one.client(&Connect::v5("publisher")).publish("a/1", "meanwhile", 1);
@@ -66,7 +66,7 @@ fn a_node_can_be_drained_resumed_and_removed() {
 
     two.ctl(&["resume", &three.address()]);
     one.wait_formed(3);
-    wait_until("it is ready again", CLUSTER_TIMEOUT, || three.run(&["health"]).status.success());
+    wait_until("the node is ready again", CLUSTER_TIMEOUT, || three.run(&["health"]).status.success());
     three.client(&Connect::v5("again")).publish("a/2", "again", 1);
     kept.expect_payload("again");
 
@@ -91,7 +91,7 @@ fn a_node_does_not_leave_before_its_clients() {
     let [one, _two, three] = three();
     let clients: Vec<_> = (0..300).map(|number| three.client(&Connect::v5(&format!("c{number}")))).collect();
     one.ctl(&["drain", "n3"]);
-    wait_until("it may leave", CLUSTER_TIMEOUT, || one.run(&["ctl", "cluster", "leave", "n3"]).status.success());
+    wait_until("the node can leave", CLUSTER_TIMEOUT, || one.run(&["ctl", "cluster", "leave", "n3"]).status.success());
     for mut client in clients {
         let last = client.recv();
         let Packet::Disconnect { code: 0x9c, props } = last else { panic!("{last:?}") };
@@ -176,7 +176,7 @@ fn a_client_can_be_found_from_any_node() {
     let _brief = one.client(&Connect::v5("brief"));
     two.client(&Connect::v5("away").clean(false).expiry(300)).disconnect();
     for client in ["kept", "brief"] {
-        wait_until("it is shown with its node", CLUSTER_TIMEOUT, || {
+        wait_until("the client is shown with its node", CLUSTER_TIMEOUT, || {
             let shown = two.run(&["ctl", "--json", "clients", "show", client]);
             shown.status.success() && text(&shown).contains("\"node\":\"n1\"")
         });
@@ -205,7 +205,7 @@ fn any_node_reports_the_problems_of_the_whole_cluster() {
     let mut remote_client = two.client(&Connect::v5("far"));
     remote_client.subscribe("b/#", 1);
     assert_eq!(one.client(&Connect::v5("publisher")).publish("b/1", "x", 1), 0);
-    wait_until("it is known who published last", CLUSTER_TIMEOUT, || {
+    wait_until("the last publisher is reported", CLUSTER_TIMEOUT, || {
         let reported = text(&two.run(&["ctl", "explain", "b/1"]));
         reported.contains("publisher published last") && reported.contains("far receives this topic")
     });
@@ -216,7 +216,7 @@ fn any_node_reports_the_problems_of_the_whole_cluster() {
 
     let _robot = three.client(&Connect::v5("robot").persistent());
     three.kill();
-    wait_until("it is told why a client is away", CLUSTER_TIMEOUT, || {
+    wait_until("the cause of the disconnection is reported", CLUSTER_TIMEOUT, || {
         text(&one.run(&["ctl", "explain", "robot"])).contains("ended: its node n3 failed")
     });
     for node in [&one, &two] {
@@ -251,25 +251,29 @@ fn client_presence_is_correct_on_every_node() {
         late.subscribe(&state("lamp"), 1);
         late.expect_publish().text()
     };
-    wait_until("it is there after the takeover", CLUSTER_TIMEOUT, || shown(&one) == "1" && shown(&two) == "1");
+    wait_until("the client is shown as online after the takeover", CLUSTER_TIMEOUT, || {
+        shown(&one) == "1" && shown(&two) == "1"
+    });
     three.kill();
     drop(moved);
-    wait_until("it is away once its node is", CLUSTER_TIMEOUT, || shown(&one) == "0" && shown(&two) == "0");
+    wait_until("the client is shown as offline after its node fails", CLUSTER_TIMEOUT, || {
+        shown(&one) == "0" && shown(&two) == "0"
+    });
     let _lamp = two.client(&Connect::v5("lamp"));
-    wait_until("it is back", CLUSTER_TIMEOUT, || shown(&one) == "1" && shown(&two) == "1");
+    wait_until("the client is shown as online again", CLUSTER_TIMEOUT, || shown(&one) == "1" && shown(&two) == "1");
 }
 
 /// The last term and index of each group's log, by which an operator compares nodes.
 fn log_positions(node: &Node) -> Vec<(u64, u64)> {
     let reported = node.run(&["store", "recover"]);
     let reported = String::from_utf8_lossy(&reported.stdout).into_owned();
-    let of = |line: &str| {
+    let parse_line = |line: &str| {
         let numbers: Vec<u64> = line.split_whitespace().rev().take(3).map(|number| number.parse().unwrap()).collect();
         let [agreed, index, term] = numbers[..] else { panic!("{line}") };
         assert!(agreed <= index, "{line}");
         (term, index)
     };
-    reported.lines().skip(1).map(of).collect()
+    reported.lines().skip(1).map(parse_line).collect()
 }
 
 /// Only one node of three is left. It continues with its data, and new nodes join it.
@@ -339,7 +343,7 @@ fn a_reload_loads_new_certificates() {
     Node::generate_certificates(directory.path(), &["--node", "localhost", "--new-authority", "--force"]);
     three.kill();
     for node in [&one, &two] {
-        wait_until("it is in touch with the other one", CLUSTER_TIMEOUT, || node.run(&["health"]).status.success());
+        wait_until("the two remaining nodes are healthy", CLUSTER_TIMEOUT, || node.run(&["health"]).status.success());
         let reload = node.run(&["ctl", "reload"]);
         assert!(reload.status.success(), "{}", text(&reload));
     }
@@ -372,7 +376,7 @@ fn a_new_node_joins_with_a_certificate_from_the_existing_ca() {
     let mut four = Node::new("n4", free_port(), &[]);
     four.certificates = Some(other_directory.path().to_owned());
     four.launch();
-    wait_until("it can be told", CLUSTER_TIMEOUT, || {
+    wait_until("the join command succeeds", CLUSTER_TIMEOUT, || {
         four.run(&["ctl", "cluster", "join", &one.address()]).status.success()
     });
     four.wait_formed(4);

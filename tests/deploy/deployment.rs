@@ -111,7 +111,8 @@ impl ComposeDeployment {
     /// Waits until exactly these nodes form a ready cluster, HAProxy uses them and one of them runs the bridge.
     #[track_caller]
     pub(crate) fn wait_for_nodes(&self, nodes: &[&str]) {
-        let serves = |node: &&str| self.try_ctl(node, &["cluster", "status"]).is_some_and(|of| is_serving(&of, nodes));
+        let serves =
+            |node: &&str| self.try_ctl(node, &["cluster", "status"]).is_some_and(|status| is_serving(&status, nodes));
         wait_until(&format!("{nodes:?} serve"), secs(60), || nodes.iter().all(serves));
         wait_until(&format!("HAProxy sends to {nodes:?}"), secs(60), || self.backend_nodes() == nodes);
         wait_until(&format!("one of {nodes:?} runs the bridge"), secs(60), || {

@@ -72,7 +72,10 @@ fn compose_services_are_hardened_and_mount_only_their_own_volumes() {
                 let condition = service["depends_on"]["secrets"]["condition"].as_str();
                 assert_eq!(condition, Some("service_completed_successfully"), "{name}");
                 let mut filled = project.mounts("secrets").into_iter();
-                assert!(filled.any(|of| of.source == *source && of.target == format!("/secrets/{name}")), "{source}");
+                assert!(
+                    filled.any(|mount| mount.source == *source && mount.target == format!("/secrets/{name}")),
+                    "{source}"
+                );
             }
         }
     }

@@ -15,8 +15,10 @@ pub(crate) const PREBUILT_IMAGE: &str = "nightjar-test/prebuilt:1";
 /// The paths that the Dockerfile copies from the repository.
 pub(crate) fn inputs() -> Vec<String> {
     let dockerfile = read("deploy/docker/Dockerfile");
-    let copies =
-        dockerfile.lines().filter_map(|line| line.strip_prefix("COPY ")).filter(|of| !of.starts_with("--from"));
+    let copies = dockerfile
+        .lines()
+        .filter_map(|line| line.strip_prefix("COPY "))
+        .filter(|arguments| !arguments.starts_with("--from"));
     let sources = copies.flat_map(|copy| copy.rsplit(' ').skip(1));
     sources.filter(|source| !source.starts_with("${BINARY")).map(str::to_owned).collect()
 }

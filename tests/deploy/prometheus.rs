@@ -26,7 +26,12 @@ pub(crate) fn prometheus_scrapes_all_targets(deployment: &ComposeDeployment) {
     start_prometheus(deployment, NODES.len());
     let rules = || -> Vec<Value> {
         let rules = deployment.prometheus("rules", &[]);
-        rules["groups"].as_array().unwrap().iter().flat_map(|of| of["rules"].as_array().unwrap().clone()).collect()
+        rules["groups"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .flat_map(|group| group["rules"].as_array().unwrap().clone())
+            .collect()
     };
     wait_until("every rule was evaluated", secs(60), || rules().iter().all(|rule| rule["health"] == "ok"));
     assert!(rules().len() > 20, "{:?}", rules());

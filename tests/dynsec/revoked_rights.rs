@@ -160,7 +160,9 @@ fn subscriptions_granted_by_a_token_keep_working_offline() {
     let mut client = login.open(&fixture.broker);
     assert_eq!(client.subscribe("a/#", 1), 1);
     client.disconnect();
-    wait_until("it is away", secs(10), || !ctl_stdout(&fixture.broker, &["clients", "list"]).contains("lee"));
+    wait_until("the client is offline", secs(10), || {
+        !ctl_stdout(&fixture.broker, &["clients", "list"]).contains("lee")
+    });
     fixture.broker.restart();
     let mut sender = Connect::v5("s").user("s", Some(b"p")).open(&fixture.broker);
     sender.publish("a/1", "queued", 1);

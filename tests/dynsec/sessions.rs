@@ -114,7 +114,7 @@ fn create_offline_sessions(fixture: &Fixture, names: &[&str], delay: u32) {
     let clients: Vec<Client> = names.iter().map(connect).collect();
     for (client, name) in clients.into_iter().zip(names) {
         client.fin();
-        wait_until("it is offline", secs(10), || {
+        wait_until("the client is offline", secs(10), || {
             !ctl_stdout(&fixture.broker, &["clients", "list", "--user", name]).contains(name)
         });
         assert_eq!(sender(fixture).publish(&format!("open/{name}"), "queued", 1), 0);

@@ -80,11 +80,11 @@ const _: fn(&str, &str, &mut Vec<u8>) = property::append_user;
 const _: fn(&[u8]) -> Option<Forwarded<'_>> = |block| property::forwarded_in(block).next();
 const _: fn(&Forwarded<'static>, &mut Vec<u8>) = Forwarded::encode;
 type Properties = PublishProperties<'static>;
-const _: for<'a> fn(&Properties, &'a mut Vec<u8>) -> &'a [u8] = |of, scratch| of.forwarded(scratch);
+const _: for<'a> fn(&Properties, &'a mut Vec<u8>) -> &'a [u8] = |properties, scratch| properties.forwarded(scratch);
 const _: for<'a> fn(&Properties, &str, &'a mut Vec<u8>) -> &'a [u8] = Properties::forwarded_answering_to;
 const _: for<'a> fn(&Properties, &str, &str, &'a mut Vec<u8>) -> &'a [u8] = Properties::forwarded_with;
 const _: fn(&Properties, &str) -> Option<&'static str> = Properties::user;
-const _: fn(&Properties) -> Option<u32> = |of| of.identifiers().next();
+const _: fn(&Properties) -> Option<u32> = |properties| properties.identifiers().next();
 
 // Messages.
 const _: fn(&str, &[u8], &[u8]) -> Message = Message::new;

@@ -272,14 +272,14 @@ fn client_events_and_sys_topics_reach_a_sink() {
     let tables = bridge(&endpoint.url, "topics = ['$events/# out 1', '$SYS/broker/uptime out 1']");
     let broker = Broker::configured_with(&config(&tables), &[], &["mqtt.client_events=all", "sys.interval=1s"]);
     broker.v5("sensor").disconnect();
-    let of = |topic: &str| -> Vec<Value> {
+    let on_topic = |topic: &str| -> Vec<Value> {
         endpoint.accepted().iter().flat_map(Request::messages).filter(|message| message["topic"] == topic).collect()
     };
     wait_until("both arrive", TIMEOUT, || {
-        of("$events/client_disconnected").len() == 1 && of("$SYS/broker/uptime").len() > 1
+        on_topic("$events/client_disconnected").len() == 1 && on_topic("$SYS/broker/uptime").len() > 1
     });
-    assert_eq!(of("$events/client_disconnected")[0]["payload"]["reason"], "normal");
-    assert_ne!(of("$SYS/broker/uptime")[0]["id"], of("$SYS/broker/uptime")[1]["id"]);
+    assert_eq!(on_topic("$events/client_disconnected")[0]["payload"]["reason"], "normal");
+    assert_ne!(on_topic("$SYS/broker/uptime")[0]["id"], on_topic("$SYS/broker/uptime")[1]["id"]);
 }
 
 #[test]

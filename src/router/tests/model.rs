@@ -125,22 +125,22 @@ impl Rng {
         (self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 33) % bound
     }
 
-    fn one<'a>(&mut self, of: &[&'a str]) -> &'a str {
-        of[usize::try_from(self.below(of.len() as u64)).unwrap()]
+    fn one<'a>(&mut self, choices: &[&'a str]) -> &'a str {
+        choices[usize::try_from(self.below(choices.len() as u64)).unwrap()]
     }
 
-    fn topic(&mut self, of: &[&str]) -> String {
+    fn topic(&mut self, choices: &[&str]) -> String {
         let levels = 1 + self.below(4);
-        let mut topic = self.one(of).to_owned();
+        let mut topic = self.one(choices).to_owned();
         for _ in 1..levels {
             topic.push('/');
-            topic.push_str(self.one(of));
+            topic.push_str(self.one(choices));
         }
         topic
     }
 
-    fn filter(&mut self, of: &[&str]) -> String {
-        let filter = self.topic(of);
+    fn filter(&mut self, choices: &[&str]) -> String {
+        let filter = self.topic(choices);
         match self.below(6) {
             0 => format!("{filter}/#"),
             1 if self.below(8) == 0 => "#".to_owned(),

@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 impl Replica {
     pub fn check_all(&self, model: &Naive, rng: &mut Rng) {
-        let (groups, sessions): (Vec<_>, Vec<_>) = model.sessions.iter().partition(|(_, of)| of.group.is_some());
+        let (groups, sessions): (Vec<_>, Vec<_>) =
+            model.sessions.iter().partition(|(_, session)| session.group.is_some());
         assert_eq!(self.shard.session_count(), sessions.len());
         assert_eq!(self.shard.attached_count(), self.shard.sessions().filter(|session| session.attached()).count());
         let ids: Vec<u64> = self.shard.sessions().map(|session| session.id().0).collect();
@@ -51,12 +52,13 @@ impl Replica {
                 assert_eq!(self.shard.group(&model.client_id[1..]).unwrap().id(), SessionId(id));
                 assert_eq!(
                     session.held().collect::<Vec<_>>(),
-                    held.iter().map(|(at, of)| (*at, of)).collect::<Vec<_>>()
+                    held.iter().map(|(at, entry)| (*at, entry)).collect::<Vec<_>>()
                 );
                 let holders: BTreeSet<_> = held.values().filter_map(|holder| holder.session).collect();
                 assert!(session.holders().eq(holders.iter().copied()));
                 for holder in holders {
-                    let own = held.iter().filter(|(_, of)| of.session == Some(holder)).map(|(at, of)| (*at, of));
+                    let own =
+                        held.iter().filter(|(_, entry)| entry.session == Some(holder)).map(|(at, entry)| (*at, entry));
                     assert!(session.held_by(holder).eq(own));
                 }
             }

@@ -213,16 +213,16 @@ impl Naive {
                 for group in self.sessions.values_mut() {
                     let Some(held) = &mut group.group else { continue };
                     let lost = |holder: &Holder| holder.incarnation == incarnation;
-                    let over = |of: &Holder| lost(of) && of.session.is_none() && of.qos == QoS::ExactlyOnce;
-                    for at in held.iter().filter(|(_, of)| over(of)).map(|(at, _)| *at).collect::<Vec<_>>() {
+                    let over = |entry: &Holder| lost(entry) && entry.session.is_none() && entry.qos == QoS::ExactlyOnce;
+                    for at in held.iter().filter(|(_, entry)| over(entry)).map(|(at, _)| *at).collect::<Vec<_>>() {
                         held.remove(&at);
                         group.queue.remove(&at);
                         group.received.remove(&at);
                     }
                     let received = &group.received;
-                    held.retain(|at, of| !lost(of) || of.session.is_some() || received.contains(at));
-                    let left = held.values_mut().filter(|of| lost(of) && of.session.is_some());
-                    left.for_each(|of| of.connection = 0);
+                    held.retain(|at, entry| !lost(entry) || entry.session.is_some() || received.contains(at));
+                    let left = held.values_mut().filter(|entry| lost(entry) && entry.session.is_some());
+                    left.for_each(|entry| entry.connection = 0);
                 }
                 if incarnation != STANDALONE && !self.fenced.iter().any(|&(_, fenced)| fenced == incarnation) {
                     self.proposed.remove(&incarnation);
@@ -312,9 +312,9 @@ impl Naive {
             Op::Return { queue, holder, sequences, maybe_sent } => {
                 let Some(session) = self.sessions.get_mut(&queue.0) else { return };
                 let Some(held) = &mut session.group else { return };
-                let is_holder = |of: &Holder| (of.incarnation, of.connection) == holder;
+                let is_holder = |entry: &Holder| (entry.incarnation, entry.connection) == holder;
                 for at in sequences.iter().filter(|at| held.get(at).is_some_and(is_holder)).collect::<Vec<_>>() {
-                    if maybe_sent && held.get(at).is_some_and(|of| of.qos == QoS::ExactlyOnce) {
+                    if maybe_sent && held.get(at).is_some_and(|entry| entry.qos == QoS::ExactlyOnce) {
                         held.remove(at);
                         session.queue.remove(at);
                         session.received.remove(at);
@@ -326,11 +326,12 @@ impl Naive {
             Op::Leave { queue, session } => {
                 let group = self.sessions.get_mut(&queue.0).and_then(|queue| queue.group.as_mut());
                 let held = group.into_iter().flat_map(|held| held.values_mut());
-                held.filter(|of| of.session == Some(session)).for_each(|of| of.left = true);
+                held.filter(|entry| entry.session == Some(session)).for_each(|entry| entry.left = true);
             }
             Op::EndGroup { queue, next } => {
-                let is_over =
-                    |of: &NaiveSession| of.next == next && of.group.as_ref().is_some_and(|held| held.is_empty());
+                let is_over = |state: &NaiveSession| {
+                    state.next == next && state.group.as_ref().is_some_and(|held| held.is_empty())
+                };
                 if self.sessions.get(&queue.0).is_some_and(is_over) {
                     self.sessions.remove(&queue.0);
                 }

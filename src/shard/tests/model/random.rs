@@ -108,7 +108,8 @@ fn holder(rng: &mut Rng, state: &Naive) -> Holder {
 
 /// A random operation on shared subscriptions, send windows, limits, packet identifiers or message expiry.
 fn queue_op(rng: &mut Rng, state: &Naive, session: SessionId, now: Wall) -> Op {
-    let groups: Vec<u64> = state.sessions.iter().filter(|(_, of)| of.group.is_some()).map(|(id, _)| *id).collect();
+    let groups: Vec<u64> =
+        state.sessions.iter().filter(|(_, session)| session.group.is_some()).map(|(id, _)| *id).collect();
     let queue = groups.get(rng.below(3) as usize).copied().map_or(session, SessionId);
     match rng.below(16) {
         0..=3 => {
@@ -135,26 +136,27 @@ fn queue_op(rng: &mut Rng, state: &Naive, session: SessionId, now: Wall) -> Op {
             Op::Take { queue, share: "$share/g/a".into(), holder: Box::new(holder(rng, state)), entries }
         }
         6 => {
-            let held = state.sessions.get(&queue.0).and_then(|of| of.group.as_ref()?.values().next());
-            let holder = held.map_or((1, 1), |of| (of.incarnation, of.connection));
+            let held = state.sessions.get(&queue.0).and_then(|group| group.group.as_ref()?.values().next());
+            let holder = held.map_or((1, 1), |entry| (entry.incarnation, entry.connection));
             Op::Return { queue, holder, sequences: sequences(rng, state, queue), maybe_sent: rng.one_in(2) }
         }
         7 => Op::RemoveEntries { session: queue, sequences: sequences(rng, state, queue) },
         8 => Op::PubrecReceived { session: queue, sequences: sequences(rng, state, queue) },
         9 => {
-            let of = state.sessions.get(&session.0);
-            let (client_id, epoch) = of.map_or(("client0".into(), 1), |of| (of.client_id.clone(), of.epoch));
+            let existing = state.sessions.get(&session.0);
+            let (client_id, epoch) =
+                existing.map_or(("client0".into(), 1), |existing| (existing.client_id.clone(), existing.epoch));
             Op::SetWindow { client_id, epoch, window: rng.below(12) as u16 }
         }
         10 => Op::SetLimits { sessions: vec![session, queue], limits: limits(rng) },
         11 => Op::Leave { queue, session: (ShardId(rng.below(2) as u16), SessionId(rng.below(4))) },
         12 => {
-            let next = state.sessions.get(&queue.0).map_or(1, |of| of.next);
+            let next = state.sessions.get(&queue.0).map_or(1, |existing| existing.next);
             Op::EndGroup { queue, next: next - u64::from(rng.one_in(4)) }
         }
         13 => Op::InboundAccepted { session, packet_id: rng.below(20) as u16, digest: rng.below(3) },
         14 => {
-            let next = state.sessions.get(&session.0).map_or(1, |of| of.next);
+            let next = state.sessions.get(&session.0).map_or(1, |existing| existing.next);
             let mut sequences = sequences(rng, state, session);
             sequences.push(next + rng.below(3));
             Op::SetPacketIds {

@@ -115,7 +115,10 @@ fn a_freeze_packs_a_snapshot_of_long_queues_while_reads_see_changes() {
             assert_eq!(fixture.sequences(*session), *left);
             let entries = fixture.entries(*session, left[from]);
             assert!(
-                entries.iter().map(|of| of.message.payload().to_vec()).eq(left[from..].iter().map(|at| payload(*at)))
+                entries
+                    .iter()
+                    .map(|entry| entry.message.payload().to_vec())
+                    .eq(left[from..].iter().map(|at| payload(*at)))
             );
         }
         next += 1;
