@@ -99,7 +99,7 @@ def package(start):
         assert stranger.stdout.readline() == "hello\n" and "stranger" in broker.run("sudo nightjar ctl clients")
         broker.write(CONFIG, is_open.replace("0.0.0.0", "127.0.0.1"))
         broker.run("sudo systemctl reload nightjar")
-        wait_until("the client is disconnected", lambda: "stranger" not in broker.run("sudo nightjar ctl clients"))
+        wait_until("it is disconnected", lambda: "stranger" not in broker.run("sudo nightjar ctl clients"))
         assert stranger.poll() != 27, "it has given up by itself"
         stranger.terminate()
     broker.write(CONFIG, config)
@@ -121,11 +121,11 @@ def package(start):
     wait_until("the status says why", lambda: "already in use" in broker.ask("sudo systemctl status nightjar").stdout)
     assert "already in use" in broker.run("sudo journalctl -u nightjar -p warning")
     broker.run("sudo systemctl stop mosquitto")
-    wait_until("the broker starts by itself", lambda: knocks(broker, *ANN))
+    wait_until("it starts by itself", lambda: knocks(broker, *ANN))
     wait_until("the log is in its file", lambda: "listening" in broker.read("/var/log/nightjar/nightjar.log"))
 
     with loops_stopped(broker):
-        wait_until("liveness fails", lambda: "loop is stalled" in broker.ask("sudo nightjar health --live").stdout)
+        wait_until("it is not alive", lambda: "loop is stalled" in broker.ask("sudo nightjar health --live").stdout)
         wait_until("the watchdog notices", lambda: "Watchdog timeout" in broker.run("sudo journalctl -u nightjar"))
     wait_until("a broker that hung is started again", lambda: knocks(broker, *ANN))
 
@@ -292,7 +292,7 @@ def cluster(start):
         for line in lines(own(commands, node)):
             node.run(line)
         if node is nodes[0]:
-            wait_until("the node shows progress", lambda: "1 of 3" in node.run("systemctl show -P StatusText nightjar"))
+            wait_until("it says what it waits for", lambda: "1 of 3" in node.run("systemctl show -P StatusText nightjar"))
             assert not node.works("systemctl is-active nightjar"), "a node that serves nobody is not up"
     for node in nodes:
         wait_until(node.name + " is up", lambda: node.works("systemctl is-active nightjar"))
