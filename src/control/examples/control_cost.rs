@@ -2,7 +2,7 @@
 //!
 //! `cargo run --release -p nightjar-control --example control_cost`
 
-// A measurement reads the clock.
+// Reading the clock is normally disallowed, but this benchmark needs it.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use nightjar_base::{IncarnationId, NodeId, Wall};
@@ -17,8 +17,8 @@ const NODES: u64 = 3;
 /// The number of filters in one op.
 const BATCH: usize = 100;
 
-/// Resident memory of this process, or 0 if unknown. Memory freed by one part is reused by the next, so only the first
-/// value is exact.
+/// The resident memory of this process, or 0 if unknown. Each measurement reuses memory that the previous one freed, so
+/// only the first result is exact.
 fn resident_bytes() -> usize {
     let pages = std::fs::read_to_string("/proc/self/statm").ok();
     pages.and_then(|text| text.split(' ').nth(1)?.parse::<usize>().ok()).unwrap_or(0) * 4096

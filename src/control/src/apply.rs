@@ -1,4 +1,4 @@
-//! Applies operations to the state. The result does not depend on when the state was frozen.
+//! Applies operations to the control group's state. The result does not depend on when checkpoints were taken.
 
 use crate::control::{BridgeOverrides, Control};
 use crate::effect::{ControlEffect, Refusal};
@@ -17,7 +17,7 @@ impl Control {
     ///
     /// Never fails: an invalid op changes nothing and causes [`ControlEffect::Refused`].
     pub fn apply(&mut self, index: u64, op: ControlOp, effects: &mut Vec<ControlEffect>) {
-        self.applied = index;
+        self.applied_index = index;
         // Route changes are by far the most frequent ops and do not affect bridges.
         let bridges = (!matches!(op, ControlOp::Routes { .. })).then(|| self.bridges.clone());
         if let Err(refusal) = self.apply_op(op, effects) {
@@ -37,7 +37,7 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) -> ApplyResult {
         let slot = self.node_of(incarnation).and_then(Node::slot).ok_or(Refusal::DeadIncarnation(incarnation))?;
-        if self.routes.change(slot, added, removed) {
+        if self.routes.change_node_routes(slot, added, removed) {
             effects.push(ControlEffect::RoutesChanged);
         }
         Ok(())
@@ -49,28 +49,30 @@ impl Control {
         }
         match op {
             ControlOp::Form { settings, protocol, members, now } => {
-                self.form(settings, protocol, &members, now, effects)
+                self.form_cluster(settings, protocol, &members, now, effects)
             }
             ControlOp::ReplicasSet { replicas } => self.set_replicas(replicas, effects),
             ControlOp::ProtocolRaised { to } => self.raise_protocol(to, effects),
-            ControlOp::NodeJoined { start, now } => self.node_joined(&start, now, effects),
-            ControlOp::NodeStarted { start, now } => self.node_started(&start, now, effects),
-            ControlOp::NodeUp { id, incarnation, now } => self.activate(id, incarnation, Stage::Joining, now, effects),
-            ControlOp::NodeResumed { id, incarnation, now } => {
-                self.activate(id, incarnation, Stage::Draining, now, effects)
+            ControlOp::NodeJoined { start, now } => self.apply_node_joined(&start, now, effects),
+            ControlOp::NodeStarted { start, now } => self.apply_node_started(&start, now, effects),
+            ControlOp::NodeUp { id, incarnation, now } => {
+                self.activate_node(id, incarnation, Stage::Joining, now, effects)
             }
-            ControlOp::NodeDown { id, incarnation, now } => self.node_down(id, incarnation, now, effects),
+            ControlOp::NodeResumed { id, incarnation, now } => {
+                self.activate_node(id, incarnation, Stage::Draining, now, effects)
+            }
+            ControlOp::NodeDown { id, incarnation, now } => self.apply_node_down(id, incarnation, now, effects),
             ControlOp::NodeDraining { id, now } => self.set_stage(id, Stage::Draining, now, effects),
-            ControlOp::NodeLeft { id, now } => self.node_left(id, now, effects),
-            ControlOp::NodeReplaced { old, new, now } => self.node_replaced(old, new, now, effects),
+            ControlOp::NodeLeft { id, now } => self.apply_node_left(id, now, effects),
+            ControlOp::NodeReplaced { old, new, now } => self.apply_node_replaced(old, new, now, effects),
             ControlOp::PlacementSet { placement } => self.set_placement(placement, effects),
-            ControlOp::BridgeWanted { name, incarnation } => self.bridge_wanted(name, incarnation),
+            ControlOp::BridgeWanted { name, incarnation } => self.apply_bridge_wanted(name, incarnation),
             ControlOp::BridgeUnwanted { name, incarnation } => {
-                self.bridge_unwanted(&name, incarnation);
+                self.apply_bridge_unwanted(&name, incarnation);
                 Ok(())
             }
             ControlOp::BridgeReleased { name, incarnation } => {
-                self.bridge_released(&name, incarnation);
+                self.apply_bridge_released(&name, incarnation);
                 Ok(())
             }
             ControlOp::Routes { incarnation, added, removed } => {
@@ -80,7 +82,7 @@ impl Control {
         }
     }
 
-    fn form(
+    fn form_cluster(
         &mut self,
         settings: Settings,
         protocol: u16,
@@ -103,7 +105,7 @@ impl Control {
         for member in members {
             check_version(member.version, protocol)?;
         }
-        (self.settings, self.protocol) = (Some(settings), protocol);
+        (self.settings, self.protocol_version) = (Some(settings), protocol);
         for member in members {
             self.add_node(member, Stage::Active, now)?;
         }
@@ -120,13 +122,13 @@ impl Control {
     }
 
     fn raise_protocol(&mut self, to: u16, effects: &mut Vec<ControlEffect>) -> ApplyResult {
-        if to == self.protocol {
+        if to == self.protocol_version {
             return Ok(());
         }
         if self.next_protocol() != Some(to) {
-            return Err(Refusal::Version { requested: to, current: self.protocol });
+            return Err(Refusal::Version { requested: to, current: self.protocol_version });
         }
-        self.protocol = to;
+        self.protocol_version = to;
         effects.push(ControlEffect::SettingsChanged);
         Ok(())
     }
@@ -139,7 +141,7 @@ impl Control {
             slot: Some(slot),
             stage,
             incarnation: Some(start.incarnation),
-            since: now,
+            changed_at: now,
             name: start.name.clone(),
             address: start.address.clone(),
             client_address: start.client_address.clone(),
@@ -151,13 +153,18 @@ impl Control {
         Ok(())
     }
 
-    fn node_joined(&mut self, start: &NodeRegistration, now: Wall, effects: &mut Vec<ControlEffect>) -> ApplyResult {
-        // The op may be proposed twice if the leader changed after the first time.
+    fn apply_node_joined(
+        &mut self,
+        start: &NodeRegistration,
+        now: Wall,
+        effects: &mut Vec<ControlEffect>,
+    ) -> ApplyResult {
+        // The node may already be known: a change of leader can cause the join to be proposed twice.
         if self.nodes.contains_key(&start.id) {
-            return self.node_started(start, now, effects);
+            return self.apply_node_started(start, now, effects);
         }
         self.admits(start.version)?;
-        if self.was_used(start.incarnation) {
+        if self.is_known_incarnation(start.incarnation) {
             return Err(Refusal::DeadIncarnation(start.incarnation));
         }
         self.add_node(start, Stage::Joining, now)?;
@@ -165,19 +172,24 @@ impl Control {
         Ok(())
     }
 
-    fn node_started(&mut self, start: &NodeRegistration, now: Wall, effects: &mut Vec<ControlEffect>) -> ApplyResult {
-        let current_incarnation = self.member(start.id)?.incarnation;
+    fn apply_node_started(
+        &mut self,
+        start: &NodeRegistration,
+        now: Wall,
+        effects: &mut Vec<ControlEffect>,
+    ) -> ApplyResult {
+        let current_incarnation = self.member_mut(start.id)?.incarnation;
         self.admits(start.version)?;
         if current_incarnation != Some(start.incarnation) {
-            if self.was_used(start.incarnation) {
+            if self.is_known_incarnation(start.incarnation) {
                 return Err(Refusal::DeadIncarnation(start.incarnation));
             }
             self.end_incarnation(start.id, effects);
         }
-        let node = self.member(start.id)?;
+        let node = self.member_mut(start.id)?;
         if current_incarnation != Some(start.incarnation) {
             node.incarnation = Some(start.incarnation);
-            node.since = now;
+            node.changed_at = now;
         }
         node.name = start.name.clone();
         node.address = start.address.clone();
@@ -189,7 +201,7 @@ impl Control {
     }
 
     /// Activates a node only if it is in stage `from`, so that a repeated or late op does not undo later changes.
-    fn activate(
+    fn activate_node(
         &mut self,
         id: NodeId,
         incarnation: IncarnationId,
@@ -197,42 +209,42 @@ impl Control {
         now: Wall,
         effects: &mut Vec<ControlEffect>,
     ) -> ApplyResult {
-        let node = self.member(id)?;
+        let node = self.member_mut(id)?;
         if node.incarnation != Some(incarnation) {
             return Err(Refusal::DeadIncarnation(incarnation));
         }
         if node.stage == from { self.set_stage(id, Stage::Active, now, effects) } else { Ok(()) }
     }
 
-    fn node_down(
+    fn apply_node_down(
         &mut self,
         id: NodeId,
         incarnation: IncarnationId,
         now: Wall,
         effects: &mut Vec<ControlEffect>,
     ) -> ApplyResult {
-        let node = self.member(id)?;
+        let node = self.member_mut(id)?;
         if node.incarnation != Some(incarnation) {
             return Err(Refusal::DeadIncarnation(incarnation));
         }
-        node.since = now;
+        node.changed_at = now;
         self.end_incarnation(id, effects);
         effects.push(ControlEffect::NodesChanged);
         Ok(())
     }
 
     fn set_stage(&mut self, id: NodeId, stage: Stage, now: Wall, effects: &mut Vec<ControlEffect>) -> ApplyResult {
-        let node = self.member(id)?;
+        let node = self.member_mut(id)?;
         if node.stage != stage {
-            (node.stage, node.since) = (stage, now);
+            (node.stage, node.changed_at) = (stage, now);
             self.rows.nodes.insert(id);
             effects.push(ControlEffect::NodesChanged);
         }
         Ok(())
     }
 
-    fn node_left(&mut self, id: NodeId, now: Wall, effects: &mut Vec<ControlEffect>) -> ApplyResult {
-        self.member(id)?;
+    fn apply_node_left(&mut self, id: NodeId, now: Wall, effects: &mut Vec<ControlEffect>) -> ApplyResult {
+        self.member_mut(id)?;
         if !self.members().any(|node| node.id != id && node.stage == Stage::Active) {
             return Err(Refusal::LastNode);
         }
@@ -240,16 +252,22 @@ impl Control {
         Ok(())
     }
 
-    fn node_replaced(&mut self, old: NodeId, new: NodeId, now: Wall, effects: &mut Vec<ControlEffect>) -> ApplyResult {
-        self.member(old)?;
-        self.member(new)?;
+    fn apply_node_replaced(
+        &mut self,
+        old: NodeId,
+        new: NodeId,
+        now: Wall,
+        effects: &mut Vec<ControlEffect>,
+    ) -> ApplyResult {
+        self.member_mut(old)?;
+        self.member_mut(new)?;
         if old == new {
             return Err(Refusal::Itself);
         }
         self.set_stage(new, Stage::Active, now, effects)?;
         self.remove_node(old, now, effects);
         if self.placement.replace(old, new) {
-            self.rows.placement = true;
+            self.rows.placement_changed = true;
             effects.push(ControlEffect::PlacementChanged);
         }
         Ok(())
@@ -265,30 +283,30 @@ impl Control {
         }
         if self.placement != placement {
             self.placement = placement;
-            self.rows.placement = true;
+            self.rows.placement_changed = true;
             effects.push(ControlEffect::PlacementChanged);
         }
         Ok(())
     }
 
     fn set_overrides(&mut self, after: u64, text: Arc<str>, effects: &mut Vec<ControlEffect>) -> ApplyResult {
-        if self.overlay.number != after {
+        if self.overrides.number != after {
             return Err(Refusal::Overtaken);
         }
-        self.overlay = BridgeOverrides { number: after + 1, text };
-        self.rows.overlay = true;
+        self.overrides = BridgeOverrides { number: after + 1, text };
+        self.rows.overlay_changed = true;
         effects.push(ControlEffect::OverlayChanged);
         Ok(())
     }
 
     /// The node with this ID. Fails if it is unknown or has left.
-    fn member(&mut self, id: NodeId) -> Result<&mut Node, Refusal> {
+    fn member_mut(&mut self, id: NodeId) -> Result<&mut Node, Refusal> {
         let node = self.nodes.get_mut(&id).ok_or(Refusal::UnknownNode(id))?;
         if node.stage == Stage::Gone { Err(Refusal::GoneNode(id)) } else { Ok(node) }
     }
 
-    /// Whether a node has, or recently had, this incarnation.
-    fn was_used(&self, incarnation: IncarnationId) -> bool {
+    /// Whether `incarnation` identifies the current process of any node, or a recently ended one.
+    fn is_known_incarnation(&self, incarnation: IncarnationId) -> bool {
         self.nodes
             .values()
             .any(|node| node.incarnation == Some(incarnation) || node.past_incarnations.contains(&incarnation))
@@ -297,27 +315,27 @@ impl Control {
     fn remove_node(&mut self, id: NodeId, now: Wall, effects: &mut Vec<ControlEffect>) {
         self.end_incarnation(id, effects);
         if let Some(node) = self.nodes.get_mut(&id) {
-            (node.stage, node.since, node.slot) = (Stage::Gone, now, None);
+            (node.stage, node.changed_at, node.slot) = (Stage::Gone, now, None);
         }
         self.rows.nodes.insert(id);
         effects.push(ControlEffect::NodesChanged);
     }
 
-    /// Ends a node's current incarnation, removes its routes and releases its bridges.
+    /// Marks a node's current process as ended, removes its routes and releases its bridges.
     fn end_incarnation(&mut self, id: NodeId, effects: &mut Vec<ControlEffect>) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let (Some(slot), Some(incarnation)) = (node.slot, node.end_incarnation()) else { return };
         self.rows.nodes.insert(id);
         effects.push(ControlEffect::IncarnationDown { incarnation, node: id });
-        if self.routes.clear(slot) {
+        if self.routes.remove_node_routes(slot) {
             effects.push(ControlEffect::RoutesChanged);
         }
         self.release_bridges_of(incarnation, slot);
     }
 }
 
-/// Checks that a node of `version` can use the `current` protocol. A node supports its own version and the previous
-/// one.
+/// Checks that a node whose newest protocol is `version` can use the `current` protocol. A node supports its newest
+/// version and the one before.
 pub(crate) fn check_version(version: u16, current: u16) -> ApplyResult {
     if version == current || version.checked_sub(1) == Some(current) {
         return Ok(());

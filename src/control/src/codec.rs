@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The newest format that this version supports.
+/// The newest row format that this release can read and write.
 const VERSION: u8 = 1;
 
 /// Size limit for a decoded row. The longest is a filter of 64 KiB with all its share names.
@@ -25,7 +25,7 @@ pub(crate) struct MetaV1 {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NodeV1 {
     pub(crate) slot: Option<u8>,
-    /// 0 joining, 1 active, 2 draining, 3 gone.
+    /// The membership stage: 0 is joining, 1 active, 2 draining and 3 gone.
     pub(crate) stage: u8,
     pub(crate) incarnation: Option<IncarnationId>,
     pub(crate) since: Wall,
@@ -39,7 +39,7 @@ pub(crate) struct NodeV1 {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct BridgeV1 {
     pub(crate) name: Arc<str>,
-    /// Node slots as bits.
+    /// The nodes that have the bridge in their configuration, as one bit per node slot.
     pub(crate) wanted: u64,
     pub(crate) owner: Option<Owner>,
     pub(crate) release: bool,
@@ -48,9 +48,10 @@ pub(crate) struct BridgeV1 {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RouteV1 {
     pub(crate) filter: String,
-    /// Node slots as bits.
+    /// The nodes with a non-shared subscription to the filter, as one bit per node slot.
     pub(crate) nodes: u64,
-    /// Share names with their node slots. Repeated for nodes with at least two members, four members, and so on.
+    /// Each share name with the bit set of the nodes that have members. The name is repeated with the nodes that have
+    /// at least two members, at least four, and so on.
     pub(crate) groups: Vec<(String, u64)>,
 }
 

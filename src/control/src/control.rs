@@ -16,16 +16,16 @@ use std::sync::Arc;
 /// The deterministic state machine of the control group.
 #[derive(Debug)]
 pub struct Control {
-    /// The group's number, the prefix of its keys.
-    pub(crate) group: u16,
-    pub(crate) applied: u64,
+    /// The number of the control group's Raft group, which prefixes all its row keys.
+    pub(crate) group_number: u16,
+    pub(crate) applied_index: u64,
     pub(crate) settings: Option<Settings>,
-    pub(crate) protocol: u16,
+    pub(crate) protocol_version: u16,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) placement: Placement,
     pub(crate) routes: Routes,
     pub(crate) bridges: BTreeMap<Arc<str>, Bridge>,
-    pub(crate) overlay: BridgeOverrides,
+    pub(crate) overrides: BridgeOverrides,
     pub(crate) rows: DirtyRows,
 }
 
@@ -43,34 +43,34 @@ impl Control {
     #[must_use]
     pub fn new(group: u16) -> Self {
         Self {
-            group,
-            applied: 0,
+            group_number: group,
+            applied_index: 0,
             settings: None,
-            protocol: 0,
+            protocol_version: 0,
             nodes: BTreeMap::new(),
             placement: Placement::default(),
             routes: Routes::default(),
             bridges: BTreeMap::new(),
-            overlay: BridgeOverrides::default(),
+            overrides: BridgeOverrides::default(),
             rows: DirtyRows::default(),
         }
     }
 
-    /// The group's number.
+    /// The number of the control group's Raft group.
     #[must_use]
     pub fn group(&self) -> u16 {
-        self.group
+        self.group_number
     }
 
     /// Marks the log entry `index`, which has no op, as applied.
     pub fn note_index(&mut self, index: u64) {
-        self.applied = index;
+        self.applied_index = index;
     }
 
     /// The index of the last applied op.
     #[must_use]
     pub fn applied(&self) -> u64 {
-        self.applied
+        self.applied_index
     }
 
     /// The settings of the cluster; `None` before it is formed.
@@ -82,13 +82,13 @@ impl Control {
     /// The protocol version in use.
     #[must_use]
     pub fn protocol(&self) -> u16 {
-        self.protocol
+        self.protocol_version
     }
 
     /// The next protocol version, if all nodes support it.
     #[must_use]
     pub fn next_protocol(&self) -> Option<u16> {
-        let next = self.protocol.checked_add(1)?;
+        let next = self.protocol_version.checked_add(1)?;
         self.settings?;
         self.members().all(|node| node.version >= next).then_some(next)
     }
@@ -99,7 +99,7 @@ impl Control {
     /// [`Refusal::Version`], or [`Refusal::NotFormed`].
     pub fn admits(&self, version: u16) -> Result<(), Refusal> {
         self.settings.ok_or(Refusal::NotFormed)?;
-        check_version(version, self.protocol)
+        check_version(version, self.protocol_version)
     }
 
     /// All nodes sorted by id, including those that have left.
@@ -112,7 +112,7 @@ impl Control {
         self.nodes.values().filter(|node| node.stage != Stage::Gone)
     }
 
-    /// The members that are marked as down, because they have no live incarnation.
+    /// The members that are marked as down, because they have no running process.
     pub fn down_members(&self) -> impl Iterator<Item = &Node> {
         self.members().filter(|node| node.incarnation.is_none())
     }
@@ -123,7 +123,7 @@ impl Control {
         self.nodes.get(&id)
     }
 
-    /// The node whose current incarnation this is.
+    /// The node whose current process has the ID `incarnation`.
     #[must_use]
     pub fn node_of(&self, incarnation: IncarnationId) -> Option<&Node> {
         self.nodes.values().find(|node| node.incarnation == Some(incarnation))
@@ -159,12 +159,13 @@ impl Control {
         self.routes.nodes_for(topic)
     }
 
-    /// Adds the shared subscriptions whose filters match `topic`, with the nodes that have transient members.
+    /// Appends to `out` the shared subscriptions that match `topic`, each with the nodes that have members with
+    /// transient sessions.
     pub fn groups_for(&self, topic: &str, out: &mut Vec<GroupRoute>) {
         self.routes.groups_for(topic, out);
     }
 
-    /// The filters of a node's transient subscribers, sorted. Visits every filter.
+    /// The sorted filters of a node's transient subscribers. The cost grows with the number of filters of all nodes.
     #[must_use]
     pub fn routes_of(&self, slot: NodeSlot) -> Vec<String> {
         self.routes.filters_of(slot)
@@ -176,13 +177,13 @@ impl Control {
         self.routes.epoch
     }
 
-    /// The number of different filters with a route, without share names.
+    /// The number of distinct filters that have a route, ignoring any `$share/group/` prefix.
     #[must_use]
     pub fn route_count(&self) -> usize {
         self.routes.len()
     }
 
-    /// Approximate memory used by the routes. Visits every filter.
+    /// The approximate memory used by the routes, in bytes. The cost grows with the number of filters.
     #[must_use]
     pub fn routes_memory(&self) -> usize {
         self.routes.memory()
@@ -193,10 +194,10 @@ impl Control {
         self.bridges.iter()
     }
 
-    /// The run-time overrides.
+    /// The settings that were changed at run time and override the config files.
     #[must_use]
     pub fn overlay(&self) -> &BridgeOverrides {
-        &self.overlay
+        &self.overrides
     }
 
     /// The bridge `name`.

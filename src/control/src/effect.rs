@@ -12,16 +12,16 @@ pub enum ControlEffect {
     SettingsChanged,
     /// A node was added, changed or removed.
     NodesChanged,
-    /// An incarnation has ended, with its connections and routes.
+    /// A node's process has ended, so its connections and routes are gone.
     IncarnationDown {
-        /// The incarnation.
+        /// The ID of the process that has ended.
         incarnation: IncarnationId,
-        /// The incarnation's node.
+        /// The node that ran the process.
         node: NodeId,
     },
     /// The desired placement has changed.
     PlacementChanged,
-    /// The routes have changed, and their epoch has increased.
+    /// The routes have changed, and [`Control::routes_epoch`](crate::Control::routes_epoch) has increased.
     RoutesChanged,
     /// A bridge has a new owner, or its owner must release it.
     BridgesChanged {
@@ -29,10 +29,10 @@ pub enum ControlEffect {
         name: Arc<str>,
         /// The current owner.
         owner: Option<Owner>,
-        /// Whether the owner must stop and release it.
+        /// Whether the owner must stop the bridge and release it.
         release: bool,
     },
-    /// The run-time overrides have changed.
+    /// The settings that override the config files at run time have changed.
     OverlayChanged,
     /// The op was refused.
     Refused(Refusal),
@@ -58,7 +58,7 @@ pub enum Refusal {
         "node {0} has left the cluster or was replaced; start it with an empty data directory to join as a new node"
     )]
     GoneNode(NodeId),
-    /// The incarnation has ended or belongs to another node.
+    /// The process with this incarnation has ended, or belongs to another node.
     #[error("incarnation {0} has ended")]
     DeadIncarnation(IncarnationId),
     /// The maximum number of nodes is reached.
@@ -78,7 +78,7 @@ pub enum Refusal {
     /// A node cannot replace itself.
     #[error("a node cannot replace itself")]
     Itself,
-    /// The overrides were changed in the meantime.
+    /// The op was based on an outdated version of the run-time settings overrides.
     #[error("the settings were changed concurrently")]
     Overtaken,
     /// The placement contains an unknown node or has the wrong number of shards.

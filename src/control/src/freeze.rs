@@ -13,54 +13,55 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 pub(crate) struct DirtyRows {
     pub(crate) nodes: BTreeSet<NodeId>,
-    pub(crate) placement: bool,
-    pub(crate) bridges: bool,
-    pub(crate) overlay: bool,
+    pub(crate) placement_changed: bool,
+    pub(crate) bridges_changed: bool,
+    pub(crate) overlay_changed: bool,
     /// The number of parts in which each node's row is stored.
     pub(crate) node_parts: BTreeMap<NodeId, u16>,
     pub(crate) placement_parts: u16,
     pub(crate) bridges_parts: u16,
     pub(crate) overlay_parts: u16,
-    /// `applied` of the last freeze.
-    pub(crate) frozen_applied: u64,
-    /// The frozen changes that are not yet confirmed by a thaw, sorted by key.
+    /// The applied log index that the last freeze captured for a checkpoint.
+    pub(crate) last_frozen_index: u64,
+    /// The row changes that were captured for a checkpoint and are not yet known to be written, sorted by key.
     frozen: Arc<Vec<Change>>,
 }
 
 impl Control {
-    /// Whether anything was applied since the last freeze.
+    /// Whether any log entry was applied since the state was last frozen for a checkpoint.
     #[must_use]
     pub fn is_dirty(&self) -> bool {
-        self.applied != self.rows.frozen_applied
+        self.applied_index != self.rows.last_frozen_index
     }
 
-    /// Approximate size of the next freeze in bytes.
+    /// The approximate size in bytes of the row changes that the next checkpoint must write.
     #[must_use]
     pub fn overlay_bytes(&self) -> usize {
-        (self.rows.nodes.len() + self.routes.dirty.len() + self.routes.deleted_rows.len()) * 128
+        (self.rows.nodes.len() + self.routes.dirty_entries.len() + self.routes.deleted_rows.len()) * 128
     }
 
-    /// The net absolute changes since the last freeze, sorted by key, including the applied index.
+    /// Captures the state for a checkpoint. Returns the rows to write or delete since the last freeze, sorted by key.
+    /// They include the applied index.
     ///
-    /// A freeze before [`thaw`](Self::thaw) also contains the changes of the previous one.
+    /// Until [`thaw`](Self::thaw) is called, each further freeze also returns the changes of the previous one.
     pub fn freeze(&mut self) -> Arc<Vec<Change>> {
         if !self.is_dirty() {
             return self.rows.frozen.clone();
         }
         let mut changes = Vec::new();
         let meta = MetaV1 {
-            applied: self.applied,
+            applied: self.applied_index,
             settings: self.settings,
-            protocol: self.protocol,
+            protocol: self.protocol_version,
             routes_epoch: self.routes.epoch,
         };
-        parts::put(&mut changes, &keys::single(self.group, RowKind::Meta), codec::encode(&meta), 1);
+        parts::put(&mut changes, &keys::single_row_key(self.group_number, RowKind::Meta), codec::encode(&meta), 1);
         self.freeze_nodes(&mut changes);
         self.freeze_placement(&mut changes);
         self.freeze_bridges(&mut changes);
         self.freeze_overlay(&mut changes);
-        freeze_routes(self.group, &mut self.routes, &mut changes);
-        self.rows.frozen_applied = self.applied;
+        freeze_routes(self.group_number, &mut self.routes, &mut changes);
+        self.rows.last_frozen_index = self.applied_index;
 
         changes.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         debug_assert!(changes.windows(2).all(|pair| pair[0].key < pair[1].key), "each row changes at most once");
@@ -77,13 +78,13 @@ impl Control {
         for id in std::mem::take(&mut self.rows.nodes) {
             let Some(node) = self.nodes.get(&id) else { continue };
             let old = self.rows.node_parts.entry(id).or_default();
-            *old = parts::put(changes, &keys::node(self.group, id), codec::encode(&node_row(node)), *old);
+            *old = parts::put(changes, &keys::node_key(self.group_number, id), codec::encode(&node_row(node)), *old);
         }
     }
 
     fn freeze_placement(&mut self, changes: &mut Vec<Change>) {
-        if std::mem::take(&mut self.rows.placement) {
-            let base = keys::single(self.group, RowKind::Placement);
+        if std::mem::take(&mut self.rows.placement_changed) {
+            let base = keys::single_row_key(self.group_number, RowKind::Placement);
             let old = &mut self.rows.placement_parts;
             *old = parts::put(changes, &base, codec::encode(&self.placement), *old);
         }
@@ -91,25 +92,25 @@ impl Control {
 
     /// Writes all bridges into one row, since there are few.
     fn freeze_bridges(&mut self, changes: &mut Vec<Change>) {
-        if std::mem::take(&mut self.rows.bridges) {
+        if std::mem::take(&mut self.rows.bridges_changed) {
             let row = |(name, bridge): (&Arc<str>, &crate::Bridge)| BridgeV1 {
                 name: name.clone(),
-                wanted: bridge.wanted.0,
+                wanted: bridge.wanted_by.0,
                 owner: bridge.owner,
-                release: bridge.release,
+                release: bridge.must_release,
             };
             let bridges: Vec<BridgeV1> = self.bridges.iter().map(row).collect();
-            let base = keys::single(self.group, RowKind::Bridges);
+            let base = keys::single_row_key(self.group_number, RowKind::Bridges);
             let old = &mut self.rows.bridges_parts;
             *old = parts::put(changes, &base, codec::encode(&bridges), *old);
         }
     }
 
     fn freeze_overlay(&mut self, changes: &mut Vec<Change>) {
-        if std::mem::take(&mut self.rows.overlay) {
-            let base = keys::single(self.group, RowKind::Overlay);
+        if std::mem::take(&mut self.rows.overlay_changed) {
+            let base = keys::single_row_key(self.group_number, RowKind::Overlay);
             let old = &mut self.rows.overlay_parts;
-            *old = parts::put(changes, &base, codec::encode(&self.overlay), *old);
+            *old = parts::put(changes, &base, codec::encode(&self.overrides), *old);
         }
     }
 }
@@ -124,7 +125,7 @@ fn node_row(node: &Node) -> NodeV1 {
             Stage::Gone => 3,
         },
         incarnation: node.incarnation,
-        since: node.since,
+        since: node.changed_at,
         name: node.name.clone(),
         address: node.address.clone(),
         client_address: node.client_address.clone(),
@@ -134,17 +135,17 @@ fn node_row(node: &Node) -> NodeV1 {
 }
 
 fn freeze_routes(group: u16, routes: &mut Routes, changes: &mut Vec<Change>) {
-    for number in std::mem::take(&mut routes.dirty) {
-        let row = routes.row(number);
+    for number in std::mem::take(&mut routes.dirty_entries) {
+        let row = routes.row_or_allocate(number);
         let (entry, filter) = routes.entry_to_write(number);
         let value = codec::encode(&route_row(entry, filter));
-        entry.row = row;
-        entry.parts = parts::put(changes, &keys::route(group, row), value, entry.parts);
+        entry.row_number = row;
+        entry.part_count = parts::put(changes, &keys::route_key(group, row), value, entry.part_count);
     }
     // Deleted row numbers are freed last, because a row may change only once per freeze.
     for (row, count) in std::mem::take(&mut routes.deleted_rows) {
-        parts::remove(changes, &keys::route(group, row), count);
-        routes.free_rows.push(row);
+        parts::remove(changes, &keys::route_key(group, row), count);
+        routes.free_row_numbers.push(row);
     }
 }
 

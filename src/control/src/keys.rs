@@ -34,7 +34,7 @@ impl RowKind {
 }
 
 /// The key range of a group.
-pub(crate) fn bounds(group: u16) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn key_range(group: u16) -> (Vec<u8>, Vec<u8>) {
     let from = group.to_be_bytes().to_vec();
     let mut to = from.clone();
     to.push(u8::MAX);
@@ -42,26 +42,26 @@ pub(crate) fn bounds(group: u16) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// The key of a row type with only one row.
-pub(crate) fn single(group: u16, kind: RowKind) -> Vec<u8> {
+pub(crate) fn single_row_key(group: u16, kind: RowKind) -> Vec<u8> {
     let mut key = Vec::with_capacity(16);
     key.extend_from_slice(&group.to_be_bytes());
     key.push(kind as u8);
     key
 }
 
-pub(crate) fn node(group: u16, id: NodeId) -> Vec<u8> {
-    let mut key = single(group, RowKind::Node);
+pub(crate) fn node_key(group: u16, id: NodeId) -> Vec<u8> {
+    let mut key = single_row_key(group, RowKind::Node);
     key.extend_from_slice(&id.0.to_be_bytes());
     key
 }
 
-pub(crate) fn route(group: u16, row: u32) -> Vec<u8> {
-    let mut key = single(group, RowKind::Route);
+pub(crate) fn route_key(group: u16, row: u32) -> Vec<u8> {
+    let mut key = single_row_key(group, RowKind::Route);
     key.extend_from_slice(&row.to_be_bytes());
     key
 }
 
-/// The number at the end of a key.
-pub(crate) fn number(base: &[u8]) -> u64 {
+/// Parses the node ID or row number at the end of a key that has no part number.
+pub(crate) fn trailing_number(base: &[u8]) -> u64 {
     base[3..].iter().fold(0, |number, &byte| number << 8 | u64::from(byte))
 }

@@ -15,12 +15,12 @@ impl Control {
     /// When the tables cannot be read or are damaged.
     pub fn load(group: u16, tables: &dyn Tables) -> Result<Self, TablesError> {
         let mut control = Self::new(group);
-        let (from, to) = keys::bounds(group);
-        parts::scan(tables, &from, &to, &mut |base, value, parts| control.restore(base, value, parts))?;
+        let (from, to) = keys::key_range(group);
+        parts::scan(tables, &from, &to, &mut |base, value, parts| control.restore_row(base, value, parts))?;
         Ok(control)
     }
 
-    fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
+    fn restore_row(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
         let kind = base.get(2).and_then(|&kind| RowKind::from_u8(kind));
         let Some(kind) = kind.filter(|kind| kind.base_length() == base.len()) else {
             return Err(TablesError::corrupt(base, "unknown key"));
@@ -32,7 +32,7 @@ impl Control {
                 let placement: Placement = codec::decode(base, value)?;
                 (self.placement, self.rows.placement_parts) = (placement, parts);
             }
-            RowKind::Overlay => (self.overlay, self.rows.overlay_parts) = (codec::decode(base, value)?, parts),
+            RowKind::Overlay => (self.overrides, self.rows.overlay_parts) = (codec::decode(base, value)?, parts),
             RowKind::Bridges => self.restore_bridges(base, codec::decode(base, value)?, parts)?,
             RowKind::Route => self.restore_route(base, codec::decode(base, value)?, parts)?,
         }
@@ -40,13 +40,13 @@ impl Control {
     }
 
     fn restore_meta(&mut self, meta: MetaV1) {
-        (self.applied, self.rows.frozen_applied) = (meta.applied, meta.applied);
-        (self.settings, self.protocol) = (meta.settings, meta.protocol);
+        (self.applied_index, self.rows.last_frozen_index) = (meta.applied, meta.applied);
+        (self.settings, self.protocol_version) = (meta.settings, meta.protocol);
         self.routes.epoch = meta.routes_epoch;
     }
 
     fn restore_node(&mut self, base: &[u8], row: NodeV1, parts: u16) -> Result<(), TablesError> {
-        let id = NodeId(keys::number(base));
+        let id = NodeId(keys::trailing_number(base));
         let stage = match row.stage {
             0 => Stage::Joining,
             1 => Stage::Active,
@@ -66,7 +66,7 @@ impl Control {
             slot,
             stage,
             incarnation: row.incarnation,
-            since: row.since,
+            changed_at: row.since,
             name: row.name,
             address: row.address,
             client_address: row.client_address,
@@ -80,7 +80,11 @@ impl Control {
 
     fn restore_bridges(&mut self, base: &[u8], rows: Vec<BridgeV1>, parts: u16) -> Result<(), TablesError> {
         for row in rows {
-            let bridge = Bridge { wanted: self.node_set(base, row.wanted)?, owner: row.owner, release: row.release };
+            let bridge = Bridge {
+                wanted_by: self.decode_node_set(base, row.wanted)?,
+                owner: row.owner,
+                must_release: row.release,
+            };
             self.bridges.insert(row.name, bridge);
         }
         self.rows.bridges_parts = parts;
@@ -88,12 +92,12 @@ impl Control {
     }
 
     fn restore_route(&mut self, base: &[u8], row: RouteV1, parts: u16) -> Result<(), TablesError> {
-        let nodes = self.node_set(base, row.nodes)?;
+        let nodes = self.decode_node_set(base, row.nodes)?;
         let mut groups = Vec::with_capacity(row.groups.len());
         for (share, nodes) in row.groups {
-            groups.push((share, self.node_set(base, nodes)?));
+            groups.push((share, self.decode_node_set(base, nodes)?));
         }
-        let number = u32::try_from(keys::number(base)).expect("the key of a route ends with 32 bits");
+        let number = u32::try_from(keys::trailing_number(base)).expect("the key of a route ends with 32 bits");
         if !self.routes.restore(number, parts, &row.filter, nodes, groups) {
             return Err(TablesError::corrupt(base, "its filter is invalid, has another row, or has no nodes"));
         }
@@ -101,7 +105,7 @@ impl Control {
     }
 
     /// Decodes a set of nodes, all of which must exist.
-    fn node_set(&self, base: &[u8], bits: u64) -> Result<NodeSet, TablesError> {
+    fn decode_node_set(&self, base: &[u8], bits: u64) -> Result<NodeSet, TablesError> {
         let set = NodeSet(bits);
         if set.intersection(self.slots()) != set {
             return Err(TablesError::corrupt(base, "it names a node that does not exist"));

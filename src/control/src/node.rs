@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// The maximum number of nodes, which is the capacity of a [`NodeSet`].
 pub const MAX_NODES: usize = 64;
 
-/// How many ended incarnations are remembered, so that a delayed op does not bring one back.
+/// How many ended processes are remembered per node, so that a delayed op cannot register one again.
 const MAX_PAST_INCARNATIONS: usize = 16;
 
 /// The membership stage of a node.
@@ -41,12 +41,12 @@ pub struct Node {
     pub(crate) slot: Option<NodeSlot>,
     pub(crate) stage: Stage,
     pub(crate) incarnation: Option<IncarnationId>,
-    pub(crate) since: Wall,
+    pub(crate) changed_at: Wall,
     pub(crate) name: Arc<str>,
     pub(crate) address: Arc<str>,
     pub(crate) client_address: Option<Arc<str>>,
     pub(crate) version: u16,
-    /// The most recently ended incarnations, oldest first.
+    /// The IDs of the node's most recently ended processes, oldest first.
     pub(crate) past_incarnations: Vec<IncarnationId>,
 }
 
@@ -57,7 +57,7 @@ impl Node {
         self.id
     }
 
-    /// The node's slot, which another node may reuse after this one has left.
+    /// The node's position in a [`NodeSet`]. Another node may reuse it after this one has left.
     #[must_use]
     pub fn slot(&self) -> Option<NodeSlot> {
         self.slot
@@ -69,7 +69,7 @@ impl Node {
         self.stage
     }
 
-    /// The current incarnation; `None` while the node is down.
+    /// The ID of the node's current process; `None` while the node is down.
     #[must_use]
     pub fn incarnation(&self) -> Option<IncarnationId> {
         self.incarnation
@@ -78,10 +78,10 @@ impl Node {
     /// When the node's stage or incarnation last changed.
     #[must_use]
     pub fn since(&self) -> Wall {
-        self.since
+        self.changed_at
     }
 
-    /// The most recently ended incarnations, oldest first.
+    /// The IDs of the node's most recently ended processes, oldest first.
     #[must_use]
     pub fn past_incarnations(&self) -> &[IncarnationId] {
         &self.past_incarnations
@@ -117,7 +117,7 @@ impl Node {
         self.stage == Stage::Active && self.incarnation.is_some()
     }
 
-    /// Ends the current incarnation, if any, and returns it.
+    /// Marks the node's current process as ended, if there is one, and returns its ID.
     pub(crate) fn end_incarnation(&mut self) -> Option<IncarnationId> {
         let incarnation = self.incarnation.take()?;
         if self.past_incarnations.len() == MAX_PAST_INCARNATIONS {
@@ -184,7 +184,7 @@ impl NodeSet {
         (0..MAX_NODES as u8).map(NodeSlot).filter(move |&slot| self.contains(slot))
     }
 
-    /// The first free slot.
+    /// The lowest slot that is not in the set.
     pub(crate) fn first_free_slot(self) -> Option<NodeSlot> {
         u8::try_from(self.0.trailing_ones()).ok().map(NodeSlot).filter(|slot| usize::from(slot.0) < MAX_NODES)
     }

@@ -18,8 +18,8 @@ pub const MAX_OP: u64 = 4 * 1024 * 1024;
 
 /// A change of the control group's state.
 ///
-/// An op of an ended incarnation is ignored or answered with [`Refused`](crate::ControlEffect::Refused), never applied
-/// in part.
+/// An op from a process that has ended is ignored or answered with [`Refused`](crate::ControlEffect::Refused). It is
+/// never applied in part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ControlOp {
     /// Forms the cluster. All members are active.
@@ -50,7 +50,7 @@ pub enum ControlOp {
         /// When the op was proposed.
         now: Wall,
     },
-    /// A known node has started. Its previous incarnation ends.
+    /// A known node has started a new process. Its previous process counts as ended.
     NodeStarted {
         /// The registration of the node's new process.
         start: NodeRegistration,
@@ -61,7 +61,7 @@ pub enum ControlOp {
     NodeUp {
         /// The node.
         id: NodeId,
-        /// The node's current incarnation. The op is refused for any other.
+        /// The ID of the node's current process. The op is refused for any other.
         incarnation: IncarnationId,
         /// When the op was proposed.
         now: Wall,
@@ -70,12 +70,12 @@ pub enum ControlOp {
     NodeDown {
         /// The node.
         id: NodeId,
-        /// The node's current incarnation. The op is refused for any other.
+        /// The ID of the node's current process. The op is refused for any other.
         incarnation: IncarnationId,
         /// When the op was proposed.
         now: Wall,
     },
-    /// Starts to drain a node of its shards and bridges.
+    /// Starts moving a node's shards and bridges to other nodes.
     NodeDraining {
         /// The node.
         id: NodeId,
@@ -106,45 +106,47 @@ pub enum ControlOp {
     /// Changes the routes of an incarnation's transient subscribers: adds the filters that gained their first
     /// subscriber, and removes those that lost their last. A filter in both lists is added.
     Routes {
-        /// The incarnation. The op is refused if it has ended.
+        /// The process that has the subscribers. The op is refused if that process has ended.
         incarnation: IncarnationId,
-        /// Filters as subscribed, including `$share/group/filter`. A shared filter is repeated directly after itself
-        /// for two members, for four, and so on. The latest op about a filter replaces earlier ones.
+        /// The added filters as subscribed, including any `$share/group/` prefix. A shared filter is listed twice in a
+        /// row for two members, three times for four members, and so on. The latest op about a filter replaces earlier
+        /// ones.
         added: Vec<Arc<str>>,
-        /// Removed filters, in the same format.
+        /// The removed filters as subscribed, including any `$share/group/` prefix.
         removed: Vec<Arc<str>>,
     },
-    /// An incarnation has this bridge in its configuration and can run it.
+    /// A node's process has this bridge in its configuration and can run it.
     BridgeWanted {
         /// The bridge.
         name: Arc<str>,
-        /// The incarnation. The op is refused if it has ended.
+        /// The process that can run the bridge. The op is refused if that process has ended.
         incarnation: IncarnationId,
     },
-    /// An incarnation no longer has this bridge in its configuration. If it is the owner, it must stop and release it.
+    /// A node's process no longer has this bridge in its configuration. If it owns the bridge, it must stop and release
+    /// the bridge.
     BridgeUnwanted {
         /// The bridge.
         name: Arc<str>,
-        /// The incarnation.
+        /// The process whose configuration has changed.
         incarnation: IncarnationId,
     },
     /// The owner has stopped the bridge.
     BridgeReleased {
         /// The bridge.
         name: Arc<str>,
-        /// The owner's incarnation. The op is ignored for any other.
+        /// The process that owns the bridge. The op is ignored for any other.
         incarnation: IncarnationId,
     },
     /// Cancels the draining of a node. Ignored in other stages.
     NodeResumed {
         /// The node.
         id: NodeId,
-        /// The node's current incarnation. The op is refused for any other.
+        /// The ID of the node's current process. The op is refused for any other.
         incarnation: IncarnationId,
         /// When the op was proposed.
         now: Wall,
     },
-    /// Replaces the run-time overrides. Refused if they were changed in the meantime.
+    /// Replaces the settings that override the config files at run time. Refused if their version is no longer `after`.
     OverlaySet {
         /// The version that the new overrides are based on.
         after: u64,
@@ -169,7 +171,7 @@ pub struct Settings {
 pub struct NodeRegistration {
     /// The node.
     pub id: NodeId,
-    /// The incarnation of this process.
+    /// The random ID of this process of the node.
     pub incarnation: IncarnationId,
     /// The node's display name.
     pub name: Arc<str>,

@@ -7,12 +7,11 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 
-/// The number of voters in the control group, unless shards have more. The group commits little, but each voter needs a
-/// copy.
-const CONTROL_VOTERS: usize = 5;
+/// The number of voters in the control group, unless the shards are configured with more.
+const CONTROL_GROUP_VOTERS: usize = 5;
 
-/// A group with several voters never shrinks below this, because writes that a single voter acknowledged are lost with
-/// it.
+/// A Raft group with several voters never shrinks below this number, because losing a sole voter would lose the writes
+/// that it acknowledged.
 const MIN_VOTERS: usize = 3;
 
 /// The voters of every group. All other nodes are learners.
@@ -63,7 +62,7 @@ impl Control {
         let Some(settings) = self.settings.filter(|_| !present.is_empty()) else { return self.placement.clone() };
         let replicas = usize::from(settings.replicas);
         let voters = voter_count(present.len(), away.len(), replicas);
-        let ids: Vec<NodeId> = candidates(&present, witnesses, voters).iter().map(|node| node.id).collect();
+        let ids: Vec<NodeId> = voter_candidates(&present, witnesses, voters).iter().map(|node| node.id).collect();
         let away: Vec<NodeId> = away.iter().map(|node| node.id).collect();
         let planner = Planner::new(&ids, witnesses, usize::from(settings.shards), &self.placement.shards);
         // More nodes will be added or come back, so moving the single voter of a shard would be wasted work.
@@ -77,20 +76,22 @@ impl Control {
                 voters,
             );
         }
-        let voters = voter_count(present.len(), away.len(), replicas.max(CONTROL_VOTERS));
-        let mut control = control_voters(&candidates(&present, witnesses, voters), &self.placement.control, voters);
+        let voters = voter_count(present.len(), away.len(), replicas.max(CONTROL_GROUP_VOTERS));
+        let mut control =
+            choose_control_voters(&voter_candidates(&present, witnesses, voters), &self.placement.control, voters);
         fill_with_absent_nodes(&mut control, &self.placement.control, &away, voters);
         Placement { shards, control }
     }
 }
 
-/// The nodes that may vote in a group of `voters`. A single voter always leader_counts, so it should not be a witness.
-fn candidates<'a>(present: &[&'a Node], witnesses: &BTreeSet<NodeId>, voters: usize) -> Vec<&'a Node> {
+/// The nodes that may vote in a Raft group of `voters` nodes. A sole voter is always the leader, so witnesses are then
+/// excluded if possible.
+fn voter_candidates<'a>(present: &[&'a Node], witnesses: &BTreeSet<NodeId>, voters: usize) -> Vec<&'a Node> {
     let servers: Vec<&Node> = present.iter().copied().filter(|node| !witnesses.contains(&node.id)).collect();
     if voters == 1 && !servers.is_empty() { servers } else { present.to_vec() }
 }
 
-/// The largest odd number up to `count`. One more voter would not tolerate more failures, but lose the majority sooner.
+/// The largest odd number up to `count`. An even number of voters tolerates no more failures than one voter fewer.
 fn largest_odd(count: usize) -> usize {
     if count.is_multiple_of(2) { count.saturating_sub(1) } else { count }
 }
@@ -112,9 +113,9 @@ fn fill_with_absent_nodes(group: &mut Vec<NodeId>, former: &[NodeId], away: &[No
     group.truncate(largest_odd(group.len()));
 }
 
-/// Chooses the control group's voters. Keeps current voters that are present, then prefers nodes that are up, then
-/// lower IDs.
-fn control_voters(present: &[&Node], current: &[NodeId], count: usize) -> Vec<NodeId> {
+/// Chooses the control group's voters. Keeps the current voters that are in `present`, then prefers nodes that are up,
+/// then nodes with lower IDs.
+fn choose_control_voters(present: &[&Node], current: &[NodeId], count: usize) -> Vec<NodeId> {
     let mut voters: Vec<NodeId> =
         current.iter().copied().filter(|&id| present.iter().any(|node| node.id == id)).take(count).collect();
     let mut others: Vec<&&Node> = present.iter().filter(|node| !voters.contains(&node.id)).collect();
@@ -123,12 +124,12 @@ fn control_voters(present: &[&Node], current: &[NodeId], count: usize) -> Vec<No
     voters
 }
 
-/// A placement in progress. Nodes are indices into the sorted list of ids.
+/// A placement that is being computed. Nodes are represented by their indices in the sorted list of node IDs.
 struct Planner {
     /// The voters of each shard, preferred leader first.
     shards: Vec<Vec<usize>>,
     /// The number of shards that each node votes in.
-    load: Vec<usize>,
+    vote_counts: Vec<usize>,
     /// The number of shards that each node should lead.
     leader_counts: Vec<usize>,
     /// Whether each node is a witness.
@@ -140,95 +141,99 @@ impl Planner {
     fn new(ids: &[NodeId], witnesses: &BTreeSet<NodeId>, shards: usize, current: &[Vec<NodeId>]) -> Self {
         let mut planner = Self {
             shards: vec![Vec::new(); shards],
-            load: vec![0; ids.len()],
+            vote_counts: vec![0; ids.len()],
             leader_counts: vec![0; ids.len()],
             is_witness: ids.iter().map(|id| witnesses.contains(id)).collect(),
         };
         for (kept, voters) in planner.shards.iter_mut().zip(current) {
             kept.extend(voters.iter().filter_map(|id| ids.binary_search(id).ok()));
             for &node in &*kept {
-                planner.load[node] += 1;
+                planner.vote_counts[node] += 1;
             }
         }
         planner
     }
 
     fn plan(mut self, voters: usize, should_balance: bool, ids: &[NodeId]) -> Vec<Vec<NodeId>> {
-        self.remove_excess(voters);
-        self.add_missing(voters);
+        self.remove_excess_voters(voters);
+        self.add_missing_voters(voters);
         if should_balance {
-            self.balance();
+            self.balance_votes();
             self.spread_leaders();
         }
         self.shards.iter().map(|shard| shard.iter().map(|&node| ids[node]).collect()).collect()
     }
 
-    /// Removes the busiest voters from shards with too many, leaders last.
-    fn remove_excess(&mut self, voters: usize) {
+    /// Removes the busiest followers from the shards that have too many voters.
+    fn remove_excess_voters(&mut self, voters: usize) {
         for shard in &mut self.shards {
             while shard.len() > voters {
                 let followers = shard.iter().enumerate().skip(1);
-                let Some((at, &node)) = followers.max_by_key(|&(at, &node)| (self.load[node], at)) else { break };
+                let Some((at, &node)) = followers.max_by_key(|&(at, &node)| (self.vote_counts[node], at)) else {
+                    break;
+                };
                 shard.remove(at);
-                self.load[node] -= 1;
+                self.vote_counts[node] -= 1;
             }
         }
     }
 
-    /// Adds the least busy nodes to shards with too few voters, as evenly as possible without moving existing ones.
-    fn add_missing(&mut self, voters: usize) {
+    /// Adds the least busy nodes to shards with too few voters, as evenly as possible without moving existing voters.
+    fn add_missing_voters(&mut self, voters: usize) {
         let kept: Vec<usize> = self.shards.iter().map(Vec::len).collect();
         for shard in &mut self.shards {
             while shard.len() < voters {
-                let others = (0..self.load.len()).filter(|node| !shard.contains(node));
-                let Some(node) = others.min_by_key(|&node| (self.load[node], node)) else { break };
+                let others = (0..self.vote_counts.len()).filter(|node| !shard.contains(node));
+                let Some(node) = others.min_by_key(|&node| (self.vote_counts[node], node)) else { break };
                 shard.push(node);
-                self.load[node] += 1;
+                self.vote_counts[node] += 1;
             }
         }
-        while let Some(path) = find_balancing_path(&self.load, |node| self.vote_transfers(node, &kept)) {
-            for Transfer { shard, at, to } in path {
+        while let Some(path) = find_balancing_path(&self.vote_counts, |node| self.vote_transfers(node, &kept)) {
+            for Transfer { shard, position: at, to_node: to } in path {
                 let old = std::mem::replace(&mut self.shards[shard][at], to);
-                self.load[old] -= 1;
-                self.load[to] += 1;
+                self.vote_counts[old] -= 1;
+                self.vote_counts[to] += 1;
             }
         }
     }
 
-    /// The possible transfers to other nodes of the votes that this plan newly gave to `node`.
+    /// Lists the ways to give another node one of the votes that this plan has added to `node`.
     fn vote_transfers(&self, node: usize, kept: &[usize]) -> Vec<Transfer> {
         let mut steps = Vec::new();
         for (number, (shard, &kept)) in self.shards.iter().zip(kept).enumerate() {
             let Some(at) = shard.iter().skip(kept).position(|&voter| voter == node) else { continue };
-            let others = (0..self.load.len()).filter(|other| !shard.contains(other));
-            steps.extend(others.map(|to| Transfer { shard: number, at: kept + at, to }));
+            let others = (0..self.vote_counts.len()).filter(|other| !shard.contains(other));
+            steps.extend(others.map(|to| Transfer { shard: number, position: kept + at, to_node: to }));
         }
         steps
     }
 
     /// Moves single votes from the busiest to the least busy node until they differ by at most one. Each move brings
     /// both nearer to their final load, so there are no unnecessary moves.
-    fn balance(&mut self) {
-        let nodes = 0..self.load.len();
+    fn balance_votes(&mut self) {
+        let nodes = 0..self.vote_counts.len();
         loop {
-            let Some(busiest) = nodes.clone().max_by_key(|&node| (self.load[node], Reverse(node))) else { return };
-            let Some(least_busy) = nodes.clone().min_by_key(|&node| (self.load[node], node)) else { return };
-            if self.load[busiest] <= self.load[least_busy] + 1 {
+            let Some(busiest) = nodes.clone().max_by_key(|&node| (self.vote_counts[node], Reverse(node))) else {
+                return;
+            };
+            let Some(least_busy) = nodes.clone().min_by_key(|&node| (self.vote_counts[node], node)) else { return };
+            if self.vote_counts[busiest] <= self.vote_counts[least_busy] + 1 {
                 return;
             }
             let movable = self.shards.iter_mut().filter(|shard| !shard.contains(&least_busy));
             let position_of = |shard: &mut Vec<usize>| shard.iter().position(|&node| node == busiest);
             let candidates = movable.filter_map(|shard| position_of(shard).map(|at| (at == 0, at, shard)));
-            // The busiest node votes in a shard that the least busy one does not vote in, since it votes in more.
-            // Prefer one that it does not lead.
+            // The busiest node votes in more shards, so at least one of them lacks the least busy node. Prefer a shard
+            // that the busiest node does not lead.
             let Some((_, at, shard)) = candidates.min_by_key(|(leads, ..)| *leads) else { return };
             shard[at] = least_busy;
-            self.load[busiest] -= 1;
-            self.load[least_busy] += 1;
+            self.vote_counts[busiest] -= 1;
+            self.vote_counts[least_busy] += 1;
         }
     }
 
-    /// Swaps voters with their leaders until the numbers of leaderships differ by at most one.
+    /// Changes the shards' preferred leaders until the numbers of shards that the nodes lead differ by at most one.
     ///
     /// With balanced votes this is always possible: if the voters of each shard had equal shares of its leadership,
     /// every node would have its number of votes divided by the voters of a shard, and such shares can be rounded to
@@ -240,7 +245,7 @@ impl Planner {
             self.leader_counts[shard[0]] += 1;
         }
         while let Some(path) = find_balancing_path(&self.leader_counts, |node| self.leadership_transfers(node)) {
-            for Transfer { shard, at, to } in path {
+            for Transfer { shard, position: at, to_node: to } in path {
                 let voters = &mut self.shards[shard];
                 self.leader_counts[voters[0]] -= 1;
                 self.leader_counts[to] += 1;
@@ -249,23 +254,23 @@ impl Planner {
         }
     }
 
-    /// The possible transfers of `node`'s leaderships to the other voters that may lead.
+    /// Lists the ways to pass the leadership of one of `node`'s shards to another voter that is not a witness.
     fn leadership_transfers(&self, node: usize) -> Vec<Transfer> {
         let led = self.shards.iter().enumerate().filter(|(_, shard)| shard.first() == Some(&node));
         let others = |(number, shard)| {
             let shard: &Vec<usize> = shard;
-            shard.iter().enumerate().skip(1).map(move |(at, &to)| Transfer { shard: number, at, to })
+            shard.iter().enumerate().skip(1).map(move |(at, &to)| Transfer { shard: number, position: at, to_node: to })
         };
-        led.flat_map(others).filter(|step| !self.is_witness[step.to]).collect()
+        led.flat_map(others).filter(|step| !self.is_witness[step.to_node]).collect()
     }
 }
 
-/// The transfer of a vote or a leadership, at position `at` among the voters of `shard`, to node `to`.
+/// The transfer of a vote or a leadership, at `position` among the voters of `shard`, to `to_node`.
 #[derive(Clone, Copy)]
 struct Transfer {
     shard: usize,
-    at: usize,
-    to: usize,
+    position: usize,
+    to_node: usize,
 }
 
 /// Finds a chain of transfers from a node to another whose load is lower by at least two. Each transfer starts at the
@@ -273,10 +278,14 @@ struct Transfer {
 fn find_balancing_path(loads: &[usize], steps: impl Fn(usize) -> Vec<Transfer>) -> Option<Vec<Transfer>> {
     let mut sources: Vec<usize> = (0..loads.len()).filter(|&node| loads[node] >= 2).collect();
     sources.sort_by_key(|&node| (Reverse(loads[node]), node));
-    sources.into_iter().find_map(|source| path_from(source, loads, &steps))
+    sources.into_iter().find_map(|source| find_balancing_path_from(source, loads, &steps))
 }
 
-fn path_from(source: usize, loads: &[usize], steps: &impl Fn(usize) -> Vec<Transfer>) -> Option<Vec<Transfer>> {
+fn find_balancing_path_from(
+    source: usize,
+    loads: &[usize],
+    steps: &impl Fn(usize) -> Vec<Transfer>,
+) -> Option<Vec<Transfer>> {
     // For each visited node, the previous node and the transfer that led from it.
     let mut reached_by: Vec<Option<(usize, Transfer)>> = vec![None; loads.len()];
     let mut queue = VecDeque::from([source]);
@@ -291,9 +300,9 @@ fn path_from(source: usize, loads: &[usize], steps: &impl Fn(usize) -> Vec<Trans
             return Some(path);
         }
         for step in steps(node) {
-            if step.to != source && reached_by[step.to].is_none() {
-                reached_by[step.to] = Some((node, step));
-                queue.push_back(step.to);
+            if step.to_node != source && reached_by[step.to_node].is_none() {
+                reached_by[step.to_node] = Some((node, step));
+                queue.push_back(step.to_node);
             }
         }
     }

@@ -12,21 +12,23 @@ use std::fmt;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// Levels of member counts: a node counts as at most `2^(MEMBER_LEVELS - 1)` members.
+/// The maximum length of [`GroupRoute::levels`]. A node therefore counts as having at most `2^(MEMBER_LEVELS - 1)`
+/// members of a shared subscription.
 pub const MEMBER_LEVELS: usize = 7;
 
-/// A shared subscription with transient members.
+/// The route of a shared subscription that has members with transient sessions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupRoute {
     /// `$share/group/filter`.
     pub key: Arc<str>,
-    /// The nodes with members, then those with at least two, at least four, and so on. No level is empty.
+    /// Element `n` holds the nodes with at least `2^n` members of the shared subscription. No element is empty.
     pub levels: Vec<NodeSet>,
 }
 
 impl GroupRoute {
-    /// Puts a node into exactly the first `count` levels. Returns whether that changed anything.
-    fn set(&mut self, slot: NodeSlot, count: usize) -> bool {
+    /// Puts a node into the first `count` elements of `levels`, and removes it from the rest. Returns whether that
+    /// changed anything.
+    fn set_level_count(&mut self, slot: NodeSlot, count: usize) -> bool {
         self.levels.resize(self.levels.len().max(count), NodeSet::default());
         let mut changed = false;
         for (level, nodes) in self.levels.iter_mut().enumerate() {
@@ -40,13 +42,13 @@ impl GroupRoute {
 /// The routes of a filter.
 #[derive(Default)]
 pub(crate) struct RouteEntry {
-    /// `None` in an unused entry.
+    /// The filter's position in the trie. `None` if this slab entry is unused.
     location: Option<Place>,
-    /// The entry's row number. Valid only while `parts` is not 0.
-    pub(crate) row: u32,
-    pub(crate) parts: u16,
+    /// The entry's row number. Valid only while `part_count` is not 0.
+    pub(crate) row_number: u32,
+    pub(crate) part_count: u16,
     pub(crate) nodes: NodeSet,
-    /// Sorted by key.
+    /// The shared subscriptions with this filter, sorted by `$share/group/filter`.
     #[expect(clippy::box_collection, reason = "few filters have any, and there may be a million filters")]
     groups: Option<Box<Vec<GroupRoute>>>,
 }
@@ -57,14 +59,14 @@ pub(crate) struct Routes {
     trie: Trie,
     entries: Slab<RouteEntry>,
     pub(crate) epoch: u64,
-    /// Entries that the next freeze writes.
-    pub(crate) dirty: BTreeSet<u32>,
-    /// Rows, with their number of parts, that the next freeze deletes.
+    /// The IDs of the entries that have changed, which the next checkpoint must write.
+    pub(crate) dirty_entries: BTreeSet<u32>,
+    /// The rows that the next checkpoint must delete, as (row number, number of parts).
     pub(crate) deleted_rows: Vec<(u32, u16)>,
     /// All used row numbers are below this.
-    pub(crate) next_row: u32,
+    pub(crate) next_row_number: u32,
     /// Free row numbers.
-    pub(crate) free_rows: Vec<u32>,
+    pub(crate) free_row_numbers: Vec<u32>,
 }
 
 /// Shows only counts, since there may be a million filters.
@@ -83,7 +85,7 @@ impl RouteEntry {
         self.nodes.is_empty() && self.groups.is_none()
     }
 
-    fn group(&mut self, key: &Arc<str>) -> &mut GroupRoute {
+    fn get_or_create_group(&mut self, key: &Arc<str>) -> &mut GroupRoute {
         let groups = self.groups.get_or_insert_default();
         let at = groups.binary_search_by(|group| group.key.cmp(key)).unwrap_or_else(|at| {
             groups.insert(at, GroupRoute { key: Arc::clone(key), levels: Vec::new() });
@@ -96,15 +98,15 @@ impl RouteEntry {
         let Some(key) = key else { return self.nodes.remove(slot) };
         let Some(groups) = &mut self.groups else { return false };
         let Some(group) = groups.iter_mut().find(|group| *group.key == *key) else { return false };
-        let removed = group.set(slot, 0);
+        let removed = group.set_level_count(slot, 0);
         self.drop_empty_groups();
         removed
     }
 
-    fn remove_everywhere(&mut self, slot: NodeSlot) -> bool {
+    fn remove_node(&mut self, slot: NodeSlot) -> bool {
         let mut removed = self.nodes.remove(slot);
         for group in self.groups.iter_mut().flat_map(|groups| groups.iter_mut()) {
-            removed |= group.set(slot, 0);
+            removed |= group.set_level_count(slot, 0);
         }
         self.drop_empty_groups();
         removed
@@ -120,23 +122,23 @@ impl RouteEntry {
 }
 
 impl Routes {
-    /// Changes the routes of a node. Returns whether that changed anything. Invalid filters are ignored; the node has
-    /// refused them already.
-    pub(crate) fn change(&mut self, slot: NodeSlot, added: &[Arc<str>], removed: &[Arc<str>]) -> bool {
+    /// Adds and removes routes of a node. Returns whether anything changed. Invalid filters are ignored, because the
+    /// node has already refused those subscriptions.
+    pub(crate) fn change_node_routes(&mut self, slot: NodeSlot, added: &[Arc<str>], removed: &[Arc<str>]) -> bool {
         let mut changed = false;
         for text in removed {
             changed |= self.remove(text, slot);
         }
         for copies in added.chunk_by(|one, other| one == other) {
             let Ok(filter) = topic::parse_filter(&copies[0]) else { continue };
-            let number = self.entry_for(filter.filter);
+            let number = self.get_or_create_entry(filter.filter);
             let entry = &mut self.entries[number];
             let is_new = match filter.share {
                 None => entry.nodes.insert(slot),
-                Some(_) => entry.group(&copies[0]).set(slot, copies.len().min(MEMBER_LEVELS)),
+                Some(_) => entry.get_or_create_group(&copies[0]).set_level_count(slot, copies.len().min(MEMBER_LEVELS)),
             };
             if is_new {
-                self.dirty.insert(number);
+                self.dirty_entries.insert(number);
                 changed = true;
             }
         }
@@ -145,23 +147,23 @@ impl Routes {
     }
 
     /// Removes all routes of a node. Returns whether it had any.
-    pub(crate) fn clear(&mut self, slot: NodeSlot) -> bool {
+    pub(crate) fn remove_node_routes(&mut self, slot: NodeSlot) -> bool {
         let mut changed_entries = Vec::new();
         for (number, entry) in (0..).zip(self.entries.iter_mut()) {
-            if entry.remove_everywhere(slot) {
+            if entry.remove_node(slot) {
                 changed_entries.push(number);
             }
         }
         for &number in &changed_entries {
-            self.update_entry(number);
+            self.mark_dirty_or_remove_entry(number);
         }
         self.compact();
         self.epoch += u64::from(!changed_entries.is_empty());
         !changed_entries.is_empty()
     }
 
-    /// The entry of a filter, created if necessary.
-    fn entry_for(&mut self, filter: &str) -> u32 {
+    /// Returns the ID of a filter's entry, creating the entry if necessary.
+    fn get_or_create_entry(&mut self, filter: &str) -> u32 {
         let place = self.trie.make(filter);
         self.trie.slot(place).unwrap_or_else(|| {
             let number = self.entries.insert(RouteEntry { location: Some(place), ..RouteEntry::default() });
@@ -175,22 +177,22 @@ impl Routes {
         let Some(number) = self.trie.find(filter).and_then(|place| self.trie.slot(place)) else { return false };
         let removed = self.entries[number].remove(share.map(|_| text), slot);
         if removed {
-            self.update_entry(number);
+            self.mark_dirty_or_remove_entry(number);
             self.compact();
         }
         removed
     }
 
     /// Marks a changed entry to be written by the next freeze, or removes it if it has no nodes.
-    fn update_entry(&mut self, number: u32) {
+    fn mark_dirty_or_remove_entry(&mut self, number: u32) {
         if !self.entries[number].is_empty() {
-            self.dirty.insert(number);
+            self.dirty_entries.insert(number);
             return;
         }
         let entry = self.entries.remove(number);
-        self.dirty.remove(&number);
-        if entry.parts > 0 {
-            self.deleted_rows.push((entry.row, entry.parts));
+        self.dirty_entries.remove(&number);
+        if entry.part_count > 0 {
+            self.deleted_rows.push((entry.row_number, entry.part_count));
         }
         if let Some(place) = entry.location {
             self.trie.prune(place);
@@ -210,10 +212,10 @@ impl Routes {
         for entry in self.entries.iter_mut() {
             entry.location = entry.location.map(|place| place.moved(&nodes));
         }
-        self.dirty = self.dirty.iter().map(|&number| numbers[number as usize]).collect();
+        self.dirty_entries = self.dirty_entries.iter().map(|&number| numbers[number as usize]).collect();
     }
 
-    fn visit(&self, topic: &str, mut each: impl FnMut(&RouteEntry)) {
+    fn for_each_match(&self, topic: &str, mut each: impl FnMut(&RouteEntry)) {
         let _ = self.trie.walk(topic, |number| {
             each(&self.entries[number]);
             ControlFlow::Continue(())
@@ -222,19 +224,19 @@ impl Routes {
 
     pub(crate) fn nodes_for(&self, topic: &str) -> NodeSet {
         let mut nodes = NodeSet::default();
-        self.visit(topic, |entry| nodes = nodes.union(entry.nodes));
+        self.for_each_match(topic, |entry| nodes = nodes.union(entry.nodes));
         nodes
     }
 
     pub(crate) fn groups_for(&self, topic: &str, out: &mut Vec<GroupRoute>) {
-        self.visit(topic, |entry| out.extend_from_slice(entry.groups()));
+        self.for_each_match(topic, |entry| out.extend_from_slice(entry.groups()));
     }
 
     pub(crate) fn filters_of(&self, slot: NodeSlot) -> Vec<String> {
         let mut filters = Vec::new();
         for entry in self.entries.iter() {
             if entry.nodes.contains(slot) {
-                filters.extend(self.filter(entry));
+                filters.extend(self.filter_text(entry));
             }
             let groups = entry.groups().iter().filter(|group| group.levels[0].contains(slot));
             filters.extend(groups.map(|group| group.key.to_string()));
@@ -243,7 +245,7 @@ impl Routes {
         filters
     }
 
-    fn filter(&self, entry: &RouteEntry) -> Option<String> {
+    fn filter_text(&self, entry: &RouteEntry) -> Option<String> {
         entry.location.map(|place| self.trie.filter(place))
     }
 
@@ -257,25 +259,25 @@ impl Routes {
         self.trie.memory() + self.entries.memory() + groups
     }
 
-    /// The row of an entry, assigned if it has none.
-    pub(crate) fn row(&mut self, number: u32) -> u32 {
-        let entry = &self.entries[number];
-        if entry.parts > 0 {
-            return entry.row;
+    /// Returns the number of the row that stores an entry. Allocates a free number if the entry has never been written.
+    pub(crate) fn row_or_allocate(&mut self, entry_id: u32) -> u32 {
+        let entry = &self.entries[entry_id];
+        if entry.part_count > 0 {
+            return entry.row_number;
         }
-        self.free_rows.pop().unwrap_or_else(|| {
-            self.next_row += 1;
-            self.next_row - 1
+        self.free_row_numbers.pop().unwrap_or_else(|| {
+            self.next_row_number += 1;
+            self.next_row_number - 1
         })
     }
 
-    /// The entry of a number in `dirty` and its filter, for writing.
+    /// Returns an entry together with its filter text, for encoding the entry's row.
     pub(crate) fn entry_to_write(&mut self, number: u32) -> (&mut RouteEntry, String) {
-        let filter = self.filter(&self.entries[number]).unwrap_or_default();
+        let filter = self.filter_text(&self.entries[number]).unwrap_or_default();
         (&mut self.entries[number], filter)
     }
 
-    /// Restores an entry from a row. `false` if its filter is invalid or has a row already.
+    /// Restores an entry from a row. Returns false if the filter is invalid or already loaded, or the row has no nodes.
     pub(crate) fn restore(
         &mut self,
         row: u32,
@@ -287,16 +289,16 @@ impl Routes {
         if topic::validate_filter(filter).is_err() {
             return false;
         }
-        let number = self.entry_for(filter);
+        let number = self.get_or_create_entry(filter);
         let entry = &mut self.entries[number];
         if !entry.is_empty() || (nodes.is_empty() && groups.is_empty()) {
             return false;
         }
-        (entry.row, entry.parts, entry.nodes) = (row, parts, nodes);
+        (entry.row_number, entry.part_count, entry.nodes) = (row, parts, nodes);
         for (share, nodes) in groups {
-            entry.group(&format!("$share/{share}/{filter}").into()).levels.push(nodes);
+            entry.get_or_create_group(&format!("$share/{share}/{filter}").into()).levels.push(nodes);
         }
-        self.next_row = self.next_row.max(row.saturating_add(1));
+        self.next_row_number = self.next_row_number.max(row.saturating_add(1));
         true
     }
 }

@@ -13,12 +13,12 @@ const NOW: Wall = Wall(1);
 struct Cluster {
     control: Control,
     index: u64,
-    next: u64,
+    next_node_number: u64,
 }
 
 impl Cluster {
     fn new(nodes: u64, shards: u16, replicas: u8) -> Self {
-        let mut cluster = Self { control: Control::new(7), index: 0, next: nodes };
+        let mut cluster = Self { control: Control::new(7), index: 0, next_node_number: nodes };
         let settings = Settings { cluster: 1, shards, replicas };
         let members = (0..nodes).map(registration).collect();
         cluster.apply(ControlOp::Form { settings, protocol: 1, members, now: NOW });
@@ -38,9 +38,9 @@ impl Cluster {
         (before, placement)
     }
 
-    fn join(&mut self) -> NodeId {
-        let start = registration(self.next);
-        self.next += 1;
+    fn add_node(&mut self) -> NodeId {
+        let start = registration(self.next_node_number);
+        self.next_node_number += 1;
         let (id, incarnation) = (start.id, start.incarnation);
         self.apply(ControlOp::NodeJoined { start, now: NOW });
         assert_eq!(&self.control.plan(), self.control.placement(), "a joining node gets nothing yet");
@@ -48,7 +48,7 @@ impl Cluster {
         id
     }
 
-    fn active(&self) -> Vec<NodeId> {
+    fn serving_nodes(&self) -> Vec<NodeId> {
         self.control.members().filter(|node| node.is_serving()).map(nightjar_control::Node::id).collect()
     }
 }
@@ -67,13 +67,13 @@ fn registration(number: u64) -> NodeRegistration {
     }
 }
 
-fn counts(nodes: &[NodeId], of: impl Iterator<Item = NodeId>) -> BTreeMap<NodeId, usize> {
+fn count_per_node(nodes: &[NodeId], of: impl Iterator<Item = NodeId>) -> BTreeMap<NodeId, usize> {
     let mut counts: BTreeMap<NodeId, usize> = nodes.iter().map(|&id| (id, 0)).collect();
     of.for_each(|id| *counts.get_mut(&id).expect("only active nodes have votes") += 1);
     counts
 }
 
-fn spread(counts: &BTreeMap<NodeId, usize>) -> usize {
+fn max_minus_min(counts: &BTreeMap<NodeId, usize>) -> usize {
     counts.values().max().unwrap() - counts.values().min().unwrap()
 }
 
@@ -82,24 +82,24 @@ fn votes(placement: &Placement) -> BTreeSet<(usize, NodeId)> {
     shards.flat_map(|(shard, voters)| voters.iter().map(move |&id| (shard, id))).collect()
 }
 
-fn voters(nodes: usize, limit: usize) -> usize {
+fn expected_voter_count(nodes: usize, limit: usize) -> usize {
     let count = nodes.min(limit);
     if count.is_multiple_of(2) { count - 1 } else { count }
 }
 
 fn assert_balanced(cluster: &Cluster, placement: &Placement) {
-    let (nodes, settings) = (cluster.active(), cluster.control.settings().unwrap());
-    let count = voters(nodes.len(), settings.replicas.into());
+    let (nodes, settings) = (cluster.serving_nodes(), cluster.control.settings().unwrap());
+    let count = expected_voter_count(nodes.len(), settings.replicas.into());
     assert_eq!(placement.shards.len(), usize::from(settings.shards));
     for shard in &placement.shards {
         assert_eq!(shard.len(), count);
         assert_eq!(shard.iter().collect::<BTreeSet<_>>().len(), count);
     }
     if count > 1 || settings.replicas == 1 {
-        assert!(spread(&counts(&nodes, placement.shards.iter().flatten().copied())) <= 1);
-        assert!(spread(&counts(&nodes, placement.shards.iter().map(|shard| shard[0]))) <= 1);
+        assert!(max_minus_min(&count_per_node(&nodes, placement.shards.iter().flatten().copied())) <= 1);
+        assert!(max_minus_min(&count_per_node(&nodes, placement.shards.iter().map(|shard| shard[0]))) <= 1);
     }
-    let control = voters(nodes.len(), usize::from(settings.replicas).max(5));
+    let control = expected_voter_count(nodes.len(), usize::from(settings.replicas).max(5));
     assert_eq!(placement.control.iter().collect::<BTreeSet<_>>().len(), control);
     assert!(placement.control.iter().all(|id| nodes.contains(id)));
 }
@@ -118,10 +118,10 @@ proptest! {
         let (_, first) = cluster.apply_plan();
         assert_balanced(&cluster, &first);
         for (what, which) in steps {
-            let active = cluster.active();
+            let active = cluster.serving_nodes();
             let id = active[which.index(active.len())];
             match what {
-                0 | 1 => drop(cluster.join()),
+                0 | 1 => drop(cluster.add_node()),
                 2 => cluster.apply(ControlOp::NodeLeft { id, now: NOW }),
                 _ if active.len() > 1 => cluster.apply(ControlOp::NodeDraining { id, now: NOW }),
                 _ => cluster.apply(ControlOp::ReplicasSet { replicas: 1 + which.index(7) as u8 }),
@@ -155,7 +155,11 @@ proptest! {
                 let present_voters = group.iter().filter(|id| !away.contains(id)).count();
                 prop_assert_eq!(group.iter().collect::<BTreeSet<_>>().len(), group.len());
                 prop_assert!(group.len() % 2 == 1 && (group.len() > 1 || limit < 3), "{:?}", group);
-                prop_assert_eq!(present_voters - group.len() / 2 - 1, voters(present, limit) / 2, "{:?} of {}", group, present);
+                prop_assert_eq!(
+                    present_voters - group.len() / 2 - 1,
+                    expected_voter_count(present, limit) / 2,
+                    "{:?} of {}", group, present
+                );
                 prop_assert!(!away.contains(&group[0]), "an absent node is the preferred leader");
             }
             cluster.apply(ControlOp::PlacementSet { placement: placement.clone() });
@@ -169,7 +173,7 @@ proptest! {
     fn only_the_share_of_a_joining_node_moves(nodes in 3_u64..12, shards in 1_u16..70) {
         let mut cluster = Cluster::new(nodes, shards, 3);
         cluster.apply_plan();
-        let id = cluster.join();
+        let id = cluster.add_node();
         let (before, after) = cluster.apply_plan();
         let added: Vec<_> = votes(&after).difference(&votes(&before)).copied().collect();
         prop_assert!(added.iter().all(|&(_, node)| node == id));
@@ -183,7 +187,7 @@ proptest! {
         leaves in 0..3_usize,
     ) {
         let mut cluster = Cluster::new(nodes, start.len() as u16, 3);
-        let active = cluster.active();
+        let active = cluster.serving_nodes();
         let shard = |voters: &Vec<usize>| {
             let voters: BTreeSet<NodeId> = voters.iter().map(|&node| active[node % active.len()]).collect();
             voters.into_iter().collect::<Vec<_>>()
@@ -196,11 +200,12 @@ proptest! {
         let after = cluster.control.plan();
         assert_balanced(&cluster, &after);
         let added = votes(&after).difference(&votes(&before)).count();
-        prop_assert_eq!(added, min_added_votes(&cluster.active(), &before.shards));
+        prop_assert_eq!(added, min_added_votes(&cluster.serving_nodes(), &before.shards));
     }
 }
 
-/// The minimum number of new votes in a balanced placement with three voters each, by trying all.
+/// Finds by exhaustive search the fewest votes that must be added to reach a balanced placement with three voters per
+/// shard.
 fn min_added_votes(nodes: &[NodeId], before: &[Vec<NodeId>]) -> usize {
     fn search(nodes: &[NodeId], before: &[Vec<NodeId>], loads: &mut Vec<usize>, added: usize, best: &mut usize) {
         let Some((shard, rest)) = before.split_first() else {
@@ -254,16 +259,16 @@ fn two_nodes_have_one_voter_and_no_nodes_have_none() {
     let (_, placement) = cluster.apply_plan();
     assert!(placement.shards.iter().all(|shard| shard.len() == 1));
     assert_eq!(placement.control.len(), 1);
-    // The shards stay on one node until there are three.
+    // The shards stay on the first node until the cluster has three nodes.
     let mut grown = Cluster::new(1, 4, 3);
     let (_, before) = grown.apply_plan();
-    grown.join();
+    grown.add_node();
     let (_, with_two) = grown.apply_plan();
     assert_eq!(with_two, before);
-    grown.join();
+    grown.add_node();
     let (_, with_three) = grown.apply_plan();
     assert!(with_three.shards.iter().all(|shard| shard.len() == 3));
-    for id in cluster.active() {
+    for id in cluster.serving_nodes() {
         cluster.apply(ControlOp::NodeDraining { id, now: NOW });
     }
     assert_eq!(cluster.control.plan(), placement);
@@ -275,7 +280,7 @@ fn a_witness_votes_but_is_no_preferred_leader() {
     for (nodes, shards, replicas) in [(2, 1, 5), (2, 4, 5), (3, 1, 5), (3, 16, 5), (3, 4, 1), (4, 7, 3), (5, 16, 5)] {
         for witness in (0..nodes).map(|number| registration(number).id) {
             let mut cluster = Cluster::new(nodes, shards, replicas);
-            // The role is not known until the node has sent a heartbeat.
+            // A node is not known to be a witness until it has sent a heartbeat.
             let (_, before) = cluster.apply_plan();
             let plan = |cluster: &Cluster| cluster.control.plan_with_witnesses(&BTreeSet::new(), &[witness].into());
             let placement = plan(&cluster);

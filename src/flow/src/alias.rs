@@ -8,8 +8,8 @@ use std::collections::HashMap;
 /// remain valid.
 #[derive(Debug, Default)]
 pub struct Aliases {
-    maximum: u16,
-    known: HashMap<Box<[u8]>, u16>,
+    alias_maximum: u16,
+    by_topic: HashMap<Box<[u8]>, u16>,
 }
 
 impl Aliases {
@@ -17,31 +17,31 @@ impl Aliases {
     /// [MQTT-3.1.2-27].
     #[must_use]
     pub fn new(maximum: u16) -> Self {
-        Self { maximum, known: HashMap::new() }
+        Self { alias_maximum: maximum, by_topic: HashMap::new() }
     }
 
     /// Whether the client knows an alias for `topic`.
     #[must_use]
     pub fn knows(&self, topic: &[u8]) -> bool {
-        self.known.contains_key(topic)
+        self.by_topic.contains_key(topic)
     }
 
     /// Returns the alias for `topic`, assigning one if possible, and whether the client already knows it. If so, the
     /// topic may be omitted.
     #[must_use]
     pub fn get(&mut self, topic: &[u8]) -> Option<(u16, bool)> {
-        if self.maximum == 0 {
+        if self.alias_maximum == 0 {
             return None;
         }
-        if let Some(alias) = self.known.get(topic) {
+        if let Some(alias) = self.by_topic.get(topic) {
             return Some((*alias, true));
         }
-        // An alias costs three bytes: a topic this short gains nothing.
-        if self.known.len() >= usize::from(self.maximum) || topic.len() <= 3 {
+        // An alias property takes three bytes, so it saves nothing for a topic of up to three bytes.
+        if self.by_topic.len() >= usize::from(self.alias_maximum) || topic.len() <= 3 {
             return None;
         }
-        let alias = u16::try_from(self.known.len() + 1).expect("fewer aliases are known than the 16-bit maximum");
-        self.known.insert(topic.into(), alias);
+        let alias = u16::try_from(self.by_topic.len() + 1).expect("fewer aliases are known than the 16-bit maximum");
+        self.by_topic.insert(topic.into(), alias);
         Some((alias, false))
     }
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub struct Inbound {
     receive_maximum: u32,
     /// Allocated on first use, because most clients never publish at QoS 2.
-    unreleased: Option<Box<Unreleased>>,
+    unreleased: Option<Box<UnreleasedMessages>>,
     alias_maximum: u16,
     #[allow(clippy::box_collection, reason = "seldom there")]
     aliases: Option<Box<Vec<Option<Arc<str>>>>>,
@@ -24,10 +24,10 @@ pub struct Inbound {
 
 /// The QoS 2 messages between PUBLISH and PUBREL.
 #[derive(Debug, Default)]
-struct Unreleased {
-    by_id: HashMap<u16, Exchange, BuildHasherDefault<IdHasher>>,
-    /// The number of these messages that arrived on this connection. The quota restarts with each connection (v5
-    /// section 4.9).
+struct UnreleasedMessages {
+    by_id: HashMap<u16, UnreleasedMessage, BuildHasherDefault<IdHasher>>,
+    /// The number of unreleased QoS 2 messages that arrived on this connection. Only they count towards the receive
+    /// quota, which restarts with each connection (v5 section 4.9).
     quota_used: usize,
 }
 
@@ -51,7 +51,7 @@ impl Hasher for IdHasher {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Exchange {
+struct UnreleasedMessage {
     /// The message's [`digest`], or 0 if it is unknown.
     digest: u64,
     counts_for_quota: bool,
@@ -108,16 +108,16 @@ impl Inbound {
     /// `receive_maximum` limits the QoS 1 and 2 messages in flight. Pass 65,535 if no limit was announced.
     #[must_use]
     pub fn new(receive_maximum: u32, alias_maximum: u16, unreleased: impl IntoIterator<Item = (u16, u64)>) -> Self {
-        let exchange = |(packet_id, digest)| (packet_id, Exchange { digest, counts_for_quota: false });
-        let by_id: HashMap<u16, Exchange, _> = unreleased.into_iter().map(exchange).collect();
-        let unreleased = (!by_id.is_empty()).then(|| Box::new(Unreleased { by_id, quota_used: 0 }));
+        let exchange = |(packet_id, digest)| (packet_id, UnreleasedMessage { digest, counts_for_quota: false });
+        let by_id: HashMap<u16, UnreleasedMessage, _> = unreleased.into_iter().map(exchange).collect();
+        let unreleased = (!by_id.is_empty()).then(|| Box::new(UnreleasedMessages { by_id, quota_used: 0 }));
         Self { receive_maximum, unreleased, alias_maximum, aliases: None }
     }
 
     /// Handles a QoS 2 PUBLISH. Duplicates are detected by packet identifier and digest, not by the DUP flag.
     pub fn exactly_once(&mut self, packet_id: u16, digest: u64) -> Arrival {
         let unreleased = self.unreleased.get_or_insert_default();
-        let before = unreleased.by_id.insert(packet_id, Exchange { digest, counts_for_quota: true });
+        let before = unreleased.by_id.insert(packet_id, UnreleasedMessage { digest, counts_for_quota: true });
         unreleased.quota_used += usize::from(!before.is_some_and(|exchange| exchange.counts_for_quota));
         match before {
             Some(exchange) if exchange.digest == digest || exchange.digest == 0 => Arrival::Repeat,
@@ -160,7 +160,7 @@ impl Inbound {
     /// Sets `alias` to `topic`.
     ///
     /// # Errors
-    /// [`Violation::AliasInvalid`] for 0 and above the maximum.
+    /// [`Violation::AliasInvalid`] if `alias` is 0 or above the maximum.
     pub fn set_alias(&mut self, alias: u16, topic: &Arc<str>) -> Result<(), Violation> {
         *self.alias_slot(alias)? = Some(Arc::clone(topic));
         Ok(())
@@ -169,7 +169,8 @@ impl Inbound {
     /// The topic that `alias` is mapped to.
     ///
     /// # Errors
-    /// [`Violation::AliasInvalid`] for 0 and above the maximum, [`Violation::AliasUnknown`] for one never set.
+    /// [`Violation::AliasInvalid`] if `alias` is 0 or above the maximum, and [`Violation::AliasUnknown`] if it was
+    /// never set.
     pub fn alias(&mut self, alias: u16) -> Result<Arc<str>, Violation> {
         self.alias_slot(alias)?.clone().ok_or(Violation::AliasUnknown)
     }

@@ -33,25 +33,25 @@ pub enum Overdue {
     Write,
 }
 
-/// One direction of a connection while the broker waits for the client.
+/// The progress of a read or write for which the broker is waiting on the client.
 #[derive(Clone, Copy, Debug)]
 struct Transfer {
-    since: Tick,
-    /// The connection's byte counter at `since`.
-    bytes: u32,
+    period_start: Tick,
+    /// The connection's byte counter at `period_start`.
+    bytes_at_start: u32,
 }
 
 impl Transfer {
-    /// Whether too few bytes were transferred in the current period of `millis`. Starts a new period if that one has
-    /// ended.
+    /// Whether a period of `millis` has ended with fewer bytes transferred than `min_rate` requires. Starts the next
+    /// period once one has ended.
     fn has_stalled(&mut self, bytes: u32, now: Tick, millis: u64, min_rate: u64) -> bool {
-        let elapsed = now.since(self.since);
+        let elapsed = now.since(self.period_start);
         if elapsed < millis {
             return false;
         }
-        let moved = u64::from(bytes.wrapping_sub(self.bytes));
+        let moved = u64::from(bytes.wrapping_sub(self.bytes_at_start));
         let has_stalled = moved == 0 || moved.saturating_mul(1_000) < min_rate.saturating_mul(elapsed);
-        *self = Self { since: now, bytes };
+        *self = Self { period_start: now, bytes_at_start: bytes };
         has_stalled
     }
 }
@@ -60,9 +60,9 @@ impl Transfer {
 #[derive(Clone, Debug)]
 pub struct Liveness {
     /// The keep alive in seconds, or 0 if it is disabled.
-    keep_alive: u16,
-    last_packet: Tick,
-    /// `None` while the connection is idle.
+    keep_alive_seconds: u16,
+    last_packet_at: Tick,
+    /// `None` unless a packet is partly received or output is blocked.
     transfers: Option<Box<Transfers>>,
 }
 
@@ -73,41 +73,43 @@ struct Transfers {
 }
 
 impl Liveness {
-    /// A connection with a keep alive of `seconds` that starts at `now`; 0 turns it off (section 3.1.2.10).
+    /// Creates the state of a connection that starts at `now` with a keep alive of `seconds`. 0 disables the keep alive
+    /// (section 3.1.2.10).
     #[must_use]
     pub fn new(seconds: u16, now: Tick) -> Self {
-        Self { keep_alive: seconds, last_packet: now, transfers: None }
+        Self { keep_alive_seconds: seconds, last_packet_at: now, transfers: None }
     }
 
     /// Records that a complete packet has arrived, with no partial packet after it.
     #[inline]
     pub fn packet(&mut self, now: Tick) {
-        self.last_packet = now;
+        self.last_packet_at = now;
         if self.transfers.is_some() {
             self.set_transfers(None, self.outgoing());
         }
     }
 
-    /// Records that part of a packet has arrived. `received` is the counter of [`Self::overdue`]. Returns true if this
-    /// starts the wait for the rest.
+    /// Records that part of a packet has arrived. `received` is the connection's wrapping count of received bytes.
+    /// Returns true if this starts the wait for the rest of the packet.
     pub fn partial_packet(&mut self, received: u32, now: Tick) -> bool {
         let begins = !self.has_partial_packet();
         if begins {
-            self.set_transfers(Some(Transfer { since: now, bytes: received }), self.outgoing());
+            self.set_transfers(Some(Transfer { period_start: now, bytes_at_start: received }), self.outgoing());
         }
         begins
     }
 
-    /// Whether the client has begun a packet.
+    /// Whether the client has sent only part of a packet.
     #[must_use]
     pub fn has_partial_packet(&self) -> bool {
         self.incoming().is_some()
     }
 
-    /// Records whether output is blocked until the client reads. If so, `written` is the counter of [`Self::overdue`];
-    /// otherwise it is `None`.
+    /// Records whether output is blocked until the client reads. `written` is the connection's wrapping count of
+    /// written bytes if output is blocked, and otherwise `None`.
     pub fn waits_for_reader(&mut self, written: Option<u32>, now: Tick) {
-        let outgoing = written.map(|bytes| self.outgoing().unwrap_or(Transfer { since: now, bytes }));
+        let outgoing =
+            written.map(|bytes| self.outgoing().unwrap_or(Transfer { period_start: now, bytes_at_start: bytes }));
         self.set_transfers(self.incoming(), outgoing);
     }
 
@@ -115,23 +117,23 @@ impl Liveness {
     pub fn excuse(&mut self, until: Tick) {
         self.excuse_sender(until);
         if let Some(outgoing) = self.transfers.as_deref_mut().and_then(|transfers| transfers.outgoing.as_mut()) {
-            outgoing.since = outgoing.since.max(until);
+            outgoing.period_start = outgoing.period_start.max(until);
         }
     }
 
     /// Excludes the time before `until` from the receive timeouts, because the broker was not reading.
     pub fn excuse_sender(&mut self, until: Tick) {
-        self.last_packet = self.last_packet.max(until);
+        self.last_packet_at = self.last_packet_at.max(until);
         if let Some(incoming) = self.transfers.as_deref_mut().and_then(|transfers| transfers.incoming.as_mut()) {
-            incoming.since = incoming.since.max(until);
+            incoming.period_start = incoming.period_start.max(until);
         }
     }
 
     /// The earliest time at which a timeout can expire.
     #[must_use]
     pub fn deadline(&self, limits: &TransferLimits) -> Option<Tick> {
-        let incoming = self.incoming().map(|transfer| transfer.since.plus_millis(limits.packet_millis));
-        let outgoing = self.outgoing().map(|transfer| transfer.since.plus_millis(limits.write_millis));
+        let incoming = self.incoming().map(|transfer| transfer.period_start.plus_millis(limits.packet_millis));
+        let outgoing = self.outgoing().map(|transfer| transfer.period_start.plus_millis(limits.write_millis));
         [self.keep_alive_deadline(), incoming, outgoing].into_iter().flatten().min()
     }
 
@@ -146,7 +148,7 @@ impl Liveness {
             transfer.as_mut().is_some_and(|transfer| transfer.has_stalled(bytes, now, millis, limits.min_rate))
         };
         // A WebSocket frame's header is counted only until the frame is complete, so the counter may decrease slightly.
-        let before = incoming.map_or(0, |transfer| transfer.bytes);
+        let before = incoming.map_or(0, |transfer| transfer.bytes_at_start);
         let received = if received.wrapping_sub(before) > u32::MAX / 2 { before } else { received };
         if stalled(incoming, received, limits.packet_millis) {
             return Some(Overdue::Packet);
@@ -156,8 +158,8 @@ impl Liveness {
 
     /// When the keep alive expires. `None` if it is disabled, or while a packet is partly received.
     fn keep_alive_deadline(&self) -> Option<Tick> {
-        let counts = self.keep_alive > 0 && !self.has_partial_packet();
-        counts.then(|| self.last_packet.plus_millis(u64::from(self.keep_alive) * 1_500))
+        let counts = self.keep_alive_seconds > 0 && !self.has_partial_packet();
+        counts.then(|| self.last_packet_at.plus_millis(u64::from(self.keep_alive_seconds) * 1_500))
     }
 
     fn incoming(&self) -> Option<Transfer> {

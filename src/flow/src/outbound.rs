@@ -21,8 +21,8 @@ use nightjar_mqtt::QoS;
 use std::collections::VecDeque;
 
 /// The maximum number of packet identifiers in use. It is below 65,535, so that a free one can always be found.
-const MAX_SPAN: usize = 65_000;
-/// Up to this length, gaps in `slots` use too little memory to be worth compacting.
+const MAX_PACKET_IDS_IN_USE: usize = 65_000;
+/// `slots` is not compacted up to this length, because its completed entries use too little memory to matter.
 const MIN_COMPACTION_LEN: usize = 256;
 
 /// The sending half of one connection's protocol state.
@@ -32,16 +32,16 @@ const MIN_COMPACTION_LEN: usize = 256;
 #[derive(Debug)]
 pub struct Outbound {
     window: usize,
-    /// The sequence of the first slot.
-    base: u64,
+    /// The queue sequence of the first element of `slots`.
+    base_sequence: u64,
     slots: VecDeque<Slot>,
     /// The number of in-flight messages in `slots`.
-    in_flight_slots: usize,
+    in_flight_count: usize,
     sent_before: u64,
-    /// Messages before this sequence were in flight on an earlier connection under their sequence-derived identifiers,
-    /// so the client may acknowledge them before they are resent.
+    /// Messages before this sequence were in flight on an earlier connection, so the client may acknowledge them before
+    /// they are resent. Their packet identifiers are derived from their sequences.
     resumed_before: u64,
-    /// Allocated on first use, because most clients never need it.
+    /// The packet identifiers that `slots` does not track. Allocated on first use, because most clients never need any.
     explicit_ids: Option<Box<ExplicitPacketIds>>,
 }
 
@@ -85,7 +85,7 @@ pub enum Acked {
     ReceivedShared(SharedMessage),
     /// A duplicate PUBREC arrived after PUBREL was sent. Send PUBREL again.
     Again(u64),
-    /// PUBREL must wait until an earlier PUBREC is durable, or until the message has been resent.
+    /// Send no PUBREL yet: an earlier PUBREC for this message is not durable, or the message has not been resent.
     Awaited,
     /// No message with that identifier is in flight.
     Unknown,
@@ -100,16 +100,24 @@ impl Outbound {
     #[must_use]
     pub fn new(window: u16, next: u64, sent_before: u64) -> Self {
         let (window, slots) = (usize::from(window.max(1)), VecDeque::new());
-        Self { window, base: next, slots, in_flight_slots: 0, sent_before, resumed_before: 0, explicit_ids: None }
+        Self {
+            window,
+            base_sequence: next,
+            slots,
+            in_flight_count: 0,
+            sent_before,
+            resumed_before: 0,
+            explicit_ids: None,
+        }
     }
 
     /// The sequence of the next message to send.
     #[must_use]
     pub fn next(&self) -> u64 {
-        self.base + self.slots.len() as u64
+        self.base_sequence + self.slots.len() as u64
     }
 
-    /// The highest sequence that has been sent, on this connection or before, plus one.
+    /// The sequence after the last message that was sent, on this connection or an earlier one.
     #[must_use]
     pub fn sent(&self) -> u64 {
         self.sent_before.max(self.next())
@@ -121,12 +129,14 @@ impl Outbound {
         self.under_way() < self.window && self.has_free_identifiers()
     }
 
-    /// Whether enough packet identifiers are free.
+    /// Whether a packet identifier is available for another message.
     fn has_free_identifiers(&self) -> bool {
-        self.in_flight_slots + self.explicit_ids.as_ref().map_or(0, |explicit_ids| explicit_ids.len()) < MAX_SPAN
+        self.in_flight_count + self.explicit_ids.as_ref().map_or(0, |explicit_ids| explicit_ids.len())
+            < MAX_PACKET_IDS_IN_USE
     }
 
-    /// Whether the window is full and only an acknowledgement can free a slot, because none is merely reserved.
+    /// Whether the send window is full of sent messages. False if a slot is only reserved, because that slot may be
+    /// freed without an acknowledgement.
     #[must_use]
     pub fn is_full(&self) -> bool {
         !self.has_room() && self.explicit_ids.as_ref().is_none_or(|explicit_ids| !explicit_ids.has_reserved())
@@ -141,7 +151,7 @@ impl Outbound {
     /// The number of occupied slots in the send window.
     #[must_use]
     pub fn under_way(&self) -> usize {
-        self.in_flight_slots + self.explicit_ids.as_ref().map_or(0, |explicit_ids| explicit_ids.used_slots())
+        self.in_flight_count + self.explicit_ids.as_ref().map_or(0, |explicit_ids| explicit_ids.used_slots())
     }
 
     /// Assigns the next sequence and packet identifier to a message of a transient session. Call only if
@@ -151,7 +161,7 @@ impl Outbound {
             self.skip_to(self.next() + 1);
         }
         let sequence = self.next();
-        self.push(Slot::Sent(qos));
+        self.push_slot(Slot::Sent(qos));
         (sequence, packet_id(sequence))
     }
 
@@ -163,16 +173,16 @@ impl Outbound {
         if !self.has_room() {
             return Offer::Later;
         }
-        // The queue has no earlier message, so skip ahead even if this one cannot be sent yet.
+        // The queue has no earlier message, so skip to `sequence` even if this message cannot be sent yet.
         self.skip_to(sequence);
         let derived_id = packet_id(sequence);
         let packet_id = self.packet_id_of(sequence);
-        if packet_id == derived_id && self.needs_other_identifier(sequence) && !self.is_kept(sequence) {
+        if packet_id == derived_id && self.needs_other_identifier(sequence) && !self.has_unsent_explicit_id(sequence) {
             return Offer::Taken;
         }
-        self.drop_kept(sequence);
+        self.release_unsent_explicit_id(sequence);
         if packet_id == derived_id {
-            self.push(Slot::Sent(qos));
+            self.push_slot(Slot::Sent(qos));
         } else {
             self.skip_to(sequence + 1);
             self.insert_explicit_id(
@@ -187,12 +197,12 @@ impl Outbound {
     /// PUBREL. This needs no slot, because the send window only limits PUBLISH [MQTT-3.3.4-9].
     pub fn release_again(&mut self, sequence: u64) -> u16 {
         let packet_id = self.packet_id_of(sequence);
-        self.drop_kept(sequence);
+        self.release_unsent_explicit_id(sequence);
         self.insert_explicit_id(
             packet_id,
             IdUse::Sent { owner: Owner::Queue(sequence), slot: Slot::Released, uses_slot: false },
         );
-        self.explicit_ids.get_or_insert_default().resumed_pubrecs += 1;
+        self.explicit_ids.get_or_insert_default().resumed_pubrec_count += 1;
         packet_id
     }
 
@@ -202,32 +212,34 @@ impl Outbound {
         if gap == 0 {
             return;
         }
-        self.drop_kept_before(after);
+        self.release_unsent_explicit_ids_before(after);
         if gap > MIN_COMPACTION_LEN as u64 {
             while !self.slots.is_empty() {
                 self.pop_first_slot();
             }
-            self.base = after;
+            self.base_sequence = after;
             return;
         }
         self.slots.extend((0..gap).map(|_| Slot::Done));
-        self.trim();
+        self.trim_slots();
     }
 
     /// Handles a PUBACK.
     #[inline]
     pub fn puback(&mut self, packet_id: u16) -> Acked {
-        match self.puback_in_flight(packet_id) {
-            Acked::Unknown if self.adopt_resumed(packet_id, QoS::AtLeastOnce) => self.puback_explicit(packet_id),
+        match self.handle_in_flight_puback(packet_id) {
+            Acked::Unknown if self.adopt_from_earlier_connection(packet_id, QoS::AtLeastOnce) => {
+                self.handle_explicit_id_puback(packet_id)
+            }
             acked => acked,
         }
     }
 
-    fn puback_in_flight(&mut self, packet_id: u16) -> Acked {
-        if self.is_explicit(packet_id) {
-            return self.puback_explicit(packet_id);
+    fn handle_in_flight_puback(&mut self, packet_id: u16) -> Acked {
+        if self.is_explicit_id(packet_id) {
+            return self.handle_explicit_id_puback(packet_id);
         }
-        self.complete(packet_id, |slot| match slot {
+        self.complete_message(packet_id, |slot| match slot {
             Slot::Sent(QoS::AtLeastOnce) => Ok(()),
             Slot::Done => Err(Acked::Unknown),
             _ => Err(Acked::Misplaced),
@@ -236,19 +248,21 @@ impl Outbound {
 
     /// Handles a PUBREC with a reason code below 0x80.
     pub fn pubrec(&mut self, packet_id: u16) -> Acked {
-        match self.pubrec_in_flight(packet_id) {
-            Acked::Unknown if self.adopt_resumed(packet_id, QoS::ExactlyOnce) => self.pubrec_explicit(packet_id),
+        match self.handle_in_flight_pubrec(packet_id) {
+            Acked::Unknown if self.adopt_from_earlier_connection(packet_id, QoS::ExactlyOnce) => {
+                self.handle_explicit_id_pubrec(packet_id)
+            }
             // Delay PUBREL, or the client would treat the resent PUBLISH as a new message [MQTT-4.3.3-6].
             Acked::Unknown if self.may_be_sent_again(packet_id) => Acked::Awaited,
             acked => acked,
         }
     }
 
-    fn pubrec_in_flight(&mut self, packet_id: u16) -> Acked {
-        if self.is_explicit(packet_id) {
-            return self.pubrec_explicit(packet_id);
+    fn handle_in_flight_pubrec(&mut self, packet_id: u16) -> Acked {
+        if self.is_explicit_id(packet_id) {
+            return self.handle_explicit_id_pubrec(packet_id);
         }
-        let Some((sequence, slot)) = self.find(packet_id) else { return Acked::Unknown };
+        let Some((sequence, slot)) = self.find_slot(packet_id) else { return Acked::Unknown };
         match *slot {
             Slot::Sent(QoS::ExactlyOnce) => {
                 *slot = Slot::Received;
@@ -263,19 +277,19 @@ impl Outbound {
 
     /// Handles a PUBREC with a reason code of 0x80 or above. The client has refused the message, which completes it.
     pub fn pubrec_refused(&mut self, packet_id: u16) -> Acked {
-        match self.pubrec_refused_in_flight(packet_id) {
-            Acked::Unknown if self.adopt_resumed(packet_id, QoS::ExactlyOnce) => {
-                self.pubrec_refused_explicit(packet_id)
+        match self.handle_in_flight_refusal(packet_id) {
+            Acked::Unknown if self.adopt_from_earlier_connection(packet_id, QoS::ExactlyOnce) => {
+                self.handle_explicit_id_refusal(packet_id)
             }
             acked => acked,
         }
     }
 
-    fn pubrec_refused_in_flight(&mut self, packet_id: u16) -> Acked {
-        if self.is_explicit(packet_id) {
-            return self.pubrec_refused_explicit(packet_id);
+    fn handle_in_flight_refusal(&mut self, packet_id: u16) -> Acked {
+        if self.is_explicit_id(packet_id) {
+            return self.handle_explicit_id_refusal(packet_id);
         }
-        self.complete(packet_id, |slot| match slot {
+        self.complete_message(packet_id, |slot| match slot {
             Slot::Sent(QoS::ExactlyOnce) => Ok(()),
             Slot::Sent(_) => Err(Acked::Misplaced),
             _ => Err(Acked::Unknown),
@@ -287,7 +301,7 @@ impl Outbound {
         let packet_id = self.packet_id_of(sequence);
         let slot = match self.explicit_slot(sequence) {
             Some(slot) => slot,
-            None => self.slot(sequence)?,
+            None => self.slot_mut(sequence)?,
         };
         if *slot != Slot::Received {
             return None;
@@ -298,49 +312,49 @@ impl Outbound {
 
     /// Handles a PUBCOMP.
     pub fn pubcomp(&mut self, packet_id: u16) -> Acked {
-        if self.is_explicit(packet_id) {
-            return self.pubcomp_explicit(packet_id);
+        if self.is_explicit_id(packet_id) {
+            return self.handle_explicit_id_pubcomp(packet_id);
         }
-        self.complete(packet_id, |slot| match slot {
+        self.complete_message(packet_id, |slot| match slot {
             Slot::Released => Ok(()),
             Slot::Sent(_) => Err(Acked::Misplaced),
             _ => Err(Acked::Unknown),
         })
     }
 
-    fn complete(&mut self, packet_id: u16, expected: impl Fn(Slot) -> Result<(), Acked>) -> Acked {
-        let Some((sequence, slot)) = self.find(packet_id) else { return Acked::Unknown };
+    fn complete_message(&mut self, packet_id: u16, expected: impl Fn(Slot) -> Result<(), Acked>) -> Acked {
+        let Some((sequence, slot)) = self.find_slot(packet_id) else { return Acked::Unknown };
         if let Err(other) = expected(*slot) {
             return other;
         }
         *slot = Slot::Done;
-        self.in_flight_slots -= 1;
-        self.trim();
+        self.in_flight_count -= 1;
+        self.trim_slots();
         Acked::Complete(sequence)
     }
 
-    fn find(&mut self, packet_id: u16) -> Option<(u64, &mut Slot)> {
-        let sequence = sequence_of(packet_id, self.base)?;
-        Some((sequence, self.slot(sequence)?))
+    fn find_slot(&mut self, packet_id: u16) -> Option<(u64, &mut Slot)> {
+        let sequence = sequence_of(packet_id, self.base_sequence)?;
+        Some((sequence, self.slot_mut(sequence)?))
     }
 
-    fn slot(&mut self, sequence: u64) -> Option<&mut Slot> {
-        self.slots.get_mut(usize::try_from(sequence.checked_sub(self.base)?).ok()?)
+    fn slot_mut(&mut self, sequence: u64) -> Option<&mut Slot> {
+        self.slots.get_mut(usize::try_from(sequence.checked_sub(self.base_sequence)?).ok()?)
     }
 
     #[inline]
-    fn push(&mut self, slot: Slot) {
+    fn push_slot(&mut self, slot: Slot) {
         self.slots.push_back(slot);
-        self.in_flight_slots += 1;
-        self.trim();
+        self.in_flight_count += 1;
+        self.trim_slots();
     }
 
-    /// Advances `base` past completed messages. In-flight messages at the front move to `explicit_ids` if `slots` is
-    /// sparse or reaches `MAX_SPAN`, so no two slots have the same packet identifier.
-    fn trim(&mut self) {
+    /// Advances `base_sequence` past completed messages. In-flight messages at the front move to `explicit_ids` if
+    /// `slots` is sparse or reaches `MAX_PACKET_IDS_IN_USE`, so no two slots have the same packet identifier.
+    fn trim_slots(&mut self) {
         while let Some(first) = self.slots.front() {
-            let is_sparse = self.slots.len() > MIN_COMPACTION_LEN && self.slots.len() > 4 * self.in_flight_slots;
-            if *first != Slot::Done && !is_sparse && self.slots.len() < MAX_SPAN {
+            let is_sparse = self.slots.len() > MIN_COMPACTION_LEN && self.slots.len() > 4 * self.in_flight_count;
+            if *first != Slot::Done && !is_sparse && self.slots.len() < MAX_PACKET_IDS_IN_USE {
                 break;
             }
             self.pop_first_slot();
@@ -349,10 +363,10 @@ impl Outbound {
 
     fn pop_first_slot(&mut self) {
         let Some(slot) = self.slots.pop_front() else { return };
-        let sequence = self.base;
-        self.base += 1;
+        let sequence = self.base_sequence;
+        self.base_sequence += 1;
         if slot != Slot::Done {
-            self.in_flight_slots -= 1;
+            self.in_flight_count -= 1;
             self.insert_explicit_id(
                 packet_id(sequence),
                 IdUse::Sent { owner: Owner::Queue(sequence), slot, uses_slot: true },

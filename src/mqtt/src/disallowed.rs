@@ -29,17 +29,18 @@ pub fn in_text(text: &[u8]) -> bool {
     !is_printable_ascii(text) && String::from_utf8_lossy(text).contains(is_disallowed)
 }
 
-/// Checks eight bytes at a time, because it runs for each message that is sent from a queue.
+/// Whether `text` is all printable ASCII. Checks eight bytes at a time, because this runs for each message that is sent
+/// from a queue.
 #[inline]
 fn is_printable_ascii(text: &[u8]) -> bool {
-    const ONES: u64 = u64::from_ne_bytes([1; 8]);
+    const LOW_BITS: u64 = u64::from_ne_bytes([1; 8]);
     // The subtraction sets the top bit of any byte below 0x20, and the addition sets the top bit of 0x7f.
     let marks = |bytes: &[u8; 8]| {
         let word = u64::from_ne_bytes(*bytes);
-        word | word.wrapping_sub(0x20 * ONES) | word.wrapping_add(ONES)
+        word | word.wrapping_sub(0x20 * LOW_BITS) | word.wrapping_add(LOW_BITS)
     };
     let Some(last) = text.last_chunk() else { return text.iter().all(|byte| (0x20..0x7f).contains(byte)) };
-    text.as_chunks().0.iter().fold(marks(last), |all, bytes| all | marks(bytes)) & (0x80 * ONES) == 0
+    text.as_chunks().0.iter().fold(marks(last), |all, bytes| all | marks(bytes)) & (0x80 * LOW_BITS) == 0
 }
 
 /// Whether a string in a block of forwarded properties contains a disallowed code point.
@@ -49,7 +50,8 @@ pub fn in_properties(block: &[u8]) -> bool {
     !block.is_empty() && in_any_property(Cursor::new(block)).unwrap_or(false)
 }
 
-/// Reads the strings as bytes. [`forwarded_in`] would validate them again, which costs more than the search.
+/// Whether any string property in `block` has a disallowed code point. Avoids [`forwarded_in`], whose UTF-8 validation
+/// costs more than the search.
 #[inline(never)]
 fn in_any_property(mut block: Cursor<'_>) -> Result<bool, DecodeError> {
     while !block.is_empty() {

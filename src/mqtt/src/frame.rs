@@ -162,7 +162,7 @@ pub fn needed(buffer: &[u8]) -> Option<usize> {
     Some(header + length)
 }
 
-/// The remaining length and the size of the fixed header.
+/// Parses the fixed header, and returns its Remaining Length field and its own size. `None` if it is incomplete.
 #[inline]
 fn remaining_length(buffer: &[u8], version: Version) -> Result<Option<(usize, usize)>, DecodeError> {
     let mut length = 0;

@@ -111,7 +111,7 @@ impl Message {
         }
     }
 
-    /// The encoded v5 properties to forward, without their length.
+    /// The encoded v5 properties to forward, without a length prefix.
     #[must_use]
     pub fn properties(&self) -> &[u8] {
         let start = usize::from(self.topic_length);

@@ -43,15 +43,16 @@ pub(crate) mod id {
 }
 
 /// A set of property identifiers, as bits.
-pub(crate) type IdSet = u64;
+pub(crate) type PropertyIdSet = u64;
 
 /// The properties that may repeat in any packet: only user properties.
-pub(crate) const USER_REPEATS: IdSet = 1 << id::USER;
+pub(crate) const ONLY_USER_PROPERTY_REPEATS: PropertyIdSet = 1 << id::USER;
 
 /// The properties that may repeat in a PUBLISH from a server [MQTT-3.3.4-3].
-pub(crate) const USER_AND_IDENTIFIERS_REPEAT: IdSet = USER_REPEATS | 1 << id::SUBSCRIPTION_IDENTIFIER;
+pub(crate) const USER_AND_IDENTIFIERS_REPEAT: PropertyIdSet =
+    ONLY_USER_PROPERTY_REPEATS | 1 << id::SUBSCRIPTION_IDENTIFIER;
 
-const KNOWN_IDS: IdSet = 1 << id::PAYLOAD_FORMAT
+const KNOWN_IDS: PropertyIdSet = 1 << id::PAYLOAD_FORMAT
     | 1 << id::MESSAGE_EXPIRY
     | 1 << id::CONTENT_TYPE
     | 1 << id::RESPONSE_TOPIC
@@ -84,11 +85,11 @@ const KNOWN_IDS: IdSet = 1 << id::PAYLOAD_FORMAT
 #[inline]
 pub(crate) fn for_each_property<'a>(
     block: &'a [u8],
-    repeatable: IdSet,
+    repeatable: PropertyIdSet,
     mut each: impl FnMut(u8, &mut Cursor<'a>) -> Result<(), DecodeError>,
 ) -> Result<(), DecodeError> {
     let mut cursor = Cursor::new(block);
-    let mut seen: IdSet = 0;
+    let mut seen: PropertyIdSet = 0;
     while !cursor.is_empty() {
         let id = cursor.u8()?;
         let bit = 1u64.checked_shl(u32::from(id)).unwrap_or(0) & KNOWN_IDS;
@@ -125,7 +126,7 @@ pub(crate) fn read_subscription_identifier(cursor: &mut Cursor<'_>) -> Result<u3
     require_nonzero(cursor.varint()?, "subscription identifier 0", "v5 3.8.2.1.2")
 }
 
-/// Appends a user property, encoded, to forwarded properties.
+/// Encodes a user property and appends it to the property block `properties`.
 pub fn append_user(name: &str, value: &str, properties: &mut Vec<u8>) {
     properties.reserve(5 + name.len() + value.len());
     properties.push(id::USER);
@@ -288,7 +289,8 @@ mod tests {
     fn unknown_properties_are_malformed() {
         for id in [0x00, 0x04, 0x2B, 0x3F, 0x40, 0x7F, 0x80, 0xFF] {
             let error =
-                for_each_property(&[id, 0, 0, 0, 0], USER_REPEATS, |_, _| panic!("{id} is no property")).unwrap_err();
+                for_each_property(&[id, 0, 0, 0, 0], ONLY_USER_PROPERTY_REPEATS, |_, _| panic!("{id} is no property"))
+                    .unwrap_err();
             assert_eq!(error.reason, ReasonCode::MalformedPacket);
         }
     }

@@ -27,7 +27,7 @@ pub struct PublishRef<'a> {
 /// The validated properties of a PUBLISH.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PublishProperties<'a> {
-    /// The whole block as it was sent, without its length.
+    /// The whole property block as it was sent, without its length prefix.
     pub raw: &'a [u8],
     /// Seconds until the message expires.
     pub message_expiry: Option<u32>,
@@ -43,7 +43,7 @@ pub struct PublishProperties<'a> {
     pub identifiers: usize,
     /// The forwarded properties, if they are contiguous in `raw`.
     contiguous_forwarded: &'a [u8],
-    is_scattered: bool,
+    forwarded_are_scattered: bool,
 }
 
 impl<'a> PublishProperties<'a> {
@@ -54,7 +54,7 @@ impl<'a> PublishProperties<'a> {
     where
         'a: 'b,
     {
-        if !self.is_scattered {
+        if !self.forwarded_are_scattered {
             return self.contiguous_forwarded;
         }
         scratch.clear();
@@ -186,7 +186,7 @@ pub fn decode_publish_from_server<'a>(frame: &Frame<'a>, version: Version) -> Re
     if topic.is_empty() && properties.topic_alias.is_none() {
         return Err(DecodeError::protocol("empty topic name without a topic alias", "v5 3.3.2.1"));
     }
-    Ok(PublishRef { dup, qos, retain: frame.flags & 1 != 0, topic, packet_id, properties, payload: cursor.rest() })
+    Ok(PublishRef { dup, qos, retain: frame.flags & 1 != 0, topic, packet_id, properties, payload: cursor.take_rest() })
 }
 
 #[inline]
@@ -200,21 +200,21 @@ fn decode_properties(raw: &[u8]) -> Result<PublishProperties<'_>, DecodeError> {
 fn walk_properties(raw: &[u8]) -> Result<PublishProperties<'_>, DecodeError> {
     let mut found = PublishProperties { raw, ..PublishProperties::default() };
     // Track the offsets of the forwarded properties, and whether other properties lie between them.
-    let (mut run_start, mut run_end, mut is_scattered) = (0, 0, false);
+    let (mut run_start, mut run_end, mut forwarded_are_scattered) = (0, 0, false);
     property::for_each_property(raw, property::USER_AND_IDENTIFIERS_REPEAT, |id, cursor| {
         let start = raw.len() - cursor.remaining() - 1;
         if found.read_property(id, cursor)? {
             if run_end == 0 {
                 run_start = start;
             } else if run_end != start {
-                is_scattered = true;
+                forwarded_are_scattered = true;
             }
             run_end = raw.len() - cursor.remaining();
         }
         Ok(())
     })?;
     found.contiguous_forwarded = &raw[run_start..run_end];
-    found.is_scattered = is_scattered;
+    found.forwarded_are_scattered = forwarded_are_scattered;
     Ok(found)
 }
 
@@ -260,11 +260,11 @@ impl<'a> PublishProperties<'a> {
 pub struct PublishParts<'a> {
     /// The topic name.
     pub topic: &'a [u8],
-    /// The forwarded properties, without a length; left out before v5.
+    /// The encoded properties to forward, without a length prefix. Omitted before v5.
     pub properties: &'a [u8],
     /// The payload.
     pub payload: &'a [u8],
-    /// The seconds that the message has left [MQTT-3.3.2-6]; left out before v5.
+    /// The seconds until the message expires [MQTT-3.3.2-6]. Omitted before v5.
     pub expiry: Option<u32>,
 }
 
@@ -291,8 +291,8 @@ struct Layout<'a> {
     topic: &'a [u8],
     topic_length: u16,
     /// The size of the property block without its length prefix. `None` before v5.
-    block: Option<usize>,
-    remaining: usize,
+    properties_length: Option<usize>,
+    remaining_length: usize,
 }
 
 impl<'a> Layout<'a> {
@@ -314,12 +314,12 @@ impl<'a> Layout<'a> {
         if let Some(block) = block {
             remaining += wire::varint_size(block) + block;
         }
-        Self { topic, topic_length, block, remaining }
+        Self { topic, topic_length, properties_length: block, remaining_length: remaining }
     }
 
     #[inline]
     fn size(&self) -> usize {
-        1 + wire::varint_size(self.remaining) + self.remaining
+        1 + wire::varint_size(self.remaining_length) + self.remaining_length
     }
 }
 
@@ -329,7 +329,7 @@ pub fn publish_size(version: Version, parts: &PublishParts<'_>, delivery: &Deliv
     Layout::new(version, parts, delivery).size()
 }
 
-/// The spare capacity for the extra bytes that `put_short` writes before it truncates.
+/// The spare capacity for the extra bytes that `put_array_prefix` writes before it truncates.
 const SPARE_CAPACITY: usize = 8;
 
 /// Appends the packet to `out`.
@@ -360,20 +360,20 @@ pub fn encode_publish_own(version: Version, parts: &PublishParts<'_>, delivery: 
 #[inline]
 fn put_head(layout: &Layout<'_>, parts: &PublishParts<'_>, delivery: &Delivery<'_>, out: &mut Vec<u8>) {
     let first = 0x30 | u8::from(delivery.dup) << 3 | (delivery.qos as u8) << 1 | u8::from(delivery.retain);
-    let (length, used) = wire::varint(layout.remaining);
+    let (length, used) = wire::encode_varint(layout.remaining_length);
     let [high, low] = layout.topic_length.to_be_bytes();
     let mut start = [first, 0, 0, 0, 0, 0, 0, 0];
     start[1..5].copy_from_slice(&length);
     start[1 + used] = high;
     start[2 + used] = low;
-    put_short(out, &start, 3 + used);
+    put_array_prefix(out, &start, 3 + used);
     out.extend_from_slice(layout.topic);
     if delivery.qos != QoS::AtMostOnce {
         out.extend_from_slice(&delivery.packet_id.to_be_bytes());
     }
-    if let Some(block) = layout.block {
-        let (length, used) = wire::varint(block);
-        put_short(out, &length, used);
+    if let Some(block) = layout.properties_length {
+        let (length, used) = wire::encode_varint(block);
+        put_array_prefix(out, &length, used);
         if block == 0 {
             return;
         }
@@ -388,7 +388,7 @@ fn put_head(layout: &Layout<'_>, parts: &PublishParts<'_>, delivery: &Delivery<'
 
 /// Appends the first `used` bytes of `bytes`. Copying the whole array and truncating avoids a call to `memcpy`.
 #[inline]
-fn put_short<const N: usize>(out: &mut Vec<u8>, bytes: &[u8; N], used: usize) {
+fn put_array_prefix<const N: usize>(out: &mut Vec<u8>, bytes: &[u8; N], used: usize) {
     let end = out.len() + used;
     out.extend_from_slice(bytes);
     out.truncate(end);

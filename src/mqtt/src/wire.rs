@@ -30,7 +30,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Consumes all remaining bytes.
-    pub(crate) fn rest(&mut self) -> &'a [u8] {
+    pub(crate) fn take_rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.rest)
     }
 
@@ -147,17 +147,17 @@ pub(crate) fn validate_text(bytes: &[u8]) -> Result<&str, DecodeError> {
     Ok(text)
 }
 
-/// Masks with the lowest bit, and with the highest bit, of each byte set.
-const ONES: u64 = 0x0101_0101_0101_0101;
+/// Masks for eight bytes at once: `LOW_BITS` has the lowest bit of each byte set, and `HIGH_BITS` the highest.
+const LOW_BITS: u64 = 0x0101_0101_0101_0101;
 const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
 
 /// Whether `bytes` are ASCII without U+0000, as most strings are. Checks eight bytes at a time.
 #[inline]
 fn is_ascii_without_nul(bytes: &[u8]) -> bool {
     // In a word without high bits, the subtraction sets a high bit if and only if some byte is 0.
-    let plain = |word: u64| (word | word.wrapping_sub(ONES)) & HIGH_BITS == 0;
+    let plain = |word: u64| (word | word.wrapping_sub(LOW_BITS)) & HIGH_BITS == 0;
     let Some(last) = bytes.last_chunk() else { return bytes.iter().all(|&byte| byte.wrapping_sub(1) < 0x7f) };
-    // The last word overlaps the others, and covers the bytes that do not fill a word.
+    // The last eight bytes may overlap the previous word. They cover any bytes that do not fill a whole word.
     plain(u64::from_ne_bytes(*last)) && bytes.as_chunks().0.iter().all(|word| plain(u64::from_ne_bytes(*word)))
 }
 
@@ -168,8 +168,8 @@ pub(crate) fn has_wildcard(bytes: &[u8]) -> bool {
     let (words, tail) = bytes.as_chunks::<8>();
     let found = |word: u64| {
         // Turn each wildcard into a zero byte, then apply the standard test for a zero byte.
-        let word = (word | (ONES * u64::from(BIT))) ^ (ONES * u64::from(b'+' | BIT));
-        word.wrapping_sub(ONES) & !word & HIGH_BITS != 0
+        let word = (word | (LOW_BITS * u64::from(BIT))) ^ (LOW_BITS * u64::from(b'+' | BIT));
+        word.wrapping_sub(LOW_BITS) & !word & HIGH_BITS != 0
     };
     words.iter().any(|word| found(u64::from_ne_bytes(*word))) || tail.iter().any(|&byte| byte | BIT == b'+' | BIT)
 }
@@ -177,7 +177,7 @@ pub(crate) fn has_wildcard(bytes: &[u8]) -> bool {
 /// Encodes `value` as a variable byte integer, and returns the buffer and the number of bytes used. A value beyond the
 /// format's maximum saturates, so the encoding never exceeds four bytes.
 #[inline]
-pub(crate) fn varint(value: usize) -> ([u8; 4], usize) {
+pub(crate) fn encode_varint(value: usize) -> ([u8; 4], usize) {
     let mut left = value.min(MAX_VARINT as usize);
     let mut bytes = [0; 4];
     let mut used = 0;
@@ -204,7 +204,7 @@ pub(crate) fn varint_size(value: usize) -> usize {
 }
 
 pub(crate) fn put_varint(out: &mut Vec<u8>, value: usize) {
-    let (bytes, used) = varint(value);
+    let (bytes, used) = encode_varint(value);
     out.extend_from_slice(&bytes[..used]);
 }
 
@@ -238,7 +238,7 @@ pub(crate) fn put_string(out: &mut Vec<u8>, text: &str) {
 pub(crate) fn put_with_length(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     body(out);
-    let (bytes, used) = varint(out.len() - start);
+    let (bytes, used) = encode_varint(out.len() - start);
     out.extend_from_slice(&bytes[..used]);
     out[start..].rotate_right(used);
 }

@@ -11,7 +11,7 @@ use nightjar_mqtt::{
 use proptest::prelude::*;
 use strategies::{forwarded, packet, publish, topic_name, version};
 
-fn read(bytes: &[u8], version: Version) -> Result<Option<Packet>, DecodeError> {
+fn decode_packet(bytes: &[u8], version: Version) -> Result<Option<Packet>, DecodeError> {
     frame::peek(bytes, MAX_PACKET_SIZE, version)?.map(|frame| decode(&frame, version)).transpose()
 }
 
@@ -28,7 +28,7 @@ proptest! {
     fn packets_round_trip((version, packet) in packet()) {
         let bytes = encoded(&packet, version);
         prop_assert_eq!(frame::needed(&bytes), Some(bytes.len()));
-        let decoded = read(&bytes, version);
+        let decoded = decode_packet(&bytes, version);
         prop_assert_eq!(decoded, Ok(Some(packet)));
     }
 
@@ -37,7 +37,7 @@ proptest! {
         let bytes = encoded(&packet, version);
         let step = (bytes.len() / 200).max(1);
         for end in (0..bytes.len()).step_by(step) {
-            prop_assert_eq!(read(&bytes[..end], version), Ok(None));
+            prop_assert_eq!(decode_packet(&bytes[..end], version), Ok(None));
         }
     }
 
@@ -78,10 +78,10 @@ proptest! {
         let mut bytes = encoded(&packet, version);
         let at = at.index(bytes.len());
         bytes[at] = to;
-        if let Ok(Some(decoded)) = read(&bytes, version) {
+        if let Ok(Some(decoded)) = decode_packet(&bytes, version) {
             // Any accepted packet must round-trip.
             let own = if let Packet::Connect(connect) = &decoded { connect.version } else { version };
-            prop_assert_eq!(read(&encoded(&decoded, own), own), Ok(Some(decoded)));
+            prop_assert_eq!(decode_packet(&encoded(&decoded, own), own), Ok(Some(decoded)));
         }
     }
 
@@ -96,11 +96,11 @@ proptest! {
         if let Ok(Some(frame)) = frame::peek(&bytes, MAX_PACKET_SIZE, version) {
             let _ = (decode_connect(&frame), decode_publish(&frame, version));
         }
-        if let Ok(Some(decoded)) = read(&bytes, version) {
+        if let Ok(Some(decoded)) = decode_packet(&bytes, version) {
             let own = if let Packet::Connect(connect) = &decoded { connect.version } else { version };
-            prop_assert_eq!(read(&encoded(&decoded, own), own), Ok(Some(decoded)));
+            prop_assert_eq!(decode_packet(&encoded(&decoded, own), own), Ok(Some(decoded)));
         }
-        let _ = (read(&body, version), frame::needed(&body));
+        let _ = (decode_packet(&body, version), frame::needed(&body));
     }
 
     #[test]
@@ -129,8 +129,8 @@ proptest! {
         version in Just(Version::V5),
         blocks in [forwarded_user(), forwarded_user(), forwarded_user()],
     ) {
-        // Expiry, alias and identifier lie between user properties; the order of the forwarded ones is kept
-        // [MQTT-3.3.2-18].
+        // Put an expiry, an alias and a subscription identifier between the user properties. The forwarded properties
+        // must keep their order [MQTT-3.3.2-18].
         let mut body = b"\x00\x01t".to_vec();
         let own: [&[u8]; 3] = [&[0x02, 0, 0, 0, 9], &[0x23, 0, 1], &[0x0b, 5]];
         let block: Vec<u8> = blocks.iter().zip(own).flat_map(|(block, own)| [block, own].concat()).collect();

@@ -7,27 +7,27 @@ use nightjar_mqtt::{
     decode_publish, encode_publish, frame, publish_size, topic,
 };
 
-const V3: [Version; 2] = [Version::V31, Version::V311];
-const ALL: [Version; 3] = [Version::V31, Version::V311, Version::V5];
+const V3_VERSIONS: [Version; 2] = [Version::V31, Version::V311];
+const ALL_VERSIONS: [Version; 3] = [Version::V31, Version::V311, Version::V5];
 
-fn bytes(hex: &str) -> Vec<u8> {
+fn from_hex(hex: &str) -> Vec<u8> {
     let hex = hex.replace(' ', "");
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
 }
 
 /// Decodes the complete packet in `hex`.
-fn read(hex: &str, version: Version) -> Result<Packet, DecodeError> {
-    let bytes = bytes(hex);
+fn decode_hex(hex: &str, version: Version) -> Result<Packet, DecodeError> {
+    let bytes = from_hex(hex);
     let frame = frame::peek(&bytes, MAX_PACKET_SIZE, version)?.unwrap();
     decode(&frame, version)
 }
 
 fn rejection_reason(hex: &str, version: Version) -> ReasonCode {
-    read(hex, version).unwrap_err().reason
+    decode_hex(hex, version).unwrap_err().reason
 }
 
-fn connect(hex: &str) -> Connect {
-    match read(hex, Version::V311).unwrap() {
+fn decode_connect_hex(hex: &str) -> Connect {
+    match decode_hex(hex, Version::V311).unwrap() {
         Packet::Connect(connect) => *connect,
         other => panic!("{other:?}"),
     }
@@ -35,7 +35,7 @@ fn connect(hex: &str) -> Connect {
 
 #[test]
 fn f01_connect_with_flags_in_the_fixed_header_is_refused() {
-    for version in ALL {
+    for version in ALL_VERSIONS {
         assert_eq!(rejection_reason("1f0f00044d5154540402000a0003636964", version), ReasonCode::MalformedPacket);
         assert_eq!(rejection_reason("1f1000044d5154540502000a000003636964", version), ReasonCode::MalformedPacket);
     }
@@ -43,7 +43,7 @@ fn f01_connect_with_flags_in_the_fixed_header_is_refused() {
 
 #[test]
 fn f02_a_server_packet_with_flags_is_refused_by_its_first_byte() {
-    let stream = bytes("101000044d5154540502003c03210014000029020001e000");
+    let stream = from_hex("101000044d5154540502003c03210014000029020001e000");
     let first = frame::peek(&stream, MAX_PACKET_SIZE, Version::V5).unwrap().unwrap();
     let Packet::Connect(connect) = decode(&first, Version::V5).unwrap() else { panic!() };
     assert_eq!((connect.properties.receive_maximum, &connect.client_id[..]), (20, ""));
@@ -52,17 +52,17 @@ fn f02_a_server_packet_with_flags_is_refused_by_its_first_byte() {
     // The broker, not the codec, rejects well-formed server packets by type. A CONNACK without a property length is
     // malformed.
     assert_eq!(rejection_reason("20020000", Version::V5), ReasonCode::MalformedPacket);
-    assert!(matches!(read("9003000100", Version::V5), Ok(Packet::SubAck(_))));
-    assert!(matches!(read("b003000100", Version::V5), Ok(Packet::UnsubAck(_))));
-    assert!(matches!(read("d000", Version::V5), Ok(Packet::PingResp)));
+    assert!(matches!(decode_hex("9003000100", Version::V5), Ok(Packet::SubAck(_))));
+    assert!(matches!(decode_hex("b003000100", Version::V5), Ok(Packet::UnsubAck(_))));
+    assert!(matches!(decode_hex("d000", Version::V5), Ok(Packet::PingResp)));
 }
 
 #[test]
 fn f03_packets_that_must_not_precede_connect_still_decode() {
-    assert!(matches!(read("c000", Version::V311), Ok(Packet::PingReq)));
-    assert!(matches!(read("e000", Version::V311), Ok(Packet::Disconnect(_))));
-    assert!(matches!(read("30050003612f62", Version::V311), Ok(Packet::Publish(_))));
-    assert!(matches!(read("820800010003612f6200", Version::V311), Ok(Packet::Subscribe(_))));
+    assert!(matches!(decode_hex("c000", Version::V311), Ok(Packet::PingReq)));
+    assert!(matches!(decode_hex("e000", Version::V311), Ok(Packet::Disconnect(_))));
+    assert!(matches!(decode_hex("30050003612f62", Version::V311), Ok(Packet::Publish(_))));
+    assert!(matches!(decode_hex("820800010003612f6200", Version::V311), Ok(Packet::Subscribe(_))));
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn f04_a_property_occurs_once() {
         rejection_reason("101900044d5154540502003c0a2700000834270000040000027431", Version::V5),
         ReasonCode::ProtocolError
     );
-    // Session Expiry Interval, Receive Maximum, Topic Alias Maximum, each twice.
+    // Each case repeats one property: Session Expiry Interval, Receive Maximum or Topic Alias Maximum.
     for (length, properties) in
         [("19", "0a1100000001 1100000001"), ("15", "06210001 210001"), ("15", "06220001 220001")]
     {
@@ -80,8 +80,9 @@ fn f04_a_property_occurs_once() {
     }
     // Message Expiry Interval twice in a PUBLISH.
     assert_eq!(rejection_reason("300f0001740a0200000001020000000178", Version::V5), ReasonCode::ProtocolError);
-    // User Property is the exception.
-    let Packet::Publish(publish) = read("30130001740e26000161000162260001610001 6278", Version::V5).unwrap() else {
+    // Only User Property may be repeated.
+    let Packet::Publish(publish) = decode_hex("30130001740e26000161000162260001610001 6278", Version::V5).unwrap()
+    else {
         panic!()
     };
     assert_eq!((publish.properties.len(), &publish.payload[..]), (14, &b"x"[..]));
@@ -99,7 +100,7 @@ fn f05_reserved_subscription_options_are_refused() {
     ] {
         assert_eq!(rejection_reason(&subscribe(options), Version::V5), reason, "{options}");
     }
-    assert!(read(&subscribe("2e"), Version::V5).is_ok());
+    assert!(decode_hex(&subscribe("2e"), Version::V5).is_ok());
     assert_eq!(rejection_reason("820800010003612f6204", Version::V311), ReasonCode::MalformedPacket);
     assert_eq!(rejection_reason("820800010003612f6203", Version::V311), ReasonCode::MalformedPacket);
     assert_eq!(rejection_reason("820800010003612f6203", Version::V31), ReasonCode::MalformedPacket);
@@ -109,7 +110,7 @@ fn f05_reserved_subscription_options_are_refused() {
 fn f06_a_response_topic_has_no_wildcard() {
     assert_eq!(rejection_reason("300c0003612f6206080003612f23", Version::V5), ReasonCode::ProtocolError);
     assert_eq!(rejection_reason("300c0003612f6206080003612f2b", Version::V5), ReasonCode::ProtocolError);
-    assert!(read("300c0003612f6206080003612f62", Version::V5).is_ok());
+    assert!(decode_hex("300c0003612f6206080003612f62", Version::V5).is_ok());
     // The rule also applies to a will.
     assert_eq!(
         rejection_reason("101c00044d5154540506003c0000027431060800 03612f23000174000178", Version::V5),
@@ -119,10 +120,10 @@ fn f06_a_response_topic_has_no_wildcard() {
 
 #[test]
 fn f08_dup_at_qos_2_is_a_publish_like_any_other() {
-    let Packet::Publish(publish) = read("3c06000174000778", Version::V311).unwrap() else { panic!() };
+    let Packet::Publish(publish) = decode_hex("3c06000174000778", Version::V311).unwrap() else { panic!() };
     assert!(publish.dup && publish.qos == QoS::ExactlyOnce && publish.packet_id == 7);
     assert_eq!((&publish.topic[..], &publish.payload[..]), ("t", &b"x"[..]));
-    let Packet::PubRel(ack) = read("62020007", Version::V311).unwrap() else { panic!() };
+    let Packet::PubRel(ack) = decode_hex("62020007", Version::V311).unwrap() else { panic!() };
     assert_eq!(ack.packet_id, 7);
 }
 
@@ -133,7 +134,7 @@ fn f15_an_empty_client_identifier_is_left_to_the_broker() {
         ("100d00044d5154540500003c000000", Version::V5, false),
         ("100c00044d5154540402003c0000", Version::V311, true),
     ] {
-        let connect = connect(hex);
+        let connect = decode_connect_hex(hex);
         assert_eq!((&connect.client_id[..], connect.version, connect.clean_start), ("", version, clean_start));
     }
 }
@@ -144,14 +145,16 @@ fn f27_no_local_on_a_shared_subscription_is_refused() {
     assert_eq!(rejection_reason(hex, Version::V5), ReasonCode::ProtocolError);
     // An invalid $share filter is decoded unchanged, so that it gets its own reason code. It is not treated as a plain
     // filter.
-    let Packet::Subscribe(subscribe) = read("820e00010000082473686172652f6700", Version::V5).unwrap() else { panic!() };
+    let Packet::Subscribe(subscribe) = decode_hex("820e00010000082473686172652f6700", Version::V5).unwrap() else {
+        panic!()
+    };
     let filter = &subscribe.filters[0].0;
     assert_eq!(topic::parse_filter(filter).unwrap_err().reason, ReasonCode::TopicFilterInvalid);
 }
 
 #[test]
 fn f29_null_in_a_topic_or_filter_is_malformed() {
-    for version in V3 {
+    for version in V3_VERSIONS {
         for hex in ["82080001000361006200", "a20700010003610062", "30050003610062"] {
             assert_eq!(rejection_reason(hex, version), ReasonCode::MalformedPacket, "{hex}");
         }
@@ -159,8 +162,8 @@ fn f29_null_in_a_topic_or_filter_is_malformed() {
     for hex in ["8209000100000361006200", "a2080001000003610062", "3006000361006200"] {
         assert_eq!(rejection_reason(hex, Version::V5), ReasonCode::MalformedPacket, "{hex}");
     }
-    // The borrowed form leaves the topic to `validate_name`.
-    let raw = bytes("30050003610062");
+    // `decode_publish` does not check the topic; the caller does so with `validate_name`.
+    let raw = from_hex("30050003610062");
     let frame = frame::peek(&raw, MAX_PACKET_SIZE, Version::V311).unwrap().unwrap();
     let publish = decode_publish(&frame, Version::V311).unwrap();
     assert_eq!(topic::validate_name(publish.topic).unwrap_err().reason, ReasonCode::MalformedPacket);
@@ -191,17 +194,17 @@ fn f34_the_packet_size_counts_the_fixed_header() {
 
 #[test]
 fn f36_an_alias_may_replace_the_topic() {
-    let raw = bytes("300700000323000378");
+    let raw = from_hex("300700000323000378");
     let frame = frame::peek(&raw, MAX_PACKET_SIZE, Version::V5).unwrap().unwrap();
     let publish = decode_publish(&frame, Version::V5).unwrap();
     assert_eq!((publish.topic, publish.properties.topic_alias), (&b""[..], Some(3)));
     assert_eq!(publish.properties.forwarded(&mut Vec::new()), b"");
-    let Packet::Publish(control) = read("30080001740323000378", Version::V5).unwrap() else { panic!() };
+    let Packet::Publish(control) = decode_hex("30080001740323000378", Version::V5).unwrap() else { panic!() };
     assert_eq!((&control.topic[..], control.topic_alias), ("t", Some(3)));
-    // Neither topic nor alias.
+    // A PUBLISH with neither a topic nor an alias is a protocol error.
     assert_eq!(rejection_reason("300400000078", Version::V5), ReasonCode::ProtocolError);
-    for version in V3 {
-        assert!(read("3003000078", version).is_err());
+    for version in V3_VERSIONS {
+        assert!(decode_hex("3003000078", version).is_err());
     }
 }
 

@@ -4,7 +4,7 @@
 use nightjar_mqtt::topic::{matches, parse_filter, validate_filter, validate_name};
 use proptest::prelude::*;
 
-/// Section 4.7 as a recursion over levels.
+/// Matches a filter recursively, level by level, as section 4.7 of the specification describes.
 fn matches_naively(filter: &[&str], topic: &[&str]) -> bool {
     match (filter, topic) {
         (["#"], _) | ([], []) => true,

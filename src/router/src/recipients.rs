@@ -19,7 +19,7 @@ pub struct Recipients<H> {
 pub struct Recipient<H> {
     /// The subscriber.
     pub id: u64,
-    /// The broker's handle of the subscriber.
+    /// The handle through which the broker reaches the subscriber.
     pub handle: H,
     /// The highest quality of service of its matching subscriptions [MQTT-3.3.4-2].
     pub qos: QoS,
@@ -36,10 +36,10 @@ pub struct SharedRecipients<H> {
     pub share: Arc<str>,
     /// The members, ordered by id; never empty.
     pub members: Arc<[Recipient<H>]>,
-    /// The round-robin counter. It persists while the group has members.
+    /// The round-robin counter for choosing a member. It persists while the shared subscription has members.
     pub next_member: Arc<AtomicUsize>,
     /// The cached result of [`Self::count_once`].
-    pub(crate) counted: Arc<OnceLock<usize>>,
+    pub(crate) cached_count: Arc<OnceLock<usize>>,
 }
 
 impl<H: Clone> SharedRecipients<H> {
@@ -47,17 +47,17 @@ impl<H: Clone> SharedRecipients<H> {
     #[must_use]
     pub fn only(&self, stays: impl Fn(&Recipient<H>) -> bool) -> Self {
         let members = self.members.iter().filter(|member| stays(member)).cloned().collect();
-        Self { members, counted: Arc::default(), ..self.clone() }
+        Self { members, cached_count: Arc::default(), ..self.clone() }
     }
 
-    /// Counts the members that satisfy `is_of_kind`. All plans share the cached count until the members change, so
-    /// callers must always pass the same predicate, and its result for a member must never change.
+    /// Counts the members that satisfy `is_of_kind`. The count is cached and shared by all copies until the members
+    /// change, so callers must always pass the same predicate, and its result for a member must never change.
     pub fn count_once(&self, is_of_kind: impl Fn(&H) -> bool) -> usize {
-        *self.counted.get_or_init(|| self.members.iter().filter(|member| is_of_kind(&member.handle)).count())
+        *self.cached_count.get_or_init(|| self.members.iter().filter(|member| is_of_kind(&member.handle)).count())
     }
 }
 
-/// Subscription identifiers, ascending, each once. Allocates only for more than one.
+/// A sorted set of subscription identifiers. It allocates only if it has more than one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identifiers(IdentifierList);
 
@@ -112,12 +112,12 @@ impl<H> Recipients<H> {
 }
 
 impl<H: Clone> Recipients<H> {
-    /// Builds the plan for a message from `publisher`, given the subscribers of each matching filter.
+    /// Builds the recipients of a message from `publisher`, given the subscribers of each matching filter.
     pub(crate) fn build(matched: &[&Subscribers<H>], publisher: u64) -> Self {
         // [MQTT-3.8.3-3]: nothing is sent back to the publisher by a subscription with No Local.
         let wanted = |member: &Subscription<H>| !(member.no_local && member.id == publisher);
         let groups = matched.iter().flat_map(|subscribers| subscribers.groups()).collect();
-        let capacity = matched.iter().map(|subscribers| subscribers.plain_len()).sum();
+        let capacity = matched.iter().map(|subscribers| subscribers.non_shared_count()).sum();
         if let [subscribers] = matched {
             let mut receivers = Vec::with_capacity(capacity);
             subscribers.for_each(|member| {
@@ -135,7 +135,7 @@ impl<H: Clone> Recipients<H> {
                 }
             });
         }
-        // Each filter's members are sorted already; the stable sort merges such runs.
+        // Each filter's subscribers are already sorted, so the stable sort only has to merge them.
         members.sort_by_key(|member| member.id);
         let receivers = members.chunk_by(|one, other| one.id == other.id).map(Recipient::merged).collect();
         Self { receivers, groups }

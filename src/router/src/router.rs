@@ -14,8 +14,8 @@ use std::ops::ControlFlow;
 pub struct Router<H> {
     trie: Trie,
     slots: Slab<Subscribers<H>>,
-    subscriptions: usize,
-    shared: usize,
+    subscription_count: usize,
+    shared_count: usize,
 }
 
 impl<H: Clone> Default for Router<H> {
@@ -28,11 +28,11 @@ impl<H: Clone> Router<H> {
     /// Creates an empty router.
     #[must_use]
     pub fn new() -> Self {
-        Self { trie: Trie::new(), slots: Slab::new(), subscriptions: 0, shared: 0 }
+        Self { trie: Trie::new(), slots: Slab::new(), subscription_count: 0, shared_count: 0 }
     }
 
-    /// Adds the subscription of `id` with `filter`, or replaces its handle and options if there is one. Returns whether
-    /// it is new.
+    /// Subscribes the subscriber `id` to `filter`, or updates the handle and options of its existing subscription.
+    /// Returns whether the subscription is new.
     ///
     /// `share` is the share name of a shared subscription: `g` of `$share/g/filter`.
     pub fn subscribe(
@@ -54,12 +54,13 @@ impl<H: Clone> Router<H> {
             None => self.slots[slot].insert(subscription),
             Some(share) => self.slots[slot].insert_shared(share, filter, subscription),
         };
-        self.subscriptions += usize::from(new);
-        self.shared += usize::from(new && share.is_some());
+        self.subscription_count += usize::from(new);
+        self.shared_count += usize::from(new && share.is_some());
         new
     }
 
-    /// Removes the subscription of `id` with `filter` under `share`. Returns whether it was there.
+    /// Removes the subscription of the subscriber `id` to `filter` with the share name `share`. Returns whether it
+    /// existed.
     pub fn unsubscribe(&mut self, filter: &str, share: Option<&str>, id: u64) -> bool {
         let Some(place) = self.trie.find(filter) else { return false };
         let Some(slot) = self.trie.slot(place) else { return false };
@@ -67,8 +68,8 @@ impl<H: Clone> Router<H> {
             None => self.slots[slot].remove(id),
             Some(share) => self.slots[slot].remove_shared(share, id),
         };
-        self.subscriptions -= usize::from(removed);
-        self.shared -= usize::from(removed && share.is_some());
+        self.subscription_count -= usize::from(removed);
+        self.shared_count -= usize::from(removed && share.is_some());
         if self.slots[slot].is_empty() {
             self.remove_filter(place, slot);
         }
@@ -80,9 +81,10 @@ impl<H: Clone> Router<H> {
         self.trie.prune(place);
         let (live, occupied) = self.trie.fill();
         let (live, occupied) = (live + self.slots.live(), occupied + self.slots.occupied());
-        // Compaction visits the live entries, which are fewer than the removed ones, so its amortized cost is constant.
+        // Compaction only visits the live entries, and runs when the removed ones outnumber them, so its amortized cost
+        // is constant.
         let sparse = occupied > 64 && live < occupied / 4;
-        if sparse || self.subscriptions == 0 {
+        if sparse || self.subscription_count == 0 {
             let slots = self.slots.compact();
             self.trie.compact(&slots);
         }
@@ -117,19 +119,19 @@ impl<H: Clone> Router<H> {
     /// The number of subscriptions, shared ones included.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.subscriptions
+        self.subscription_count
     }
 
     /// Whether there is no subscription.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.subscriptions == 0
+        self.subscription_count == 0
     }
 
     /// The number of subscriptions that are shared.
     #[must_use]
     pub fn shared_len(&self) -> usize {
-        self.shared
+        self.shared_count
     }
 
     /// The number of distinct topic filters, ignoring share names.

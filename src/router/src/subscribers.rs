@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 
-/// One subscription, with only the fields that a plan needs.
+/// One subscription, with only the fields that routing needs.
 pub(crate) struct Subscription<H> {
     pub(crate) id: u64,
     pub(crate) handle: H,
@@ -30,7 +30,7 @@ impl<H> Subscription<H> {
     }
 }
 
-/// Subscriptions by subscriber, each once, ordered by id.
+/// A set of subscriptions, at most one per subscriber, ordered by subscriber ID.
 pub(crate) enum Members<H> {
     /// Up to `MAX_VEC_LEN` subscriptions in a sorted vector, which uses the least memory.
     Few(Vec<Subscription<H>>),
@@ -52,7 +52,7 @@ impl<H> Members<H> {
         }
     }
 
-    /// Adds or replaces; returns whether it is new.
+    /// Adds or replaces a subscriber's subscription. Returns whether it is new.
     fn insert(&mut self, subscription: Subscription<H>) -> bool {
         match self {
             Self::Few(few) => match few.binary_search_by_key(&subscription.id, |member| member.id) {
@@ -78,8 +78,8 @@ impl<H> Members<H> {
             Self::Few(few) => few.binary_search_by_key(&id, |member| member.id).map(|at| few.remove(at)).is_ok(),
             Self::Many(many) => {
                 let removed = many.remove(&id).is_some();
-                // Convert back only at half the limit, so that a subscriber that repeatedly joins and leaves causes no
-                // conversions.
+                // Convert back to a vector only at half the limit, so that a subscriber that repeatedly joins and
+                // leaves causes no conversions.
                 if many.len() <= MAX_VEC_LEN / 2 {
                     *self = Self::Few(std::mem::take(many).into_values().collect());
                 }
@@ -101,8 +101,8 @@ struct Group<H> {
     /// The whole filter, `$share/…/…`.
     share: Arc<str>,
     members: Members<H>,
-    /// The cached member list that plans share. The first plan after a change rebuilds it, so a burst of subscriptions
-    /// costs one copy.
+    /// The cached member list, which all routing results share. It is rebuilt at the first lookup after a change, so a
+    /// burst of subscriptions costs one copy.
     cached_plan: OnceLock<SharedRecipients<H>>,
     next_member: Arc<AtomicUsize>,
 }
@@ -113,7 +113,7 @@ impl<H: Clone> Group<H> {
             let mut members = Vec::with_capacity(self.members.len());
             self.members.for_each(|member| members.push(Recipient::from_subscription(member)));
             let (share, next_member) = (Arc::clone(&self.share), Arc::clone(&self.next_member));
-            SharedRecipients { share, members: members.into(), next_member, counted: Arc::default() }
+            SharedRecipients { share, members: members.into(), next_member, cached_count: Arc::default() }
         };
         self.cached_plan.get_or_init(build).clone()
     }
@@ -122,17 +122,17 @@ impl<H: Clone> Group<H> {
 /// All subscribers of one filter.
 #[derive(Default)]
 pub(crate) enum Subscribers<H> {
-    /// An unused slot.
+    /// No subscribers: the slab entry is unused.
     #[default]
     None,
     /// A single plain subscriber. This is the common case, and needs no allocation.
     One(Subscription<H>),
     /// Several subscribers, or any shared subscriptions.
-    Multiple(Box<Multiple<H>>),
+    Multiple(Box<MultipleSubscribers<H>>),
 }
 
-/// Plain subscribers and groups by share name.
-pub(crate) struct Multiple<H> {
+/// The non-shared subscribers of a filter, and its shared subscriptions by share name.
+pub(crate) struct MultipleSubscribers<H> {
     plain: Members<H>,
     groups: BTreeMap<Box<str>, Group<H>>,
 }
@@ -143,7 +143,7 @@ impl<H: Clone> Subscribers<H> {
     }
 
     /// The number of plain subscribers.
-    pub(crate) fn plain_len(&self) -> usize {
+    pub(crate) fn non_shared_count(&self) -> usize {
         match self {
             Self::None => 0,
             Self::One(_) => 1,
@@ -151,13 +151,13 @@ impl<H: Clone> Subscribers<H> {
         }
     }
 
-    fn multiple(&mut self) -> &mut Multiple<H> {
+    fn convert_to_multiple(&mut self) -> &mut MultipleSubscribers<H> {
         if !matches!(self, Self::Multiple(_)) {
             let mut plain = Members::new();
             if let Self::One(subscription) = std::mem::take(self) {
                 plain.insert(subscription);
             }
-            *self = Self::Multiple(Box::new(Multiple { plain, groups: BTreeMap::new() }));
+            *self = Self::Multiple(Box::new(MultipleSubscribers { plain, groups: BTreeMap::new() }));
         }
         match self {
             Self::Multiple(multiple) => multiple,
@@ -189,13 +189,13 @@ impl<H: Clone> Subscribers<H> {
                 *one = subscription;
                 false
             }
-            _ => self.multiple().plain.insert(subscription),
+            _ => self.convert_to_multiple().plain.insert(subscription),
         }
     }
 
     /// Adds or replaces a subscription that is shared under `share`; returns whether it is new.
     pub(crate) fn insert_shared(&mut self, share: &str, filter: &str, subscription: Subscription<H>) -> bool {
-        let groups = &mut self.multiple().groups;
+        let groups = &mut self.convert_to_multiple().groups;
         if let Some(group) = groups.get_mut(share) {
             group.cached_plan.take();
             return group.members.insert(subscription);
@@ -249,7 +249,7 @@ impl<H: Clone> Subscribers<H> {
         }
     }
 
-    /// The group of this share name.
+    /// The members of the shared subscription with the share name `share`.
     pub(crate) fn group(&self, share: &str) -> Option<SharedRecipients<H>> {
         match self {
             Self::Multiple(multiple) => multiple.groups.get(share).map(Group::plan),
@@ -257,7 +257,7 @@ impl<H: Clone> Subscribers<H> {
         }
     }
 
-    /// The groups, by share name.
+    /// The members of each shared subscription, ordered by share name.
     pub(crate) fn groups(&self) -> impl Iterator<Item = SharedRecipients<H>> {
         let groups = match self {
             Self::Multiple(multiple) => Some(multiple.groups.values().map(Group::plan)),
@@ -277,9 +277,11 @@ impl<H: Clone> Subscribers<H> {
         };
         let group = |group: &Group<H>| {
             let shared = group.cached_plan.get().map_or(0, |receivers| size_of_val::<[_]>(&receivers.members));
-            // The share name is also the key.
+            // The share name counts twice, because it is also the key of the map.
             members(&group.members) + shared + 2 * group.share.len() + size_of::<Group<H>>() + 64
         };
-        size_of::<Multiple<H>>() + members(&multiple.plain) + multiple.groups.values().map(group).sum::<usize>()
+        size_of::<MultipleSubscribers<H>>()
+            + members(&multiple.plain)
+            + multiple.groups.values().map(group).sum::<usize>()
     }
 }

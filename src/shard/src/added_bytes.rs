@@ -7,25 +7,26 @@ use std::sync::Arc;
 
 /// The approximate size of an entry whose payload was already counted for another entry.
 const REFERENCE_BYTES: u64 = 128;
-/// The number of broadcasts that can wait for a checkpoint before they count towards backpressure.
-const EXEMPT_BROADCASTS: u64 = 4;
+/// The number of messages to all sessions that may wait for a checkpoint before their queue entries count towards
+/// backpressure.
+const BROADCASTS_EXEMPT_FROM_BACKPRESSURE: u64 = 4;
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Counters {
+struct AddedCounts {
     bytes: u64,
-    references: u64,
+    reference_count: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct AddedBytes {
-    current: Counters,
-    /// The counts for the entries that the freeze in progress writes.
-    freezing: Counters,
-    /// The address and size of the last added message. A different message that matches both is harmless, because it
-    /// reuses memory that is still counted.
-    last_message: (usize, usize),
-    /// The bytes counted for the last message. A small message counts repeatedly, because a freeze copies it into each
-    /// queue.
+    since_freeze_began: AddedCounts,
+    /// The counts for the queue entries that the checkpoint in progress writes.
+    being_frozen: AddedCounts,
+    /// The memory address and size of the last added message, to recognize further entries with the same message. A
+    /// false match is harmless, because that message reuses memory that is still counted.
+    last_message_address_and_size: (usize, usize),
+    /// The bytes counted so far for the last added message. A small message counts once per queue, because a checkpoint
+    /// copies it into each queue.
     last_message_bytes: u64,
 }
 
@@ -36,39 +37,42 @@ fn address_and_size(message: &Arc<Message>) -> (usize, usize) {
 impl AddedBytes {
     #[inline]
     pub(crate) fn add(&mut self, message: &Arc<Message>, weight: Weight) {
-        if std::mem::replace(&mut self.last_message, address_and_size(message)) != self.last_message {
+        if std::mem::replace(&mut self.last_message_address_and_size, address_and_size(message))
+            != self.last_message_address_and_size
+        {
             self.last_message_bytes = 0;
         }
         if self.last_message_bytes > MAX_COPIED_BYTES as u64 {
-            self.current.references += 1;
+            self.since_freeze_began.reference_count += 1;
         } else {
             self.last_message_bytes += weight.bytes();
-            self.current.bytes += weight.bytes();
+            self.since_freeze_began.bytes += weight.bytes();
         }
     }
 
     /// Makes the next entry with this message count only as a reference, because its payload is counted elsewhere.
     pub(crate) fn expect_reference(&mut self, message: &Arc<Message>) {
-        self.last_message = address_and_size(message);
+        self.last_message_address_and_size = address_and_size(message);
         self.last_message_bytes = u64::MAX;
     }
 
     pub(crate) fn begin_freeze(&mut self) {
-        *self = Self { freezing: self.current, ..Self::default() };
+        *self = Self { being_frozen: self.since_freeze_began, ..Self::default() };
     }
 
     pub(crate) fn finish_freeze(&mut self) {
-        self.freezing = Counters::default();
+        self.being_frozen = AddedCounts::default();
     }
 
     pub(crate) fn total(&self) -> u64 {
         self.total_without_broadcasts(0)
     }
 
-    /// The total, excluding `EXEMPT_BROADCASTS` references per session.
+    /// The added bytes, excluding up to `BROADCASTS_EXEMPT_FROM_BACKPRESSURE` entries per session that only refer to a
+    /// shared payload.
     pub(crate) fn total_without_broadcasts(&self, sessions: usize) -> u64 {
-        let references =
-            (self.current.references + self.freezing.references).saturating_sub(EXEMPT_BROADCASTS * sessions as u64);
-        self.current.bytes + self.freezing.bytes + references * REFERENCE_BYTES
+        let references = (self.since_freeze_began.reference_count + self.being_frozen.reference_count)
+            .saturating_sub(BROADCASTS_EXEMPT_FROM_BACKPRESSURE * sessions as u64);
+        self.since_freeze_began.bytes + self.being_frozen.bytes + references * REFERENCE_BYTES
     }
 }

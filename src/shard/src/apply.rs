@@ -1,4 +1,5 @@
-//! Applies operations. This code never reads the tables, and its results do not depend on when freezes happen.
+//! Applies operations to a shard. This code never reads the tables, and its results do not depend on when checkpoints
+//! are taken.
 
 use crate::attach::Attachment;
 use crate::deadlines::Deadline;
@@ -30,10 +31,11 @@ impl Shard {
         }
     }
 
-    /// Like [`Self::apply_op`], but leaves a large fan-out to [`Self::continue_op`].
+    /// Like [`Self::apply_op`], but leaves the queueing of a message with very many recipients to
+    /// [`Self::continue_op`].
     #[doc(hidden)]
     pub fn begin_op(&mut self, index: u64, mut op: Op, effects: &mut Vec<Effect>) {
-        self.applied = index;
+        self.applied_index = index;
         if matches!(op, Op::Subscribe { .. } | Op::Attach { .. } | Op::AttachFrom { .. } | Op::AttachOwn { .. }) {
             self.unfrozen_session_bytes += op.weight();
         }
@@ -47,13 +49,21 @@ impl Shard {
         match op {
             Op::Enqueue { message, targets, now: _ } => self.enqueue(&message, targets, effects),
             Op::RemoveEntries { session, sequences } => self.remove_entries(session, &sequences),
-            Op::PubrecReceived { session, sequences } => self.pubrec_received(session, &sequences, effects),
-            Op::InboundReceived { session, packet_id } => self.inbound_received(session, packet_id, 0),
-            Op::InboundAccepted { session, packet_id, digest } => self.inbound_received(session, packet_id, digest),
-            Op::InboundReleased { session, packet_id } => self.inbound_released(session, packet_id, effects),
+            Op::PubrecReceived { session, sequences } => self.record_pubrecs(session, &sequences, effects),
+            Op::InboundReceived { session, packet_id } => self.record_inbound_publish(session, packet_id, 0),
+            Op::InboundAccepted { session, packet_id, digest } => {
+                self.record_inbound_publish(session, packet_id, digest)
+            }
+            Op::InboundReleased { session, packet_id } => self.release_inbound_packet_id(session, packet_id, effects),
             Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now } => {
-                let attachment =
-                    Attachment { incarnation: STANDALONE, user, expiry, epoch, will: will.map(Box::new), limits };
+                let attachment = Attachment {
+                    incarnation: STANDALONE,
+                    user,
+                    expiry_seconds: expiry,
+                    epoch,
+                    will: will.map(Box::new),
+                    limits,
+                };
                 self.attach(client_id, clean_start, attachment, now, effects);
             }
             Op::AttachOwn { incarnation, client_id, user, epoch, .. }
@@ -63,21 +73,21 @@ impl Shard {
             }
             Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
             | Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now } => {
-                let attachment = Attachment { incarnation, user, expiry, epoch, will, limits };
+                let attachment = Attachment { incarnation, user, expiry_seconds: expiry, epoch, will, limits };
                 self.attach(client_id, clean_start, attachment, now, effects);
             }
             Op::Detach { session, epoch, expiry, discard_will, first_unsent, now } => {
                 self.record_first_unsent(session, epoch, first_unsent);
                 self.detach(session, epoch, expiry, discard_will, now, effects);
             }
-            Op::End { session } => self.end(session, effects),
-            Op::WillDone { session, epoch } => self.will_done(session, epoch, effects),
+            Op::End { session } => self.end_session(session, effects),
+            Op::WillDone { session, epoch } => self.clear_published_will(session, epoch, effects),
             Op::Subscribe { session, subscriptions, now } => self.subscribe(session, subscriptions, now, effects),
             Op::Unsubscribe { session, filters } => self.unsubscribe(session, filters, effects),
-            Op::Retain { message, now } => self.retain(message, index, now),
+            Op::Retain { message, now } => self.retain_message(message, index, now),
             Op::RemoveRetained { topic, index } => {
-                if self.retained.index_of(&topic) == Some(index) {
-                    let growth = self.pending_growth(&topic);
+                if self.retained.log_index_of(&topic) == Some(index) {
+                    let growth = self.pending_retained_growth(&topic);
                     self.remove_retained(&topic);
                     self.update_retained_growth(&topic, growth);
                 }
@@ -86,12 +96,12 @@ impl Shard {
                 self.queue_retained(session, &filter, entries, after, effects)
             }
             Op::Pin { key, message, now } => self.pins.add(key, message, now),
-            Op::JoinPins { key, head, pieces, now } => self.pins.join(key, &head, &pieces, now),
+            Op::JoinPins { key, head, pieces, now } => self.pins.join_pieces(key, &head, &pieces, now),
             Op::Unpin { keys, now } => self.unpin(&keys, now),
             Op::QueuePinned { session, filter, key, qos, identifiers, now } => {
-                // The pin can be missing only after its replay has ended, and `queue_retained` ignores such a replay
-                // too.
-                if let Some(message) = self.pins.get(key, now) {
+                // The pinned message can be missing only after the subscription's retained replay has ended. The
+                // operation would then be ignored anyway.
+                if let Some(message) = self.pins.get_and_mark_used(key, now) {
                     self.added_bytes.expect_reference(&message);
                     let after = Some(message.topic().into());
                     self.queue_retained(
@@ -105,7 +115,7 @@ impl Shard {
             }
             Op::Expire { session, now } => {
                 if self.sessions.get(&session).is_some_and(|session| session.is_expired(now)) {
-                    self.expire(session, now, effects);
+                    self.expire_session(session, now, effects);
                 }
             }
             Op::DetachIncarnation { incarnation, now } => {
@@ -126,7 +136,7 @@ impl Shard {
             }
             Op::RetainOnce { id, digest, message, now } => {
                 if self.publication_dedup.record(id, PublicationKind::Retained, digest) {
-                    self.retain(message, index, now);
+                    self.retain_message(message, index, now);
                 }
             }
             Op::ForgetPublications { session, numbers } => self.publication_dedup.forget(session, &numbers),
@@ -137,11 +147,11 @@ impl Shard {
             }
             Op::Leave { queue, session } => self.leave_group(queue, session),
             Op::EndGroup { queue, next } | Op::RetireGroup { queue, next, .. } if !self.is_idle_group(queue, next) => {}
-            Op::EndGroup { queue, .. } => self.end(queue, effects),
-            Op::RetireGroup { queue, now, .. } => self.retire(queue, Reason::SessionExpired, now, effects),
+            Op::EndGroup { queue, .. } => self.end_session(queue, effects),
+            Op::RetireGroup { queue, now, .. } => self.retire_session(queue, Reason::SessionExpired, now, effects),
             Op::Retire { session, epoch, reason, now } => {
                 if self.session(session).is_some_and(|session| epoch.is_none_or(|epoch| epoch == session.epoch)) {
-                    self.retire(session, reason, now, effects);
+                    self.retire_session(session, reason, now, effects);
                 }
             }
             Op::CountMissed { session, messages } => self.count_missed_qos0(session, messages),
@@ -160,13 +170,15 @@ impl Shard {
                 effects.extend(self.records.apply(changes, now).then_some(Effect::RecordsChanged(keys)));
             }
             Op::RecordUnacknowledged { stream, message, retain, now } => {
-                self.record_unacknowledged(stream, message, retain, now, effects)
+                self.append_qos0_to_stream(stream, message, retain, now, effects)
             }
             Op::TrimLog { log, before } => self.trim_log(log, before),
             Op::QueueFromStream { session, filter, from, to, entries } => {
                 self.queue_from_stream((session, filter), (from, to), entries, effects)
             }
-            Op::RequeueIf { change, session, entries, now } => self.requeue_if(*change, session, entries, now, effects),
+            Op::RequeueIf { change, session, entries, now } => {
+                self.requeue_if_record_changes(*change, session, entries, now, effects)
+            }
             Op::AppendToLog { log, messages, max_messages, now } => {
                 self.append_to_log(&log, messages, max_messages, now)
             }
@@ -176,11 +188,12 @@ impl Shard {
             Op::SetPacketIds { session, packet_ids } => self.set_packet_ids(session, packet_ids),
             Op::SetLimits { sessions, limits } => self.set_limits(&sessions, limits),
             Op::DropExpired { session, now } => self.drop_expired(session, now, effects),
-            Op::Delay { delayed, publication } => {
-                self.delay(DelayedMessage { publisher: None, ..DelayedMessage::clone(&delayed) }, publication)
-            }
+            Op::Delay { delayed, publication } => self.add_delayed_message(
+                DelayedMessage { publisher: None, ..DelayedMessage::clone(&delayed) },
+                publication,
+            ),
             Op::DelayFor { delayed, publisher, publication } => {
-                self.delay(
+                self.add_delayed_message(
                     DelayedMessage { publisher: Some(publisher), ..DelayedMessage::clone(&delayed) },
                     publication,
                 );
@@ -208,18 +221,18 @@ impl Shard {
     fn subscribe(&mut self, id: SessionId, subscriptions: Vec<Subscription>, now: Wall, effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         for Subscription { filter, options, replay } in subscriptions {
-            if self.replicated {
+            if self.is_replicated {
                 effects.push(Effect::Subscribed { session: id, filter: filter.clone(), options });
             }
             let subscribed = session.subscriptions.get_or_insert_with(filter.clone(), || {
-                self.totals.subscriptions += 1;
+                self.totals.subscription_count += 1;
                 SubscriptionState {
                     options,
                     replay: None,
                     replay_requested_at: now,
                     stream_position: None,
-                    row: 0,
-                    parts: 0,
+                    row_number: 0,
+                    part_count: 0,
                     dirty: false,
                 }
             });
@@ -239,16 +252,16 @@ impl Shard {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         for filter in filters {
             let Some(subscribed) = session.subscriptions.remove(&filter) else { continue };
-            self.totals.subscriptions -= 1;
-            if subscribed.row != 0 {
+            self.totals.subscription_count -= 1;
+            if subscribed.row_number != 0 {
                 session
                     .rows
                     .subscription_changes
                     .get_or_insert_default()
                     .removed
-                    .push((subscribed.row, subscribed.parts));
+                    .push((subscribed.row_number, subscribed.part_count));
             }
-            if self.replicated {
+            if self.is_replicated {
                 effects.push(Effect::Unsubscribed { session: id, filter });
             }
         }
@@ -284,7 +297,7 @@ impl Shard {
         }
     }
 
-    fn inbound_received(&mut self, id: SessionId, packet_id: u16, digest: u64) {
+    fn record_inbound_publish(&mut self, id: SessionId, packet_id: u16, digest: u64) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         let inbound = session.inbound.get_or_insert_default();
         match inbound.packet_ids.binary_search(&packet_id) {
@@ -298,7 +311,7 @@ impl Shard {
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
-    fn inbound_released(&mut self, id: SessionId, packet_id: u16, effects: &mut Vec<Effect>) {
+    fn release_inbound_packet_id(&mut self, id: SessionId, packet_id: u16, effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         if let Some(inbound) = &mut session.inbound
             && let Ok(at) = inbound.packet_ids.binary_search(&packet_id)
@@ -311,8 +324,8 @@ impl Shard {
         effects.push(Effect::InboundReleased { session: id, packet_id });
     }
 
-    fn retain(&mut self, message: Arc<Message>, index: u64, now: Wall) {
-        let (topic, growth) = (message.clone(), self.pending_growth(message.topic()));
+    fn retain_message(&mut self, message: Arc<Message>, index: u64, now: Wall) {
+        let (topic, growth) = (message.clone(), self.pending_retained_growth(message.topic()));
         self.replace_retained(message, index, now);
         self.release_retained_reservation(topic.topic(), growth);
     }
@@ -354,7 +367,7 @@ fn intern_long_messages(op: &mut Op) {
     }
 }
 
-/// Marks the session to be written by the next freeze.
+/// Marks the session as changed, so that the next checkpoint writes it.
 pub(crate) fn mark_dirty(dirty_sessions: &mut DirtyList<SessionId>, session: &mut Session) {
     dirty_sessions.mark(&mut session.rows.dirty, session.id);
 }

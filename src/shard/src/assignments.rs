@@ -29,7 +29,7 @@ pub struct Holder {
     pub packet_id: u16,
     /// The quality of service of the delivery.
     pub qos: QoS,
-    /// Whether the session unsubscribed after the message was assigned.
+    /// Whether the member's session unsubscribed after the message was assigned to it.
     pub left: bool,
 }
 
@@ -39,38 +39,39 @@ pub(crate) struct Assignments {
     held: BTreeMap<u64, Holder>,
     /// Indexes the held messages by persistent session, so that ending one session need not scan the others.
     by_session: BTreeSet<(ShardId, SessionId, u64)>,
-    /// The number and total size of the held entries that are still queued. A PUBREC removes an entry from the queue.
-    messages: u64,
-    bytes: u64,
-    /// The waiting entries before `assigned_end`. They were returned or skipped.
-    returned: BTreeSet<u64>,
+    /// The number and total size of the queued entries that are assigned to a member. An entry stops counting at its
+    /// PUBREC, which removes it from the queue.
+    held_count: u64,
+    held_bytes: u64,
+    /// The unassigned entries before `assigned_end`: a member returned them, or assignment skipped them.
+    waiting_sequences: BTreeSet<u64>,
     /// No entry at or after this sequence has been assigned yet.
     assigned_end: u64,
 }
 
 impl Assignments {
-    /// Restores the holders during a load, after the queue has been loaded completely.
+    /// Rebuilds the assignments during a load. `queue` must already be fully loaded.
     pub(crate) fn restore(queue: &Queue, held: BTreeMap<u64, Holder>) -> Self {
         let assigned_end = held.last_key_value().map_or(0, |(&last, _)| last + 1);
         let by_session = held.iter().filter_map(|(&sequence, holder)| session_key(holder, sequence)).collect();
         let mut group = Self { held, by_session, assigned_end, ..Self::default() };
         for (sequence, weight) in queue.live_from(0).take_while(|(at, _)| *at < assigned_end) {
             if group.held.contains_key(&sequence) {
-                group.messages += 1;
-                group.bytes += weight.bytes();
+                group.held_count += 1;
+                group.held_bytes += weight.bytes();
             } else {
-                group.returned.insert(sequence);
+                group.waiting_sequences.insert(sequence);
             }
         }
         group
     }
 
-    /// The holders, by sequence.
+    /// The member that holds each assigned message, by the message's sequence.
     pub(crate) fn held(&self) -> &BTreeMap<u64, Holder> {
         &self.held
     }
 
-    /// The messages of one session, by sequence.
+    /// The messages that are assigned to one session, in sequence order.
     pub(crate) fn held_by(&self, (shard, session): (ShardId, SessionId)) -> impl Iterator<Item = (u64, &Holder)> {
         let own = self.by_session.range((shard, session, 0)..=(shard, session, u64::MAX));
         own.filter_map(|(_, _, sequence)| Some((*sequence, self.held.get(sequence)?)))
@@ -82,20 +83,20 @@ impl Assignments {
         std::iter::successors(self.by_session.first(), next).map(|(shard, session, _)| (*shard, *session))
     }
 
-    /// The number of held entries in the queue, and their bytes.
-    pub(crate) fn in_flight(&self) -> (u64, u64) {
-        (self.messages, self.bytes)
+    /// The number and total size of the queued entries that are assigned to a member.
+    pub(crate) fn held_count_and_bytes(&self) -> (u64, u64) {
+        (self.held_count, self.held_bytes)
     }
 
-    /// The oldest entry without a holder.
+    /// The sequence of the oldest entry that is not assigned to a member.
     pub(crate) fn oldest_waiting(&self, queue: &Queue) -> Option<u64> {
         self.waiting_from(queue, 0)
     }
 
-    /// The first entry at or after `from` that has no holder.
+    /// The sequence of the first entry at or after `from` that is not assigned to a member.
     pub(crate) fn waiting_from(&self, queue: &Queue, from: u64) -> Option<u64> {
         let new = || queue.live_from(self.assigned_end.max(from)).next().map(|(sequence, _)| sequence);
-        self.returned.range(from..).next().copied().or_else(new)
+        self.waiting_sequences.range(from..).next().copied().or_else(new)
     }
 
     /// Assigns the entry at `sequence` to a member, unless another member holds it. A session may reclaim its own entry
@@ -110,19 +111,20 @@ impl Assignments {
             return is_resumed;
         }
         let Some(weight) = queue.weight(sequence) else { return false };
-        if !self.returned.remove(&sequence) {
+        if !self.waiting_sequences.remove(&sequence) {
             let skipped = queue.live_from(self.assigned_end).map(|(at, _)| at).take_while(|&at| at < sequence);
-            self.returned.extend(skipped);
+            self.waiting_sequences.extend(skipped);
             self.assigned_end = sequence + 1;
         }
         self.held.insert(sequence, holder);
         self.by_session.extend(session_key(&holder, sequence));
-        self.messages += 1;
-        self.bytes += weight.bytes();
+        self.held_count += 1;
+        self.held_bytes += weight.bytes();
         true
     }
 
-    /// Marks the entries of a session that has unsubscribed. Returns whether it holds any.
+    /// Records on a session's assigned entries that the session has unsubscribed. Returns whether it has any such
+    /// entries.
     pub(crate) fn mark_departed(&mut self, session: (ShardId, SessionId)) -> bool {
         let own: Vec<u64> = self.held_by(session).map(|(sequence, _)| sequence).collect();
         for sequence in &own {
@@ -131,26 +133,28 @@ impl Assignments {
         !own.is_empty()
     }
 
-    /// Handles the end of a process. Its persistent sessions keep their messages for their next connections.
-    pub(crate) fn detach(&mut self, incarnation: u64) {
+    /// Clears the connection numbers of members on a process that has ended. Persistent sessions keep their assigned
+    /// messages for their next connections.
+    pub(crate) fn clear_connections_of(&mut self, incarnation: u64) {
         let lost =
             self.held.values_mut().filter(|holder| holder.incarnation == incarnation && holder.session.is_some());
         lost.for_each(|holder| holder.connection = 0);
     }
 
-    /// Reassigns all holders to `STANDALONE` after a restore, because their processes are unknown to the restored
-    /// broker.
+    /// Sets the process of every member to `STANDALONE`. Used after restoring a backup, because the restored broker
+    /// does not know the original processes.
     pub(crate) fn forget_incarnations(&mut self) {
         self.held.values_mut().for_each(|holder| holder.incarnation = STANDALONE);
     }
 
-    /// Returns the held entry at `sequence` to the waiting state. Returns false if it has left the queue.
+    /// Unassigns the entry at `sequence`, so that another member can take it. Returns false if the entry has left the
+    /// queue.
     pub(crate) fn return_entry(&mut self, queue: &Queue, sequence: u64) -> bool {
         let Some(weight) = queue.weight(sequence) else { return false };
         self.remove_holder(sequence);
-        self.messages -= 1;
-        self.bytes -= weight.bytes();
-        self.returned.insert(sequence);
+        self.held_count -= 1;
+        self.held_bytes -= weight.bytes();
+        self.waiting_sequences.insert(sequence);
         true
     }
 
@@ -159,16 +163,17 @@ impl Assignments {
         self.assigned_end = self.assigned_end.max(sequence + 1);
     }
 
-    /// Updates the counts before the entry at `sequence` leaves the queue. The holder is kept if the cause is a PUBREC.
+    /// Updates the counts before the entry at `sequence` leaves the queue. If it leaves because of a PUBREC, it stays
+    /// assigned to its member.
     pub(crate) fn release(&mut self, queue: &Queue, sequence: u64, received: bool) {
         let weight = queue.weight(sequence);
         if self.held.contains_key(&sequence)
             && let Some(weight) = weight
         {
-            self.messages -= 1;
-            self.bytes -= weight.bytes();
+            self.held_count -= 1;
+            self.held_bytes -= weight.bytes();
         }
-        self.returned.remove(&sequence);
+        self.waiting_sequences.remove(&sequence);
         if !received {
             self.remove_holder(sequence);
         }

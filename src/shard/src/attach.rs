@@ -15,7 +15,7 @@ use std::sync::Arc;
 pub(crate) struct Attachment {
     pub(crate) incarnation: u64,
     pub(crate) user: Option<Arc<str>>,
-    pub(crate) expiry: u32,
+    pub(crate) expiry_seconds: u32,
     pub(crate) epoch: u64,
     pub(crate) will: Option<Box<Will>>,
     pub(crate) limits: QueueLimits,
@@ -36,38 +36,39 @@ impl Shard {
         now: Wall,
         effects: &mut Vec<Effect>,
     ) {
-        let Attachment { incarnation, user, expiry, epoch, will, limits } = attachment;
+        let Attachment { incarnation, user, expiry_seconds: expiry, epoch, will, limits } = attachment;
         if let Some(id) = self.session_id_by_client(&client_id)
             && let Some(session) = self.sessions.get_mut(&id)
         {
-            // Another incarnation holds the session, and its last operations may still be in flight. The broker closes
-            // the old connection before it attaches, so this only happens when two connections race.
+            // A connection on another process may still have the session, with its last operations in flight. The
+            // broker closes the old connection before it attaches, so this only happens when two connections race.
             let is_elsewhere = session.attached && session.incarnation != incarnation;
             // A session without an expiry interval ends with its connection: there is nothing to resume
             // [MQTT-3.1.2-6 in 3.1.1].
-            let resumes = !clean_start && session.expiry != 0 && !session.is_expired(now);
+            let resumes = !clean_start && session.expiry_seconds != 0 && !session.is_expired(now);
             // The previous connection's will must be published first. The broker does that and then retries the attach.
             // A standalone node publishes the will when it detaches.
             if incarnation != STANDALONE && (is_elsewhere || session.owes_will(resumes, now)) {
                 return effects.push(Effect::NotAttached { incarnation, epoch });
             }
             if resumes {
-                if let Some(at) = session.will_due.take() {
+                if let Some(at) = session.will_due_at.take() {
                     self.deadlines.clear(at, Deadline::Will(id));
                 }
-                if let Some(at) = session.expires.take() {
+                if let Some(at) = session.expires_at.take() {
                     self.deadlines.clear(at, Deadline::Expiry(id));
                 }
                 if session.attached && session.incarnation != incarnation {
                     session.mark_all_maybe_sent();
                 }
-                // The new connection sets its own window.
+                // Reset the send window, because the new connection sets its own.
                 session.queue.close_window(u64::MAX);
                 session.rows.queue_dirty = true;
-                (session.user, session.expiry, session.incarnation, session.epoch) = (user, expiry, incarnation, epoch);
+                (session.user, session.expiry_seconds, session.incarnation, session.epoch) =
+                    (user, expiry, incarnation, epoch);
                 session.will = will;
                 session.change_limits(limits, self.ledger.is_some());
-                self.crowded.update(session);
+                self.crowded_queues.update(session);
                 session.ledger.has_own_expiry = false;
                 session.set_login(None);
                 session.attached = true;
@@ -78,14 +79,15 @@ impl Shard {
                 return;
             }
             if clean_start {
-                self.end(id, effects);
+                self.end_session(id, effects);
             } else {
-                self.expire(id, now, effects);
+                self.expire_session(id, now, effects);
             }
         }
-        let id = self.new_session_id();
+        let id = self.allocate_session_id();
         let blank = Session::new(id, client_id.clone(), limits);
-        let mut session = Box::new(Session { user, epoch, attached: true, incarnation, expiry, will, ..blank });
+        let mut session =
+            Box::new(Session { user, epoch, attached: true, incarnation, expiry_seconds: expiry, will, ..blank });
         mark_dirty(&mut self.dirty_sessions, &mut session);
         self.sessions.insert(id, session);
         effects.push(Effect::Attached { session: id, client_id, incarnation, epoch, present: false });
@@ -113,23 +115,24 @@ impl Shard {
         if incarnation != STANDALONE {
             effects.push(Effect::Detached { session: id, client_id: session.client_id.clone(), incarnation, epoch });
         }
-        // If DISCONNECT raised the interval, the broker may have capped it, so it no longer counts as the client's
-        // choice.
-        session.ledger.has_own_expiry &= expiry.is_none_or(|expiry| expiry <= session.expiry);
-        session.expiry = expiry.unwrap_or(session.expiry);
+        // If DISCONNECT raised the session expiry interval, the broker may have capped it, so it no longer counts as
+        // the client's choice.
+        session.ledger.has_own_expiry &= expiry.is_none_or(|expiry| expiry <= session.expiry_seconds);
+        session.expiry_seconds = expiry.unwrap_or(session.expiry_seconds);
         if discard_will {
             session.will = None;
         }
-        if session.expiry == 0 && session.will.is_none() {
-            return self.end(id, effects);
+        if session.expiry_seconds == 0 && session.will.is_none() {
+            return self.end_session(id, effects);
         }
-        session.expires = (session.expiry != NEVER).then(|| now.plus_seconds(session.expiry.into()));
-        session.will_due = session.will.as_ref().map(|will| now.plus_seconds(will.due_after(session.expiry).into()));
-        if let Some(at) = session.will_due {
+        session.expires_at = (session.expiry_seconds != NEVER).then(|| now.plus_seconds(session.expiry_seconds.into()));
+        session.will_due_at =
+            session.will.as_ref().map(|will| now.plus_seconds(will.due_after(session.expiry_seconds).into()));
+        if let Some(at) = session.will_due_at {
             self.deadlines.set(at, Deadline::Will(id));
         }
         // Without an expiry interval the session exists only for its will, and ends with `WillDone`.
-        if let Some(at) = session.expires.filter(|_| session.expiry != 0) {
+        if let Some(at) = session.expires_at.filter(|_| session.expiry_seconds != 0) {
             self.deadlines.set(at, Deadline::Expiry(id));
         }
         session.rows.session_row_dirty = true;
@@ -139,7 +142,8 @@ impl Shard {
         }
     }
 
-    /// Detaches all sessions of an incarnation that has ended. Any of their queued messages may have been sent.
+    /// Detaches all sessions that were connected to a process that has ended. Any of their queued messages may have
+    /// been sent.
     pub(crate) fn detach_incarnation(&mut self, incarnation: u64, now: Wall, effects: &mut Vec<Effect>) {
         let lost: Vec<(SessionId, u64)> =
             self.sessions_at(incarnation).map(|session| (session.id, session.epoch)).collect();
@@ -151,55 +155,56 @@ impl Shard {
         }
     }
 
-    pub(crate) fn will_done(&mut self, id: SessionId, epoch: u64, effects: &mut Vec<Effect>) {
+    pub(crate) fn clear_published_will(&mut self, id: SessionId, epoch: u64, effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.get_mut(&id).filter(|session| session.epoch == epoch) else { return };
         session.will = None;
-        if let Some(at) = session.will_due.take() {
+        if let Some(at) = session.will_due_at.take() {
             self.deadlines.clear(at, Deadline::Will(id));
         }
-        if session.expiry == 0 && !session.attached {
-            return self.end(id, effects);
+        if session.expiry_seconds == 0 && !session.attached {
+            return self.end_session(id, effects);
         }
         session.rows.session_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
-    pub(crate) fn new_session_id(&mut self) -> SessionId {
-        self.next_session += 1;
-        SessionId(self.next_session - 1)
+    pub(crate) fn allocate_session_id(&mut self) -> SessionId {
+        self.next_session_id += 1;
+        SessionId(self.next_session_id - 1)
     }
 
     /// Ends a session as its client has requested.
-    pub(crate) fn end(&mut self, id: SessionId, effects: &mut Vec<Effect>) {
-        self.retire(id, Reason::ClientRequest, Wall::default(), effects);
+    pub(crate) fn end_session(&mut self, id: SessionId, effects: &mut Vec<Effect>) {
+        self.retire_session(id, Reason::ClientRequest, Wall::default(), effects);
     }
 
     /// Ends a session whose expiry interval has passed.
-    pub(crate) fn expire(&mut self, id: SessionId, now: Wall, effects: &mut Vec<Effect>) {
-        let is_own = self.session(id).is_some_and(|session| session.expiry == 0 || session.ledger.has_own_expiry);
-        self.retire(id, if is_own { Reason::ClientRequest } else { Reason::SessionExpired }, now, effects);
+    pub(crate) fn expire_session(&mut self, id: SessionId, now: Wall, effects: &mut Vec<Effect>) {
+        let is_own =
+            self.session(id).is_some_and(|session| session.expiry_seconds == 0 || session.ledger.has_own_expiry);
+        self.retire_session(id, if is_own { Reason::ClientRequest } else { Reason::SessionExpired }, now, effects);
     }
 
     /// Ends a session. `reason` decides whether its messages become dead letters.
-    pub(crate) fn retire(&mut self, id: SessionId, reason: Reason, now: Wall, effects: &mut Vec<Effect>) {
+    pub(crate) fn retire_session(&mut self, id: SessionId, reason: Reason, now: Wall, effects: &mut Vec<Effect>) {
         let Some(mut session) = self.sessions.remove(&id) else { return };
-        self.crowded.remove(&mut session);
+        self.crowded_queues.remove(&mut session);
         if session.assignments.is_some() {
             self.groups.remove(&queue_name(&session));
             self.groups_with_departed_members.remove(&id);
         }
-        if let Some(at) = session.queue.deadline {
+        if let Some(at) = session.queue.expiry_deadline {
             self.deadlines.clear(at, Deadline::Messages(id));
         }
-        if let Some(at) = session.will_due {
+        if let Some(at) = session.will_due_at {
             self.deadlines.clear(at, Deadline::Will(id));
         }
-        if let Some(at) = session.expires {
+        if let Some(at) = session.expires_at {
             self.deadlines.clear(at, Deadline::Expiry(id));
         }
-        self.totals.messages -= session.queue.len();
+        self.totals.message_count -= session.queue.len();
         self.totals.bytes -= session.queue.bytes();
-        self.totals.subscriptions -= session.subscriptions.len() as u64;
+        self.totals.subscription_count -= session.subscriptions.len() as u64;
         if session.may_have_shared() {
             effects
                 .extend(session.queue.tail_from(session.first_unsent()).filter_map(|entry| orphaned_effect(id, entry)));

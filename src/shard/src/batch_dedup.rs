@@ -1,4 +1,4 @@
-//! Deduplicates batches: no batch of an incarnation is applied twice.
+//! Deduplicates batches of operations, so that no batch from an incarnation (one process of a node) is applied twice.
 //!
 //! An incarnation numbers its batches for a shard from 1 and sends them in order. It resends a batch until it sees the
 //! batch applied. This can create duplicates, because a batch may commit even though its leader lost leadership.
@@ -17,8 +17,9 @@ use crate::shard::Shard;
 use nightjar_base::{Change, ShardId, TablesError, parts};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of fenced incarnations to remember. Fewer processes than this can die while one batch is in flight.
-const MAX_FENCED: usize = 1000;
+/// How many fenced processes a shard remembers in order to reject their late batches. This assumes that fewer processes
+/// die while one batch is in flight.
+const MAX_FENCED_INCARNATIONS: usize = 1000;
 
 /// The result of a batch.
 #[must_use = "a batch that was not applied may have to be sent again"]
@@ -28,40 +29,41 @@ pub enum BatchOutcome {
     Applied,
     /// The batch was already applied, and was ignored.
     Repeated,
-    /// An earlier batch is missing, so nothing was applied; resend from `expected`. If `expected` is 1 although batches
-    /// were sent before, the incarnation was fenced and forgotten.
+    /// An earlier batch is missing, so nothing was applied. The sender must resend from `expected`. If `expected` is 1
+    /// although batches were sent before, the shard fenced the sending process and has since deleted its record.
     Gap {
         /// The sequence of the next batch that can be applied.
         expected: u64,
     },
-    /// The incarnation is fenced, so this batch and all its later batches are ignored. The process needs a new
-    /// incarnation.
+    /// The shard considers the sending process dead, and ignores this batch and all its later ones. The process must
+    /// register under a new incarnation.
     Gone,
 }
 
-/// The deduplication state of one incarnation.
+/// The deduplication state of one process that sends batches.
 #[derive(Clone, Copy, Debug, Default)]
-struct Proposer {
+struct SenderState {
     /// The sequence of the last batch that was applied.
     last_sequence: u64,
-    /// The log index at which the incarnation was fenced.
-    fenced_at: Option<u64>,
+    /// The log index at which the shard began to reject this process's batches, if it has.
+    fenced_at_index: Option<u64>,
 }
 
-/// All incarnations that are known to a shard.
+/// The deduplication state of all processes that have sent batches to a shard.
 #[derive(Debug, Default)]
 pub(crate) struct BatchDedup {
-    incarnations: BTreeMap<u64, Proposer>,
-    /// Fenced incarnations by log index, oldest first.
+    incarnations: BTreeMap<u64, SenderState>,
+    /// The processes whose batches are rejected, as (log index of the fencing, incarnation), oldest first.
     fenced: BTreeSet<(u64, u64)>,
-    /// The incarnations that have changed since the last freeze.
-    dirty: BTreeSet<u64>,
-    /// Incarnations that have rows.
-    stored: BTreeSet<u64>,
+    /// The processes whose state the next checkpoint must write or delete.
+    dirty_incarnations: BTreeSet<u64>,
+    /// The processes that have a row in the tables.
+    stored_incarnations: BTreeSet<u64>,
 }
 
 impl Shard {
-    /// Applies all operations of the batch `sequence` of `incarnation`, or none. `index` counts as applied in any case.
+    /// Applies either all or none of the operations in batch number `sequence` from the process `incarnation`. The log
+    /// entry `index` counts as applied in either case.
     ///
     /// A standalone node never resends, so batches of [`STANDALONE`] are always applied, regardless of their sequence.
     #[doc(hidden)]
@@ -77,7 +79,7 @@ impl Shard {
         let outcome = if incarnation == STANDALONE {
             BatchOutcome::Applied
         } else {
-            self.batch_dedup.admit(incarnation, sequence)
+            self.batch_dedup.check_and_record_batch(incarnation, sequence)
         };
         if outcome == BatchOutcome::Applied {
             ops.into_iter().for_each(|op| self.apply_op(index, op, effects));
@@ -87,31 +89,32 @@ impl Shard {
 
     /// Marks the log entry `index` as applied, for an entry without operations.
     pub fn note_index(&mut self, index: u64) {
-        self.applied = index;
+        self.applied_index = index;
     }
 
-    /// The sequence of the last applied batch of `incarnation`; 0 if there is none, or the incarnation is fenced.
+    /// The number of the last batch applied from the process `incarnation`. 0 if there is none, or the process is
+    /// fenced.
     #[must_use]
     pub fn proposed(&self, incarnation: u64) -> u64 {
         self.batch_dedup
             .incarnations
             .get(&incarnation)
-            .filter(|proposer| proposer.fenced_at.is_none())
+            .filter(|proposer| proposer.fenced_at_index.is_none())
             .map_or(0, |proposer| proposer.last_sequence)
     }
 
-    /// The fenced incarnations that are remembered, newest first.
+    /// The IDs of the ended processes whose batches the shard rejects, newest first.
     pub fn fenced(&self) -> impl Iterator<Item = u64> {
         self.batch_dedup.fenced.iter().rev().map(|(_, incarnation)| *incarnation)
     }
 
-    /// Whether `incarnation` is fenced, so that its batches are ignored.
+    /// Whether the shard considers the process `incarnation` dead, and ignores its batches.
     #[must_use]
     pub fn is_fenced(&self, incarnation: u64) -> bool {
-        self.batch_dedup.incarnations.get(&incarnation).is_some_and(|proposer| proposer.fenced_at.is_some())
+        self.batch_dedup.incarnations.get(&incarnation).is_some_and(|proposer| proposer.fenced_at_index.is_some())
     }
 
-    /// The number of known incarnations that are not fenced.
+    /// The number of processes that have sent batches and are not fenced.
     #[must_use]
     pub fn proposer_count(&self) -> usize {
         self.batch_dedup.incarnations.len() - self.batch_dedup.fenced.len()
@@ -119,9 +122,9 @@ impl Shard {
 }
 
 impl BatchDedup {
-    /// Checks that a batch is the next one of its incarnation, and if so records it as applied.
-    fn admit(&mut self, incarnation: u64, sequence: u64) -> BatchOutcome {
-        let Proposer { last_sequence: last, fenced_at: gone } =
+    /// Checks that a batch is the next one from its sending process, and if so records it as applied.
+    fn check_and_record_batch(&mut self, incarnation: u64, sequence: u64) -> BatchOutcome {
+        let SenderState { last_sequence: last, fenced_at_index: gone } =
             self.incarnations.get(&incarnation).copied().unwrap_or_default();
         if gone.is_some() {
             return BatchOutcome::Gone;
@@ -133,49 +136,51 @@ impl BatchDedup {
         if sequence != expected {
             return BatchOutcome::Gap { expected };
         }
-        self.incarnations.insert(incarnation, Proposer { last_sequence: sequence, fenced_at: gone });
-        self.dirty.insert(incarnation);
+        self.incarnations.insert(incarnation, SenderState { last_sequence: sequence, fenced_at_index: gone });
+        self.dirty_incarnations.insert(incarnation);
         BatchOutcome::Applied
     }
 
-    /// Fences an incarnation at the log entry `index`. Its later batches are ignored.
+    /// Marks a process as dead at the log entry `index`, so that its later batches are ignored.
     pub(crate) fn fence(&mut self, incarnation: u64, index: u64) {
         if incarnation == STANDALONE {
             return;
         }
         let proposer = self.incarnations.entry(incarnation).or_default();
-        if proposer.fenced_at.is_some() {
+        if proposer.fenced_at_index.is_some() {
             return;
         }
-        proposer.fenced_at = Some(index);
+        proposer.fenced_at_index = Some(index);
         self.fenced.insert((index, incarnation));
-        self.dirty.insert(incarnation);
-        while self.fenced.len() > MAX_FENCED {
+        self.dirty_incarnations.insert(incarnation);
+        while self.fenced.len() > MAX_FENCED_INCARNATIONS {
             let Some((_, oldest)) = self.fenced.pop_first() else { break };
             self.incarnations.remove(&oldest);
-            self.dirty.insert(oldest);
+            self.dirty_incarnations.insert(oldest);
         }
     }
 
-    /// Forgets all incarnations. Used after a restore, because they belong to the original cluster.
+    /// Forgets all sending processes. Used after restoring a backup, because they belong to the original cluster.
     pub(crate) fn clear(&mut self) {
-        self.dirty.extend(std::mem::take(&mut self.incarnations).into_keys());
+        self.dirty_incarnations.extend(std::mem::take(&mut self.incarnations).into_keys());
         self.fenced.clear();
     }
 
     /// The approximate size of the changes since the last freeze.
     pub(crate) fn overlay_bytes(&self) -> usize {
-        self.dirty.len() * 48
+        self.dirty_incarnations.len() * 48
     }
 
-    /// Appends the changes that a freeze must write.
+    /// Appends the row changes that the next checkpoint must write to `changes`.
     pub(crate) fn freeze(&mut self, shard: ShardId, changes: &mut Vec<Change>) {
-        for incarnation in std::mem::take(&mut self.dirty) {
-            let base = keys::proposer(shard, incarnation);
-            if let Some(&Proposer { last_sequence: last, fenced_at: gone }) = self.incarnations.get(&incarnation) {
+        for incarnation in std::mem::take(&mut self.dirty_incarnations) {
+            let base = keys::proposer_key(shard, incarnation);
+            if let Some(&SenderState { last_sequence: last, fenced_at_index: gone }) =
+                self.incarnations.get(&incarnation)
+            {
                 parts::put(changes, &base, codec::encode(&ProposerV1 { last, gone }), 0);
-                self.stored.insert(incarnation);
-            } else if self.stored.remove(&incarnation) {
+                self.stored_incarnations.insert(incarnation);
+            } else if self.stored_incarnations.remove(&incarnation) {
                 parts::remove(changes, &base, 1);
             }
         }
@@ -184,9 +189,9 @@ impl BatchDedup {
     /// Restores one row during a load.
     pub(crate) fn restore(&mut self, incarnation: u64, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let ProposerV1 { last, gone } = codec::decode(key, value)?;
-        self.incarnations.insert(incarnation, Proposer { last_sequence: last, fenced_at: gone });
+        self.incarnations.insert(incarnation, SenderState { last_sequence: last, fenced_at_index: gone });
         self.fenced.extend(gone.map(|index| (index, incarnation)));
-        self.stored.insert(incarnation);
+        self.stored_incarnations.insert(incarnation);
         Ok(())
     }
 }

@@ -22,20 +22,21 @@ use std::sync::Arc;
 /// The default format version of a row.
 pub(crate) const VERSION: u8 = 1;
 
-/// The version of a session row with an incarnation. Other session rows use [`VERSION`].
+/// The format version of a session row that records the process of its connection. Other session rows use [`VERSION`].
 const SESSION_VERSION: u8 = 2;
 
 /// The version of a queue row with in-flight state. Other queue rows use [`VERSION`].
 const QUEUE_VERSION: u8 = 2;
 
-/// The format of a queue with [`IdentifiersV3`].
+/// The format version of a queue row with [`IdentifiersV3`].
 const QUEUE_IDENTIFIERS_VERSION: u8 = 3;
 
 /// The version of the meta row of a shard that has had delayed messages. An older release reads this row before the
 /// delayed messages, so it reports newer data instead of corruption. It can still open all other shards.
 const META_DELAYED_VERSION: u8 = 2;
 
-/// The formats of cluster protocol 5: a meta row and a queue with a ledger, and the session row of a dead-letter queue.
+/// The format versions added in cluster protocol 5: meta and queue rows with counts of undelivered messages, and the
+/// session row of a dead-letter queue.
 const META_LEDGER_VERSION: u8 = 3;
 const QUEUE_LEDGER_VERSION: u8 = 4;
 const DEAD_LETTERS_VERSION: u8 = 3;
@@ -69,7 +70,8 @@ pub(crate) struct SessionRowV1 {
     pub(crate) limits: QueueLimits,
 }
 
-/// Written only if the session has an incarnation, so a standalone node keeps writing version 1.
+/// A session row with the process of its connection. Written only in a cluster, so a standalone node keeps writing
+/// version 1.
 #[derive(Serialize, Deserialize)]
 struct SessionRowV2 {
     session_row: SessionRowV1,
@@ -92,7 +94,7 @@ struct QueueV2 {
     flight: InFlightV2,
 }
 
-/// The part of a queue that is in flight, and the entries before its head.
+/// The stored send window of a queue, and the sequences of its remaining entries before the head.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct InFlightV2 {
     pub(crate) stragglers: Vec<u64>,
@@ -119,7 +121,8 @@ pub(crate) struct IdentifiersV3 {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct GroupV1<Held = BTreeMap<u64, Holder>> {
-    /// Generic so that encoding can borrow the map, which may be large.
+    /// The member that holds each message, by sequence. Generic so that encoding can borrow the map, which may be
+    /// large.
     pub(crate) held: Held,
 }
 
@@ -157,7 +160,7 @@ fn options() -> impl Options {
 
 /// Appends `value` to `out`.
 pub(crate) fn write(value: &impl Serialize, out: &mut Vec<u8>) {
-    // With a limit, bincode would first measure the value.
+    // Disable the size limit, or bincode would first traverse the value to measure it.
     options().with_no_limit().serialize_into(&mut *out, value).expect("a Vec accepts every write");
 }
 
@@ -173,7 +176,7 @@ pub(crate) fn encoded_length(value: &impl Serialize) -> usize {
 
 /// Returns `range` of the output of [`encode`], truncated at its end. Payload bytes outside the range are not copied.
 pub(crate) fn encode_range(value: &impl Serialize, range: Range<usize>) -> Vec<u8> {
-    let mut writer = RangeWriter { bytes: Vec::with_capacity(range.len()), range, at: 0 };
+    let mut writer = RangeWriter { bytes: Vec::with_capacity(range.len()), range, offset: 0 };
     writer.add(&[VERSION]);
     options()
         .serialize_into(&mut writer, value)
@@ -181,18 +184,18 @@ pub(crate) fn encode_range(value: &impl Serialize, range: Range<usize>) -> Vec<u
     writer.bytes
 }
 
-/// Keeps a range of the bytes that are written to it.
+/// A writer that keeps only the bytes at the offsets in `range`, and discards the rest.
 struct RangeWriter {
     range: Range<usize>,
-    at: usize,
+    offset: usize,
     bytes: Vec<u8>,
 }
 
 impl RangeWriter {
     fn add(&mut self, bytes: &[u8]) {
-        let within = |offset: usize| offset.saturating_sub(self.at).min(bytes.len());
+        let within = |offset: usize| offset.saturating_sub(self.offset).min(bytes.len());
         self.bytes.extend_from_slice(&bytes[within(self.range.start)..within(self.range.end)]);
-        self.at += bytes.len();
+        self.offset += bytes.len();
     }
 }
 
@@ -232,7 +235,7 @@ pub(crate) fn decode_meta(key: &[u8], bytes: &[u8]) -> Result<(MetaV1, u64, Opti
     }
 }
 
-/// Encodes a session row, with the incarnation of its connection.
+/// Encodes a session row, with the ID of the process that has its connection.
 pub(crate) fn encode_session_row(
     session_row: SessionRowV1,
     incarnation: u64,
@@ -294,7 +297,7 @@ pub(crate) fn decode_delayed(key: &[u8], bytes: &[u8]) -> Result<DelayedMessage,
     }
 }
 
-/// Encodes a queue, with the part that is in flight.
+/// Encodes a queue's row in the oldest format version that can hold its state.
 pub(crate) fn encode_queue(
     queue: QueueV1,
     flight: InFlightV2,
@@ -342,12 +345,12 @@ pub(crate) fn read<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, T
     options().deserialize(bytes).map_err(|error| TablesError::corrupt(key, error))
 }
 
-/// Removes the format version.
+/// Checks a row's format version, and returns the bytes after it.
 pub(crate) fn strip_version<'a>(key: &[u8], bytes: &'a [u8]) -> Result<&'a [u8], TablesError> {
     split_version(key, bytes, VERSION).map(|(_, rest)| rest)
 }
 
-/// Splits a value into its format version, which is at most `known`, and the rest.
+/// Splits a row into its format version and the remaining bytes. Fails if the version is newer than `known`.
 pub(crate) fn split_version<'a>(key: &[u8], bytes: &'a [u8], known: u8) -> Result<(u8, &'a [u8]), TablesError> {
     match bytes.split_first() {
         Some((&found, _)) if found > known => Err(TablesError::newer(key, found, known)),

@@ -1,7 +1,7 @@
 //! An index of the queues that approach their limits, so that alerts need not scan every session.
 //!
-//! A queue enters or moves up when it grows or its limits change. It moves down only when the index is read, which
-//! keeps deliveries free of this work.
+//! A queue's indexed fill level rises when the queue grows or its limits change. The level is lowered only when the
+//! index is read, so deliveries do no extra work.
 
 use crate::queue_ops::queue_name;
 use crate::{Session, Shard};
@@ -9,8 +9,9 @@ use nightjar_base::SessionId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A queue below this many tenths of its limits has room for another message of its average size.
-const MIN_TENTHS: u8 = 5;
+/// The fill level, in tenths of a queue's limits, from which the queue is indexed. An emptier queue has room for
+/// another message of its average size.
+const MIN_CROWDED_FILL_TENTHS: u8 = 5;
 
 #[derive(Debug, Default)]
 pub(crate) struct CrowdedQueues(BTreeSet<(u8, SessionId)>);
@@ -19,13 +20,13 @@ impl CrowdedQueues {
     #[inline]
     pub(crate) fn update(&mut self, session: &mut Session) {
         if session.queue.len() >= session.limits.messages / 2 || session.queue.bytes() >= session.limits.bytes / 2 {
-            self.move_up(session);
+            self.raise_fill_level(session);
         }
     }
 
-    fn move_up(&mut self, session: &mut Session) {
+    fn raise_fill_level(&mut self, session: &mut Session) {
         let used = [(session.queue.len(), session.limits.messages), (session.queue.bytes(), session.limits.bytes)];
-        let next = u64::from(MIN_TENTHS.max(session.crowded_tenths + 1));
+        let next = u64::from(MIN_CROWDED_FILL_TENTHS.max(session.crowded_tenths + 1));
         if next <= 10
             && used.iter().any(|(used, limit)| *used > 0 && used.saturating_mul(10) >= limit.saturating_mul(next))
         {
@@ -43,15 +44,15 @@ impl CrowdedQueues {
 }
 
 impl Shard {
-    /// Visits up to `limit` of the fullest queues, with their client IDs or shared subscriptions. It leaves out queues
-    /// that are less than half full, counting their messages in flight.
+    /// Visits up to `limit` of the fullest queues, each with its client ID or shared subscription. Skips queues that
+    /// are less than half full, counting in-flight messages.
     #[doc(hidden)]
     pub fn for_each_crowded_queue(&mut self, limit: usize, mut visit: impl FnMut(&Arc<str>, &Session)) {
-        let fullest: Vec<_> = self.crowded.0.iter().rev().take(limit).map(|(_, id)| *id).collect();
+        let fullest: Vec<_> = self.crowded_queues.0.iter().rev().take(limit).map(|(_, id)| *id).collect();
         for id in fullest {
             let Some((session, _)) = self.sessions.get_mut_without_write(&id) else { continue };
-            self.crowded.remove(session);
-            self.crowded.update(session);
+            self.crowded_queues.remove(session);
+            self.crowded_queues.update(session);
             if session.crowded_tenths > 0 {
                 visit(&queue_name(session), session);
             }

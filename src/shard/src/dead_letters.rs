@@ -8,7 +8,7 @@ use crate::apply::mark_dirty;
 use crate::effect::{Effect, Entry, GroupEntry};
 use crate::ledger::{self, Reason};
 use crate::op::{QueueLimits, STANDALONE};
-use crate::queue::Released;
+use crate::queue::ReleasedEntry;
 use crate::queue_ops::queue_name;
 use crate::reserve::QueueKey;
 use crate::session::{RowState, Session};
@@ -21,7 +21,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A dead-letter queue accepts messages for this long, because the age limit applies to whole queues.
+/// How long after its creation a dead-letter queue accepts more messages. Later ones start a new queue, because the age
+/// limit evicts whole queues.
 const APPEND_WINDOW_MS: u64 = 3_600_000;
 
 /// The metadata of a dead-letter queue, besides its destination. This is a stored format.
@@ -50,7 +51,8 @@ pub struct DeadLetterTotals {
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetterIndex {
     by_destination: BTreeSet<(Arc<str>, Reason, SessionId)>,
-    /// Both arrays are indexed by [`Reason::needs_attention`].
+    /// The queues by the time of their last message. In this array and in `totals`, element 1 is for the queues whose
+    /// reason [needs attention](Reason::needs_attention), and element 0 for the others.
     by_age: [BTreeSet<(Wall, SessionId)>; 2],
     totals: [DeadLetterTotals; 2],
 }
@@ -88,11 +90,12 @@ impl std::iter::Sum for DeadLetterTotals {
 }
 
 impl Session {
-    /// `Some` for a dead-letter queue, whose client ID is the original destination.
+    /// The metadata of a dead-letter queue, or `None` for any other queue. A dead-letter queue's client ID names the
+    /// original destination of its messages.
     #[doc(hidden)]
     #[must_use]
     pub fn dead_letter_info(&self) -> Option<DeadLetterInfo> {
-        self.dead_letters.as_deref().copied()
+        self.dead_letter_info.as_deref().copied()
     }
 }
 
@@ -112,16 +115,18 @@ impl Shard {
     ) -> impl DoubleEndedIterator<Item = &Session> {
         let key = |id| (Arc::clone(destination), reason, SessionId(id));
         let found = self.dead_letters.by_destination.range(key(0)..=key(u64::MAX));
-        found.filter_map(|(.., id)| self.sessions.stored(id))
+        found.filter_map(|(.., id)| self.sessions.get_any_queue(id))
     }
 
-    /// The dead-letter queues that need attention, or the others, oldest first.
+    /// The dead-letter queues whose [`Reason::needs_attention`] equals `needs_attention`, oldest first.
     #[doc(hidden)]
     pub fn dead_letters_by_age(&self, needs_attention: bool) -> impl Iterator<Item = &Session> {
-        self.dead_letters.by_age[usize::from(needs_attention)].iter().filter_map(|(_, id)| self.sessions.stored(id))
+        self.dead_letters.by_age[usize::from(needs_attention)]
+            .iter()
+            .filter_map(|(_, id)| self.sessions.get_any_queue(id))
     }
 
-    /// The size of the routine dead letters, and of those that need attention.
+    /// The totals of the dead letters that raise no alert, followed by the totals of those that do.
     #[doc(hidden)]
     #[must_use]
     pub fn dead_letter_totals(&self) -> [DeadLetterTotals; 2] {
@@ -151,13 +156,13 @@ impl Shard {
         };
         let open = self.dead_letters_for(&destination, reason).next_back().filter(is_open).map(Session::id);
         let mut queue = open.and_then(|id| self.take_dead_letter_queue(id)).unwrap_or_else(|| {
-            Box::new(Session { user, ..Session::new(self.new_session_id(), destination, QueueLimits::UNLIMITED) })
+            Box::new(Session { user, ..Session::new(self.allocate_session_id(), destination, QueueLimits::UNLIMITED) })
         });
         let info =
-            queue.dead_letters.get_or_insert_with(|| Box::new(DeadLetterInfo { reason, since: now, latest: now }));
+            queue.dead_letter_info.get_or_insert_with(|| Box::new(DeadLetterInfo { reason, since: now, latest: now }));
         info.latest = info.latest.max(now);
         for mut stored in entries {
-            stored.entry.sequence = queue.queue.next();
+            stored.entry.sequence = queue.queue.next_sequence();
             let weight = Weight::of_stored(&stored);
             self.totals.unfrozen_bytes += weight.bytes();
             self.added_bytes.add(&stored.message, weight);
@@ -199,13 +204,13 @@ impl Shard {
 
     /// Turns the queue of a session that has ended into a dead-letter queue.
     pub(crate) fn keep_as_dead_letters(&mut self, ended: Session, reason: Reason, now: Wall) {
-        self.deleted_rows.delete_memberships(&ended);
+        self.deleted_rows.delete_subscriptions_and_assignments(&ended);
         let RowState { dirty, session_row_parts, queue_parts, .. } = ended.rows;
         let blank = Session::new(ended.id, queue_name(&ended), QueueLimits::UNLIMITED);
         self.save_dead_letter_queue(Box::new(Session {
             user: ended.user,
             queue: ended.queue,
-            dead_letters: Some(Box::new(DeadLetterInfo { reason, since: now, latest: now })),
+            dead_letter_info: Some(Box::new(DeadLetterInfo { reason, since: now, latest: now })),
             rows: RowState { dirty, session_row_parts, queue_parts, ..RowState::default() },
             ..blank
         }));
@@ -223,8 +228,8 @@ impl Shard {
         let id = match target {
             QueueKey::Session(id) if self.session(*id).is_none() => return,
             QueueKey::Session(id) => *id,
-            // The next published message sets the limits.
-            QueueKey::Group(share) => self.group_queue(share, QueueLimits::UNLIMITED),
+            // If this creates the queue, the next message that is published to it sets its real limits.
+            QueueKey::Group(share) => self.get_or_create_group_queue(share, QueueLimits::UNLIMITED),
         };
         if let Some(source) = source {
             let Some(mut queue) = self.take_dead_letter_queue(source) else { return };
@@ -257,8 +262,8 @@ impl Shard {
     }
 
     fn release_dead_letter(&mut self, queue: &mut Session, sequence: u64) -> bool {
-        let Some(Released { bytes, unfrozen }) = queue.queue.release(sequence) else { return false };
-        self.totals.unfrozen_bytes -= if unfrozen { bytes } else { 0 };
+        let Some(ReleasedEntry { bytes, was_in_memory }) = queue.queue.release(sequence) else { return false };
+        self.totals.unfrozen_bytes -= if was_in_memory { bytes } else { 0 };
         true
     }
 

@@ -29,12 +29,12 @@ impl Deadlines {
         self.0.remove(&(at, deadline));
     }
 
-    pub(crate) fn next(&self) -> Option<Wall> {
+    pub(crate) fn earliest(&self) -> Option<Wall> {
         self.0.first().map(|&(at, _)| at)
     }
 
-    pub(crate) fn pop(&mut self, now: Wall) -> Option<(Wall, Deadline)> {
-        if self.next()? > now {
+    pub(crate) fn pop_due(&mut self, now: Wall) -> Option<(Wall, Deadline)> {
+        if self.earliest()? > now {
             return None;
         }
         self.0.pop_first()
@@ -56,9 +56,9 @@ impl Deadlines {
 
 impl Shard {
     /// Removes the deadlines that have passed at `now` and appends them to `out`. A session's will precedes its expiry.
-    /// A deadline is reported again only after a load, or if it is set again.
+    /// Each deadline is reported once, unless it is set again or the shard is reloaded.
     pub fn due(&mut self, now: Wall, out: &mut Vec<Due>) {
-        while let Some((at, deadline)) = self.deadlines.pop(now) {
+        while let Some((at, deadline)) = self.deadlines.pop_due(now) {
             match deadline {
                 Deadline::Will(id) => out.extend(self.due_will(id)),
                 Deadline::Expiry(id) => {
@@ -67,14 +67,14 @@ impl Shard {
                 }
                 Deadline::Messages(id) => {
                     let Some((session, _)) = self.sessions.get_mut_without_write(&id) else { continue };
-                    session.queue.deadline = session.queue.next_expiry(now);
-                    if let Some(at) = session.queue.deadline {
+                    session.queue.expiry_deadline = session.queue.next_expiry(now);
+                    if let Some(at) = session.queue.expiry_deadline {
                         self.deadlines.set(at, deadline);
                     }
                     out.push(Due::Messages { session: id });
                 }
                 Deadline::Retained(topic) => {
-                    let Some(index) = self.retained.index_of(&topic) else { continue };
+                    let Some(index) = self.retained.log_index_of(&topic) else { continue };
                     out.push(Due::Retained { topic, index });
                 }
             }
@@ -96,6 +96,6 @@ impl Shard {
     /// The time of the earliest pending deadline.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Wall> {
-        self.deadlines.next()
+        self.deadlines.earliest()
     }
 }

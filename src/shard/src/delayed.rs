@@ -20,14 +20,14 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The number of message bytes after which a read stops.
-const PAGE_BYTES: usize = 1 << 20;
+/// `read_delayed` stops once it has read this many bytes of messages.
+const MAX_READ_BYTES: usize = 1 << 20;
 /// The approximate memory of an unwritten message or deletion, in addition to the message itself.
-const ENTRY_BYTES: usize = 128;
-/// Marks a [publisher](DelayedId::publisher) that is not a session.
+const ENTRY_OVERHEAD_BYTES: usize = 128;
+/// The bit that distinguishes a [`DelayedId::publisher`] number from a real session ID.
 const PUBLISHER_BIT: u64 = 1 << 63;
 
-/// The destination of a delayed message's dead letter is this prefix and the client ID of its publisher.
+/// When a delayed message becomes a dead letter, its destination is this prefix followed by the publisher's client ID.
 const DEAD_LETTER_PREFIX: &str = "$delayed/";
 
 /// Identifies a delayed message within its shard.
@@ -36,7 +36,7 @@ const DEAD_LETTER_PREFIX: &str = "$delayed/";
 pub struct DelayedId {
     /// When the message is due.
     pub due: Wall,
-    /// A per-shard counter, which orders messages with the same due time.
+    /// A per-shard serial number, which orders messages with the same due time.
     pub number: u64,
 }
 
@@ -47,8 +47,8 @@ impl DelayedId {
         Self { due, number }
     }
 
-    /// The session number under which the message's publication is deduplicated. The messages of one second share it,
-    /// so their deduplication entries share a row, and can be removed together.
+    /// The pseudo session ID under which publishing this message is deduplicated. All messages that are due in the same
+    /// second share the ID, so their deduplication entries share a row and can be removed together.
     #[must_use]
     pub fn publisher(self) -> SessionId {
         SessionId(PUBLISHER_BIT | (self.due.0 / 1_000))
@@ -65,7 +65,8 @@ pub struct DelayedMessage {
     pub due: Wall,
     /// The client ID of its publisher, unless it came from the broker itself.
     pub client_id: Option<Arc<str>>,
-    /// The publisher's login. Operations and rows of cluster protocol 5 store it beside this struct.
+    /// The publisher's login. Not serialized with this struct: since cluster protocol 5, operations and rows store it
+    /// separately.
     #[doc(hidden)]
     #[serde(skip)]
     pub publisher: Option<Box<Publisher>>,
@@ -103,7 +104,7 @@ struct IndexEntry {
     /// The hash of the publisher's user name, for finding a user's messages without reading all rows.
     user_hash: u64,
     bytes: u32,
-    /// The number of parts of the row, or 0 before it is written.
+    /// The number of parts in which the message's row is stored, or 0 if the row is not written yet.
     parts: u16,
 }
 
@@ -111,7 +112,7 @@ struct IndexEntry {
 #[derive(Debug, Default)]
 pub(crate) struct DelayedStore {
     index: BTreeMap<DelayedId, IndexEntry>,
-    pub(crate) last_number: u64,
+    pub(crate) last_serial_number: u64,
     bytes: u64,
     /// The messages that were added, and the rows that were removed, since the last freeze began.
     added: BTreeMap<DelayedId, DelayedMessage>,
@@ -124,8 +125,8 @@ pub(crate) struct DelayedStore {
 
 impl DelayedStore {
     pub(crate) fn add(&mut self, delayed: DelayedMessage) {
-        self.last_number += 1;
-        let id = DelayedId::new(delayed.due, self.last_number);
+        self.last_serial_number += 1;
+        let id = DelayedId::new(delayed.due, self.last_serial_number);
         self.insert(id, &delayed, 0);
         self.added_bytes += delayed.message.size();
         self.added.insert(id, delayed);
@@ -139,9 +140,9 @@ impl DelayedStore {
     }
 
     pub(crate) fn remove(&mut self, shard: ShardId, id: DelayedId, freezer: &mut Freezer) {
-        // The freeze in progress captures an earlier state, which still contains this message.
+        // Write the message first: the checkpoint in progress captures an earlier state, which still contains it.
         if let Some(delayed) = self.unwritten.remove(&id) {
-            self.write(shard, id, &delayed, freezer);
+            self.write_message_row(shard, id, &delayed, freezer);
         }
         let Some(slot) = self.index.remove(&id) else { return };
         self.bytes -= u64::from(slot.bytes);
@@ -151,9 +152,9 @@ impl DelayedStore {
         }
     }
 
-    fn write(&mut self, shard: ShardId, id: DelayedId, delayed: &DelayedMessage, freezer: &mut Freezer) {
+    fn write_message_row(&mut self, shard: ShardId, id: DelayedId, delayed: &DelayedMessage, freezer: &mut Freezer) {
         let mut changes = Vec::new();
-        let parts = parts::put(&mut changes, &keys::delayed(shard, id), codec::encode_delayed(delayed), 0);
+        let parts = parts::put(&mut changes, &keys::delayed_key(shard, id), codec::encode_delayed(delayed), 0);
         self.index.entry(id).and_modify(|slot| slot.parts = parts);
         freezer.write(changes);
     }
@@ -163,13 +164,13 @@ impl DelayedStore {
         self.added_bytes = 0;
     }
 
-    /// Writes or deletes one row of the freeze. Returns false if none is left.
-    pub(crate) fn write_next(&mut self, shard: ShardId, freezer: &mut Freezer) -> bool {
+    /// Writes or deletes one row for the checkpoint in progress. Returns false if there was none left.
+    pub(crate) fn write_next_row(&mut self, shard: ShardId, freezer: &mut Freezer) -> bool {
         if let Some((id, delayed)) = self.unwritten.pop_first() {
-            self.write(shard, id, &delayed, freezer);
+            self.write_message_row(shard, id, &delayed, freezer);
         } else if let Some((id, parts)) = self.pending_deletions.pop() {
             let mut changes = Vec::new();
-            parts::remove(&mut changes, &keys::delayed(shard, id), parts);
+            parts::remove(&mut changes, &keys::delayed_key(shard, id), parts);
             freezer.write(changes);
         } else {
             return false;
@@ -187,7 +188,7 @@ impl DelayedStore {
 
     /// The approximate memory used by the changes since the last freeze began.
     pub(crate) fn overlay_bytes(&self) -> usize {
-        self.added_bytes + (self.added.len() + self.removed.len()) * ENTRY_BYTES
+        self.added_bytes + (self.added.len() + self.removed.len()) * ENTRY_OVERHEAD_BYTES
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -196,7 +197,7 @@ impl DelayedStore {
 }
 
 impl Shard {
-    pub(crate) fn delay(&mut self, delayed: DelayedMessage, publication: Option<(PublicationId, u64)>) {
+    pub(crate) fn add_delayed_message(&mut self, delayed: DelayedMessage, publication: Option<(PublicationId, u64)>) {
         if publication.is_none_or(|(id, digest)| self.publication_dedup.record(id, PublicationKind::Enqueued, digest)) {
             self.delayed.add(delayed);
         }
@@ -232,7 +233,7 @@ impl Shard {
         self.add_dead_letters(destination.into(), user, reason, vec![entry], now);
     }
 
-    /// The pending delayed messages that have a user, each with the [`fnv1a`] hash of the user name.
+    /// The pending delayed messages whose publisher has a user name, each with the [`fnv1a`] hash of that name.
     #[doc(hidden)]
     pub fn delayed_users(&self) -> impl Iterator<Item = (DelayedId, u64)> {
         self.delayed.index.iter().map(|(id, slot)| (*id, slot.user_hash)).filter(|(_, hash)| *hash != 0)
@@ -262,8 +263,8 @@ impl Shard {
         self.delayed.index.contains_key(&id)
     }
 
-    /// Whether a [publisher of delayed messages](DelayedId::publisher) may publish one of them again, because one is
-    /// still pending or because they were due after `since`. False for the number of a session.
+    /// Whether a delayed message with this [`DelayedId::publisher`] may still be published again: one is pending, or
+    /// they were due after `since`. False if `publisher` is a real session ID.
     #[must_use]
     pub fn may_repeat_delayed(&self, publisher: SessionId, since: Wall) -> bool {
         let Some(second) = publisher.0.checked_sub(PUBLISHER_BIT) else { return false };
@@ -282,19 +283,19 @@ impl Shard {
     ) -> Result<Vec<(DelayedId, DelayedMessage)>, TablesError> {
         let (store, reader, mut bytes) = (&self.delayed, self.reader(tables), 0);
         let fits = |(_, slot): &(DelayedId, IndexEntry)| {
-            let had_room = bytes < PAGE_BYTES;
+            let had_room = bytes < MAX_READ_BYTES;
             bytes += slot.bytes as usize;
             had_room
         };
         let page: Vec<_> =
             ids.into_iter().filter_map(|id| Some((id, *store.index.get(&id)?))).take_while(fits).collect();
-        reader.prepare(page.iter().map(|(id, slot)| (keys::delayed(self.id, *id), slot.parts, 0)))?;
+        reader.prefetch(page.iter().map(|(id, slot)| (keys::delayed_key(self.id, *id), slot.parts, 0)))?;
         let read = |(id, slot): (DelayedId, IndexEntry)| match store.added.get(&id).or_else(|| store.unwritten.get(&id))
         {
             Some(delayed) => Ok((id, delayed.clone())),
             None => {
-                let base = keys::delayed(self.id, id);
-                Ok((id, codec::decode_delayed(&base, &reader.row(&base, slot.parts)?)?))
+                let base = keys::delayed_key(self.id, id);
+                Ok((id, codec::decode_delayed(&base, &reader.read_row(&base, slot.parts)?)?))
             }
         };
         page.into_iter().map(read).collect()

@@ -3,16 +3,16 @@
 /// Whether an item has unwritten changes, and which freeze will write them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Dirty {
-    /// The item matches its row.
+    /// The item has no unwritten changes.
     #[default]
     Clean,
-    /// The item changed in this generation. Each freeze starts a new generation. One bit suffices, because at most one
-    /// freeze is in progress.
+    /// The item has changed. The value is the generation of the change, and each freeze starts a new generation. One
+    /// bit suffices, because at most one freeze is in progress.
     Changed(bool),
 }
 
 impl Dirty {
-    /// The mark for the freeze after this one.
+    /// The flag of an item that changed one generation later, and that the following freeze therefore writes.
     pub(crate) fn next_generation(self) -> Self {
         match self {
             Self::Clean => Self::Clean,
@@ -48,8 +48,9 @@ impl<T> DirtyList<T> {
         self.items.push(item);
     }
 
-    /// Begins a new generation. Returns the items for the new freeze to write, and the flag that they have until then.
-    pub(crate) fn take(&mut self) -> (Vec<T>, Dirty) {
+    /// Begins a new generation. Returns the items that the new freeze must write, and the dirty flag that they have
+    /// until they are written.
+    pub(crate) fn take_for_freeze(&mut self) -> (Vec<T>, Dirty) {
         let mark = Dirty::Changed(self.generation);
         self.generation = !self.generation;
         (std::mem::take(&mut self.items), mark)

@@ -9,35 +9,35 @@ use std::sync::Arc;
 /// One consequence of an applied op.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// An `Attach` was applied.
+    /// A connection was attached to its session.
     Attached {
         /// The session that the connection now has.
         session: SessionId,
         /// The session's client identifier.
         client_id: Arc<str>,
-        /// The incarnation of the connection.
+        /// The ID of the process that has the connection.
         incarnation: u64,
-        /// The connection's epoch.
+        /// The number that identifies the connection.
         epoch: u64,
         /// Whether the session existed before.
         present: bool,
     },
-    /// An attach was ignored, because the session is attached to another incarnation, has an unpublished will, or
+    /// A connection was not attached, because its session is connected to another process, has an unpublished will, or
     /// belongs to another user.
     NotAttached {
-        /// The incarnation of the connection.
+        /// The ID of the process that has the connection.
         incarnation: u64,
-        /// The connection's epoch.
+        /// The number that identifies the connection.
         epoch: u64,
     },
-    /// A message is in the session's queue.
+    /// A message was added to a session's queue.
     Queued {
         /// The session.
         session: SessionId,
         /// The new entry.
         entry: Entry,
     },
-    /// A message is in the queue of a shared subscription.
+    /// A message was added to the queue of a shared subscription.
     QueuedForGroup(Box<GroupEntry>),
     /// The result of a member's request for messages of a shared subscription.
     Taken(Box<TakeResult>),
@@ -52,7 +52,7 @@ pub enum Effect {
     PubrecReceived {
         /// The session, or the shared subscription's queue.
         session: SessionId,
-        /// The entry.
+        /// The sequence of the queue entry.
         sequence: u64,
         /// The member that holds the message of a shared subscription.
         holder: Option<Box<Holder>>,
@@ -82,7 +82,7 @@ pub enum Effect {
         /// The session's filters as the client sent them. The broker removes their routes.
         subscriptions: Vec<Arc<str>>,
     },
-    /// In a cluster: a subscription was added or replaced through any node.
+    /// A subscription was added or replaced, through any node. Emitted only in a cluster.
     Subscribed {
         /// The session.
         session: SessionId,
@@ -91,28 +91,28 @@ pub enum Effect {
         /// The subscription's options.
         options: SubscriptionOptions,
     },
-    /// In a cluster: a subscription was removed from a session that still exists.
+    /// A subscription was removed from a session that still exists. Emitted only in a cluster.
     Unsubscribed {
         /// The session.
         session: SessionId,
         /// The filter, as it was subscribed.
         filter: Arc<str>,
     },
-    /// In a cluster: the session's connection was closed, or its incarnation was fenced.
+    /// The session's connection was closed, or the process that had it has ended. Emitted only in a cluster.
     Detached {
         /// The session.
         session: SessionId,
         /// The session's client identifier.
         client_id: Arc<str>,
-        /// The incarnation that had the connection.
+        /// The ID of the process that had the connection.
         incarnation: u64,
-        /// The connection's epoch.
+        /// The number that identifies the connection.
         epoch: u64,
     },
     /// Commands that change users, groups or roles were applied or rejected.
     UsersChanged(Box<Applied>),
-    /// A hash strategy routed a message to a session that ended before sending it. The broker should deliver the
-    /// message to another member of the shared subscription.
+    /// A shared subscription with a hash-based strategy routed a message to a member whose session ended before the
+    /// message was sent. The broker should deliver the message to another member.
     Orphaned {
         /// The session that has ended.
         session: SessionId,
@@ -121,7 +121,7 @@ pub enum Effect {
     },
     /// A stream has new messages.
     Recorded,
-    /// The records with these keys were written or removed.
+    /// These keys of the administrative key-value table were written or removed.
     RecordsChanged(Box<[Arc<str>]>),
 }
 
@@ -136,7 +136,7 @@ pub struct GroupEntry {
     pub entry: Entry,
     /// The member that the message is assigned to, if any.
     pub holder: Option<Holder>,
-    /// The process whose members should take the message, or 0 for any process.
+    /// The process whose connected members should take the message, or 0 for any process.
     pub incarnation: u64,
 }
 
@@ -148,20 +148,20 @@ impl GroupEntry {
     }
 }
 
-/// The result of `Take`: which messages of a shared subscription the member got.
+/// The result of a member's request for messages of a shared subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TakeResult {
     /// The queue.
     pub queue: SessionId,
     /// `$share/group/filter`.
     pub share: Arc<str>,
-    /// The member.
+    /// The member that requested the messages.
     pub holder: Holder,
     /// For each requested message: its sequence, its packet identifier, and whether it was assigned to the member.
     pub entries: Vec<(u64, u16, bool)>,
 }
 
-/// Why a queue dropped a message. The broker counts all but `Expired` as a full queue.
+/// Why a queue dropped a message. The broker counts every reason except `Expired` as a queue overflow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropReason {
     /// The queue reached its message limit.
@@ -189,7 +189,7 @@ pub struct Entry {
     pub identifiers: Option<Arc<[u32]>>,
     /// `$share/group/filter`, if the message was routed through a shared subscription.
     pub share: Option<Arc<str>>,
-    /// Whether PUBREC was received: PUBREL follows, never PUBLISH.
+    /// Whether PUBREC was received, so that the broker sends PUBREL and never resends the PUBLISH.
     pub pubrec_received: bool,
 }
 
@@ -202,7 +202,7 @@ pub enum Due {
         session: SessionId,
         /// The session's client identifier.
         client_id: Arc<str>,
-        /// The epoch of the connection that left the will.
+        /// The number of the connection that registered the will.
         epoch: u64,
         /// The will.
         message: Arc<Message>,

@@ -6,15 +6,15 @@ use nightjar_mqtt::Message;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The number of recipients in one slice. A slice takes about two milliseconds.
-const SLICE_RECIPIENTS: usize = 1024;
+/// The number of recipients for which a message is queued in one step. A step takes about two milliseconds.
+const RECIPIENTS_PER_STEP: usize = 1024;
 
 /// The messages of the current operation, each with the recipients that do not have it yet.
 pub(crate) type FanOuts = VecDeque<(Arc<Message>, std::vec::IntoIter<Target>)>;
 
 impl Shard {
     pub(crate) fn enqueue(&mut self, message: &Arc<Message>, targets: Vec<Target>, effects: &mut Vec<Effect>) {
-        if targets.len() > SLICE_RECIPIENTS || self.is_within_op() {
+        if targets.len() > RECIPIENTS_PER_STEP || self.is_within_op() {
             return self.fan_outs.push_back((Arc::clone(message), targets.into_iter()));
         }
         for target in targets {
@@ -31,11 +31,11 @@ impl Shard {
         !self.fan_outs.is_empty()
     }
 
-    /// Applies the next slice of the current operation, if there is one.
+    /// Queues the message of the unfinished operation, if there is one, for its next batch of recipients.
     #[doc(hidden)]
     pub fn continue_op(&mut self, effects: &mut Vec<Effect>) {
         let Some((message, mut targets)) = self.fan_outs.pop_front() else { return };
-        for target in targets.by_ref().take(SLICE_RECIPIENTS) {
+        for target in targets.by_ref().take(RECIPIENTS_PER_STEP) {
             self.enqueue_one(&message, target, effects);
         }
         if targets.len() > 0 {

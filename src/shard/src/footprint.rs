@@ -22,8 +22,8 @@ impl Shard {
             + self.records.overlay_bytes()
     }
 
-    /// The part of [`Self::overlay_bytes`] that cannot grow beyond a constant for each session. A broadcast changes
-    /// every session, and blocking publishers would not make that smaller.
+    /// The part of [`Self::overlay_bytes`] that is limited to a constant per session. Backpressure should ignore this
+    /// part: one message to all sessions reaches the limit, and blocking publishers would not reduce it.
     #[doc(hidden)]
     #[must_use]
     pub fn bounded_overlay_bytes(&self) -> usize {
@@ -33,8 +33,9 @@ impl Shard {
                 .saturating_sub(self.unfrozen_session_bytes)
     }
 
-    /// Returns the smaller of two upper bounds: the queues count a shared payload once per recipient, and `added`
-    /// includes messages that were already delivered.
+    /// Estimates the bytes of the queue entries that are only in memory. Both available figures are too high, so this
+    /// takes the smaller: the queue totals count a shared payload once per recipient, and `added` includes delivered
+    /// messages.
     fn unwritten_entry_bytes(&self, added: u64) -> usize {
         let in_queues = self.totals.unfrozen_bytes - self.sessions.freezer.packed_bytes();
         usize::try_from(in_queues.min(added)).unwrap_or(usize::MAX)
@@ -43,10 +44,10 @@ impl Shard {
     /// An estimate of the disk space that this shard's rows need.
     #[must_use]
     pub fn table_bytes(&self) -> u64 {
-        /// A small row, with its share of the database's index pages.
+        /// The disk space of a small row, including its share of the database's index pages.
         const ROW_BYTES: u64 = 320;
         const MESSAGE_HEADER_BYTES: u64 = 16;
-        let Totals { subscriptions, messages, bytes, unfrozen_bytes } = self.totals;
+        let Totals { subscription_count: subscriptions, message_count: messages, bytes, unfrozen_bytes } = self.totals;
         let (users, groups, roles) = self.directory().read().counts();
         let dead: DeadLetterTotals = self.dead_letter_totals().into_iter().sum();
         let logs = || self.sessions.logs.values();

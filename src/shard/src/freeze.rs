@@ -15,12 +15,12 @@ use nightjar_dynsec::{Id, Row as UserRow};
 use std::sync::Arc;
 
 /// The number of rows or pages to delete in one step.
-const DELETE_BATCH: usize = 64;
+const DELETIONS_PER_STEP: usize = 64;
 
 /// The rows of ended sessions and removed retained messages, which the next freeze deletes.
 #[derive(Debug, Default)]
 pub(crate) struct DeletedRows {
-    /// Each row with its number of parts.
+    /// The rows to delete, each with the number of parts in which it is stored.
     rows: Vec<(DeletedRow, u16)>,
     pages: Vec<(SessionId, PageRef)>,
 }
@@ -39,18 +39,19 @@ impl DeletedRows {
     pub(crate) fn delete_session(&mut self, session: &Session) {
         self.add(DeletedRow::Session(session.id), session.rows.session_row_parts);
         self.add(DeletedRow::Queue(session.id), session.rows.queue_parts);
-        self.delete_memberships(session);
+        self.delete_subscriptions_and_assignments(session);
         self.pages.extend(session.queue.pages.iter().map(|&page| (session.id, page)));
     }
 
-    /// Records only a session's subscription rows, or a shared subscription's holder row, for deletion.
-    pub(crate) fn delete_memberships(&mut self, session: &Session) {
+    /// Schedules the deletion of a session's subscription rows, or of the row with a shared subscription's assignments.
+    /// The queue's rows are kept.
+    pub(crate) fn delete_subscriptions_and_assignments(&mut self, session: &Session) {
         self.add(DeletedRow::Group(session.id), session.rows.group_parts);
         for &(row, parts) in session.rows.subscription_changes.iter().flat_map(|changes| &changes.removed) {
             self.add(DeletedRow::Subscription(session.id, row), parts);
         }
         for (_, subscribed) in session.subscriptions.iter() {
-            self.add(DeletedRow::Subscription(session.id, subscribed.row), subscribed.parts);
+            self.add(DeletedRow::Subscription(session.id, subscribed.row_number), subscribed.part_count);
         }
     }
 
@@ -60,7 +61,7 @@ impl DeletedRows {
         }
     }
 
-    /// Records rows of retained messages for deletion: the number of each, and its parts.
+    /// Schedules the deletion of rows of retained messages, given as (row number, number of parts).
     pub(crate) fn delete_retained(&mut self, rows: Vec<(u64, u16)>) {
         self.rows.extend(rows.into_iter().map(|(number, parts)| (DeletedRow::Retained(number), parts)));
     }
@@ -71,18 +72,18 @@ impl DeletedRows {
     }
 
     /// Deletes one batch of rows. Returns true if none remain.
-    fn write(&mut self, shard: ShardId, freezer: &mut Freezer) -> bool {
-        let pages = self.pages.len().saturating_sub(DELETE_BATCH);
+    fn delete_next_batch(&mut self, shard: ShardId, freezer: &mut Freezer) -> bool {
+        let pages = self.pages.len().saturating_sub(DELETIONS_PER_STEP);
         let mut changes = Vec::new();
-        while changes.len() < DELETE_BATCH
+        while changes.len() < DELETIONS_PER_STEP
             && let Some((row, parts)) = self.rows.pop()
         {
             let base = match row {
-                DeletedRow::Session(id) => keys::session(shard, id),
-                DeletedRow::Queue(id) => keys::queue(shard, id),
-                DeletedRow::Group(id) => keys::group(shard, id),
-                DeletedRow::Retained(number) => keys::retained(shard, number),
-                DeletedRow::Subscription(id, row) => keys::subscription(shard, id, row),
+                DeletedRow::Session(id) => keys::session_key(shard, id),
+                DeletedRow::Queue(id) => keys::queue_key(shard, id),
+                DeletedRow::Group(id) => keys::group_key(shard, id),
+                DeletedRow::Retained(number) => keys::retained_key(shard, number),
+                DeletedRow::Subscription(id, row) => keys::subscription_key(shard, id, row),
             };
             parts::remove(&mut changes, &base, parts);
         }
@@ -96,9 +97,9 @@ impl DeletedRows {
 /// The remaining work of a freeze, and the shard's counters from when it began.
 #[derive(Debug)]
 pub(crate) struct FreezeProgress {
-    applied: u64,
-    next_session: u64,
-    last_delayed: u64,
+    applied_index: u64,
+    next_session_id: u64,
+    last_delayed_number: u64,
     ledger: Option<ShardLedger>,
     sessions: Vec<SessionId>,
     deleted: DeletedRows,
@@ -108,7 +109,8 @@ pub(crate) struct FreezeProgress {
 }
 
 impl Shard {
-    /// Returns the net row changes since the last freeze, in key order. They include the applied index.
+    /// Captures the state for a checkpoint. Returns the net row changes since the last freeze, in key order. They
+    /// include the applied index.
     ///
     /// Until [`thaw`](Self::thaw) is called, reads see these changes layered over the tables, and another freeze
     /// returns the union of both. This is the single-step form of [`begin_freeze`](Self::begin_freeze) and
@@ -126,29 +128,31 @@ impl Shard {
         }
     }
 
-    /// Writes long subscription lists in advance, so that no session is slow to write during the freeze. Stops after
-    /// about `work` entries or KiB. Returns whether the freeze may begin.
+    /// Prepares the next freeze by writing long subscription lists in advance, so that no session is slow to write
+    /// later. Stops after about `work` units (one per subscription or KiB written). Returns true when the freeze may
+    /// begin.
     pub fn prepare_freeze(&mut self, work: usize) -> bool {
         self.sessions.freezer.take_work();
-        while let Some(id) = self.dirty_sessions.items().get(self.prepared_sessions) {
-            if self.freezing.is_some() || !self.is_dirty() {
+        while let Some(id) = self.dirty_sessions.items().get(self.prepared_session_count) {
+            if self.freeze_progress.is_some() || !self.is_dirty() {
                 break;
             }
-            if !self.sessions.write_ahead(id, work) {
+            if !self.sessions.write_subscriptions_ahead(id, work) {
                 return false;
             }
-            self.prepared_sessions += 1;
+            self.prepared_session_count += 1;
         }
         true
     }
 
-    /// Begins a freeze of the current state, unless one is in progress. Later operations belong to the next freeze.
+    /// Begins capturing the current state for a checkpoint, unless a freeze is already in progress. Later operations
+    /// belong to the next freeze.
     pub fn begin_freeze(&mut self) {
-        if self.freezing.is_some() || !self.is_dirty() {
+        if self.freeze_progress.is_some() || !self.is_dirty() {
             return;
         }
-        (self.prepared_sessions, self.unfrozen_session_bytes) = (0, 0);
-        let (sessions, mark) = self.dirty_sessions.take();
+        (self.prepared_session_count, self.unfrozen_session_bytes) = (0, 0);
+        let (sessions, mark) = self.dirty_sessions.take_for_freeze();
         let freezer = &mut self.sessions.freezer;
         debug_assert!(self.fan_outs.is_empty(), "a freeze must not begin within an operation");
         freezer.begin(mark, self.ledger.is_some());
@@ -161,10 +165,10 @@ impl Shard {
         self.publication_dedup.begin_freeze();
         self.delayed.begin_freeze();
         let retained = self.retained.begin_freeze(&mut self.deleted_rows);
-        self.freezing = Some(Box::new(FreezeProgress {
-            applied: self.applied,
-            next_session: self.next_session,
-            last_delayed: self.delayed.last_number,
+        self.freeze_progress = Some(Box::new(FreezeProgress {
+            applied_index: self.applied_index,
+            next_session_id: self.next_session_id,
+            last_delayed_number: self.delayed.last_serial_number,
             ledger: self.ledger.clone(),
             sessions,
             deleted: std::mem::take(&mut self.deleted_rows),
@@ -173,8 +177,8 @@ impl Shard {
         }));
     }
 
-    /// Writes about `work` more entries or KiB. When the freeze is complete, returns its changes, including those of
-    /// earlier freezes that were not thawed.
+    /// Continues the freeze for about `work` units (one per entry or KiB written). When the freeze is complete, returns
+    /// its row changes, including those of earlier freezes that were not [thawed](Self::thaw).
     ///
     /// # Errors
     /// When the tables cannot be read. The next call resumes the freeze.
@@ -182,71 +186,73 @@ impl Shard {
         self.sessions.freezer.take_work();
         let mut done = 0;
         while done < work {
-            if self.write_next(tables)? {
+            if self.write_next_rows(tables)? {
                 self.finish_freeze();
-                return Ok(Some(self.frozen.clone()));
+                return Ok(Some(self.frozen_rows.clone()));
             }
             done += self.sessions.freezer.take_work();
         }
         Ok(None)
     }
 
-    /// Writes a few more rows. Returns true if none remain.
-    fn write_next(&mut self, tables: &dyn Tables) -> Result<bool, TablesError> {
-        let Some(freezing) = &mut self.freezing else { return Ok(true) };
+    /// Writes the next few rows of the freeze in progress. Returns true if none remain.
+    fn write_next_rows(&mut self, tables: &dyn Tables) -> Result<bool, TablesError> {
+        let Some(freeze_progress) = &mut self.freeze_progress else { return Ok(true) };
         if let Some((id, pages)) = self.sessions.freezer.pack_next_entries() {
-            match self.sessions.stored_mut_without_write(&id) {
+            match self.sessions.any_queue_mut_without_write(&id) {
                 Some((session, _)) => pages.into_iter().for_each(|page| session.queue.add_page(page)),
-                // The session has ended since the freeze began.
+                // The session has ended since the freeze began, so the next freeze deletes the new pages.
                 None => self.deleted_rows.pages.extend(pages.into_iter().map(|page| (id, page))),
             }
             return Ok(false);
         }
-        if let Some(id) = freezing.sessions.pop() {
-            if let Some((session, freezer)) = self.sessions.stored_mut_without_write(&id) {
+        if let Some(id) = freeze_progress.sessions.pop() {
+            if let Some((session, freezer)) = self.sessions.any_queue_mut_without_write(&id) {
                 freezer.write_before_change(session);
             }
             return Ok(false);
         }
-        if let Some(row) = freezing.retained.pop() {
+        if let Some(row) = freeze_progress.retained.pop() {
             self.retained.write_row(row, &mut self.sessions.freezer);
             return Ok(false);
         }
-        if let Some(changes) = self.publication_dedup.next_row(self.id) {
+        if let Some(changes) = self.publication_dedup.take_next_row_changes(self.id) {
             self.sessions.freezer.add_work(1);
             self.sessions.freezer.write(changes);
             return Ok(false);
         }
-        if self.delayed.write_next(self.id, &mut self.sessions.freezer) {
+        if self.delayed.write_next_row(self.id, &mut self.sessions.freezer) {
             return Ok(false);
         }
-        if let Some(row) = freezing.users.pop() {
+        if let Some(row) = freeze_progress.users.pop() {
             self.users.write_row(self.id, row, &mut self.sessions.freezer);
             return Ok(false);
         }
-        if !freezing.deleted.write(self.id, &mut self.sessions.freezer) || !self.sessions.freezer.run_deferred_work() {
+        if !freeze_progress.deleted.delete_next_batch(self.id, &mut self.sessions.freezer)
+            || !self.sessions.freezer.run_deferred_work()
+        {
             return Ok(false);
         }
-        self.sessions.freezer.release_deleted_pages(&RowReader { tables, frozen: &self.frozen, in_progress: None })
+        self.sessions.freezer.release_deleted_pages(&RowReader { tables, frozen: &self.frozen_rows, in_progress: None })
     }
 
     fn finish_freeze(&mut self) {
-        let Some(freezing) = self.freezing.take() else { return };
+        let Some(freeze_progress) = self.freeze_progress.take() else { return };
         let freezer = &mut self.sessions.freezer;
         self.totals.unfrozen_bytes -= freezer.take_packed_bytes();
         self.added_bytes.finish_freeze();
-        let (FreezeProgress { applied, next_session, last_delayed, ledger, .. }, next_message) =
-            (*freezing, freezer.large_messages.last_id());
+        let (FreezeProgress { applied_index, next_session_id, last_delayed_number, ledger, .. }, next_message) =
+            (*freeze_progress, freezer.large_messages.last_id());
         let mut changes = Vec::new();
-        let meta = MetaV1 { applied, next_session, next_message };
-        parts::put(&mut changes, &keys::meta(self.id), codec::encode_meta(meta, last_delayed, ledger), 1);
+        let meta = MetaV1 { applied: applied_index, next_session: next_session_id, next_message };
+        parts::put(&mut changes, &keys::meta_key(self.id), codec::encode_meta(meta, last_delayed_number, ledger), 1);
         freezer.write(changes);
-        self.frozen.push(freezer.finish());
-        self.frozen_applied = applied;
+        self.frozen_rows.push(freezer.finish());
+        self.last_frozen_index = applied_index;
     }
 
     /// Drops the frozen changes from memory. Call this after they were written to the tables.
     pub fn thaw(&mut self) {
-        self.frozen = FrozenRows::default();
+        self.frozen_rows = FrozenRows::default();
     }
 }

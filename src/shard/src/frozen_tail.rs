@@ -7,13 +7,13 @@ use crate::queue::Queue;
 use crate::stored_entry::StoredEntry;
 use std::collections::{BTreeMap, VecDeque};
 
-/// The entries between a queue's pages and its tail.
+/// The queue entries that a freeze has taken from memory but not yet packed into pages.
 #[derive(Debug)]
 pub(crate) struct FrozenTail {
-    /// Entries before `start`.
+    /// The few old entries whose sequences are before `start_sequence`.
     pub(crate) stragglers: BTreeMap<u64, StoredEntry>,
-    pub(crate) start: u64,
-    /// The entries from `start` on; `None` where one was removed before the freeze.
+    pub(crate) start_sequence: u64,
+    /// The entries from `start_sequence` on; `None` where one was removed before the freeze.
     pub(crate) entries: VecDeque<Option<StoredEntry>>,
 }
 
@@ -27,13 +27,13 @@ impl FrozenTail {
         if let Some((_, entry)) = self.stragglers.pop_first() {
             return Some(entry);
         }
-        std::iter::from_fn(|| self.entries.pop_front()).inspect(|_| self.start += 1).flatten().next()
+        std::iter::from_fn(|| self.entries.pop_front()).inspect(|_| self.start_sequence += 1).flatten().next()
     }
 
-    /// The entries from `from` on that `queue` still has.
+    /// The entries with a sequence of at least `from` that have not been removed from `queue`.
     pub(crate) fn live_from<'a>(&'a self, queue: &'a Queue, from: u64) -> impl Iterator<Item = &'a StoredEntry> {
-        let first = self.stragglers.first_key_value().map_or(self.start, |(&first, _)| first);
-        queue.live_from(from.max(first)).map_while(|(sequence, _)| match sequence.checked_sub(self.start) {
+        let first = self.stragglers.first_key_value().map_or(self.start_sequence, |(&first, _)| first);
+        queue.live_from(from.max(first)).map_while(|(sequence, _)| match sequence.checked_sub(self.start_sequence) {
             Some(at) => self.entries.get(at as usize)?.as_ref(),
             None => self.stragglers.get(&sequence),
         })

@@ -1,4 +1,4 @@
-//! Applies the operations that assign the messages of a shared subscription to its members, and return them.
+//! Applies the operations that assign the messages of a shared subscription to its members, or unassign them.
 
 use crate::apply::mark_dirty;
 use crate::assignments::Holder;
@@ -76,8 +76,9 @@ impl Shard {
         }
     }
 
-    /// Returns the messages held by the connections of an ended incarnation to their queues. Persistent sessions keep
-    /// their messages, and QoS 2 messages are dropped because their delivery may have begun [MQTT-4.8.2-5].
+    /// Unassigns the messages of shared subscriptions from the members on a process that has ended. Persistent sessions
+    /// keep their messages. Other members' QoS 2 messages are dropped, because their delivery may have begun
+    /// [MQTT-4.8.2-5].
     pub(crate) fn return_entries_of_incarnation(&mut self, incarnation: u64, effects: &mut Vec<Effect>) {
         for queue in self.groups.values().copied().collect::<Vec<_>>() {
             let Some(session) = self.sessions.get(&queue) else { continue };
@@ -88,7 +89,7 @@ impl Shard {
                 self.return_entries(queue, (incarnation, connection), &[sequence], true, effects);
             }
             let Some(session) = self.sessions.get_mut(&queue) else { continue };
-            session.assignments.iter_mut().for_each(|assignments| assignments.detach(incarnation));
+            session.assignments.iter_mut().for_each(|assignments| assignments.clear_connections_of(incarnation));
             session.rows.queue_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
@@ -103,10 +104,11 @@ impl Shard {
         }
     }
 
-    /// Whether no message has arrived since `next`, and no member holds one.
+    /// Whether a shared subscription's queue still has `next` as its next sequence, and no member holds any of its
+    /// messages.
     pub(crate) fn is_idle_group(&self, queue: SessionId, next: u64) -> bool {
         let is_idle = |session: &Session| {
-            session.assignments.is_some() && session.queue.next() == next && session.held().next().is_none()
+            session.assignments.is_some() && session.queue.next_sequence() == next && session.held().next().is_none()
         };
         self.session(queue).is_some_and(is_idle)
     }

@@ -15,7 +15,7 @@ impl Shard {
         session.skip_sequences(count, self.ledger.is_some());
         session.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
-        self.applied += 1;
+        self.applied_index += 1;
     }
 
     /// Records that the entries before `first_unsent` may have been sent. In a session's queue, the entries before
@@ -29,7 +29,7 @@ impl Shard {
         }
         (session.rows.session_row_dirty, session.rows.queue_dirty) = (true, true);
         mark_dirty(&mut self.dirty_sessions, session);
-        self.applied += 1;
+        self.applied_index += 1;
     }
 
     /// Encodes retained messages, each with the time it was retained, as rows without keeping them in memory. The
@@ -39,8 +39,8 @@ impl Shard {
         if messages.is_empty() {
             return Vec::new();
         }
-        self.applied += 1;
-        let index = self.applied;
+        self.applied_index += 1;
+        let index = self.applied_index;
         let messages: Vec<_> = messages.into_iter().map(|(message, at)| RetainedV1 { index, at, message }).collect();
         self.retained.pack_unindexed(self.id, &messages)
     }

@@ -50,7 +50,7 @@ impl Kind {
         KINDS.get(usize::from(kind)).copied()
     }
 
-    /// The length of a base key of this kind.
+    /// The length of a key of this kind without its part number.
     pub(crate) fn base_length(self) -> usize {
         3 + match self {
             Self::Meta => 0,
@@ -105,77 +105,78 @@ pub(crate) fn ranges_in_load_order(shard: ShardId, with_bodies: bool) -> [(Vec<u
     ]
 }
 
-pub(crate) fn meta(shard: ShardId) -> Vec<u8> {
+pub(crate) fn meta_key(shard: ShardId) -> Vec<u8> {
     key_prefix(shard, Kind::Meta)
 }
 
-pub(crate) fn session(shard: ShardId, session: SessionId) -> Vec<u8> {
+pub(crate) fn session_key(shard: ShardId, session: SessionId) -> Vec<u8> {
     numbered_key(shard, Kind::Session, session.0)
 }
 
-pub(crate) fn queue(shard: ShardId, session: SessionId) -> Vec<u8> {
+pub(crate) fn queue_key(shard: ShardId, session: SessionId) -> Vec<u8> {
     numbered_key(shard, Kind::Queue, session.0)
 }
 
-/// The holders of a shared subscription's messages. `session` is the id of its queue.
-pub(crate) fn group(shard: ShardId, session: SessionId) -> Vec<u8> {
+/// The key of the row that records which members hold a shared subscription's messages. `session` is the ID of the
+/// subscription's queue.
+pub(crate) fn group_key(shard: ShardId, session: SessionId) -> Vec<u8> {
     numbered_key(shard, Kind::Group, session.0)
 }
 
-pub(crate) fn subscription(shard: ShardId, session: SessionId, row: u32) -> Vec<u8> {
+pub(crate) fn subscription_key(shard: ShardId, session: SessionId, row: u32) -> Vec<u8> {
     let mut key = numbered_key(shard, Kind::Subscription, session.0);
     key.extend_from_slice(&row.to_be_bytes());
     key
 }
 
-pub(crate) fn page(shard: ShardId, session: SessionId, first: u64) -> Vec<u8> {
+pub(crate) fn page_key(shard: ShardId, session: SessionId, first: u64) -> Vec<u8> {
     let mut key = numbered_key(shard, Kind::Page, session.0);
     key.extend_from_slice(&first.to_be_bytes());
     key
 }
 
-pub(crate) fn message(shard: ShardId, id: u64) -> Vec<u8> {
+pub(crate) fn message_key(shard: ShardId, id: u64) -> Vec<u8> {
     numbered_key(shard, Kind::Message, id)
 }
 
-/// The reserved owner ID in the keys of message bodies. No session has this ID.
+/// The placeholder session ID in the [`Kind::Body`] key of a message, which belongs to no single session.
 pub(crate) const MESSAGE_BODY_OWNER: SessionId = SessionId(0);
 
-/// `number` is the first sequence of a page, or the ID of a message.
-pub(crate) fn body(shard: ShardId, owner: SessionId, number: u64) -> Vec<u8> {
+/// The key of the contents of a large page or message. `number` is the page's first sequence or the message's ID.
+pub(crate) fn body_key(shard: ShardId, owner: SessionId, number: u64) -> Vec<u8> {
     let mut key = numbered_key(shard, Kind::Body, owner.0);
     key.extend_from_slice(&number.to_be_bytes());
     key
 }
 
-pub(crate) fn pinned(shard: ShardId, key: u64) -> Vec<u8> {
+pub(crate) fn pinned_key(shard: ShardId, key: u64) -> Vec<u8> {
     numbered_key(shard, Kind::Pinned, key)
 }
 
-pub(crate) fn retained(shard: ShardId, row: u64) -> Vec<u8> {
+pub(crate) fn retained_key(shard: ShardId, row: u64) -> Vec<u8> {
     numbered_key(shard, Kind::Retained, row)
 }
 
-pub(crate) fn delayed(shard: ShardId, id: DelayedId) -> Vec<u8> {
+pub(crate) fn delayed_key(shard: ShardId, id: DelayedId) -> Vec<u8> {
     let mut key = numbered_key(shard, Kind::Delayed, id.due.0);
     key.extend_from_slice(&id.number.to_be_bytes());
     key
 }
 
-pub(crate) fn proposer(shard: ShardId, incarnation: u64) -> Vec<u8> {
+pub(crate) fn proposer_key(shard: ShardId, incarnation: u64) -> Vec<u8> {
     numbered_key(shard, Kind::Proposer, incarnation)
 }
 
 /// The key of a user, a group, a role or the dynamic security settings.
-pub(crate) fn user(shard: ShardId, id: u64) -> Vec<u8> {
+pub(crate) fn user_key(shard: ShardId, id: u64) -> Vec<u8> {
     numbered_key(shard, Kind::User, id)
 }
 
-pub(crate) fn record(shard: ShardId, row: u64) -> Vec<u8> {
+pub(crate) fn record_key(shard: ShardId, row: u64) -> Vec<u8> {
     numbered_key(shard, Kind::Record, row)
 }
 
-pub(crate) fn publications(shard: ShardId, (publisher_shard, session): (ShardId, SessionId)) -> Vec<u8> {
+pub(crate) fn publications_key(shard: ShardId, (publisher_shard, session): (ShardId, SessionId)) -> Vec<u8> {
     let mut key = key_prefix(shard, Kind::Publications);
     key.extend_from_slice(&publisher_shard.0.to_be_bytes());
     key.extend_from_slice(&session.0.to_be_bytes());
@@ -183,7 +184,7 @@ pub(crate) fn publications(shard: ShardId, (publisher_shard, session): (ShardId,
 }
 
 /// Extracts the publisher's shard and session from the key of a publications row.
-pub(crate) fn publisher(key: &[u8]) -> (ShardId, SessionId) {
+pub(crate) fn publisher_from_key(key: &[u8]) -> (ShardId, SessionId) {
     (ShardId(u16::from_be_bytes([key[3], key[4]])), SessionId(read_u64(key, 5)))
 }
 

@@ -26,7 +26,7 @@ pub(crate) struct LargeMessages {
     rows: BTreeMap<u64, MessageRow>,
     /// The last assigned message ID. IDs begin at 1, because 0 in a page means "inline".
     last_id: u64,
-    /// The bytes that copies would take: each reference to a message counts, except the first.
+    /// The bytes saved by storing shared messages once: a message's size counts for each reference except the first.
     saved_bytes: u64,
     loaded: LoadedMessages,
     /// The IDs of written messages, by memory address. The weak reference prevents reuse of the address. Iteration
@@ -38,7 +38,7 @@ pub(crate) struct LargeMessages {
 struct MessageRow {
     location: MessageLocation,
     weight: Weight,
-    references: u64,
+    reference_count: u64,
 }
 
 /// Where the contents of a message are stored.
@@ -51,13 +51,17 @@ pub(crate) struct MessageLocation {
 
 impl MessageLocation {
     pub(crate) fn key(self, shard: ShardId, id: u64) -> Vec<u8> {
-        if self.has_summary { keys::body(shard, keys::MESSAGE_BODY_OWNER, id) } else { keys::message(shard, id) }
+        if self.has_summary {
+            keys::body_key(shard, keys::MESSAGE_BODY_OWNER, id)
+        } else {
+            keys::message_key(shard, id)
+        }
     }
 }
 
 impl LargeMessages {
     /// Restores the last assigned ID during a load.
-    pub(crate) fn restore(&mut self, last_id: u64) {
+    pub(crate) fn restore_last_id(&mut self, last_id: u64) {
         self.last_id = last_id;
     }
 
@@ -71,7 +75,7 @@ impl LargeMessages {
     }
 
     /// The ID of a message that a page references but that has no row. Checked at the end of a load.
-    pub(crate) fn first_missing(&self) -> Option<u64> {
+    pub(crate) fn first_missing_id(&self) -> Option<u64> {
         self.rows.iter().find(|(_, row)| row.location.parts == 0).map(|(&id, _)| id)
     }
 
@@ -83,16 +87,17 @@ impl LargeMessages {
     /// Registers a message under [the next ID](Self::next_id), with one reference from a new page.
     pub(crate) fn add(&mut self, message: &Arc<Message>, location: MessageLocation) {
         self.last_id += 1;
-        self.rows.insert(self.last_id, MessageRow { location, weight: Weight::of_entry(message, &[]), references: 1 });
+        self.rows
+            .insert(self.last_id, MessageRow { location, weight: Weight::of_entry(message, &[]), reference_count: 1 });
         self.loaded.register(self.last_id, 0, message);
         self.by_address.insert(Arc::as_ptr(message) as usize, (Arc::downgrade(message), self.last_id));
     }
 
-    /// Adds a reference from a new page and returns the message's ID, if the message already has a row.
+    /// If the message already has a row, counts one more reference to that row and returns the message's ID.
     pub(crate) fn add_reference(&mut self, message: &Arc<Message>) -> Option<u64> {
         let &(_, id) = self.by_address.get(&(Arc::as_ptr(message) as usize))?;
         let row = self.rows.get_mut(&id)?;
-        row.references += 1;
+        row.reference_count += 1;
         self.saved_bytes += row.weight.bytes();
         Some(id)
     }
@@ -106,11 +111,11 @@ impl LargeMessages {
     /// Counts a page entry's reference to the message during a load.
     pub(crate) fn restore_reference(&mut self, id: u64, weight: Weight) {
         let row = self.rows.entry(id).or_default();
-        match row.references {
+        match row.reference_count {
             0 => row.weight = weight,
             _ => self.saved_bytes += row.weight.bytes(),
         }
-        row.references += 1;
+        row.reference_count += 1;
     }
 
     /// The bytes that are saved by storing shared messages once.
@@ -122,8 +127,8 @@ impl LargeMessages {
     /// the caller must delete.
     pub(crate) fn release(&mut self, id: u64) -> Option<MessageLocation> {
         let row = self.rows.get_mut(&id)?;
-        row.references = row.references.saturating_sub(1);
-        if row.references == 0 {
+        row.reference_count = row.reference_count.saturating_sub(1);
+        if row.reference_count == 0 {
             return self.rows.remove(&id).map(|row| row.location);
         }
         self.saved_bytes -= row.weight.bytes();
@@ -131,9 +136,9 @@ impl LargeMessages {
     }
 
     /// Prefetches the rows of the messages `ids`.
-    pub(crate) fn prepare(&self, shard: ShardId, ids: &[u64], reader: &RowReader<'_>) -> Result<(), TablesError> {
+    pub(crate) fn prefetch(&self, shard: ShardId, ids: &[u64], reader: &RowReader<'_>) -> Result<(), TablesError> {
         let absent = ids.iter().filter(|&&id| self.loaded.get(id, 0).is_none());
-        reader.prepare(
+        reader.prefetch(
             absent.filter_map(|&id| self.rows.get(&id).map(|row| (row.location.key(shard, id), row.location.parts, 0))),
         )
     }
@@ -153,7 +158,8 @@ impl LargeMessages {
             return Ok(message);
         }
         let base = row.location.key(shard, id);
-        let message = loaded::intern(Arc::new(codec::decode(&base, &reader.row(&base, row.location.parts)?)?), None);
+        let message =
+            loaded::intern(Arc::new(codec::decode(&base, &reader.read_row(&base, row.location.parts)?)?), None);
         self.loaded.register(id, 0, &message);
         Ok(message)
     }

@@ -1,12 +1,12 @@
 //! Durable counts of the messages that queues did not deliver.
 //!
-//! Only the exceptions are counted. The other figures follow from a queue's sequence numbers, so a delivery costs
+//! Only undelivered messages are counted. The other figures follow from a queue's sequence numbers, so a delivery costs
 //! nothing.
 
 use crate::apply::mark_dirty;
 use crate::op::QueueLimits;
 use crate::queue::FIRST_SEQUENCE;
-use crate::queue_ops::release;
+use crate::queue_ops::release_entry;
 use crate::session::Session;
 use crate::shard::Shard;
 use crate::stored_entry::ArrivalTime;
@@ -48,9 +48,9 @@ reasons! {
     QueueAge = "queue_age",
     /// An operator deleted the session.
     SessionDeleted = "session_deleted",
-    /// The broker's own expiry ended the session or the shared subscription.
+    /// The session or shared subscription expired under an interval that the broker chose, not the client.
     SessionExpired = "session_expired",
-    /// The client returned as another user or with another mount point.
+    /// The client reconnected as another user or with another mount point, which replaced its session.
     SessionReplaced = "session_replaced",
     /// An operator removed the bridge.
     BridgeRemoved = "bridge_removed",
@@ -69,7 +69,7 @@ reasons! {
     /// A member of a shared subscription disconnected without confirming a QoS 2 message, which no other member may
     /// get.
     Unconfirmed = "unconfirmed",
-    /// By its arrival time, the message was also queued under the new name of its bridge.
+    /// The message's arrival time shows that it was also queued under the new name of its renamed bridge.
     Duplicate = "duplicate",
     /// An operator removed the user.
     UserRemoved = "user_removed",
@@ -105,10 +105,10 @@ impl Reason {
         !matches!(self, Self::SessionExpired | Self::QueueAge | Self::Duplicate)
     }
 
-    /// Parses the reason of a dead letter.
+    /// Parses the name of a reason for which messages are kept as dead letters.
     ///
     /// # Errors
-    /// Lists the valid names.
+    /// If `name` is not such a reason. The error text lists the valid names.
     pub fn of_dead_letter(name: &str) -> Result<Self, String> {
         let valid = || Self::ALL.iter().copied().filter(|reason| reason.keeps_message());
         valid().find(|reason| reason.name() == name).ok_or_else(|| {
@@ -120,43 +120,46 @@ impl Reason {
 /// Numbers of messages by reason.
 pub type ReasonCounts = BTreeMap<Reason, u64>;
 
-/// The state that [`Op::EnableLedger`](crate::op::Op::EnableLedger) adds to a shard. This is a stored format.
+/// A shard's counts of undelivered messages and its last arrival time, kept from
+/// [`Op::EnableLedger`](crate::op::Op::EnableLedger) on. This is a stored format.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ShardLedger {
     pub(crate) last_arrival: Option<ArrivalTime>,
-    /// Includes the queues that have ended.
+    /// The undelivered messages of all queues, including the queues that have ended.
     pub(crate) undelivered: ReasonCounts,
 }
 
-/// The state that the ledger adds to a queue. This is a stored format.
+/// A queue's counts of undelivered messages, and the flags that affect them. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct QueueLedger {
-    /// Sequences that were skipped, or whose messages had left before counting began.
+    /// The number of sequences that were skipped, or whose messages left the queue before counting began.
     pub(crate) uncounted: u64,
     pub(crate) exceptions: Option<Box<Exceptions>>,
-    /// The client chose its session expiry interval, so the expiry discards the queue.
+    /// Whether the client chose its session expiry interval. If so, expiry discards the queue instead of keeping it as
+    /// dead letters.
     pub(crate) has_own_expiry: bool,
-    /// The limits were lowered below the backlog, which must not be trimmed.
+    /// Whether the queue's limits were lowered below its backlog. Such a backlog must not be trimmed.
     pub(crate) is_over_limit: bool,
 }
 
-/// The part of a queue's ledger that most queues do not need. This is a stored format.
+/// A queue's undelivered counts and bridge options, boxed because most queues have neither. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Exceptions {
     undelivered: ReasonCounts,
-    /// The undelivered messages that never got a sequence.
+    /// The number of undelivered messages that were dropped before they entered the queue.
     pub(crate) never_queued: u64,
     bridge: Option<BridgeOptions>,
 }
 
-/// How messages are queued for a bridge. It is stored for the nodes whose configuration lacks that bridge.
+/// How messages are queued for a bridge. Stored in the shard, so that nodes without that bridge in their configuration
+/// know it too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeOptions {
-    /// `queue_age` in milliseconds, or 0.
+    /// The bridge's `queue_age` setting in milliseconds, or 0 for no limit.
     pub max_age: u64,
     /// Whether QoS 0 messages are queued.
     pub queue_qos0: bool,
-    /// Whether the remote is a sink.
+    /// Whether the bridge writes to a sink, such as a database, instead of a remote broker.
     pub is_sink: bool,
 }
 
@@ -200,7 +203,8 @@ impl Session {
     pub fn account(&self) -> Account {
         let Exceptions { undelivered, never_queued, .. } =
             self.ledger.exceptions.as_deref().cloned().unwrap_or_default();
-        let accepted = (self.queue.next() - FIRST_SEQUENCE).saturating_sub(self.ledger.uncounted) + never_queued;
+        let accepted =
+            (self.queue.next_sequence() - FIRST_SEQUENCE).saturating_sub(self.ledger.uncounted) + never_queued;
         let queued = self.queue.len();
         let delivered = accepted.saturating_sub(queued + undelivered.values().sum::<u64>());
         Account { accepted, delivered, queued, undelivered }
@@ -223,20 +227,20 @@ impl Session {
     }
 
     pub(crate) fn skip_sequences(&mut self, count: u64, has_ledger: bool) {
-        self.queue.skip(count);
+        self.queue.skip_sequences(count);
         self.ledger.uncounted += if has_ledger { count } else { 0 };
     }
 }
 
 impl Shard {
-    /// Whether the shard records arrival times, dead letters and counts.
+    /// Whether the shard records arrival times, keeps dead letters and counts undelivered messages.
     #[doc(hidden)]
     #[must_use]
     pub fn has_ledger(&self) -> bool {
         self.ledger.is_some()
     }
 
-    /// The messages that any queue of the shard did not deliver.
+    /// The number of undelivered messages by reason, summed over all queues of the shard.
     #[doc(hidden)]
     #[must_use]
     pub fn undelivered(&self) -> ReasonCounts {
@@ -248,7 +252,8 @@ impl Shard {
             return;
         }
         self.ledger = Some(ShardLedger::default());
-        let finished = |session: &Session| (session.id, session.queue.next() - FIRST_SEQUENCE - session.queue.len());
+        let finished =
+            |session: &Session| (session.id, session.queue.next_sequence() - FIRST_SEQUENCE - session.queue.len());
         let mut used: Vec<_> = self.sessions.values().map(finished).filter(|(_, count)| *count > 0).collect();
         used.sort_unstable();
         for (id, count) in used {
@@ -259,10 +264,10 @@ impl Shard {
         }
     }
 
-    /// Removes an entry and counts it. Returns false if it has already left the queue.
+    /// Removes a queue entry and counts it as undelivered. Returns false if the entry has already left the queue.
     pub(crate) fn remove_undelivered(&mut self, queue: SessionId, sequence: u64, reason: Reason) -> bool {
         let Some(session) = self.sessions.get_mut(&queue) else { return false };
-        let was_queued = release(session, sequence, &mut self.totals, false);
+        let was_queued = release_entry(session, sequence, &mut self.totals, false);
         count_undelivered(&mut self.ledger, session, reason, was_queued.into());
         session.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);

@@ -1,4 +1,5 @@
-//! Loads a shard by reading each of its rows once. Only a check or a restore also reads the [bodies](crate::summary).
+//! Loads a shard by reading each of its rows once. The contents of large pages and messages are skipped in favour of
+//! their [summaries](crate::summary), except when checking or restoring data.
 
 use crate::assignments::{Assignments, Holder};
 use crate::codec::{self, GroupV1};
@@ -89,13 +90,13 @@ impl Shard {
 
     /// Swaps the state with `loaded`, which was read from the tables. Unlike loading or dropping a shard, this is fast.
     pub fn swap(&mut self, loaded: &mut Self) {
-        loaded.replicated = self.replicated;
+        loaded.is_replicated = self.is_replicated;
         loaded.reservations = self.reservations.cleared();
         loaded.generation = self.generation + 1;
-        // The shard is empty while a snapshot is being installed. Keep the current users until then, because without
-        // any the broker would reject or accept every client.
-        if loaded.applied > 0 {
-            self.users.exchange(&mut loaded.users);
+        // The shard is empty while a snapshot is being installed. Keep the current users until the installation is
+        // complete, because without any users the broker would reject or accept every client.
+        if loaded.applied_index > 0 {
+            self.users.swap_contents(&mut loaded.users);
         } else {
             loaded.records.serve_queries_from(&mut self.records);
         }
@@ -109,14 +110,15 @@ struct Loader {
     shard: Shard,
     /// Entries that were removed out of order, by session.
     removed_entries: Vec<(SessionId, Vec<u64>)>,
-    /// The holders of messages, by the queue of the shared subscription.
-    held: BTreeMap<SessionId, BTreeMap<u64, Holder>>,
+    /// The member that holds each message of a shared subscription, by queue and sequence.
+    holders_by_queue: BTreeMap<SessionId, BTreeMap<u64, Holder>>,
     /// The expiry times of the messages that have their own rows, by message ID.
-    expiry_in_row: BTreeMap<u64, Wall>,
-    /// When bodies are checked: the unread bodies that summaries refer to, each with its number of parts.
+    expiry_by_message_id: BTreeMap<u64, Wall>,
+    /// The [`Kind::Body`] rows that a summary refers to but that have not been read yet, each with its number of parts.
+    /// `None` if this load skips those rows.
     missing_bodies: Option<BTreeMap<(SessionId, u64), u16>>,
     /// The number of parts of the row being loaded.
-    parts: u16,
+    current_row_parts: u16,
 }
 
 impl Loader {
@@ -124,15 +126,15 @@ impl Loader {
         Self {
             shard: Shard::new(id),
             removed_entries: Vec::new(),
-            held: BTreeMap::new(),
-            expiry_in_row: BTreeMap::new(),
+            holders_by_queue: BTreeMap::new(),
+            expiry_by_message_id: BTreeMap::new(),
             missing_bodies: with_bodies.then(BTreeMap::new),
-            parts: 0,
+            current_row_parts: 0,
         }
     }
 
     fn read_row(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
-        self.parts = parts;
+        self.current_row_parts = parts;
         let kind = base.get(2).and_then(|&kind| Kind::from_u8(kind));
         let Some(kind) = kind.filter(|kind| kind.base_length() == base.len()) else {
             return Err(TablesError::corrupt(base, "unknown key"));
@@ -146,8 +148,8 @@ impl Loader {
             Kind::Message => self.read_message(base, value)?,
             Kind::Group => {
                 let GroupV1 { held }: GroupV1 = codec::decode(base, value)?;
-                self.session(base)?.rows.group_parts = parts;
-                self.held.insert(SessionId(keys::read_u64(base, 3)), held);
+                self.session_for_key(base)?.rows.group_parts = parts;
+                self.holders_by_queue.insert(SessionId(keys::read_u64(base, 3)), held);
             }
             Kind::Proposer => self.shard.batch_dedup.restore(keys::read_u64(base, 3), base, value)?,
             Kind::Pinned => self.shard.pins.restore(base, value, parts)?,
@@ -155,7 +157,9 @@ impl Loader {
             Kind::User => self.shard.users.restore(base, value, parts)?,
             Kind::Record => self.shard.records.restore(base, value, parts)?,
             Kind::Delayed => self.shard.delayed.restore(base, value, parts)?,
-            Kind::Publications => self.shard.publication_dedup.restore(keys::publisher(base), parts, base, value)?,
+            Kind::Publications => {
+                self.shard.publication_dedup.restore(keys::publisher_from_key(base), parts, base, value)?
+            }
             Kind::Retained => {
                 let row = keys::read_u64(base, 3);
                 for (topic, expires) in self.shard.retained.restore(row, parts, base, value)? {
@@ -171,11 +175,11 @@ impl Loader {
     fn read_meta(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let (meta, last_delayed, ledger) = codec::decode_meta(key, value)?;
         self.shard.ledger = ledger;
-        self.shard.delayed.last_number = last_delayed;
-        self.shard.applied = meta.applied;
-        self.shard.frozen_applied = meta.applied;
-        self.shard.next_session = meta.next_session;
-        self.shard.sessions.freezer.large_messages.restore(meta.next_message);
+        self.shard.delayed.last_serial_number = last_delayed;
+        self.shard.applied_index = meta.applied;
+        self.shard.last_frozen_index = meta.applied;
+        self.shard.next_session_id = meta.next_session;
+        self.shard.sessions.freezer.large_messages.restore_last_id(meta.next_message);
         Ok(())
     }
 
@@ -206,11 +210,11 @@ impl Loader {
             epoch: session_row.epoch,
             attached: session_row.attached,
             incarnation,
-            expiry: session_row.expiry,
-            expires: session_row.expires,
+            expiry_seconds: session_row.expiry,
+            expires_at: session_row.expires,
             first_unsent: session_row.first_unsent,
             will: session_row.will.map(Box::new),
-            will_due: session_row.will_due,
+            will_due_at: session_row.will_due,
             limits: session_row.limits,
             subscriptions: SmallMap::new(),
             queue: Queue::new(),
@@ -221,27 +225,27 @@ impl Loader {
             crowded_tenths: 0,
             is_login_known: false,
             login: None,
-            dead_letters: dead_letters.map(Box::new),
-            rows: RowState { session_row_parts: self.parts, ..RowState::default() },
+            dead_letter_info: dead_letters.map(Box::new),
+            rows: RowState { session_row_parts: self.current_row_parts, ..RowState::default() },
         };
         session.set_login(login);
         self.shard.sessions.insert(id, Box::new(session));
         Ok(())
     }
 
-    fn session(&mut self, key: &[u8]) -> Result<&mut Session, TablesError> {
+    fn session_for_key(&mut self, key: &[u8]) -> Result<&mut Session, TablesError> {
         let session = self.shard.sessions.get_mut(&SessionId(keys::read_u64(key, 3)));
         session.ok_or_else(|| TablesError::corrupt(key, "its session does not exist"))
     }
 
     fn read_queue(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
-        let parts = self.parts;
+        let parts = self.current_row_parts;
         let (queue, flight, mut identifiers, ledger) = codec::decode_queue(key, value)?;
         if queue.head > queue.next {
             return Err(TablesError::corrupt(key, "the queue's head is past its end"));
         }
         identifiers.digests.resize(queue.inbound.len(), 0);
-        let session = self.session(key)?;
+        let session = self.session_for_key(key)?;
         session.queue = Queue::restore(queue.head, queue.next, queue.received.into());
         session.queue.restore_in_flight(&flight.stragglers, flight.window, flight.end);
         let inbound = Inbound { packet_ids: queue.inbound, digests: identifiers.digests };
@@ -257,23 +261,23 @@ impl Loader {
 
     fn read_subscription(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let (row, stream_position) = codec::decode_subscription(key, value)?;
-        let (parts, number) = (self.parts, keys::read_u32(key, 11));
-        let session = self.session(key)?;
+        let (parts, number) = (self.current_row_parts, keys::read_u32(key, 11));
+        let session = self.session_for_key(key)?;
         let replay = row.replaying.then(|| row.after.map_or(RetainedCursor::Start, RetainedCursor::After));
         let subscribed = SubscriptionState {
             options: row.options,
             replay,
             replay_requested_at: row.replay_requested_at,
             stream_position: stream_position.map(Box::new),
-            row: number,
-            parts,
+            row_number: number,
+            part_count: parts,
             dirty: false,
         };
-        if session.subscriptions.get_or_insert_with(row.filter, || subscribed).row != number {
+        if session.subscriptions.get_or_insert_with(row.filter, || subscribed).row_number != number {
             return Err(TablesError::corrupt(key, "its filter has another row"));
         }
-        session.rows.last_subscription = session.rows.last_subscription.max(number);
-        self.shard.totals.subscriptions += 1;
+        session.rows.last_subscription_row = session.rows.last_subscription_row.max(number);
+        self.shard.totals.subscription_count += 1;
         Ok(())
     }
 
@@ -283,24 +287,24 @@ impl Loader {
         let summary = summary::decode(summary::PAGE_VERSION, key, value)?;
         let has_summary = summary.is_some();
         let (parts, entries) =
-            summary.map_or_else(|| summarize(key, value).map(|entries| (self.parts, entries)), Ok)?;
+            summary.map_or_else(|| summarize_page(key, value).map(|entries| (self.current_row_parts, entries)), Ok)?;
         let session =
             self.shard.sessions.get_mut(&id).ok_or_else(|| TablesError::corrupt(key, "its session does not exist"))?;
-        if session.queue.pages.back().is_some_and(|before| before.end() > first) {
+        if session.queue.pages.back().is_some_and(|before| before.end_sequence() > first) {
             return Err(TablesError::corrupt(key, "it overlaps the page before it"));
         }
-        let mut page = PageRef { first, span: 0, parts, has_large_messages: false, has_summary };
+        let mut page = PageRef { first_sequence: first, span: 0, parts, has_large_messages: false, has_summary };
         for entry in &entries {
             let sequence = first.saturating_add(entry.offset.into());
-            if sequence < page.end() || sequence >= session.queue.next() {
+            if sequence < page.end_sequence() || sequence >= session.queue.next_sequence() {
                 return Err(TablesError::corrupt(key, "its entries are out of order"));
             }
             page.has_large_messages |= entry.large_message != 0;
             if entry.is_qos0 {
-                session.queue.qos0_end = sequence + 1;
+                session.queue.qos0_end_sequence = sequence + 1;
             }
-            session.queue.has_shared |= entry.is_shared;
-            let expires = entry.expires.or_else(|| self.expiry_in_row.get(&entry.large_message).copied());
+            session.queue.has_shared_messages |= entry.is_shared;
+            let expires = entry.expires.or_else(|| self.expiry_by_message_id.get(&entry.large_message).copied());
             session.queue.restore_entry(sequence, Weight::from_bits(entry.weight), expires);
             page.span = entry.offset + 1;
         }
@@ -323,12 +327,12 @@ impl Loader {
         let (location, expires) = match summary::decode(summary::MESSAGE_VERSION, key, value)? {
             Some((parts, expires)) => (MessageLocation { parts, has_summary: true }, expires),
             None => (
-                MessageLocation { parts: self.parts, has_summary: false },
+                MessageLocation { parts: self.current_row_parts, has_summary: false },
                 codec::read_expiry(key, codec::strip_version(key, value)?)?,
             ),
         };
         self.shard.sessions.freezer.large_messages.restore_row(id, location);
-        self.expiry_in_row.extend(expires.map(|at| (id, at)));
+        self.expiry_by_message_id.extend(expires.map(|at| (id, at)));
         if let Some(missing) = self.missing_bodies.as_mut().filter(|_| location.has_summary) {
             missing.insert((keys::MESSAGE_BODY_OWNER, id), location.parts);
         }
@@ -338,13 +342,13 @@ impl Loader {
     fn check_body(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let owner = SessionId(keys::read_u64(key, 3));
         if self.missing_bodies.as_mut().and_then(|missing| missing.remove(&(owner, keys::read_u64(key, 11))))
-            != Some(self.parts)
+            != Some(self.current_row_parts)
         {
             return Err(TablesError::corrupt(key, "it does not match its summary"));
         }
         match owner {
             keys::MESSAGE_BODY_OWNER => codec::read_expiry(key, codec::strip_version(key, value)?).map(drop),
-            _ => summarize(key, value).map(drop),
+            _ => summarize_page(key, value).map(drop),
         }
     }
 
@@ -353,7 +357,7 @@ impl Loader {
         for (id, gone) in &self.removed_entries {
             let Some(session) = self.shard.sessions.get_mut(id) else { continue };
             session.queue.restore_removed(gone);
-            if session.dead_letters.is_some() {
+            if session.dead_letter_info.is_some() {
                 if let Some(queue) = self.shard.sessions.remove(id) {
                     self.shard.insert_dead_letter_queue(queue);
                 }
@@ -366,11 +370,11 @@ impl Loader {
                 }
                 continue;
             }
-            self.shard.totals.messages += session.queue.len();
+            self.shard.totals.message_count += session.queue.len();
             self.shard.totals.bytes += session.queue.bytes();
-            self.shard.crowded.update(session);
+            self.shard.crowded_queues.update(session);
             if session.assignments.is_some() {
-                let held = self.held.remove(id).unwrap_or_default();
+                let held = self.holders_by_queue.remove(id).unwrap_or_default();
                 if held.values().any(|holder| holder.left) {
                     self.shard.groups_with_departed_members.insert(*id);
                 }
@@ -380,16 +384,21 @@ impl Loader {
                 self.shard.schedule_message_expiry(*id, at);
             }
         }
-        let message =
-            self.shard.sessions.freezer.large_messages.first_missing().map(|id| keys::message(self.shard.id, id));
+        let message = self
+            .shard
+            .sessions
+            .freezer
+            .large_messages
+            .first_missing_id()
+            .map(|id| keys::message_key(self.shard.id, id));
         let body = self.missing_bodies.and_then(|mut missing| missing.pop_first());
-        let missing = message.or(body.map(|((owner, number), _)| keys::body(self.shard.id, owner, number)));
+        let missing = message.or(body.map(|((owner, number), _)| keys::body_key(self.shard.id, owner, number)));
         (self.shard, missing.map(|key| TablesError::corrupt(&key, "it is missing")))
     }
 }
 
-/// Reads the summaries of a page's entries from the entries themselves.
-fn summarize(key: &[u8], value: &[u8]) -> Result<Vec<EntrySummary>, TablesError> {
+/// Builds the summary of each entry by parsing a page's full contents.
+fn summarize_page(key: &[u8], value: &[u8]) -> Result<Vec<EntrySummary>, TablesError> {
     let first = keys::read_u64(key, 11);
-    page::records(key, first, value)?.map(|record| record?.summary(key, first)).collect()
+    page::parse_records(key, first, value)?.map(|record| record?.summary(key, first)).collect()
 }

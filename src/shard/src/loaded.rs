@@ -10,7 +10,8 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 /// The number of bytes hashed from each end of a payload, and from evenly spaced positions within it.
 const SAMPLE_BYTES: usize = 64;
 
-/// The large messages of all shards, by content hash. This only affects whether equal messages share an allocation.
+/// The large in-memory messages of all shards, by content hash. The map only lets equal messages share an allocation,
+/// and never affects a shard's state.
 static BY_CONTENT: LazyLock<Mutex<LoadedMessages>> = LazyLock::new(Mutex::default);
 
 /// Returns an equal message with the same `published` time if one is still in memory. Otherwise registers and returns
@@ -41,7 +42,7 @@ pub(crate) struct LoadedMessages(RefCell<WeakMessages>);
 struct WeakMessages {
     messages: HashMap<(u64, u64), Weak<Message>>,
     /// The map size above which dead weak references are removed.
-    sweep_at: usize,
+    sweep_threshold: usize,
 }
 
 impl LoadedMessages {
@@ -52,11 +53,11 @@ impl LoadedMessages {
 
     /// Registers a message that was just read, or that the shard is about to drop.
     pub(crate) fn register(&self, row: u64, index: u64, message: &Arc<Message>) {
-        let WeakMessages { messages, sweep_at } = &mut *self.0.borrow_mut();
+        let WeakMessages { messages, sweep_threshold } = &mut *self.0.borrow_mut();
         messages.insert((row, index), Arc::downgrade(message));
-        if messages.len() > *sweep_at {
+        if messages.len() > *sweep_threshold {
             messages.retain(|_, message| message.strong_count() > 0);
-            *sweep_at = 2 * messages.len() + 16;
+            *sweep_threshold = 2 * messages.len() + 16;
         }
     }
 }

@@ -6,10 +6,11 @@ use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The facts with which a will or a delayed message is authorized again when it is due. This is a stored format.
+/// The login details with which a will or a delayed message is authorized again when it is due. This is a stored
+/// format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Publisher {
-    /// The user name, even if it was only claimed.
+    /// The user name that the client sent, even if it was not authenticated.
     pub user: Option<Arc<str>>,
     /// The authentication method. Empty if it is unknown.
     pub method: Box<str>,
@@ -17,14 +18,15 @@ pub struct Publisher {
     pub groups: Box<[Arc<str>]>,
     /// The client's address.
     pub address: Option<IpAddr>,
-    /// The listener had `access_rules = false`.
+    /// Whether the client's listener had `access_rules = false`.
     pub is_exempt: bool,
-    /// The credentials allowed this message.
+    /// Whether the client's credentials themselves allowed publishing this message.
     pub is_granted: bool,
 }
 
 impl Publisher {
-    /// The publisher of a message that an operator has imported or replayed. The rules file cannot deny it again.
+    /// The publisher of a message that an operator has imported or replayed. The access rules are not checked again for
+    /// such a message.
     #[must_use]
     pub fn vouched_for(user: Option<Arc<str>>) -> Self {
         Self { user, is_granted: true, ..Self::default() }
@@ -36,7 +38,7 @@ impl Publisher {
 pub struct Login {
     /// The mount point under which the subscriptions were made.
     pub mount_point: Option<Arc<str>>,
-    /// The user's entry, if the password file authenticated the client.
+    /// The fingerprint of the user's entry in the password file, if that file authenticated the client.
     pub password_entry: Option<PasswordEntry>,
     /// The publisher of the will.
     pub will: Option<Box<Publisher>>,
@@ -45,16 +47,17 @@ pub struct Login {
 /// The fingerprint of a user's lines in the password file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PasswordEntry {
-    /// The entry at the time of the login. It may have changed since.
+    /// The fingerprint at the time of the login. The password file may have changed since.
     Used(u64),
-    /// The entry was removed. If the name is added again with different lines, it counts as a different user.
+    /// The user was removed from the password file. If the name is added again with different lines, it counts as a
+    /// different user.
     Removed(u64),
 }
 
 static DEFAULT_LOGIN: Login = Login { mount_point: None, password_entry: None, will: None };
 
 impl Session {
-    /// The last login. `None` if it happened before cluster protocol 5.
+    /// The last login to this session. `None` if it happened before the cluster used protocol 5, which stores logins.
     #[doc(hidden)]
     #[must_use]
     pub fn login(&self) -> Option<&Login> {

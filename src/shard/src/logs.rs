@@ -6,7 +6,7 @@
 use crate::apply::mark_dirty;
 use crate::effect::Entry;
 use crate::op::QueueLimits;
-use crate::queue::Released;
+use crate::queue::ReleasedEntry;
 use crate::session::Session;
 use crate::shard::Shard;
 use crate::stored_entry::StoredEntry;
@@ -29,7 +29,7 @@ impl Shard {
     }
 
     pub(crate) fn append_to_log(&mut self, name: &str, messages: Vec<Arc<Message>>, max_messages: u64, now: Wall) {
-        let id = self.log(name).map(Session::id).unwrap_or_else(|| self.new_session_id());
+        let id = self.log(name).map(Session::id).unwrap_or_else(|| self.allocate_session_id());
         let create = || Box::new(Session::new(id, format!("{LOG_PREFIX}{name}").into(), QueueLimits::UNLIMITED));
         let end = self.sessions.logs.entry(id).or_insert_with(create).next_sequence() + messages.len() as u64;
         for message in messages {
@@ -54,7 +54,7 @@ impl Shard {
         let (weight, expires) = (Weight::of_stored(&stored), stored.message.expires);
         self.totals.unfrozen_bytes += weight.bytes();
         self.added_bytes.add(&stored.message, weight);
-        stored.entry.sequence = log.queue.next();
+        stored.entry.sequence = log.queue.next_sequence();
         log.queue.push(stored, weight);
         if expires.is_some() {
             log.queue.clear_delivery_state();
@@ -67,7 +67,7 @@ impl Shard {
     pub(crate) fn trim_log(&mut self, id: SessionId, before: u64) {
         let Some(log) = self.sessions.log_mut(id) else { return };
         for sequence in log.first_unfinished()..before.min(log.next_sequence()) {
-            if let Some(Released { bytes, unfrozen: true }) = log.queue.release(sequence) {
+            if let Some(ReleasedEntry { bytes, was_in_memory: true }) = log.queue.release(sequence) {
                 self.totals.unfrozen_bytes -= bytes;
             }
         }

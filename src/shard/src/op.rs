@@ -27,7 +27,7 @@ use std::sync::Arc;
 /// Session expiry interval that means "never" (v5 section 3.1.2.11.2).
 pub const NEVER: u32 = u32::MAX;
 
-/// The incarnation of a standalone node. In a cluster, an incarnation is the random number of one process.
+/// The process ID ("incarnation") of a standalone node. In a cluster, each process has a random one.
 pub const STANDALONE: u64 = 0;
 
 /// A flag bit in `first_unsent` of [`Op::Detach`]: every earlier entry was definitely sent. Without the flag, some may
@@ -50,7 +50,7 @@ pub enum Op {
         /// The session expiry interval in seconds, or [`NEVER`]. With 0, the session ends with the connection and is
         /// stored only for its will.
         expiry: u32,
-        /// The connection's number. Later operations with another epoch are ignored.
+        /// The number that identifies the connection. Later operations that carry another number are ignored.
         epoch: u64,
         /// The connection's will.
         will: Option<Will>,
@@ -63,11 +63,12 @@ pub enum Op {
     Detach {
         /// The session.
         session: SessionId,
-        /// The connection's epoch.
+        /// The number that identifies the connection.
         epoch: u64,
         /// The expiry interval, if DISCONNECT changed it.
         expiry: Option<u32>,
-        /// Whether to discard the will: after a normal DISCONNECT, or if the same submission publishes it.
+        /// Whether to discard the will. Set after a normal DISCONNECT, or if other operations in the same batch publish
+        /// the will.
         discard_will: bool,
         /// The first sequence that was never sent, or 0 if nothing was sent. Earlier entries carry DUP when they are
         /// resent [MQTT-3.3.1-1]. See [`FIRST_UNSENT_IS_EXACT`].
@@ -80,11 +81,12 @@ pub enum Op {
         /// The session.
         session: SessionId,
     },
-    /// The session's will has been published (by ops of the same submission).
+    /// Records that the session's will has been published. The operations that publish it are submitted together with
+    /// this one.
     WillDone {
         /// The session.
         session: SessionId,
-        /// The epoch of the connection that left the will.
+        /// The number of the connection that registered the will.
         epoch: u64,
     },
     /// Adds or replaces subscriptions.
@@ -93,7 +95,8 @@ pub enum Op {
         session: SessionId,
         /// The subscriptions.
         subscriptions: Vec<Subscription>,
-        /// The time, read after the routes were added: messages that are retained later also arrive live.
+        /// The time of the subscription, read after its routes were added. Messages that are retained after this time
+        /// reach the client through normal routing.
         now: Wall,
     },
     /// Removes subscriptions.
@@ -116,17 +119,17 @@ pub enum Op {
     RemoveEntries {
         /// The session.
         session: SessionId,
-        /// The entries.
+        /// The sequences of the entries.
         sequences: Vec<u64>,
     },
     /// Records PUBREC for entries. From then on the broker sends PUBREL and never resends PUBLISH [MQTT-4.3.3-6].
     PubrecReceived {
         /// The session.
         session: SessionId,
-        /// The entries.
+        /// The sequences of the entries.
         sequences: Vec<u64>,
     },
-    /// A QoS 2 PUBLISH of this session was accepted; its packet identifier is remembered.
+    /// Records the packet identifier of a QoS 2 PUBLISH that was accepted from the session's client.
     InboundReceived {
         /// The session.
         session: SessionId,
@@ -147,7 +150,7 @@ pub enum Op {
         /// The time of the operation.
         now: Wall,
     },
-    /// Removes an expired retained message, if it is still the one stored at `index`.
+    /// Removes an expired retained message, unless it has been replaced since the log entry `index`.
     RemoveRetained {
         /// The topic.
         topic: Arc<str>,
@@ -156,7 +159,7 @@ pub enum Op {
     },
     /// Puts a page of retained messages into the queue of a session that subscribed.
     ///
-    /// Ignored, entries included, if the subscription was removed or no replay is pending.
+    /// The whole operation is ignored if the subscription was removed or is not waiting for retained messages.
     QueueRetained {
         /// The session.
         session: SessionId,
@@ -164,7 +167,7 @@ pub enum Op {
         filter: Arc<str>,
         /// The messages of this page.
         entries: Vec<RetainedDelivery>,
-        /// The last topic that was examined; `None` when the replay is finished.
+        /// The last topic that was examined, after which the next page starts. `None` if this is the last page.
         after: Option<Arc<str>>,
     },
     /// Ends the session if it is still detached and has expired. Submitted in response to `Due::Expired`.
@@ -176,7 +179,7 @@ pub enum Op {
         /// The time of the operation.
         now: Wall,
     },
-    /// The cluster form of [`Op::Attach`], which also records the connection's incarnation.
+    /// The cluster form of [`Op::Attach`], which also records the process that has the connection.
     ///
     /// Ignored while the previous connection's will still has to be published: see
     /// [`Session::owes_will`](crate::Session::owes_will).
@@ -192,8 +195,8 @@ pub enum Op {
         /// The session expiry interval in seconds, or [`NEVER`]. With 0, the session ends with the connection and is
         /// stored only for its will.
         expiry: u32,
-        /// The connection's number. It is unique across all incarnations, because `Detach` and `WillDone` identify the
-        /// connection by it alone.
+        /// The number that identifies the connection. It is unique across all processes, because `Detach` and
+        /// `WillDone` carry only this number.
         epoch: u64,
         /// The connection's will; boxed, to keep operations small.
         will: Option<Box<Will>>,
@@ -245,7 +248,7 @@ pub enum Op {
     ForgetPublications {
         /// The session that published them.
         session: (ShardId, SessionId),
-        /// The publication numbers. Empty means all publications of the session.
+        /// The [`PublicationId::number`] of each publication. Empty means all publications of the session.
         numbers: Vec<u64>,
     },
     /// Like [`Op::Enqueue`] or [`Op::EnqueueOnce`], with shared subscriptions and reservations. Used only when all
@@ -266,7 +269,7 @@ pub enum Op {
         queue: SessionId,
         /// `$share/group/filter`, so that the member gets an answer even if the queue has ended.
         share: Arc<str>,
-        /// The member. Its packet identifier and QoS are replaced by those in `entries`.
+        /// The member that takes the messages. Its `packet_id` and `qos` are ignored in favour of those in `entries`.
         holder: Box<Holder>,
         /// The sequence, packet identifier and QoS of each message.
         entries: Vec<(u64, u16, QoS)>,
@@ -276,22 +279,23 @@ pub enum Op {
     Return {
         /// The shared subscription's queue.
         queue: SessionId,
-        /// The incarnation and connection number of the holder.
+        /// The process and connection number of the member that holds the messages.
         holder: (u64, u64),
-        /// The messages.
+        /// The sequences of the messages.
         sequences: Vec<u64>,
         /// Whether the messages may have been sent.
         maybe_sent: bool,
     },
-    /// A session has unsubscribed from a shared subscription. It keeps the messages that it holds until they are
-    /// complete [MQTT-3.10.4-3].
+    /// Records that a session has unsubscribed from a shared subscription. The session keeps its assigned messages
+    /// until they are complete [MQTT-3.10.4-3].
     Leave {
         /// The shared subscription's queue.
         queue: SessionId,
         /// The session.
         session: (ShardId, SessionId),
     },
-    /// Ends the queue of a shared subscription, unless messages have arrived since `next`, or a member holds one.
+    /// Deletes the queue of a shared subscription, unless its next sequence is no longer `next`, or a member holds one
+    /// of its messages.
     EndGroup {
         /// The queue.
         queue: SessionId,
@@ -303,7 +307,7 @@ pub enum Op {
     SetWindow {
         /// The client identifier.
         client_id: Arc<str>,
-        /// The connection's epoch.
+        /// The number that identifies the connection.
         epoch: u64,
         /// The maximum number of messages in flight.
         window: u16,
@@ -315,7 +319,7 @@ pub enum Op {
         /// The new limits.
         limits: QueueLimits,
     },
-    /// Removes the expired messages that were not sent from a queue.
+    /// Removes from a queue the expired messages that have not been sent.
     DropExpired {
         /// The session, or the shared subscription's queue.
         session: SessionId,
@@ -329,7 +333,7 @@ pub enum Op {
         session: SessionId,
         /// The packet identifier.
         packet_id: u16,
-        /// The digest; 0 if it is unknown.
+        /// The hash of the message, or 0 if it is unknown.
         digest: u64,
     },
     /// Assigns explicit packet identifiers to entries whose sequence-derived identifiers were still in use when they
@@ -374,7 +378,7 @@ pub enum Op {
     Delay {
         /// The message.
         delayed: Arc<DelayedMessage>,
-        /// The id of the publication and the digest of its message, if it may be repeated: see [`Op::EnqueueOnce`].
+        /// The deduplication ID and the message's digest, if the publication may be repeated: see [`Op::EnqueueOnce`].
         publication: Option<(PublicationId, u64)>,
     },
     /// Removes delayed messages that were published or cancelled. Requires cluster protocol 4.
@@ -390,23 +394,23 @@ pub enum Op {
     SetOwnExpiry {
         /// The client identifier.
         client_id: Arc<str>,
-        /// The connection's epoch.
+        /// The number that identifies the connection.
         epoch: u64,
     },
-    /// Removes undelivered entries and counts them.
+    /// Removes queue entries and counts them as undelivered.
     Discard {
         /// The session, or the shared subscription's queue.
         queue: SessionId,
-        /// The reason.
+        /// Why the messages were not delivered.
         reason: Reason,
-        /// The entries.
+        /// The sequences of the entries.
         sequences: Vec<u64>,
     },
     /// Moves entries to a dead-letter queue. Skips entries that have already left their queue.
     SetAside {
         /// The session, or the shared subscription's queue.
         queue: SessionId,
-        /// The reason.
+        /// Why the messages were not delivered.
         reason: Reason,
         /// The entries, each prepared by [`StoredEntry::leaving`].
         entries: Vec<StoredEntry>,
@@ -417,9 +421,10 @@ pub enum Op {
     Retire {
         /// The session.
         session: SessionId,
-        /// If set, the operation is ignored once another connection has attached.
+        /// The number of the session's last connection. If set, the operation is ignored once another connection has
+        /// attached.
         epoch: Option<u64>,
-        /// The reason.
+        /// Why the queued messages were not delivered.
         reason: Reason,
         /// The time of the operation.
         now: Wall,
@@ -435,9 +440,9 @@ pub enum Op {
     },
     /// Appends replayed dead letters to a queue, ignoring its limits. Ignored if the session has ended.
     Requeue {
-        /// Their dead-letter queue, if it is in this shard. The entries then move atomically.
+        /// The dead-letter queue that holds the entries, if it is in this shard. The entries then move atomically.
         source: Option<SessionId>,
-        /// The destination.
+        /// The queue to append to.
         target: QueueKey,
         /// The entries, with their sequences in the dead-letter queue.
         entries: Vec<StoredEntry>,
@@ -446,7 +451,7 @@ pub enum Op {
     RemoveDeadLetters {
         /// The dead-letter queue.
         queue: SessionId,
-        /// The entries.
+        /// The sequences of the entries.
         sequences: Vec<u64>,
         /// The reason under which the removals are counted. `None` if the messages were replayed to another shard.
         reason: Option<Reason>,
@@ -469,7 +474,7 @@ pub enum Op {
     SetLogin {
         /// The client identifier.
         client_id: Arc<str>,
-        /// The connection's epoch.
+        /// The number that identifies the connection.
         epoch: u64,
         /// The login.
         login: Login,
@@ -478,7 +483,7 @@ pub enum Op {
     DelayFor {
         /// The message.
         delayed: Arc<DelayedMessage>,
-        /// The login.
+        /// The publisher's login, for authorizing the message again when it is due.
         publisher: Box<Publisher>,
         /// As in [`Op::Delay`].
         publication: Option<(PublicationId, u64)>,
@@ -489,23 +494,25 @@ pub enum Op {
         id: DelayedId,
         /// Its publisher's user name.
         user: Option<Arc<str>>,
-        /// The reason.
+        /// Why the message was not published.
         reason: Reason,
         /// The message's contents, because applying an operation never reads the tables.
         delayed: Arc<DelayedMessage>,
         /// The time of the operation.
         now: Wall,
     },
-    /// Keeps a retained message in memory for [`Op::QueuePinned`].
+    /// Keeps a large retained message in the shard, so that [`Op::QueuePinned`] can refer to it by key instead of
+    /// carrying a copy.
     Pin {
-        /// A random key that identifies the pin.
+        /// A random key under which the message is kept.
         key: u64,
         /// The message.
         message: Arc<Message>,
         /// The time of the operation.
         now: Wall,
     },
-    /// [`Op::QueueRetained`] for one pinned message. The replay continues after its topic.
+    /// Like [`Op::QueueRetained`], for one message that [`Op::Pin`] stored. The subscription's retained replay
+    /// continues after that message's topic.
     QueuePinned {
         /// The session.
         session: SessionId,
@@ -520,16 +527,17 @@ pub enum Op {
         /// The time of the operation.
         now: Wall,
     },
-    /// Removes pins, except those that a replay in progress may use.
+    /// Removes messages that [`Op::Pin`] stored, except those that a subscription's retained replay may still need.
     Unpin {
-        /// The pins.
+        /// The keys of the pinned messages.
         keys: Vec<u64>,
         /// The time of the operation.
         now: Wall,
     },
-    /// Replaces pinned pieces of a payload with the whole message. Does nothing if a piece is missing.
+    /// Assembles a message whose payload was [pinned](Op::Pin) in pieces, and pins it in their place. Does nothing if a
+    /// piece is missing.
     JoinPins {
-        /// The key of the new pin.
+        /// The key under which the whole message is pinned.
         key: u64,
         /// The message without its payload.
         head: Arc<Message>,
@@ -542,12 +550,13 @@ pub enum Op {
     KeepUnmatched {
         /// The name of their dead-letter queue.
         destination: Arc<str>,
-        /// The messages, with the remote's topics.
+        /// The messages, with their topics as the remote broker sent them.
         messages: Vec<Arc<Message>>,
         /// The time of the operation.
         now: Wall,
     },
-    /// Removes the expired records. Then applies all changes if all their conditions hold.
+    /// Updates the administrative key-value table: removes expired records, then applies all changes if all their
+    /// conditions hold.
     ChangeRecords {
         /// The changes.
         changes: Vec<RecordChange>,
@@ -565,7 +574,8 @@ pub enum Op {
         /// The time of the operation.
         now: Wall,
     },
-    /// Records a QoS 0 message that enters no queue. Any other message names its streams among its [`Target`]s.
+    /// Appends to a stream a QoS 0 message that enters no queue. For any other message, the streams are listed among
+    /// its [`Target`]s.
     RecordUnacknowledged {
         /// The stream.
         stream: SessionId,
@@ -573,7 +583,7 @@ pub enum Op {
         message: Arc<Message>,
         /// Whether the message was retained.
         retain: bool,
-        /// When it arrived.
+        /// When the message arrived.
         now: Wall,
     },
     /// Removes the oldest entries of a log or stream.
@@ -583,7 +593,7 @@ pub enum Op {
         /// The first sequence that remains.
         before: u64,
     },
-    /// Moves a subscription's position in a stream, and queues the messages that it has passed.
+    /// Advances a subscription's read position in a stream, and queues the messages up to the new position.
     QueueFromStream {
         /// The session.
         session: SessionId,
@@ -596,7 +606,8 @@ pub enum Op {
         /// The messages.
         entries: Vec<StoredEntry>,
     },
-    /// Changes a record and appends messages to a queue, or does neither. The record holds a replay's progress.
+    /// Atomically changes a key-value record and appends messages to a queue, if the change's condition holds. The
+    /// record tracks the progress of a replay.
     RequeueIf {
         /// The change.
         change: Box<RecordChange>,

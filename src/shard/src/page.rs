@@ -19,33 +19,37 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 const RECORD_HEADER_BYTES: usize = 18;
-const ARRIVAL_VERSION: u8 = 2;
+const VERSION_WITH_ARRIVAL_TIME: u8 = 2;
 
-/// A reference to a page, whose row is in the tables or in the frozen changes.
+/// The location and extent of a stored page of queue entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PageRef {
     /// The sequence of the first entry, which is part of the page's key.
-    pub(crate) first: u64,
+    pub(crate) first_sequence: u64,
     /// The number of sequences from the first entry to the last, inclusive.
     pub(crate) span: u32,
     /// The number of parts of the page's row.
     pub(crate) parts: u16,
     /// Whether any entry references a message that has its own row.
     pub(crate) has_large_messages: bool,
-    /// Whether the entries are in a separate body row, with a [summary](crate::summary) in the page's own row. `parts`
-    /// then refers to the body.
+    /// Whether the entries are stored in a separate row, and the page's own row holds only a [summary](crate::summary).
+    /// `parts` then refers to the separate row.
     pub(crate) has_summary: bool,
 }
 
 impl PageRef {
-    /// The base key of the row that contains the entries.
+    /// The key, without a part number, of the row that contains the page's entries.
     pub(crate) fn key(&self, shard: ShardId, session: SessionId) -> Vec<u8> {
-        if self.has_summary { keys::body(shard, session, self.first) } else { keys::page(shard, session, self.first) }
+        if self.has_summary {
+            keys::body_key(shard, session, self.first_sequence)
+        } else {
+            keys::page_key(shard, session, self.first_sequence)
+        }
     }
 
-    /// The sequence after its last entry.
-    pub(crate) fn end(&self) -> u64 {
-        self.first + u64::from(self.span)
+    /// The sequence after the page's last entry.
+    pub(crate) fn end_sequence(&self) -> u64 {
+        self.first_sequence + u64::from(self.span)
     }
 }
 
@@ -80,9 +84,9 @@ struct BodyStart<'a> {
 
 /// Packs entries into pages.
 #[derive(Default)]
-pub(crate) struct Packer {
-    first: u64,
-    end: u64,
+pub(crate) struct PagePacker {
+    first_sequence: u64,
+    end_sequence: u64,
     has_large_messages: bool,
     bytes: Vec<u8>,
     scratch: Vec<u8>,
@@ -92,7 +96,7 @@ pub(crate) struct Packer {
 /// A finished page: its reference (with `parts` still unset), its row value and the summaries of its entries.
 pub(crate) type PackedPage = (PageRef, Vec<u8>, Vec<EntrySummary>);
 
-impl Packer {
+impl PagePacker {
     /// Adds an entry with a higher sequence than the last one. `large_message` is the id of its message if that has a
     /// row of its own, else 0. Returns the previous page if the entry did not fit into it.
     pub(crate) fn add(&mut self, entry: &StoredEntry, weight: Weight, large_message: u64) -> Option<PackedPage> {
@@ -105,8 +109,9 @@ impl Packer {
         };
         self.scratch.clear();
         codec::write(&body, &mut self.scratch);
-        let version = if entry.arrived.is_some() || entry.history.is_some() { ARRIVAL_VERSION } else { codec::VERSION };
-        if version == ARRIVAL_VERSION {
+        let version =
+            if entry.arrived.is_some() || entry.history.is_some() { VERSION_WITH_ARRIVAL_TIME } else { codec::VERSION };
+        if version == VERSION_WITH_ARRIVAL_TIME {
             codec::write(&(entry.arrived, &entry.history), &mut self.scratch);
         }
         let full = self.bytes.first() != Some(&version)
@@ -114,9 +119,10 @@ impl Packer {
         let before = if full { self.finish() } else { None };
         if self.bytes.is_empty() {
             self.bytes.push(version);
-            self.first = entry.sequence;
+            self.first_sequence = entry.sequence;
         }
-        let delta = u32::try_from(entry.sequence - self.first).expect("a page's entries lie within one window");
+        let delta =
+            u32::try_from(entry.sequence - self.first_sequence).expect("a page's entries lie within one window");
         let length = u32::try_from(self.scratch.len()).expect("a packet is at most 256 MiB on the wire");
         self.bytes.extend_from_slice(&delta.to_le_bytes());
         self.bytes.extend_from_slice(&weight.to_bits().to_le_bytes());
@@ -131,7 +137,7 @@ impl Packer {
             is_shared: entry.share.is_some(),
             expires: body.message.and_then(|message| message.expires),
         });
-        self.end = entry.sequence + 1;
+        self.end_sequence = entry.sequence + 1;
         self.has_large_messages |= large_message != 0;
         before
     }
@@ -141,9 +147,9 @@ impl Packer {
         if self.bytes.is_empty() {
             return None;
         }
-        let span = u32::try_from(self.end - self.first).expect("deltas were checked");
+        let span = u32::try_from(self.end_sequence - self.first_sequence).expect("deltas were checked");
         let page = PageRef {
-            first: self.first,
+            first_sequence: self.first_sequence,
             span,
             parts: 0,
             has_summary: false,
@@ -162,19 +168,19 @@ impl Packer {
 pub(crate) struct Record<'a> {
     pub(crate) sequence: u64,
     pub(crate) weight: Weight,
-    /// The id of the message, if that has a row of its own, else 0.
-    pub(crate) large_message: u64,
+    /// The ID of the message if it is stored in its own row, or 0 if it is inline.
+    pub(crate) large_message_id: u64,
     body: &'a [u8],
     version: u8,
 }
 
-/// The records of a page that begins at `first`.
-pub(crate) fn records<'a>(
+/// Iterates over the entries of an encoded page. `first` is the sequence of its first entry.
+pub(crate) fn parse_records<'a>(
     key: &'a [u8],
     first: u64,
     value: &'a [u8],
 ) -> Result<impl Iterator<Item = Result<Record<'a>, TablesError>>, TablesError> {
-    let (version, mut rest) = codec::split_version(key, value, ARRIVAL_VERSION)?;
+    let (version, mut rest) = codec::split_version(key, value, VERSION_WITH_ARRIVAL_TIME)?;
     Ok(std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
@@ -197,7 +203,7 @@ fn next_record<'a>(first: u64, version: u8, rest: &mut &'a [u8]) -> Option<Recor
     Some(Record {
         sequence: first.checked_add(u64::from(u32::from_le_bytes(*delta)))?,
         weight: Weight::from_bits(u16::from_le_bytes(*weight)),
-        large_message: u64::from_le_bytes(*large_message),
+        large_message_id: u64::from_le_bytes(*large_message),
         body,
         version,
     })
@@ -209,13 +215,14 @@ impl Record<'_> {
         usize::try_from(self.weight.bytes()).unwrap_or(usize::MAX)
     }
 
-    /// Its summary within a page that begins at `first`. It has an expiry time only if the message is inline.
+    /// Summarizes this entry of a page whose first sequence is `first`. The summary has an expiry time only if the
+    /// message is inline.
     pub(crate) fn summary(&self, key: &[u8], first: u64) -> Result<EntrySummary, TablesError> {
         let start: BodyStart<'_> = codec::read_start(key, self.body)?;
         Ok(EntrySummary {
             offset: (self.sequence - first) as u32,
             weight: self.weight.to_bits(),
-            large_message: self.large_message,
+            large_message: self.large_message_id,
             is_qos0: start.qos == QoS::AtMostOnce,
             is_shared: start.share.is_some(),
             expires: start.message.and_then(|message| message.expires),
@@ -223,18 +230,18 @@ impl Record<'_> {
     }
 
     /// Decodes the entry. Calls `message` to read a message that has its own row.
-    pub(crate) fn entry(
+    pub(crate) fn decode_entry(
         &self,
         key: &[u8],
         message: impl FnOnce(u64) -> Result<Arc<Message>, TablesError>,
     ) -> Result<StoredEntry, TablesError> {
         let (body, arrived, history): (OwnedBody, _, _) = match self.version {
-            ARRIVAL_VERSION => codec::read(key, self.body)?,
+            VERSION_WITH_ARRIVAL_TIME => codec::read(key, self.body)?,
             _ => (codec::read(key, self.body)?, None, None),
         };
         let message = match body.message {
             Some(inline) => Arc::new(inline),
-            None => message(self.large_message)?,
+            None => message(self.large_message_id)?,
         };
         let entry = Entry {
             sequence: self.sequence,

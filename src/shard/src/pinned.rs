@@ -1,5 +1,5 @@
-//! Large retained messages that sessions of this shard are fetching. The journal has each one once, and later
-//! operations refer to it by a key.
+//! Pins: large retained messages that are being sent to new subscribers in this shard. The journal stores each message
+//! once, and later operations refer to it by a key.
 //!
 //! An operation cannot refer to the retained message itself, which may be in another shard, may have been replaced, or
 //! may be only in the tables. Applying an operation never reads the tables.
@@ -17,9 +17,10 @@ use std::sync::Arc;
 #[derive(Debug)]
 struct Pin {
     message: Arc<Message>,
-    /// The number of parts of its row, or 0 before that is written.
+    /// The number of parts in which the message's row is stored, or 0 if the row is not written yet.
     parts: u16,
-    /// When the pin was last used. Not stored, because it only tells the leader when to propose the removal.
+    /// When the pinned message was last used. Not stored, because the leader only needs it to decide when to propose
+    /// `Unpin`.
     used_at: Wall,
 }
 
@@ -29,7 +30,7 @@ pub(crate) struct Pins {
     /// The size of the messages that were pinned since the last freeze began.
     unwritten_bytes: usize,
     /// The rows that the next freeze deletes.
-    removed: Vec<(u64, u16)>,
+    deleted_rows: Vec<(u64, u16)>,
 }
 
 impl Pins {
@@ -38,7 +39,7 @@ impl Pins {
         self.by_key.entry(key).or_insert(Pin { message: loaded::intern(message, None), parts: 0, used_at: now });
     }
 
-    pub(crate) fn join(&mut self, key: u64, head: &Message, pieces: &[u64], now: Wall) {
+    pub(crate) fn join_pieces(&mut self, key: u64, head: &Message, pieces: &[u64], now: Wall) {
         let payloads: Option<Vec<_>> =
             pieces.iter().map(|piece| Some(self.by_key.get(piece)?.message.payload())).collect();
         let Some(whole) = payloads.map(|payloads| head.with_payload(&payloads)) else { return };
@@ -49,11 +50,11 @@ impl Pins {
     fn remove(&mut self, key: u64) {
         match self.by_key.remove(&key) {
             Some(Pin { parts: 0, message, .. }) => self.unwritten_bytes -= message.size(),
-            written => self.removed.extend(written.map(|pin| (key, pin.parts))),
+            written => self.deleted_rows.extend(written.map(|pin| (key, pin.parts))),
         }
     }
 
-    pub(crate) fn get(&mut self, key: u64, now: Wall) -> Option<Arc<Message>> {
+    pub(crate) fn get_and_mark_used(&mut self, key: u64, now: Wall) -> Option<Arc<Message>> {
         let pin = self.by_key.get_mut(&key)?;
         pin.used_at = now;
         Some(Arc::clone(&pin.message))
@@ -67,11 +68,11 @@ impl Pins {
 
     pub(crate) fn begin_freeze(&mut self, shard: ShardId, freezer: &mut Freezer) {
         self.unwritten_bytes = 0;
-        for (key, parts) in self.removed.drain(..) {
-            freezer.delete(&keys::pinned(shard, key), parts);
+        for (key, parts) in self.deleted_rows.drain(..) {
+            freezer.delete(&keys::pinned_key(shard, key), parts);
         }
         for (key, pin) in self.by_key.iter_mut().filter(|(_, pin)| pin.parts == 0) {
-            pin.parts = freezer.write_message_later(keys::pinned(shard, *key), &pin.message);
+            pin.parts = freezer.write_message_later(keys::pinned_key(shard, *key), &pin.message);
         }
     }
 
@@ -87,7 +88,7 @@ impl Shard {
         self.pins.by_key.iter().map(|(key, pin)| (*key, &pin.message))
     }
 
-    /// The keys of the pins that were last used more than `millis` from `now`.
+    /// The keys of the pinned messages whose last use is more than `millis` before or after `now`.
     #[doc(hidden)]
     #[must_use]
     pub fn idle_pins(&self, now: Wall, millis: u64) -> Vec<u64> {
@@ -101,7 +102,7 @@ impl Shard {
         for &key in keys {
             let is_needed =
                 |message: Arc<Message>| replaying.iter().any(|(filter, _)| topic::matches(filter, message.topic()));
-            if !self.pins.get(key, now).is_some_and(is_needed) {
+            if !self.pins.get_and_mark_used(key, now).is_some_and(is_needed) {
                 self.pins.remove(key);
             }
         }

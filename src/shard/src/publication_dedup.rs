@@ -22,9 +22,9 @@ pub(crate) enum PublicationKind {
     Retained,
 }
 
-/// The known publications of one session: digests by number.
+/// The message digests of one session's known publications, by publication number.
 #[derive(Debug, Default)]
-struct Digests {
+struct PublicationDigests {
     enqueued: BTreeMap<u64, u64>,
     retained: BTreeMap<u64, u64>,
 }
@@ -32,43 +32,43 @@ struct Digests {
 /// The publications that this shard has applied and that may still be repeated.
 #[derive(Debug, Default)]
 pub(crate) struct PublicationDedup {
-    digests: BTreeMap<Publisher, Digests>,
+    digests: BTreeMap<Publisher, PublicationDigests>,
     /// The total number of recorded publications.
-    count: usize,
+    publication_count: usize,
     /// The number of publications recorded since the last freeze began.
     recorded_since_freeze: usize,
     /// The publishers that have changed since the last freeze began.
     dirty: BTreeSet<Publisher>,
-    /// The publishers that the freeze in progress has yet to write. Before one changes, it moves to `snapshots` with a
-    /// copy of its row.
+    /// The publishers whose rows the freeze in progress has yet to write. Before such a publisher changes, its row is
+    /// copied to `snapshots`.
     unwritten: BTreeSet<Publisher>,
     snapshots: Vec<(Publisher, Option<PublicationsV1>)>,
     /// The number of parts of each publisher's row.
-    rows: BTreeMap<Publisher, u16>,
+    row_part_counts: BTreeMap<Publisher, u16>,
 }
 
 impl Shard {
     /// The number of remembered publications.
     #[must_use]
     pub fn publication_count(&self) -> usize {
-        self.publication_dedup.count
+        self.publication_dedup.publication_count
     }
 
-    /// The sessions, with their shards, that have publications here, in order. Some may have ended, so that their
-    /// publications can be forgotten.
+    /// The publishing sessions for which this shard keeps deduplication IDs, in order. The IDs of sessions that have
+    /// ended can be forgotten.
     pub fn publishers(&self) -> impl Iterator<Item = (ShardId, SessionId)> {
         self.publication_dedup.digests.keys().copied()
     }
 
     /// The numbers of the known publications of this session, which may belong to another shard.
     pub fn publication_numbers(&self, session: (ShardId, SessionId)) -> impl Iterator<Item = u64> {
-        self.publication_dedup.digests.get(&session).into_iter().flat_map(Digests::numbers)
+        self.publication_dedup.digests.get(&session).into_iter().flat_map(PublicationDigests::numbers)
     }
 
     /// Whether this shard has queued a publication with this ID.
     #[must_use]
     pub fn has_publication(&self, id: PublicationId) -> bool {
-        self.publication_dedup.has(id)
+        self.publication_dedup.has_enqueued(id)
     }
 
     /// Whether this shard remembers any publication of the session, which may belong to another shard.
@@ -79,19 +79,20 @@ impl Shard {
 }
 
 impl PublicationDedup {
-    fn has(&self, id: PublicationId) -> bool {
+    fn has_enqueued(&self, id: PublicationId) -> bool {
         self.digests.get(&id.session).is_some_and(|digests| digests.enqueued.contains_key(&id.number))
     }
 
-    /// Records a publication. Returns false if it was known with the same digest, and must be ignored.
+    /// Records a publication. Returns false if it is a duplicate, with a known ID and digest, which the caller must
+    /// ignore.
     pub(crate) fn record(&mut self, id: PublicationId, kind: PublicationKind, digest: u64) -> bool {
         self.snapshot_before_change(id.session);
         let digests = self.digests.entry(id.session).or_default();
-        let before = digests.for_kind(kind).insert(id.number, digest);
+        let before = digests.digests_mut(kind).insert(id.number, digest);
         if before == Some(digest) {
             return false;
         }
-        self.count += usize::from(before.is_none());
+        self.publication_count += usize::from(before.is_none());
         self.recorded_since_freeze += 1;
         self.dirty.insert(id.session);
         true
@@ -100,7 +101,7 @@ impl PublicationDedup {
     /// Records a publication without recipients in this shard. An existing digest is kept: the message went to a
     /// session that has since unsubscribed, and must not reach it twice if it subscribes again.
     pub(crate) fn record_without_recipients(&mut self, id: PublicationId, digest: u64) {
-        if !self.has(id) {
+        if !self.has_enqueued(id) {
             self.record(id, PublicationKind::Enqueued, digest);
         }
     }
@@ -109,7 +110,7 @@ impl PublicationDedup {
     pub(crate) fn forget(&mut self, publisher: Publisher, numbers: &[u64]) {
         self.snapshot_before_change(publisher);
         let Some(digests) = self.digests.get_mut(&publisher) else { return };
-        self.count -= digests.len();
+        self.publication_count -= digests.len();
         for number in numbers {
             digests.enqueued.remove(number);
             digests.retained.remove(number);
@@ -117,7 +118,7 @@ impl PublicationDedup {
         if numbers.is_empty() || digests.len() == 0 {
             self.digests.remove(&publisher);
         } else {
-            self.count += digests.len();
+            self.publication_count += digests.len();
         }
         self.dirty.insert(publisher);
     }
@@ -135,20 +136,20 @@ impl PublicationDedup {
 
     fn snapshot_before_change(&mut self, publisher: Publisher) {
         if self.unwritten.remove(&publisher) {
-            self.snapshots.push((publisher, self.digests.get(&publisher).map(Digests::row)));
+            self.snapshots.push((publisher, self.digests.get(&publisher).map(PublicationDigests::to_row)));
         }
     }
 
     /// Returns the row changes for the next unwritten publisher, or `None` if all are written.
-    pub(crate) fn next_row(&mut self, shard: ShardId) -> Option<Vec<Change>> {
+    pub(crate) fn take_next_row_changes(&mut self, shard: ShardId) -> Option<Vec<Change>> {
         if self.snapshots.is_empty() {
             self.snapshot_before_change(*self.unwritten.first()?);
         }
         let (publisher, row) = self.snapshots.pop()?;
-        let (base, mut changes) = (keys::publications(shard, publisher), Vec::new());
-        let parts = self.rows.remove(&publisher).unwrap_or(0);
+        let (base, mut changes) = (keys::publications_key(shard, publisher), Vec::new());
+        let parts = self.row_part_counts.remove(&publisher).unwrap_or(0);
         if let Some(row) = row {
-            self.rows.insert(publisher, parts::put(&mut changes, &base, codec::encode(&row), parts));
+            self.row_part_counts.insert(publisher, parts::put(&mut changes, &base, codec::encode(&row), parts));
         } else {
             parts::remove(&mut changes, &base, parts);
         }
@@ -164,16 +165,17 @@ impl PublicationDedup {
         value: &[u8],
     ) -> Result<(), TablesError> {
         let PublicationsV1 { enqueued, retained } = codec::decode(key, value)?;
-        let digests = Digests { enqueued: enqueued.into_iter().collect(), retained: retained.into_iter().collect() };
-        self.count += digests.len();
+        let digests =
+            PublicationDigests { enqueued: enqueued.into_iter().collect(), retained: retained.into_iter().collect() };
+        self.publication_count += digests.len();
         self.digests.insert(publisher, digests);
-        self.rows.insert(publisher, parts);
+        self.row_part_counts.insert(publisher, parts);
         Ok(())
     }
 }
 
-impl Digests {
-    fn for_kind(&mut self, kind: PublicationKind) -> &mut BTreeMap<u64, u64> {
+impl PublicationDigests {
+    fn digests_mut(&mut self, kind: PublicationKind) -> &mut BTreeMap<u64, u64> {
         match kind {
             PublicationKind::Enqueued => &mut self.enqueued,
             PublicationKind::Retained => &mut self.retained,
@@ -189,7 +191,7 @@ impl Digests {
         self.enqueued.keys().chain(retained).copied()
     }
 
-    fn row(&self) -> PublicationsV1 {
+    fn to_row(&self) -> PublicationsV1 {
         let listed = |digests: &BTreeMap<u64, u64>| digests.iter().map(|(&number, &digest)| (number, digest)).collect();
         PublicationsV1 { enqueued: listed(&self.enqueued), retained: listed(&self.retained) }
     }

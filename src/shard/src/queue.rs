@@ -1,4 +1,4 @@
-//! A message queue: the sequence range `[head, next)`, plus a few older entries called stragglers.
+//! A message queue: the sequence range `[head, next_sequence)`, plus a few older entries called stragglers.
 //!
 //! ```text
 //!   stragglers    head            tail_start                 next
@@ -15,7 +15,7 @@
 //! The first entries are *in flight*: they were sent, or the client's send window has room for them. They are never
 //! dropped and do not count towards the limits [MQTT-4.4.0-1]. All other entries are *waiting*.
 //!
-//! A PUBREC moves an entry's sequence to the `received` set and drops its message, which is never sent again
+//! A PUBREC moves an entry's sequence to the `awaiting_pubcomp` set and drops its message, which is never sent again
 //! [MQTT-4.3.3-6]. A client that goes offline between PUBREC and PUBCOMP therefore keeps no page alive.
 
 mod pages;
@@ -30,13 +30,13 @@ use nightjar_base::Wall;
 use nightjar_mqtt::QoS;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The state of the in-flight entries, which are all entries before `end`.
+/// The state of the in-flight entries, which are all entries before `end_sequence`.
 #[derive(Clone, Copy, Debug, Default)]
 struct InFlight {
     /// The connection's send window, in messages. 0 without a connection, or if unknown.
     window: u16,
-    end: u64,
-    messages: u64,
+    end_sequence: u64,
+    message_count: u64,
     bytes: u64,
 }
 
@@ -44,51 +44,51 @@ struct InFlight {
 #[derive(Debug)]
 struct Straggler {
     weight: Weight,
-    /// `None` once a freeze has taken it.
+    /// `None` once a freeze has taken the entry to write it to a page.
     entry: Option<StoredEntry>,
 }
 
-/// An entry that has left a queue.
+/// The size and storage state of an entry that was removed from a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Released {
+pub(crate) struct ReleasedEntry {
     pub(crate) bytes: u64,
     /// Whether the entry was still in memory, because no freeze had taken it.
-    pub(crate) unfrozen: bool,
+    pub(crate) was_in_memory: bool,
 }
 
-/// A session's queue, or a shared subscription's.
+/// The message queue of a session or a shared subscription.
 #[derive(Debug)]
 pub(crate) struct Queue {
     head: u64,
-    next: u64,
+    next_sequence: u64,
     len: u64,
     bytes: u64,
-    /// Weights of `head..next`.
+    /// The encoded size of each entry in `head..next_sequence`, or `Weight::REMOVED`.
     weights: VecDeque<Weight>,
-    /// Entries before `head`.
+    /// The few old entries that remain before `head`, by sequence.
     stragglers: BTreeMap<u64, Straggler>,
-    /// The entries of `tail_start..next`; `None` where one was removed.
+    /// The entries of `tail_start..next_sequence`; `None` where one was removed.
     tail: VecDeque<Option<StoredEntry>>,
     tail_start: u64,
-    /// Bytes of the entries that no freeze has taken.
+    /// The bytes of the entries that are only in memory, and that no checkpoint has begun to write.
     unfrozen_bytes: u64,
-    received: VecDeque<u64>,
-    /// Expiry times of the entries that expire. Some entries may have been removed.
+    awaiting_pubcomp: VecDeque<u64>,
+    /// The expiry time and sequence of each entry that expires. May include entries that were already removed.
     expiring: BTreeSet<(Wall, u64)>,
     in_flight: InFlight,
     /// Whether the queue has held a message of a shared subscription since it was loaded.
-    pub(crate) has_shared: bool,
+    pub(crate) has_shared_messages: bool,
     /// The sequence after the last QoS 0 entry. That entry may have been removed.
-    pub(crate) qos0_end: u64,
+    pub(crate) qos0_end_sequence: u64,
     /// The message expiry deadline that is registered for this queue.
-    pub(crate) deadline: Option<Wall>,
-    /// The queue's pages, including fully consumed pages that the next freeze deletes.
+    pub(crate) expiry_deadline: Option<Wall>,
+    /// The queue's stored pages of entries, including pages without remaining entries, which the next freeze deletes.
     pub(crate) pages: VecDeque<PageRef>,
 }
 
 /// The sequence of a new queue's first entry.
 pub(crate) const FIRST_SEQUENCE: u64 = 1;
-/// Up to this length, gaps use too little memory to be worth compacting.
+/// A queue's lists are not compacted up to this length, because removed entries use too little memory to matter.
 const MIN_COMPACTION_LEN: usize = 256;
 
 impl Queue {
@@ -101,7 +101,7 @@ impl Queue {
     pub(crate) fn restore(head: u64, next: u64, received: VecDeque<u64>) -> Self {
         Self {
             head,
-            next,
+            next_sequence: next,
             len: 0,
             bytes: 0,
             weights: VecDeque::new(),
@@ -109,24 +109,25 @@ impl Queue {
             tail: VecDeque::new(),
             tail_start: next,
             unfrozen_bytes: 0,
-            received,
+            awaiting_pubcomp: received,
             expiring: BTreeSet::new(),
             in_flight: InFlight::default(),
-            has_shared: false,
-            qos0_end: 0,
-            deadline: None,
+            has_shared_messages: false,
+            qos0_end_sequence: 0,
+            expiry_deadline: None,
             pages: VecDeque::new(),
         }
     }
 
-    /// The first sequence of the dense range. Only stragglers precede it.
+    /// The first sequence of the contiguous range that the queue tracks. The few remaining older entries are in
+    /// `stragglers`.
     pub(crate) fn head(&self) -> u64 {
         self.head
     }
 
-    /// The sequence of the next entry.
-    pub(crate) fn next(&self) -> u64 {
-        self.next
+    /// The sequence that the next added entry gets.
+    pub(crate) fn next_sequence(&self) -> u64 {
+        self.next_sequence
     }
 
     /// How many entries there are.
@@ -139,12 +140,12 @@ impl Queue {
         self.bytes
     }
 
-    /// The bytes of the entries that no freeze has taken.
+    /// The bytes of the entries that are only in memory, and that no checkpoint has begun to write.
     pub(crate) fn unfrozen_bytes(&self) -> u64 {
         self.unfrozen_bytes
     }
 
-    /// Entries before the head, ascending.
+    /// The sequences of the few old entries that remain before `head`, in ascending order.
     pub(crate) fn stragglers(&self) -> impl Iterator<Item = u64> {
         self.stragglers.keys().copied()
     }
@@ -152,18 +153,18 @@ impl Queue {
     /// Clears the state that dead letters do not need: nothing is in flight, and nothing expires.
     pub(crate) fn clear_delivery_state(&mut self) {
         self.in_flight = InFlight::default();
-        self.received.clear();
+        self.awaiting_pubcomp.clear();
         self.expiring.clear();
-        self.deadline = None;
+        self.expiry_deadline = None;
     }
 
-    /// The lowest sequence that is not finished, including entries with a PUBREC; `next` if there is none.
+    /// The lowest sequence that is still queued or awaits PUBCOMP. If there is none, the sequence of the next entry.
     pub(crate) fn first_unfinished(&self) -> u64 {
-        let first = self.first_live();
-        self.received.front().map_or(first, |&received| received.min(first))
+        let first = self.first_live_sequence();
+        self.awaiting_pubcomp.front().map_or(first, |&received| received.min(first))
     }
 
-    fn first_live(&self) -> u64 {
+    fn first_live_sequence(&self) -> u64 {
         self.stragglers.first_key_value().map_or(self.head, |(&first, _)| first)
     }
 
@@ -172,7 +173,7 @@ impl Queue {
         self.weight(sequence).is_some()
     }
 
-    /// The weight of the entry at `sequence`, if there is one.
+    /// The encoded size of the entry at `sequence`, if there is one.
     pub(crate) fn weight(&self, sequence: u64) -> Option<Weight> {
         let Some(at) = sequence.checked_sub(self.head) else {
             return self.stragglers.get(&sequence).map(|straggler| straggler.weight);
@@ -180,7 +181,7 @@ impl Queue {
         self.weights.get(usize::try_from(at).ok()?).copied().filter(|&weight| weight != Weight::REMOVED)
     }
 
-    /// The entries from `from` on, with their weights, ascending.
+    /// The sequence and encoded size of each queued entry at or after `from`, in ascending order.
     pub(crate) fn live_from(&self, from: u64) -> impl Iterator<Item = (u64, Weight)> {
         let stragglers = self.stragglers.range(from..).map(|(&sequence, straggler)| (sequence, straggler.weight));
         let skip = from.saturating_sub(self.head).min(self.weights.len() as u64);
@@ -191,7 +192,7 @@ impl Queue {
 
     /// The removed sequences above `head`, which the queue's row must list.
     pub(crate) fn removed_sequences(&self) -> Vec<u64> {
-        let mut missing = self.weights.len() - self.dense_len();
+        let mut missing = self.weights.len() - self.entry_count_from_head();
         let mut removed = Vec::with_capacity(missing);
         for (at, &weight) in self.weights.iter().enumerate() {
             if missing == 0 {
@@ -205,58 +206,58 @@ impl Queue {
         removed
     }
 
-    /// How many entries `head..next` has.
-    fn dense_len(&self) -> usize {
+    /// The number of queued entries in `head..next_sequence`, which excludes the stragglers.
+    fn entry_count_from_head(&self) -> usize {
         self.len as usize - self.stragglers.len()
     }
 
-    /// Adds an entry, which must carry the sequence `next`.
+    /// Adds an entry, which must carry the sequence `next_sequence`.
     #[inline]
     pub(crate) fn push(&mut self, entry: StoredEntry, weight: Weight) {
-        debug_assert_eq!(entry.sequence, self.next, "entries are numbered in order");
+        debug_assert_eq!(entry.sequence, self.next_sequence, "entries are numbered in order");
         if self.has_window_room() {
-            self.in_flight.end = self.next + 1;
-            self.in_flight.messages += 1;
+            self.in_flight.end_sequence = self.next_sequence + 1;
+            self.in_flight.message_count += 1;
             self.in_flight.bytes += weight.bytes();
         }
-        self.has_shared |= entry.share.is_some();
+        self.has_shared_messages |= entry.share.is_some();
         if entry.qos == QoS::AtMostOnce {
-            self.qos0_end = self.next + 1;
+            self.qos0_end_sequence = self.next_sequence + 1;
         }
         self.expiring.extend(entry.message.expires.map(|at| (at, entry.sequence)));
         if self.tail.capacity() == 0 {
-            // After a broadcast, every offline session has a short tail. The default capacity would double their
-            // memory.
+            // After a message to all sessions, every offline session has one entry here. The default capacity would
+            // double the memory of those lists.
             self.tail.reserve_exact(2);
         }
         self.tail.push_back(Some(entry));
         self.weights.push_back(weight);
-        self.next += 1;
+        self.next_sequence += 1;
         self.len += 1;
         self.bytes += weight.bytes();
         self.unfrozen_bytes += weight.bytes();
     }
 
     /// Removes the entry at `sequence`, if there is one. A waiting entry may then enter the window.
-    pub(crate) fn release(&mut self, sequence: u64) -> Option<Released> {
+    pub(crate) fn release(&mut self, sequence: u64) -> Option<ReleasedEntry> {
         let released = self.remove_entry(sequence)?;
-        if sequence < self.in_flight.end {
+        if sequence < self.in_flight.end_sequence {
             self.fill_window();
         }
         Some(released)
     }
 
-    fn remove_entry(&mut self, sequence: u64) -> Option<Released> {
-        let (weight, unfrozen) = match self.stragglers.remove(&sequence) {
+    fn remove_entry(&mut self, sequence: u64) -> Option<ReleasedEntry> {
+        let (weight, was_in_memory) = match self.stragglers.remove(&sequence) {
             Some(Straggler { weight, entry }) => (weight, entry.is_some()),
-            None => self.release_dense(sequence)?,
+            None => self.release_from_contiguous_range(sequence)?,
         };
         let bytes = weight.bytes();
         self.len -= 1;
         self.bytes -= bytes;
-        self.unfrozen_bytes -= if unfrozen { bytes } else { 0 };
-        if sequence < self.in_flight.end {
-            self.in_flight.messages -= 1;
+        self.unfrozen_bytes -= if was_in_memory { bytes } else { 0 };
+        if sequence < self.in_flight.end_sequence {
+            self.in_flight.message_count -= 1;
             self.in_flight.bytes -= bytes;
         }
         self.advance_head();
@@ -264,10 +265,10 @@ impl Queue {
             let expiring = std::mem::take(&mut self.expiring);
             self.expiring = expiring.into_iter().filter(|&(_, sequence)| self.is_live(sequence)).collect();
         }
-        Some(Released { bytes, unfrozen })
+        Some(ReleasedEntry { bytes, was_in_memory })
     }
 
-    fn release_dense(&mut self, sequence: u64) -> Option<(Weight, bool)> {
+    fn release_from_contiguous_range(&mut self, sequence: u64) -> Option<(Weight, bool)> {
         let weight = self.weight(sequence)?;
         self.weights[(sequence - self.head) as usize] = Weight::REMOVED;
         let in_tail = sequence.checked_sub(self.tail_start);
@@ -277,11 +278,12 @@ impl Queue {
         Some((weight, in_tail.is_some()))
     }
 
-    /// Moves the head past removed entries, and past the few entries that keep a long gap in memory.
+    /// Advances `head` past removed entries. If few entries remain in a long range, moves the oldest to `stragglers`,
+    /// so that the range can be freed.
     fn advance_head(&mut self) {
         while let Some(&weight) = self.weights.front() {
             if weight != Weight::REMOVED {
-                if self.weights.len() <= MIN_COMPACTION_LEN || self.weights.len() <= 4 * self.dense_len() {
+                if self.weights.len() <= MIN_COMPACTION_LEN || self.weights.len() <= 4 * self.entry_count_from_head() {
                     break;
                 }
                 let in_tail = self.head.checked_sub(self.tail_start);
@@ -299,19 +301,19 @@ impl Queue {
     }
 
     /// Skips the next `count` sequences.
-    pub(crate) fn skip(&mut self, count: u64) {
-        self.next += count;
-        if self.dense_len() == 0 {
-            (self.head, self.tail_start) = (self.next, self.next);
+    pub(crate) fn skip_sequences(&mut self, count: u64) {
+        self.next_sequence += count;
+        if self.entry_count_from_head() == 0 {
+            (self.head, self.tail_start) = (self.next_sequence, self.next_sequence);
             self.weights.clear();
             self.tail.clear();
             return;
         }
         if self.tail.is_empty() {
-            self.tail_start = self.next;
+            self.tail_start = self.next_sequence;
         }
-        self.tail.resize((self.next - self.tail_start) as usize, None);
-        self.weights.resize((self.next - self.head) as usize, Weight::REMOVED);
+        self.tail.resize((self.next_sequence - self.tail_start) as usize, None);
+        self.weights.resize((self.next_sequence - self.head) as usize, Weight::REMOVED);
         self.advance_head();
     }
 
@@ -320,13 +322,13 @@ impl Queue {
         self.expiring.range((Wall(now.0.saturating_add(1)), 0)..).next().map(|&(at, _)| at)
     }
 
-    /// The entries that have expired at `now`, by time.
-    pub(crate) fn expired(&self, now: Wall) -> Vec<u64> {
+    /// The sequences of the entries that have expired at `now`, ordered by expiry time.
+    pub(crate) fn expired_sequences(&self, now: Wall) -> Vec<u64> {
         let expired = self.expiring.range(..=(now, u64::MAX)).map(|&(_, sequence)| sequence);
         expired.filter(|&sequence| self.is_live(sequence)).collect()
     }
 
-    /// The entries from `from` on that no freeze has taken.
+    /// The entries at or after the sequence `from` that are only in memory, and that no checkpoint has begun to write.
     pub(crate) fn tail_from(&self, from: u64) -> impl Iterator<Item = &StoredEntry> {
         let stragglers = self.stragglers.range(from..).filter_map(|(_, straggler)| straggler.entry.as_ref());
         let skip = from.saturating_sub(self.tail_start).min(self.tail.len() as u64) as usize;
@@ -340,7 +342,7 @@ impl Queue {
             + self.expiring.len() * (size_of::<(Wall, u64)>() + 8)
             + self.tail.capacity() * size_of::<Option<StoredEntry>>()
             + self.pages.capacity() * size_of::<PageRef>()
-            + self.received.capacity() * size_of::<u64>()
+            + self.awaiting_pubcomp.capacity() * size_of::<u64>()
     }
 }
 

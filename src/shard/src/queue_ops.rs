@@ -10,7 +10,7 @@ use crate::effect::{DropReason, Effect, Entry, GroupEntry, TakeResult};
 use crate::ledger::{self, Reason};
 use crate::op::{GroupTarget, PublishDetails, QueueLimits, Target};
 use crate::publication_dedup::PublicationKind;
-use crate::queue::Released;
+use crate::queue::ReleasedEntry;
 use crate::session::Session;
 use crate::shard::{Shard, Totals};
 use crate::stored_entry::{ArrivalTime, StoredEntry};
@@ -20,8 +20,8 @@ use nightjar_base::{Overflow, SessionId, Wall};
 use nightjar_mqtt::Message;
 use std::sync::Arc;
 
-/// The first character of the client identifier in the row of a shared subscription's queue. No client's identifier
-/// contains it [MQTT-1.5.4-2].
+/// The first character of the client ID under which a shared subscription's queue is stored. No real client ID contains
+/// this character [MQTT-1.5.4-2].
 pub(crate) const GROUP_PREFIX: char = '\0';
 
 impl Shard {
@@ -41,7 +41,7 @@ impl Shard {
         if let Some((id, digest)) = publication
             && !self.publication_dedup.record(id, PublicationKind::Enqueued, digest)
         {
-            // Tell the chosen members that the message was not assigned to them.
+            // The message is a duplicate. Tell the members that were chosen for it that they will not get it.
             effects.extend(groups.into_iter().filter_map(|group| {
                 let (share, holder) = (group.share, group.holder?);
                 let entries = vec![(0, holder.packet_id, false)];
@@ -66,7 +66,7 @@ impl Shard {
         let mut entry = Entry { sequence: u64::MAX, message, qos, retain, identifiers, share, pubrec_received: false };
         let arrived = self.last_arrival();
         let is_queued = self.push_with(id, weight, |session| {
-            entry.sequence = session.queue.next();
+            entry.sequence = session.queue.next_sequence();
             has_room(session, weight).then(|| StoredEntry { entry: entry.clone(), arrived, history: None })
         });
         if !is_queued {
@@ -87,17 +87,17 @@ impl Shard {
     /// Adds a message to a shared subscription's queue, creating the queue if needed.
     fn enqueue_for_group(&mut self, message: &Arc<Message>, target: GroupTarget, effects: &mut Vec<Effect>) {
         let GroupTarget { share, qos, limits, holder, incarnation } = target;
-        let queue = self.group_queue(&share, limits);
+        let queue = self.get_or_create_group_queue(&share, limits);
         let Some((session, freezer)) = self.sessions.get_mut_without_write(&queue) else { return };
         freezer.write_before_change(session);
         if session.limits != limits {
             session.limits = limits;
-            self.crowded.update(session);
+            self.crowded_queues.update(session);
             session.rows.session_row_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
         let weight = Weight::of_entry(message, &[]);
-        let sequence = session.queue.next();
+        let sequence = session.queue.next_sequence();
         if holder.is_none() && !has_room(session, weight) && !self.make_room(queue, weight, effects) {
             return;
         }
@@ -113,11 +113,11 @@ impl Shard {
         effects.push(Effect::QueuedForGroup(Box::new(GroupEntry { queue, share, entry, holder, incarnation })));
     }
 
-    pub(crate) fn group_queue(&mut self, share: &Arc<str>, limits: QueueLimits) -> SessionId {
+    pub(crate) fn get_or_create_group_queue(&mut self, share: &Arc<str>, limits: QueueLimits) -> SessionId {
         if let Some(&queue) = self.groups.get(share) {
             return queue;
         }
-        let id = self.new_session_id();
+        let id = self.allocate_session_id();
         let mut session = Session::new(id, format!("{GROUP_PREFIX}{share}").into(), limits);
         session.assignments = Some(Box::default());
         mark_dirty(&mut self.dirty_sessions, &mut session);
@@ -134,7 +134,7 @@ impl Shard {
         let (messages, waiting_bytes) = session.waiting();
         let is_over_limits = messages > limits.messages || waiting_bytes > limits.bytes;
         let drops_oldest = match limits.policy {
-            // The publisher was admitted before the operation was submitted.
+            // The limit was already checked when the message was accepted, before this operation was submitted.
             Overflow::Refuse if can_fit => return true,
             Overflow::DropOldest => can_fit && !session.exceeds_lowered_limit(),
             Overflow::ReplaceOldest => can_fit && !is_over_limits,
@@ -160,7 +160,7 @@ impl Shard {
                 session.ledger.exceptions.iter_mut().for_each(|exceptions| exceptions.never_queued += 1);
                 return false;
             };
-            release(session, oldest, &mut self.totals, false);
+            release_entry(session, oldest, &mut self.totals, false);
             match &mut session.assignments {
                 Some(assignments) => assignments.advance_past(oldest),
                 None => session.queue.advance_past(oldest),
@@ -180,7 +180,8 @@ impl Shard {
         self.push_with(id, weight, |_| Some(entry));
     }
 
-    /// Appends the entry that `entry_for` returns, with one lookup of the session. Returns whether it did.
+    /// Appends the entry that `entry_for` returns, if any, looking up the session only once. Returns whether an entry
+    /// was appended.
     #[inline]
     fn push_with(
         &mut self,
@@ -193,16 +194,16 @@ impl Shard {
         let expires = entry.message.expires;
         self.added_bytes.add(&entry.message, weight);
         session.queue.push(entry, weight);
-        self.crowded.update(session);
-        self.totals.messages += 1;
+        self.crowded_queues.update(session);
+        self.totals.message_count += 1;
         self.totals.bytes += weight.bytes();
         self.totals.unfrozen_bytes += weight.bytes();
         session.rows.queue_dirty = true;
         if freezer.is_write_pending(session) {
-            if session.rows.appended == 0 {
+            if session.rows.appended_during_freeze == 0 {
                 self.dirty_sessions.push_unmarked(id);
             }
-            session.rows.appended += 1;
+            session.rows.appended_during_freeze += 1;
         } else {
             mark_dirty(&mut self.dirty_sessions, session);
         }
@@ -215,7 +216,7 @@ impl Shard {
     /// Moves the queue's message expiry deadline to `at`, unless it is already earlier.
     pub(crate) fn schedule_message_expiry(&mut self, id: SessionId, at: Wall) {
         let Some((session, _)) = self.sessions.get_mut_without_write(&id) else { return };
-        let known = &mut session.queue.deadline;
+        let known = &mut session.queue.expiry_deadline;
         if known.is_none_or(|known| at < known) {
             if let Some(known) = known.replace(at) {
                 self.deadlines.clear(known, Deadline::Messages(id));
@@ -227,7 +228,7 @@ impl Shard {
     pub(crate) fn drop_expired(&mut self, id: SessionId, now: Wall, effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         for sequence in session.expired_entries(now).collect::<Vec<_>>() {
-            release(session, sequence, &mut self.totals, false);
+            release_entry(session, sequence, &mut self.totals, false);
             ledger::count_undelivered(&mut self.ledger, session, Reason::Expired, 1);
             effects.push(Effect::Dropped { session: id, sequence: Some(sequence), reason: DropReason::Expired });
         }
@@ -238,8 +239,8 @@ impl Shard {
     pub(crate) fn remove_entries(&mut self, id: SessionId, sequences: &[u64]) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         for &sequence in sequences {
-            if !release(session, sequence, &mut self.totals, false) {
-                if session.queue.complete(sequence) {
+            if !release_entry(session, sequence, &mut self.totals, false) {
+                if session.queue.record_pubcomp(sequence) {
                     session.forget_packet_id(sequence);
                 }
                 if let Some(assignments) = &mut session.assignments {
@@ -251,12 +252,12 @@ impl Shard {
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
-    pub(crate) fn pubrec_received(&mut self, id: SessionId, sequences: &[u64], effects: &mut Vec<Effect>) {
+    pub(crate) fn record_pubrecs(&mut self, id: SessionId, sequences: &[u64], effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         for &sequence in sequences {
             // A repeated PUBREC is answered with PUBREL again. So is a PUBREC for an entry that was dropped after it
             // was sent, because the client has the message and waits for PUBREL.
-            if release(session, sequence, &mut self.totals, true) || session.queue.record_pubrec(sequence) {
+            if release_entry(session, sequence, &mut self.totals, true) || session.queue.record_pubrec(sequence) {
                 let holder = session
                     .assignments
                     .as_ref()
@@ -285,7 +286,9 @@ impl Shard {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         // Skip entries that have completed in the meantime.
         let queue = &session.queue;
-        let open = |sequence| sequence >= queue.next() || queue.is_live(sequence) || queue.is_received(sequence);
+        let open = |sequence| {
+            sequence >= queue.next_sequence() || queue.is_live(sequence) || queue.is_awaiting_pubcomp(sequence)
+        };
         let open: Vec<(u64, u16)> = packet_ids.into_iter().filter(|(sequence, _)| open(*sequence)).collect();
         if open.is_empty() {
             return;
@@ -299,26 +302,26 @@ impl Shard {
         for id in sessions {
             let Some(session) = self.sessions.get_mut(id) else { continue };
             session.change_limits(limits, self.ledger.is_some());
-            self.crowded.update(session);
+            self.crowded_queues.update(session);
             session.rows.session_row_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
     }
 }
 
-/// Returns [`Effect::Orphaned`] for an entry of an ended session, if a hash strategy routed it there. The `share` of
-/// such an entry ends with a zero byte and the strategy's key.
+/// Returns [`Effect::Orphaned`] for an entry of an ended session, if a shared subscription with a hash-based strategy
+/// routed it there. The `share` of such an entry ends with a zero byte and the strategy's key.
 pub(crate) fn orphaned_effect(session: SessionId, entry: &Entry) -> Option<Effect> {
     entry.share.as_ref()?.contains('\0').then(|| Effect::Orphaned { session, entry: Box::new(entry.clone()) })
 }
 
-/// `$share/group/filter` of a shared subscription's queue.
+/// The name of a queue: the client ID of a session, or `$share/group/filter` for a shared subscription.
 pub(crate) fn queue_name(session: &Session) -> Arc<str> {
     session.client_id.trim_start_matches(GROUP_PREFIX).into()
 }
 
 /// Removes one entry from a queue and updates the totals. Returns whether the entry existed.
-pub(crate) fn release(session: &mut Session, sequence: u64, totals: &mut Totals, received: bool) -> bool {
+pub(crate) fn release_entry(session: &mut Session, sequence: u64, totals: &mut Totals, received: bool) -> bool {
     if !session.queue.is_live(sequence) {
         return false;
     }
@@ -326,13 +329,13 @@ pub(crate) fn release(session: &mut Session, sequence: u64, totals: &mut Totals,
         assignments.release(&session.queue, sequence, received);
     }
     let released = if received { session.queue.release_on_pubrec(sequence) } else { session.queue.release(sequence) };
-    let Some(Released { bytes, unfrozen }) = released else { return false };
+    let Some(ReleasedEntry { bytes, was_in_memory }) = released else { return false };
     if !received {
         session.forget_packet_id(sequence);
     }
-    totals.messages -= 1;
+    totals.message_count -= 1;
     totals.bytes -= bytes;
-    if unfrozen {
+    if was_in_memory {
         totals.unfrozen_bytes -= bytes;
     }
     true

@@ -17,8 +17,8 @@ use std::sync::Arc;
 /// Collects entries in order until the entry or byte limit is reached.
 pub(crate) struct QueueReader<'a, T> {
     queue: &'a Queue,
-    from: u64,
-    position: u64,
+    start_sequence: u64,
+    next_sequence: u64,
     entries_left: usize,
     bytes_left: usize,
     empty_message: &'a Arc<Message>,
@@ -36,8 +36,8 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
     ) -> Self {
         Self {
             queue,
-            from,
-            position: from,
+            start_sequence: from,
+            next_sequence: from,
             entries_left: max_entries,
             bytes_left: max_bytes.max(1),
             empty_message,
@@ -46,16 +46,16 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
     }
 
     /// The sequence at which the next read continues.
-    pub(crate) fn position(&self) -> u64 {
-        self.position
+    pub(crate) fn next_sequence(&self) -> u64 {
+        self.next_sequence
     }
 
     fn is_full(&self) -> bool {
         self.entries_left == 0 || self.bytes_left == 0
     }
 
-    fn take(&mut self, entry: StoredEntry, size: usize) {
-        self.position = entry.sequence + 1;
+    fn push_entry(&mut self, entry: StoredEntry, size: usize) {
+        self.next_sequence = entry.sequence + 1;
         self.entries_left -= 1;
         self.bytes_left = self.bytes_left.saturating_sub(size);
         self.out.push(entry.into());
@@ -63,9 +63,9 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
 
     /// Adds placeholder entries for the sequences before `sequence` that await PUBCOMP. Returns whether there is room
     /// for more.
-    fn take_received(&mut self, sequence: u64) -> bool {
+    fn push_pubrec_placeholders(&mut self, sequence: u64) -> bool {
         let queue = self.queue;
-        for received in queue.received_from(self.position).take_while(|&received| received < sequence) {
+        for received in queue.awaiting_pubcomp_from(self.next_sequence).take_while(|&received| received < sequence) {
             if self.is_full() {
                 return false;
             }
@@ -78,29 +78,31 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
                 share: None,
                 pubrec_received: true,
             };
-            self.take(StoredEntry { entry, arrived: None, history: None }, 0);
+            self.push_entry(StoredEntry { entry, arrived: None, history: None }, 0);
         }
         !self.is_full()
     }
 
     /// Reads the entries in memory, up to the end of the queue. Returns the sequence to continue from.
-    pub(crate) fn take_tail(mut self, frozen: Option<&FrozenTail>) -> u64 {
-        let (queue, from) = (self.queue, self.from);
+    pub(crate) fn read_in_memory_entries(mut self, frozen: Option<&FrozenTail>) -> u64 {
+        let (queue, from) = (self.queue, self.start_sequence);
         let frozen = frozen.into_iter().flat_map(|frozen| frozen.live_from(queue, from));
         for entry in frozen.chain(queue.tail_from(from)) {
-            if !self.take_received(entry.sequence) || !self.fits(entry.message.size()) {
-                return self.position;
+            if !self.push_pubrec_placeholders(entry.sequence) || !self.fits_byte_limit(entry.message.size()) {
+                return self.next_sequence;
             }
-            self.take(entry.clone(), entry.message.size());
+            self.push_entry(entry.clone(), entry.message.size());
         }
-        if self.take_received(u64::MAX) || self.queue.received_from(self.position).next().is_none() {
-            return self.from.max(queue.next());
+        if self.push_pubrec_placeholders(u64::MAX)
+            || self.queue.awaiting_pubcomp_from(self.next_sequence).next().is_none()
+        {
+            return self.start_sequence.max(queue.next_sequence());
         }
-        self.position
+        self.next_sequence
     }
 
-    /// Takes about as many pages as the remaining limits allow, and at least one.
-    fn next_pages<'p>(&self, pages: &mut Peekable<impl Iterator<Item = &'p PageRef>>) -> Vec<&'p PageRef> {
+    /// Takes from `pages` about as many as the remaining entry and byte limits allow, and at least one.
+    fn take_next_pages<'p>(&self, pages: &mut Peekable<impl Iterator<Item = &'p PageRef>>) -> Vec<&'p PageRef> {
         let (mut entries, mut bytes) = (0, 0);
         let mut fits = |page: &&PageRef| {
             let fits = entries < self.entries_left && bytes < self.bytes_left;
@@ -113,7 +115,7 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
 
     /// Adds the IDs of the large messages that a page references to `ids`, up to the byte limit. `bytes` is the running
     /// total across pages.
-    fn large_messages<'r>(
+    fn collect_large_message_ids<'r>(
         &self,
         records: impl Iterator<Item = Result<Record<'r>, TablesError>>,
         bytes: &mut usize,
@@ -124,57 +126,63 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
             if *bytes >= self.bytes_left {
                 break;
             }
-            if record.sequence >= self.from && self.queue.is_live(record.sequence) {
+            if record.sequence >= self.start_sequence && self.queue.is_live(record.sequence) {
                 *bytes += record.size();
-                ids.extend(Some(record.large_message).filter(|&id| id != 0));
+                ids.extend(Some(record.large_message_id).filter(|&id| id != 0));
             }
         }
         Ok(())
     }
 
-    /// Whether `size` more bytes fit; the first entry always does.
-    fn fits(&self, size: usize) -> bool {
-        self.position == self.from || size <= self.bytes_left
+    /// Whether an entry of `size` bytes fits within the byte limit. The first entry always fits.
+    fn fits_byte_limit(&self, size: usize) -> bool {
+        self.next_sequence == self.start_sequence || size <= self.bytes_left
     }
 }
 
-/// Reads the entries in pages. Returns whether there is room for more.
-pub(crate) fn take_pages(
+/// Reads the entries that are stored in pages. Returns whether the reader has room for more entries.
+pub(crate) fn read_paged_entries(
     queue_reader: &mut QueueReader<'_, impl From<StoredEntry>>,
     shard: ShardId,
     session: &Session,
     large_messages: &LargeMessages,
     reader: &RowReader<'_>,
 ) -> Result<bool, TablesError> {
-    let mut pages = session.queue.pages_from(queue_reader.from).peekable();
+    let mut pages = session.queue.pages_from(queue_reader.start_sequence).peekable();
     while pages.peek().is_some() {
         if queue_reader.is_full() {
             return Ok(false);
         }
-        let next = queue_reader.next_pages(&mut pages);
+        let next = queue_reader.take_next_pages(&mut pages);
         let key = |page: &PageRef| page.key(shard, session.id);
-        reader.prepare(next.iter().map(|page| (key(page), page.parts, 0)))?;
-        let read = |page: &&PageRef| Ok((key(page), page.first, reader.row(&key(page), page.parts)?));
+        reader.prefetch(next.iter().map(|page| (key(page), page.parts, 0)))?;
+        let read = |page: &&PageRef| Ok((key(page), page.first_sequence, reader.read_row(&key(page), page.parts)?));
         let rows = next.iter().map(read).collect::<Result<Vec<_>, TablesError>>()?;
         if next.iter().any(|page| page.has_large_messages) {
             let (mut ids, mut bytes) = (Vec::new(), 0);
             for (key, first, value) in &rows {
-                queue_reader.large_messages(page::records(key, *first, value)?, &mut bytes, &mut ids)?;
+                queue_reader.collect_large_message_ids(
+                    page::parse_records(key, *first, value)?,
+                    &mut bytes,
+                    &mut ids,
+                )?;
             }
-            large_messages.prepare(shard, &ids, reader)?;
+            large_messages.prefetch(shard, &ids, reader)?;
         }
         for (key, first, value) in &rows {
-            for record in page::records(key, *first, value)? {
+            for record in page::parse_records(key, *first, value)? {
                 let record = record?;
-                if record.sequence < queue_reader.from || !session.queue.is_live(record.sequence) {
+                if record.sequence < queue_reader.start_sequence || !session.queue.is_live(record.sequence) {
                     continue;
                 }
-                if !queue_reader.take_received(record.sequence) || !queue_reader.fits(record.size()) {
+                if !queue_reader.push_pubrec_placeholders(record.sequence)
+                    || !queue_reader.fits_byte_limit(record.size())
+                {
                     return Ok(false);
                 }
-                let entry = record.entry(key, |id| large_messages.read(shard, key, id, reader))?;
+                let entry = record.decode_entry(key, |id| large_messages.read(shard, key, id, reader))?;
                 let size = entry.message.size();
-                queue_reader.take(entry, size);
+                queue_reader.push_entry(entry, size);
             }
         }
     }
@@ -217,18 +225,18 @@ impl Shard {
         max_bytes: usize,
         out: &mut Vec<impl From<StoredEntry>>,
     ) -> Result<u64, TablesError> {
-        let Some(session) = self.sessions.stored(&queue) else { return Ok(from) };
+        let Some(session) = self.sessions.get_any_queue(&queue) else { return Ok(from) };
         let mut queue_reader = QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty_message, out);
-        if !take_pages(
+        if !read_paged_entries(
             &mut queue_reader,
             self.id,
             session,
             &self.sessions.freezer.large_messages,
             &self.reader(tables),
         )? {
-            return Ok(queue_reader.position());
+            return Ok(queue_reader.next_sequence());
         }
-        Ok(queue_reader.take_tail(self.sessions.freezer.tail(session.id)))
+        Ok(queue_reader.read_in_memory_entries(self.sessions.freezer.tail(session.id)))
     }
 
     /// Like [`Self::read_queue`], but returns `None` and leaves `out` unchanged if the read would need the tables.
@@ -245,6 +253,6 @@ impl Shard {
             return None;
         }
         let queue_reader = QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty_message, out);
-        Some(queue_reader.take_tail(self.sessions.freezer.tail(session.id)))
+        Some(queue_reader.read_in_memory_entries(self.sessions.freezer.tail(session.id)))
     }
 }

@@ -11,14 +11,15 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 /// The approximate size of a changed row.
-const ROW_BYTES: usize = 512;
+const ESTIMATED_ROW_BYTES: usize = 512;
 
-/// A stored value. This is a stored format.
+/// A value in the key-value table. This is a stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The value.
     pub value: Arc<str>,
-    /// After this time, the next change to the table removes the record. A restore removes it at once.
+    /// After this time, the next change to the table removes the record. Restoring a backup removes every record that
+    /// has an expiry time.
     pub expires: Option<Wall>,
 }
 
@@ -27,9 +28,9 @@ pub struct Record {
 pub enum Expected {
     /// No condition.
     Any,
-    /// No record.
+    /// The key must have no record.
     Absent,
-    /// A record with this value.
+    /// The key must have a record with this value.
     Value(Arc<str>),
 }
 
@@ -52,14 +53,14 @@ pub(crate) struct Records {
     /// The number of parts of each row that is in the tables.
     stored_parts: BTreeMap<u64, u16>,
     changed_rows: BTreeSet<u64>,
-    /// The records from before a snapshot began to replace the shard. Only queries use them.
-    replaced: Option<Box<Records>>,
+    /// The previous records, which answer queries while a snapshot is replacing the shard's state.
+    previous_records: Option<Box<Records>>,
 }
 
 impl Records {
     /// Applies all changes if all their conditions hold, and otherwise none. Returns whether they were applied.
     pub(crate) fn apply(&mut self, changes: Vec<RecordChange>, now: Wall) -> bool {
-        self.replaced = None;
+        self.previous_records = None;
         self.remove_expired(now);
         let holds = |change: &RecordChange| match (&change.expected, self.by_key.get(&change.key)) {
             (Expected::Any, _) | (Expected::Absent, None) => true,
@@ -94,13 +95,13 @@ impl Records {
     }
 
     pub(crate) fn overlay_bytes(&self) -> usize {
-        self.changed_rows.len() * ROW_BYTES
+        self.changed_rows.len() * ESTIMATED_ROW_BYTES
     }
 
     pub(crate) fn begin_freeze(&mut self, shard: ShardId, freezer: &mut Freezer) {
         let mut changes = Vec::new();
         for row in std::mem::take(&mut self.changed_rows) {
-            let base = keys::record(shard, row);
+            let base = keys::record_key(shard, row);
             let old_parts = self.stored_parts.remove(&row).unwrap_or(0);
             match self.by_row.get(&row).and_then(|key| Some((key, &self.by_key.get(key)?.1))) {
                 Some(contents) => {
@@ -126,13 +127,13 @@ impl Records {
 
     /// Answers queries from `old` while the shard is empty, so that operators stay logged in during a snapshot.
     pub(crate) fn serve_queries_from(&mut self, old: &mut Self) {
-        self.replaced = Some(old.replaced.take().unwrap_or_else(|| Box::new(std::mem::take(old))));
+        self.previous_records = Some(old.previous_records.take().unwrap_or_else(|| Box::new(std::mem::take(old))));
     }
 }
 
 impl Shard {
     fn visible_records(&self) -> &Records {
-        self.records.replaced.as_deref().filter(|_| self.applied == 0).unwrap_or(&self.records)
+        self.records.previous_records.as_deref().filter(|_| self.applied_index == 0).unwrap_or(&self.records)
     }
 
     /// The record with this key. It may have expired.

@@ -20,7 +20,7 @@ pub struct Stored {
     pub queued: u64,
     /// The total size of the queued and delayed messages.
     pub queued_bytes: u64,
-    /// Retained messages.
+    /// The number of retained messages.
     pub retained: u64,
     /// The total size of the retained messages.
     pub retained_bytes: u64,
@@ -57,15 +57,16 @@ pub enum QueueOwner {
 
 /// The number and total size of accepted messages that are not yet applied.
 #[derive(Clone, Copy, Debug, Default)]
-struct Reserved {
+struct ReservedSpace {
     messages: u64,
     bytes: u64,
 }
 
-/// The accepted retained messages for one topic that are not yet applied: their number, and the size of the last one.
+/// The retained messages for one topic that were accepted but not yet applied: how many there are, and the size of the
+/// latest.
 #[derive(Clone, Copy, Debug, Default)]
 struct PendingRetained {
-    pending: u64,
+    message_count: u64,
     bytes: u64,
 }
 
@@ -94,8 +95,8 @@ impl RetainedReservation {
 #[derive(Debug, Default)]
 pub(crate) struct Reservations {
     token: u64,
-    queues: HashMap<QueueKey, Reserved>,
-    total: Reserved,
+    queues: HashMap<QueueKey, ReservedSpace>,
+    total: ReservedSpace,
     topics: HashMap<Arc<str>, PendingRetained>,
     /// The change in the number of retained messages once all reservations are applied.
     retained_growth: i64,
@@ -103,8 +104,8 @@ pub(crate) struct Reservations {
 }
 
 impl Reservations {
-    /// Returns an empty set with the same token, for when the shard's state is replaced. The accepted messages are
-    /// either in the new state or still to be applied.
+    /// Returns empty reservations with the same token, for use when the shard's state is replaced. Each accepted
+    /// message is either in the new state or still to be applied.
     pub(crate) fn cleared(&self) -> Self {
         Self { token: self.token, ..Self::default() }
     }
@@ -136,7 +137,8 @@ impl QueueLimits {
 }
 
 impl Shard {
-    /// Sets this process's token: applying an operation with this token releases its reservations.
+    /// Sets the token that marks this process's operations. Applying an operation with this token releases the queue
+    /// space that was reserved for it.
     pub fn set_reservation_token(&mut self, token: u64) {
         self.reservations = Reservations { token, ..Reservations::default() };
     }
@@ -158,7 +160,8 @@ impl Shard {
         let reserved = self.reservations.queues.get(queue).copied().unwrap_or_default();
         if limits.policy == Overflow::Refuse {
             let (messages, waiting_bytes) = session.map_or((0, 0), |session| session.waiting());
-            let window = session.filter(|_| owner == QueueOwner::Connected).map_or(0, |session| session.free_window());
+            let window =
+                session.filter(|_| owner == QueueOwner::Connected).map_or(0, |session| session.free_window_slots());
             let beyond = (reserved.messages + 1).saturating_sub(window);
             if beyond > 0
                 && let Some(full) = limits.reached(messages + beyond - 1, waiting_bytes + reserved.bytes, bytes)
@@ -201,18 +204,18 @@ impl Shard {
     /// Reserves space for a retained message. The result reports the growth of the retained messages.
     pub fn reserve_retained(&mut self, message: &Message) -> RetainedReservation {
         let bytes = if message.payload().is_empty() { 0 } else { message.size() as u64 };
-        let before = self.pending_growth(message.topic());
+        let before = self.pending_retained_growth(message.topic());
         let replacement = self.reservations.topics.entry(message.topic().into()).or_default();
         let replaced = *replacement;
-        *replacement = PendingRetained { pending: replaced.pending + 1, bytes };
+        *replacement = PendingRetained { message_count: replaced.message_count + 1, bytes };
         let growth = self.update_retained_growth(message.topic(), before);
         RetainedReservation { replaced, growth }
     }
 
     /// Cancels a reservation whose message was not published. It must be the most recent reservation.
     pub fn cancel_retained(&mut self, topic: &str, reservation: RetainedReservation) {
-        let before = self.pending_growth(topic);
-        if reservation.replaced.pending == 0 {
+        let before = self.pending_retained_growth(topic);
+        if reservation.replaced.message_count == 0 {
             self.reservations.topics.remove(topic);
         } else if let Some(replacement) = self.reservations.topics.get_mut(topic) {
             *replacement = reservation.replaced;
@@ -225,7 +228,7 @@ impl Shard {
     pub fn stored(&self) -> Stored {
         let grown = |now: u64, by: i64| now.saturating_add_signed(by);
         Stored {
-            queued: self.totals.messages + self.reservations.total.messages + self.delayed_count() as u64,
+            queued: self.totals.message_count + self.reservations.total.messages + self.delayed_count() as u64,
             queued_bytes: self.totals.bytes + self.reservations.total.bytes + self.delayed_bytes(),
             retained: grown(self.retained.len() as u64, self.reservations.retained_growth),
             retained_bytes: grown(self.retained.bytes(), self.reservations.retained_bytes_growth),
@@ -251,8 +254,8 @@ impl Shard {
         }
     }
 
-    /// The change in retained messages and bytes once the topic's reservations are applied.
-    pub(crate) fn pending_growth(&self, topic: &str) -> (i64, i64) {
+    /// The change in the number and total size of retained messages once the topic's accepted messages are applied.
+    pub(crate) fn pending_retained_growth(&self, topic: &str) -> (i64, i64) {
         let Some(replacement) = self.reservations.topics.get(topic) else { return (0, 0) };
         let now = self.retained.size_of(topic);
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -260,12 +263,12 @@ impl Shard {
         (messages, signed(replacement.bytes) - signed(now))
     }
 
-    /// Releases one of the topic's reservations after a retained message was applied. `before` is the previous pending
-    /// growth.
+    /// Releases one of the topic's reservations after a retained message was applied. `before` is the result of
+    /// [`Self::pending_retained_growth`] from before that message.
     pub(crate) fn release_retained_reservation(&mut self, topic: &str, before: (i64, i64)) {
         if let Some(replacement) = self.reservations.topics.get_mut(topic) {
-            replacement.pending -= 1;
-            if replacement.pending == 0 {
+            replacement.message_count -= 1;
+            if replacement.message_count == 0 {
                 self.reservations.topics.remove(topic);
             }
         }
@@ -273,7 +276,7 @@ impl Shard {
     }
 
     pub(crate) fn update_retained_growth(&mut self, topic: &str, before: (i64, i64)) -> (i64, i64) {
-        let now = self.pending_growth(topic);
+        let now = self.pending_retained_growth(topic);
         let (messages, bytes) = (now.0 - before.0, now.1 - before.1);
         self.reservations.retained_growth += messages;
         self.reservations.retained_bytes_growth += bytes;
@@ -283,7 +286,7 @@ impl Shard {
 
 impl Session {
     /// The number of new messages that would be in flight immediately.
-    fn free_window(&self) -> u64 {
-        if self.assignments.is_some() || self.waiting().0 > 0 { 0 } else { self.queue.free_window() }
+    fn free_window_slots(&self) -> u64 {
+        if self.assignments.is_some() || self.waiting().0 > 0 { 0 } else { self.queue.free_window_slots() }
     }
 }

@@ -18,20 +18,22 @@ use crate::session::Session;
 use crate::shard::Shard;
 use nightjar_base::{SessionId, Wall};
 
-/// The minimum number of sequences to skip: half of the packet identifier space.
+/// The minimum number of sequences that a restored queue skips: half of the packet identifier space.
 const SKIPPED_SEQUENCES: u64 = 32_768;
-/// A queue of at least this length gets no gap, because its row would have to list every skipped sequence. The client
-/// first receives the queued messages, with their original identifiers.
-const LONG_QUEUE: u64 = 4_096;
-/// The number of session IDs to skip. It exceeds the number that can be assigned during a backup.
-const SKIPPED_SESSIONS: u64 = 1 << 32;
+/// A restored queue of at least this length skips no sequences, because its row would have to list each skipped one.
+/// The client first receives the queued messages, with their original packet identifiers.
+const LONG_QUEUE_MIN_ENTRIES: u64 = 4_096;
+/// The number of session IDs that a restored shard skips. It exceeds the number that can be assigned while a backup
+/// runs.
+const SKIPPED_SESSION_IDS: u64 = 1 << 32;
 
 impl Shard {
     /// Adjusts a backup taken at `copied` for a node that starts at `now`.
     pub fn resume_copy(&mut self, copied: Wall, now: Wall) {
         self.delay_sessions(copied, now);
         for id in self.queue_ids() {
-            // The broker makes dead letters of the messages that have exceeded a bridge's `queue_age`.
+            // Bridge queues are skipped: the broker turns their messages into dead letters once they exceed
+            // `queue_age`.
             if !self.session(id).is_some_and(|session| session.client_id.starts_with("$bridge/")) {
                 self.drop_expired(id, now, &mut Vec::new());
             }
@@ -42,10 +44,10 @@ impl Shard {
             match &mut session.assignments {
                 Some(assignments) => assignments.forget_incarnations(),
                 None => {
-                    // Without this, waiting messages would count as in flight, and would be sent even after they
+                    // Without this call, unsent messages would count as in flight, and would be sent even after they
                     // expire.
                     session.queue.record_nothing_in_flight();
-                    if session.queue.len() < LONG_QUEUE {
+                    if session.queue.len() < LONG_QUEUE_MIN_ENTRIES {
                         session.skip_sequences(SKIPPED_SEQUENCES, self.ledger.is_some());
                     }
                 }
@@ -54,19 +56,19 @@ impl Shard {
             session.rows.queue_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
-        // A login may have ended after the copy was made.
+        // Remove all expiring records, such as dashboard logins, because they may have been revoked since the backup.
         self.records.remove_expired(Wall(u64::MAX));
-        self.next_session += SKIPPED_SESSIONS;
+        self.next_session_id += SKIPPED_SESSION_IDS;
         self.batch_dedup.clear();
-        self.applied += 1;
+        self.applied_index += 1;
     }
 
-    /// Skips up to another quarter of the packet identifier space, depending on `random`, because clients may also hold
-    /// identifiers from an earlier restore. The few sessions that `is_bridge` accepts get a gap even if their queues
-    /// are long.
+    /// Makes each queue skip up to another quarter of the packet identifier space, depending on `random`, because
+    /// clients may also hold identifiers from an earlier restore. Long queues skip nothing, unless `is_bridge` accepts
+    /// their client ID.
     pub fn widen_gaps(&mut self, random: u64, is_bridge: &dyn Fn(&str) -> bool) {
         let more = random % (SKIPPED_SEQUENCES / 2);
-        let gap = |session: &Session| match session.queued() < LONG_QUEUE {
+        let gap = |session: &Session| match session.queued() < LONG_QUEUE_MIN_ENTRIES {
             true => Some((session.id, more)),
             false => is_bridge(&session.client_id).then_some((session.id, SKIPPED_SEQUENCES + more)),
         };
@@ -81,12 +83,12 @@ impl Shard {
         let later = |at: Option<Wall>| at.map(|at| Wall(at.0.saturating_add(downtime)));
         for id in self.queue_ids() {
             let Some(session) = self.sessions.get_mut(&id) else { continue };
-            if session.expires.is_some() || session.will_due.is_some() {
-                (session.expires, session.will_due) = (later(session.expires), later(session.will_due));
+            if session.expires_at.is_some() || session.will_due_at.is_some() {
+                (session.expires_at, session.will_due_at) = (later(session.expires_at), later(session.will_due_at));
                 session.rows.session_row_dirty = true;
                 mark_dirty(&mut self.dirty_sessions, session);
                 // Make the shard dirty, so that the next freeze runs.
-                self.frozen_applied = 0;
+                self.last_frozen_index = 0;
             }
         }
     }
@@ -101,15 +103,15 @@ impl Shard {
         self.sessions().flat_map(of_session).filter(|id| self.has_publication(*id))
     }
 
-    /// Forgets all publications that are not open. They would otherwise stay forever, and a new message could be
-    /// mistaken for a duplicate.
+    /// Forgets the deduplication IDs that `is_open` rejects. They would otherwise stay forever, and a new message could
+    /// be mistaken for a duplicate.
     pub fn keep_publications(&mut self, is_open: &dyn Fn(PublicationId) -> bool) {
         for session in self.publishers().collect::<Vec<_>>() {
             let is_complete = |number: &u64| !is_open(PublicationId { session, number: *number });
             let numbers: Vec<u64> = self.publication_numbers(session).filter(is_complete).collect();
             if !numbers.is_empty() {
                 self.publication_dedup.forget(session, &numbers);
-                self.applied += 1;
+                self.applied_index += 1;
             }
         }
     }
@@ -150,7 +152,7 @@ mod tests {
     fn new_sessions_skip_ids_that_other_shards_may_know() {
         let mut shard = Shard::new(ShardId(0));
         shard.resume_copy(Wall(0), Wall(0));
-        assert!(attach(&mut shard, "new").0 > SKIPPED_SESSIONS);
+        assert!(attach(&mut shard, "new").0 > SKIPPED_SESSION_IDS);
     }
 
     #[test]
@@ -159,13 +161,13 @@ mod tests {
         let sessions = ["bridge", "client"].map(|name| attach(&mut shard, name));
         let target =
             |session| Target { session, qos: QoS::ExactlyOnce, retain: false, identifiers: Vec::new(), share: None };
-        for _ in 0..LONG_QUEUE {
+        for _ in 0..LONG_QUEUE_MIN_ENTRIES {
             apply(&mut shard, Op::Enqueue { message: message(), targets: sessions.map(target).into(), now: Wall(0) });
         }
         shard.resume_copy(Wall(0), Wall(0));
         shard.widen_gaps(5, &|name| name == "bridge");
-        let next = sessions.map(|id| shard.session(id).unwrap().next_sequence() - LONG_QUEUE - 1);
-        assert_eq!((next, shard.queued_messages()), ([SKIPPED_SEQUENCES + 5, 0], 2 * LONG_QUEUE));
+        let next = sessions.map(|id| shard.session(id).unwrap().next_sequence() - LONG_QUEUE_MIN_ENTRIES - 1);
+        assert_eq!((next, shard.queued_messages()), ([SKIPPED_SEQUENCES + 5, 0], 2 * LONG_QUEUE_MIN_ENTRIES));
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub enum RetainedCursor {
 }
 
 impl RetainedCursor {
-    /// The topic after which the replay continues.
+    /// The topic after which the sending of retained messages continues.
     #[must_use]
     pub fn after(&self) -> Option<&str> {
         match self {
@@ -39,16 +39,16 @@ impl RetainedCursor {
 pub struct SubscriptionState {
     /// The subscription's options.
     pub options: SubscriptionOptions,
-    /// The pending replay of retained messages, if there is one.
+    /// The progress of sending the matching retained messages, if that is unfinished.
     pub replay: Option<RetainedCursor>,
-    /// When the replay was requested.
+    /// When the client last requested the retained messages by subscribing.
     pub replay_requested_at: Wall,
-    /// Set if the subscription reads a stream. Boxed, because few subscriptions do.
+    /// The read position, if the subscription reads a stream. Boxed, because few subscriptions do.
     pub(crate) stream_position: Option<Box<StreamPosition>>,
     /// The number of the subscription's row within the session, or 0 if it is not written yet.
-    pub(crate) row: u32,
+    pub(crate) row_number: u32,
     /// How many parts its row has in the tables.
-    pub(crate) parts: u16,
+    pub(crate) part_count: u16,
     /// Whether the subscription has unwritten changes.
     pub(crate) dirty: bool,
 }
@@ -61,21 +61,21 @@ pub struct Session {
     pub(crate) user: Option<Arc<str>>,
     pub(crate) epoch: u64,
     pub(crate) attached: bool,
-    /// The incarnation of the connection, or `STANDALONE` while detached.
+    /// The ID of the process that has the connection, or `STANDALONE` while the session is disconnected.
     pub(crate) incarnation: u64,
-    pub(crate) expiry: u32,
-    pub(crate) expires: Option<Wall>,
+    pub(crate) expiry_seconds: u32,
+    pub(crate) expires_at: Option<Wall>,
     pub(crate) will: Option<Box<Will>>,
-    pub(crate) will_due: Option<Wall>,
+    pub(crate) will_due_at: Option<Wall>,
     /// The first sequence that was never sent, with the `FIRST_UNSENT_IS_EXACT` flag. See
     /// [`Op::Detach`](crate::internal::Op::Detach).
     pub(crate) first_unsent: u64,
     pub(crate) limits: QueueLimits,
     pub(crate) subscriptions: SmallMap<Arc<str>, SubscriptionState>,
     pub(crate) queue: Queue,
-    /// The holders of the messages. Set only for the queue of a shared subscription.
+    /// Which member holds each message. Set only for the queue of a shared subscription.
     pub(crate) assignments: Option<Box<Assignments>>,
-    /// `None` until the client publishes with QoS 2.
+    /// The client's QoS 2 messages that await PUBREL. `None` until the client publishes with QoS 2.
     pub(crate) inbound: Option<Box<Inbound>>,
     /// The explicit packet identifiers by sequence, for entries whose identifier is not derived from the sequence.
     #[allow(clippy::box_collection, reason = "seldom there, and every session pays for it")]
@@ -84,17 +84,17 @@ pub struct Session {
     /// The queue's fill level in the index of crowded queues, in tenths, or 0 if it is not indexed.
     pub(crate) crowded_tenths: u8,
     pub(crate) is_login_known: bool,
-    /// `None` also for a login with default values, which saves memory.
+    /// The last login. To save memory, this is also `None` for a login with only default values; see `is_login_known`.
     pub(crate) login: Option<Box<Login>>,
-    /// Set only for a dead-letter queue.
-    pub(crate) dead_letters: Option<Box<DeadLetterInfo>>,
+    /// The reason and times of a dead-letter queue. `None` for any other queue.
+    pub(crate) dead_letter_info: Option<Box<DeadLetterInfo>>,
     pub(crate) rows: RowState,
 }
 
 /// A client's QoS 2 messages between PUBLISH and PUBREL.
 #[derive(Debug, Default)]
 pub(crate) struct Inbound {
-    /// In ascending order.
+    /// The packet identifiers of the messages, in ascending order.
     pub(crate) packet_ids: Vec<u16>,
     /// The digest of each message; 0 where it is unknown.
     pub(crate) digests: Vec<u64>,
@@ -113,13 +113,13 @@ pub(crate) struct RowState {
     pub(crate) queue_dirty: bool,
     /// The number of entries appended since the freeze in progress began. The freeze excludes them when it writes this
     /// session.
-    pub(crate) appended: u32,
+    pub(crate) appended_during_freeze: u32,
     /// How many parts the queue row has.
     pub(crate) queue_parts: u16,
-    /// The number of parts of a shared subscription's holder row.
+    /// The number of parts of the row that records which members hold a shared subscription's messages.
     pub(crate) group_parts: u16,
     /// The last row number given to a subscription.
-    pub(crate) last_subscription: u32,
+    pub(crate) last_subscription_row: u32,
     /// `None` while all subscription rows are up to date.
     pub(crate) subscription_changes: Option<Box<SubscriptionChanges>>,
 }
@@ -129,7 +129,7 @@ pub(crate) struct RowState {
 pub(crate) struct SubscriptionChanges {
     /// The filters of the subscriptions with unwritten changes.
     pub(crate) dirty: Vec<Arc<str>>,
-    /// Deleted subscription rows (number, parts).
+    /// The subscription rows to delete, as (row number, number of parts).
     pub(crate) removed: Vec<(u32, u16)>,
 }
 
@@ -143,10 +143,10 @@ impl Session {
             epoch: 0,
             attached: false,
             incarnation: STANDALONE,
-            expiry: NEVER,
-            expires: None,
+            expiry_seconds: NEVER,
+            expires_at: None,
             will: None,
-            will_due: None,
+            will_due_at: None,
             first_unsent: 0,
             limits,
             subscriptions: SmallMap::new(),
@@ -158,7 +158,7 @@ impl Session {
             crowded_tenths: 0,
             is_login_known: false,
             login: None,
-            dead_letters: None,
+            dead_letter_info: None,
             rows: RowState { session_row_dirty: true, queue_dirty: true, ..RowState::default() },
         }
     }
@@ -175,13 +175,13 @@ impl Session {
         &self.client_id
     }
 
-    /// The user that authenticated at the last attach.
+    /// The user name of the session's latest connection.
     #[must_use]
     pub fn user(&self) -> Option<&Arc<str>> {
         self.user.as_ref()
     }
 
-    /// The epoch of the last attach.
+    /// The number that identifies the session's latest connection.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch
@@ -193,8 +193,8 @@ impl Session {
         self.attached
     }
 
-    /// The incarnation of its connection; [`STANDALONE`](crate::STANDALONE) without a connection, and on a standalone
-    /// node.
+    /// The ID of the process that has the session's connection. [`STANDALONE`](crate::STANDALONE) if there is no
+    /// connection, and on a standalone node.
     #[must_use]
     pub fn incarnation(&self) -> u64 {
         self.incarnation
@@ -203,13 +203,13 @@ impl Session {
     /// The session expiry interval in seconds.
     #[must_use]
     pub fn expiry(&self) -> u32 {
-        self.expiry
+        self.expiry_seconds
     }
 
     /// When the session expires, unless a connection attaches first.
     #[must_use]
     pub fn expires(&self) -> Option<Wall> {
-        self.expires
+        self.expires_at
     }
 
     /// The will.
@@ -221,7 +221,7 @@ impl Session {
     /// When the will must be published.
     #[must_use]
     pub fn will_due(&self) -> Option<Wall> {
-        self.will_due
+        self.will_due_at
     }
 
     /// The first sequence that was not sent on any earlier connection.
@@ -237,30 +237,30 @@ impl Session {
         if self.first_unsent & FIRST_UNSENT_IS_EXACT == 0 { 0 } else { self.first_unsent() }
     }
 
-    /// The bounds of its queue.
+    /// The limits of the session's queue.
     #[must_use]
     pub fn limits(&self) -> &QueueLimits {
         &self.limits
     }
 
-    /// Its subscriptions, by filter as sent, in the filters' order.
+    /// The session's subscriptions, ordered by their filters as the client sent them.
     pub fn subscriptions(&self) -> impl Iterator<Item = (&Arc<str>, &SubscriptionState)> {
         self.subscriptions.iter()
     }
 
-    /// Its subscription with this filter, as sent.
+    /// The session's subscription to `filter`, including any `$share/group/` prefix.
     #[must_use]
     pub fn subscription(&self, filter: &str) -> Option<&SubscriptionState> {
         self.subscriptions.get_key_value(filter).map(|(_, state)| state)
     }
 
-    /// How many subscriptions it has.
+    /// The number of the session's subscriptions.
     #[must_use]
     pub fn subscription_count(&self) -> usize {
         self.subscriptions.len()
     }
 
-    /// The lowest sequence that is not finished, including entries with a PUBREC; `next_sequence` if there is none.
+    /// The lowest sequence that is still queued or awaits PUBCOMP, or `next_sequence` if there is none.
     #[must_use]
     pub fn first_unfinished(&self) -> u64 {
         self.queue.first_unfinished()
@@ -269,15 +269,15 @@ impl Session {
     /// The sequence that the next entry gets.
     #[must_use]
     pub fn next_sequence(&self) -> u64 {
-        self.queue.next()
+        self.queue.next_sequence()
     }
 
-    /// The sequences whose PUBREC was seen and whose PUBCOMP was not, ascending.
+    /// The sequences of the QoS 2 messages that have a PUBREC and await PUBCOMP, in ascending order.
     pub fn received(&self) -> impl Iterator<Item = u64> {
-        self.queue.received()
+        self.queue.awaiting_pubcomp()
     }
 
-    /// Packet identifiers of QoS 2 messages from the client whose PUBREL was not seen, ascending.
+    /// The packet identifiers of the client's QoS 2 messages that await PUBREL, in ascending order.
     #[must_use]
     pub fn inbound(&self) -> &[u16] {
         self.inbound.as_ref().map_or(&[], |inbound| &inbound.packet_ids)
@@ -316,7 +316,8 @@ impl Session {
         self.queue.live_from(0).map(|(sequence, _)| sequence).take_while(move |&sequence| sequence < end)
     }
 
-    /// The entries from `from` on, ascending. Those with a PUBREC are in [`Self::received`].
+    /// The sequences of the queued entries at or after `from`, in ascending order. Entries with a PUBREC are in
+    /// [`Self::received`] instead.
     pub fn entries_from(&self, from: u64) -> impl Iterator<Item = u64> {
         self.queue.live_from(from).map(|(sequence, _)| sequence)
     }
@@ -342,8 +343,8 @@ impl Session {
     /// The number and total size of the entries that wait to be sent, excluding those in flight.
     #[must_use]
     pub fn waiting(&self) -> (u64, u64) {
-        let Some(assignments) = &self.assignments else { return self.queue.waiting() };
-        let (messages, bytes) = assignments.in_flight();
+        let Some(assignments) = &self.assignments else { return self.queue.waiting_count_and_bytes() };
+        let (messages, bytes) = assignments.held_count_and_bytes();
         (self.queue.len() - messages, self.queue.bytes() - bytes)
     }
 
@@ -356,47 +357,49 @@ impl Session {
         }
     }
 
-    /// In the queue of a shared subscription: the first entry from the sequence `from` on that no member holds.
+    /// The first sequence at or after `from` that is not assigned to a member. `None` unless this is the queue of a
+    /// shared subscription.
     #[must_use]
     pub fn unheld_from(&self, from: u64) -> Option<u64> {
         self.assignments.as_ref()?.waiting_from(&self.queue, from)
     }
 
-    /// Whether the queue may hold messages of shared subscriptions. They come from a hash strategy, or from a version
-    /// in which groups had no queues.
+    /// Whether this session's own queue may hold messages of shared subscriptions. They come from a hash-based
+    /// strategy, or from a release in which shared subscriptions had no queues.
     #[must_use]
     pub fn may_have_shared(&self) -> bool {
-        self.queue.has_shared && self.queue.len() > 0
+        self.queue.has_shared_messages && self.queue.len() > 0
     }
 
-    /// Whether its queue may have an entry of QoS 0 from `sequence` on.
+    /// Whether the queue may have a QoS 0 entry at or after `sequence`.
     #[must_use]
     pub fn may_have_qos0_from(&self, sequence: u64) -> bool {
-        self.queue.qos0_end > sequence
+        self.queue.qos0_end_sequence > sequence
     }
 
-    /// The holders of a shared subscription's messages, by sequence. Some messages have a PUBREC already.
+    /// The assigned messages of a shared subscription, each with its member, in sequence order. Includes messages that
+    /// await PUBCOMP.
     pub fn held(&self) -> impl Iterator<Item = (u64, &Holder)> {
         self.assignments.iter().flat_map(|assignments| assignments.held()).map(|(&sequence, holder)| (sequence, holder))
     }
 
-    /// The messages that `session` holds, by sequence.
+    /// The messages of this shared subscription that are assigned to `session`, in sequence order.
     pub fn held_by(&self, session: (ShardId, SessionId)) -> impl Iterator<Item = (u64, &Holder)> {
         self.assignments.iter().flat_map(move |assignments| assignments.held_by(session))
     }
 
-    /// The persistent sessions that hold messages, in order.
+    /// The persistent sessions that have messages of this shared subscription assigned, in order.
     pub fn holders(&self) -> impl Iterator<Item = (ShardId, SessionId)> {
         self.assignments.iter().flat_map(|assignments| assignments.holders())
     }
 
-    /// Whether a member holds the message with `sequence`.
+    /// Whether the message with `sequence` is assigned to a member of this shared subscription.
     #[must_use]
     pub fn is_held(&self, sequence: u64) -> bool {
         self.holder(sequence).is_some()
     }
 
-    /// The member that holds the message with `sequence`.
+    /// The member of this shared subscription to which the message with `sequence` is assigned.
     #[must_use]
     pub fn holder(&self, sequence: u64) -> Option<&Holder> {
         self.assignments.as_ref()?.held().get(&sequence)
@@ -405,7 +408,7 @@ impl Session {
     /// Whether PUBREC was received for the message with `sequence`, so that PUBREL follows.
     #[must_use]
     pub fn is_received(&self, sequence: u64) -> bool {
-        self.queue.is_received(sequence)
+        self.queue.is_awaiting_pubcomp(sequence)
     }
 
     /// Whether the entry at `sequence` is in the queue and waits to be sent.
@@ -419,7 +422,7 @@ impl Session {
     /// The waiting entries that have expired at `now`.
     #[doc(hidden)]
     pub fn expired_entries(&self, now: Wall) -> impl Iterator<Item = u64> {
-        self.queue.expired(now).into_iter().filter(|&sequence| self.is_waiting(sequence))
+        self.queue.expired_sequences(now).into_iter().filter(|&sequence| self.is_waiting(sequence))
     }
 
     /// Whether a message in its queue may have expired at `now`.
@@ -437,7 +440,7 @@ impl Session {
     /// Whether the session is detached and has expired at `now`.
     #[must_use]
     pub fn is_expired(&self, now: Wall) -> bool {
-        !self.attached && self.expires.is_some_and(|at| at <= now)
+        !self.attached && self.expires_at.is_some_and(|at| at <= now)
     }
 
     /// Whether a will must be published before a new connection may attach. That is the case if the session is not
@@ -447,14 +450,14 @@ impl Session {
     pub fn owes_will(&self, resumes: bool, now: Wall) -> bool {
         // A session that is not resumed ends now, which makes its will due.
         let expiry = if resumes { NEVER } else { 0 };
-        let is_due = |will: &Will| will.due_after(expiry) == 0 || self.will_due.is_some_and(|due| due <= now);
+        let is_due = |will: &Will| will.due_after(expiry) == 0 || self.will_due_at.is_some_and(|due| due <= now);
         self.will.as_deref().is_some_and(is_due)
     }
 
     /// Marks all queued entries as possibly sent, so that they carry DUP. DUP is required for the entries that were
     /// sent, and harmless for the others [MQTT-3.3.1-1].
     pub(crate) fn mark_all_maybe_sent(&mut self) {
-        self.first_unsent = self.first_unsent().max(self.queue.next());
+        self.first_unsent = self.first_unsent().max(self.queue.next_sequence());
     }
 
     /// Records the `first_unsent` of an [`Op::Detach`](crate::internal::Op::Detach). The position never moves

@@ -12,15 +12,16 @@ use std::hash::{BuildHasher as _, RandomState};
 #[derive(Debug)]
 pub(crate) struct Sessions {
     by_id: BTreeMap<SessionId, Box<Session>>,
-    /// The sessions of clients, by the hash of the client ID. Comparing the IDs themselves would miss the CPU cache at
-    /// each step.
+    /// The sessions of clients, by the hash of the client ID. Comparing the client IDs themselves would cause a CPU
+    /// cache miss at each step of a search.
     by_client: BTreeSet<(u64, SessionId)>,
     hasher: RandomState,
-    /// Stored separately, so that a late operation for an ended session cannot reach its dead letters.
+    /// The dead-letter queues. They are stored separately, because one may reuse an ended session's ID, and a late
+    /// operation for that session must not reach it.
     pub(crate) dead_letters: BTreeMap<SessionId, Box<Session>>,
     pub(crate) logs: BTreeMap<SessionId, Box<Session>>,
     pub(crate) freezer: Freezer,
-    /// The sessions that have a connection. The code that resumes a session adds it.
+    /// The sessions that have a connection. When a session is resumed, `Shard::attach` must add it here.
     pub(crate) attached: BTreeSet<SessionId>,
 }
 
@@ -73,17 +74,17 @@ impl Sessions {
     }
 
     /// Looks up a session, a dead-letter queue or a log.
-    pub(crate) fn stored(&self, id: &SessionId) -> Option<&Session> {
+    pub(crate) fn get_any_queue(&self, id: &SessionId) -> Option<&Session> {
         self.by_id.get(id).or_else(|| self.dead_letters.get(id)).or_else(|| self.logs.get(id)).map(|session| &**session)
     }
 
     /// Like [`Self::get_mut_without_write`], but also finds dead-letter queues and logs.
-    pub(crate) fn stored_mut_without_write(&mut self, id: &SessionId) -> Option<(&mut Session, &mut Freezer)> {
+    pub(crate) fn any_queue_mut_without_write(&mut self, id: &SessionId) -> Option<(&mut Session, &mut Freezer)> {
         let queue = self.by_id.get_mut(id).or_else(|| self.dead_letters.get_mut(id)).or_else(|| self.logs.get_mut(id));
         Some((queue?, &mut self.freezer))
     }
 
-    /// Detaches a session if it is still attached with this `epoch`.
+    /// Detaches a session if its current connection has the number `epoch`.
     pub(crate) fn detach(&mut self, id: SessionId, epoch: u64) -> Option<&mut Session> {
         let session = self.by_id.get_mut(&id).filter(|session| session.attached && session.epoch == epoch)?;
         self.freezer.write_before_change(session);
@@ -94,7 +95,7 @@ impl Sessions {
 
     pub(crate) fn insert(&mut self, id: SessionId, session: Box<Session>) {
         self.attached.extend(session.attached.then_some(id));
-        if session.assignments.is_none() && session.dead_letters.is_none() {
+        if session.assignments.is_none() && session.dead_letter_info.is_none() {
             self.by_client.insert((self.hasher.hash_one(&*session.client_id), id));
         }
         self.by_id.insert(id, session);
@@ -117,9 +118,10 @@ impl Sessions {
         self.by_id.len()
     }
 
-    /// Writes a session's long subscription list before a freeze begins. Returns whether that is complete.
-    pub(crate) fn write_ahead(&mut self, id: &SessionId, limit: usize) -> bool {
+    /// Writes part of a session's long subscription list before a freeze begins. Returns true when the rest can be left
+    /// to the freeze.
+    pub(crate) fn write_subscriptions_ahead(&mut self, id: &SessionId, limit: usize) -> bool {
         let Some(session) = self.by_id.get_mut(id) else { return true };
-        self.freezer.write_ahead(session, limit)
+        self.freezer.write_subscriptions_ahead(session, limit)
     }
 }

@@ -28,10 +28,10 @@ use std::sync::Arc;
 /// Sums over all sessions and queues.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
-    pub(crate) subscriptions: u64,
-    pub(crate) messages: u64,
+    pub(crate) subscription_count: u64,
+    pub(crate) message_count: u64,
     pub(crate) bytes: u64,
-    /// The bytes of the entries that no completed freeze has written.
+    /// The bytes of the queue entries that no completed freeze has encoded for a checkpoint.
     pub(crate) unfrozen_bytes: u64,
 }
 
@@ -43,13 +43,13 @@ pub(crate) struct Totals {
 #[derive(Debug)]
 pub struct Shard {
     pub(crate) id: ShardId,
-    pub(crate) applied: u64,
+    pub(crate) applied_index: u64,
     pub(crate) sessions: Sessions,
     /// The queues of shared subscriptions, by `$share/group/filter`. The queues themselves are stored in `sessions`.
     pub(crate) groups: BTreeMap<Arc<str>, SessionId>,
-    /// Queues of shared subscriptions that still hold messages for sessions that have unsubscribed.
+    /// The queues of shared subscriptions that still have messages assigned to sessions that have unsubscribed.
     pub(crate) groups_with_departed_members: BTreeSet<SessionId>,
-    pub(crate) next_session: u64,
+    pub(crate) next_session_id: u64,
     pub(crate) totals: Totals,
     pub(crate) deadlines: Deadlines,
     /// The bytes of the filters, wills and client identifiers added since the last freeze.
@@ -59,28 +59,28 @@ pub struct Shard {
     /// Sessions with changes for the next freeze; some may have ended.
     pub(crate) dirty_sessions: DirtyList<SessionId>,
     /// The number of `dirty_sessions` that [`Self::prepare_freeze`] has finished.
-    pub(crate) prepared_sessions: usize,
+    pub(crate) prepared_session_count: usize,
     /// The freeze in progress.
-    pub(crate) freezing: Option<Box<FreezeProgress>>,
+    pub(crate) freeze_progress: Option<Box<FreezeProgress>>,
     pub(crate) deleted_rows: DeletedRows,
     pub(crate) batch_dedup: BatchDedup,
     pub(crate) publication_dedup: PublicationDedup,
-    /// The applied index that the last freeze captured.
-    pub(crate) frozen_applied: u64,
-    /// The changes of freezes that were not thawed.
-    pub(crate) frozen: FrozenRows,
+    /// The applied log index that the last freeze captured for a checkpoint.
+    pub(crate) last_frozen_index: u64,
+    /// The row changes that were captured for a checkpoint, and are not yet known to be in the tables.
+    pub(crate) frozen_rows: FrozenRows,
     /// Whether other nodes apply the same ops.
-    pub(crate) replicated: bool,
-    /// The number of times that the state was replaced.
+    pub(crate) is_replicated: bool,
+    /// The number of times that the shard's whole state was replaced, by a reload or a reset.
     pub(crate) generation: u64,
     pub(crate) reservations: Reservations,
     pub(crate) users: Users,
     pub(crate) records: Records,
-    /// `None` until all nodes speak cluster protocol 5.
+    /// The counts of undelivered messages and the last arrival time. `None` until all nodes support cluster protocol 5.
     pub(crate) ledger: Option<ShardLedger>,
     pub(crate) dead_letters: DeadLetterIndex,
     pub(crate) added_bytes: AddedBytes,
-    pub(crate) crowded: CrowdedQueues,
+    pub(crate) crowded_queues: CrowdedQueues,
     pub(crate) fan_outs: FanOuts,
     pub(crate) pins: Pins,
     /// The placeholder message for entries that await PUBCOMP.
@@ -93,25 +93,25 @@ impl Shard {
     pub fn new(id: ShardId) -> Self {
         Self {
             id,
-            applied: 0,
+            applied_index: 0,
             sessions: Sessions::new(id),
             groups: BTreeMap::new(),
             groups_with_departed_members: BTreeSet::new(),
-            next_session: 1,
+            next_session_id: 1,
             totals: Totals::default(),
             deadlines: Deadlines::default(),
             unfrozen_session_bytes: 0,
             retained: retained::RetainedStore::default(),
             delayed: DelayedStore::default(),
             dirty_sessions: DirtyList::default(),
-            prepared_sessions: 0,
-            freezing: None,
+            prepared_session_count: 0,
+            freeze_progress: None,
             deleted_rows: DeletedRows::default(),
             batch_dedup: BatchDedup::default(),
             publication_dedup: PublicationDedup::default(),
-            frozen_applied: 0,
-            frozen: FrozenRows::default(),
-            replicated: false,
+            last_frozen_index: 0,
+            frozen_rows: FrozenRows::default(),
+            is_replicated: false,
             generation: 0,
             reservations: Reservations::default(),
             users: Users::default(),
@@ -119,7 +119,7 @@ impl Shard {
             ledger: None,
             dead_letters: DeadLetterIndex::default(),
             added_bytes: AddedBytes::default(),
-            crowded: CrowdedQueues::default(),
+            crowded_queues: CrowdedQueues::default(),
             fan_outs: FanOuts::new(),
             pins: Pins::default(),
             empty_message: Arc::new(Message::new("", &[], &[])),
@@ -147,19 +147,19 @@ impl Shard {
     /// Sets whether other nodes apply the same operations. If so, subscription changes produce effects, because only
     /// the node that handled a SUBSCRIBE has added its route. The state is the same either way.
     pub fn set_replicated(&mut self, replicated: bool) {
-        self.replicated = replicated;
+        self.is_replicated = replicated;
     }
 
-    /// The index of the last entry that was applied.
+    /// The index of the last log entry that was applied.
     #[must_use]
     pub fn applied(&self) -> u64 {
-        self.applied
+        self.applied_index
     }
 
-    /// Whether anything was applied since the last freeze.
+    /// Whether any log entry was applied since the state was last frozen for a checkpoint.
     #[must_use]
     pub fn is_dirty(&self) -> bool {
-        self.applied != self.frozen_applied
+        self.applied_index != self.last_frozen_index
     }
 
     /// The users, groups and roles, if this is shard 0. The handle remains valid when the state is replaced.
@@ -198,7 +198,7 @@ impl Shard {
         self.groups.iter().filter_map(|(share, &id)| Some((share, self.session(id)?)))
     }
 
-    /// The queues of shared subscriptions that hold messages for `session`, which has unsubscribed.
+    /// The shared subscriptions that still have messages assigned to `session`, although it has unsubscribed.
     pub fn left_groups(&self, session: (ShardId, SessionId)) -> impl Iterator<Item = &Arc<str>> {
         let has_some = move |queue: &Session| queue.held_by(session).any(|(_, holder)| holder.left);
         let queues = self.groups.iter().filter(|_| !self.groups_with_departed_members.is_empty());
@@ -217,16 +217,16 @@ impl Shard {
     /// The sessions that `is_wanted` accepts, in the order of their ids.
     pub fn sessions_where(&self, mut is_wanted: impl FnMut(&&Session) -> bool) -> impl Iterator<Item = &Session> {
         let wanted = self.sessions.values().filter(|session| is_wanted(session) && session.assignments.is_none());
-        // Collected, so that the iterator does not hold the predicate.
+        // Collect the sessions, so that the returned iterator does not capture the predicate.
         wanted.collect::<Vec<_>>().into_iter()
     }
 
-    /// The sessions that are connected at `incarnation`, in the order of their ids.
+    /// The sessions that are connected to the process `incarnation`, in the order of their IDs.
     pub fn sessions_at(&self, incarnation: u64) -> impl Iterator<Item = &Session> {
         self.connected_sessions().filter(move |session| session.incarnation == incarnation)
     }
 
-    /// The sessions that have a connection. It does not visit the others.
+    /// The sessions that have a connection. The cost does not depend on the number of disconnected sessions.
     #[doc(hidden)]
     pub fn connected_sessions(&self) -> impl Iterator<Item = &Session> {
         self.sessions.connected()
@@ -247,7 +247,7 @@ impl Shard {
     /// The number of entries in all session and shared subscription queues.
     #[must_use]
     pub fn queued_messages(&self) -> u64 {
-        self.totals.messages
+        self.totals.message_count
     }
 
     /// The total size of the queued entries.
@@ -257,6 +257,6 @@ impl Shard {
     }
 
     pub(crate) fn reader<'a>(&'a self, tables: &'a dyn Tables) -> RowReader<'a> {
-        RowReader { tables, frozen: &self.frozen, in_progress: Some(&self.sessions.freezer.rows) }
+        RowReader { tables, frozen: &self.frozen_rows, in_progress: Some(&self.sessions.freezer.rows) }
     }
 }

@@ -8,11 +8,12 @@ use std::num::NonZeroU64;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// Operations from several nodes interleave, so timestamps can step backwards. Arrival times keep increasing across
-/// steps up to this size.
+/// The largest backward step of timestamps across which arrival times keep increasing. Such steps occur because
+/// operations from several nodes interleave.
 const MAX_REORDERING_MICROS: u64 = 250_000;
 
-/// When a message reached the broker, in microseconds since 1970. The digits below a millisecond are a counter.
+/// When a message reached the broker, in microseconds since 1970. The last three digits are a counter that orders the
+/// messages of one millisecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ArrivalTime(pub NonZeroU64);
 
@@ -26,7 +27,7 @@ impl ArrivalTime {
         previous.filter(is_recent).map(|previous| previous.0.saturating_add(1)).or(NonZeroU64::new(micros)).map(Self)
     }
 
-    /// The time without its counter.
+    /// The arrival time in whole milliseconds.
     #[must_use]
     pub fn wall(self) -> Wall {
         Wall(self.0.get() / 1_000)
@@ -36,11 +37,12 @@ impl ArrivalTime {
 /// Where a dead letter was first queued. Sinks derive the message's ID from this position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The first queue.
+    /// The queue in which the message was first stored.
     pub queue: SessionId,
     /// The sequence in that queue.
     pub sequence: u64,
-    /// Why the last delivery failed. Empty if the reason of its dead-letter queue says everything.
+    /// Why the last delivery failed. Empty if there is nothing to add to the dead-letter queue's
+    /// [`Reason`](crate::ledger::Reason).
     pub detail: String,
 }
 
@@ -50,9 +52,9 @@ pub struct StoredEntry {
     /// The entry.
     #[serde(with = "EntryFormat")]
     pub entry: Entry,
-    /// `None` if the entry was queued before cluster protocol 5.
+    /// When the message reached the broker. `None` if it was queued before the cluster used protocol 5.
     pub arrived: Option<ArrivalTime>,
-    /// `None` while the entry is in its first queue.
+    /// Where the message was first queued. `None` while it is still in that queue.
     pub history: Option<Box<History>>,
 }
 

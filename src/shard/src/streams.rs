@@ -20,29 +20,30 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The lowest ID of a stream. Sessions are counted from 1, and never reach it.
-const FIRST_STREAM: u64 = 1 << 62;
+const FIRST_STREAM_ID: u64 = 1 << 62;
 
 /// The ID of the stream with this name. This is a stored format.
 #[must_use]
 pub fn stream_id(name: &str) -> SessionId {
-    SessionId(FIRST_STREAM + fnv1a(name.as_bytes()) % FIRST_STREAM)
+    SessionId(FIRST_STREAM_ID + fnv1a(name.as_bytes()) % FIRST_STREAM_ID)
 }
 
 pub(crate) fn is_stream(id: SessionId) -> bool {
-    id.0 >= FIRST_STREAM
+    id.0 >= FIRST_STREAM_ID
 }
 
-/// Where a reader continues. This is a stored format.
+/// The position in a stream at which a subscription continues reading. This is a stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamPosition {
     /// At this offset.
     Offset(u64),
-    /// At the first message from this time on. Finding it needs the tables, which a SUBSCRIBE cannot wait for.
+    /// At the first message that arrived at or after this time. Finding its offset requires reading the tables, which a
+    /// SUBSCRIBE cannot wait for.
     Time(Wall),
 }
 
 impl SubscriptionState {
-    /// The next message to queue, if this subscription reads a stream.
+    /// The position of the next message to queue, if this subscription reads a stream.
     #[doc(hidden)]
     #[must_use]
     pub fn stream_position(&self) -> Option<StreamPosition> {
@@ -51,7 +52,8 @@ impl SubscriptionState {
 }
 
 impl Session {
-    /// The lowest offset from which the remaining entries total at most `bytes`. Skips at most `max_step` entries.
+    /// The offset to which this stream must be trimmed so that the remaining entries total at most `bytes`. Advances by
+    /// at most `max_step` entries.
     #[doc(hidden)]
     #[must_use]
     pub fn offset_for_size(&self, bytes: u64, max_step: usize) -> u64 {
@@ -78,7 +80,7 @@ impl Shard {
     /// The streams that have ever had a message.
     #[doc(hidden)]
     pub fn streams(&self) -> impl Iterator<Item = &Session> {
-        self.sessions.logs.range(SessionId(FIRST_STREAM)..).map(|(_, log)| &**log)
+        self.sessions.logs.range(SessionId(FIRST_STREAM_ID)..).map(|(_, log)| &**log)
     }
 
     /// The offsets of a stream's messages.
@@ -88,7 +90,8 @@ impl Shard {
         self.stream(id).map_or(FIRST_SEQUENCE..FIRST_SEQUENCE, |log| log.first_unfinished()..log.next_sequence())
     }
 
-    /// Enables the ledger for an operation that records a message, because streams depend on arrival times.
+    /// Enables the ledger if `op` appends a message to a stream. Streams need arrival times, which only the ledger
+    /// records.
     #[cold]
     pub(crate) fn enable_ledger_for_streams(&mut self, op: &Op) {
         if let Op::Enqueue { targets, .. } | Op::EnqueueOnce { targets, .. } | Op::Publish { targets, .. } = op
@@ -114,7 +117,7 @@ impl Shard {
         }
     }
 
-    pub(crate) fn record_unacknowledged(
+    pub(crate) fn append_qos0_to_stream(
         &mut self,
         stream: SessionId,
         message: Arc<Message>,
@@ -162,8 +165,8 @@ impl Shard {
         self.requeue(None, &QueueKey::Session(id), entries, effects);
     }
 
-    /// Changes a record and queues `entries`, unless the change's condition fails or the session has ended.
-    pub(crate) fn requeue_if(
+    /// Changes a key-value record and queues `entries`, unless the change's condition fails or the session has ended.
+    pub(crate) fn requeue_if_record_changes(
         &mut self,
         change: RecordChange,
         session: SessionId,

@@ -11,32 +11,34 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// Smaller rows get no summary, because reading them costs less than writing a second row.
-pub(crate) const MIN_BODY_BYTES: usize = 2048;
+pub(crate) const MIN_SUMMARIZED_BYTES: usize = 2048;
 
 pub(crate) const PAGE_VERSION: u8 = 3;
 pub(crate) const MESSAGE_VERSION: u8 = 2;
 
-/// One entry of a page. This is a stored format.
+/// The metadata of one queue entry in a page's summary. This is a stored format.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct EntrySummary {
     /// The entry's sequence minus the page's first sequence.
     pub(crate) offset: u32,
     pub(crate) weight: u16,
-    /// The ID of its message if that has its own row, else 0.
+    /// The ID of the entry's message if it is stored in its own row, or 0 if it is inline.
     pub(crate) large_message: u64,
     pub(crate) is_qos0: bool,
     pub(crate) is_shared: bool,
     pub(crate) expires: Option<Wall>,
 }
 
-/// Encodes a summary: the entries of a page, or the expiry time of a message. `parts` is the body's number of parts.
+/// Encodes a summary: the entry metadata of a page, or the expiry time of a message. `parts` is the number of parts of
+/// the row with the full contents.
 pub(crate) fn encode(version: u8, parts: u16, contents: &impl Serialize) -> Vec<u8> {
     let mut bytes = vec![version];
     bincode::options().serialize_into(&mut bytes, &(parts, contents)).expect("a Vec accepts every write");
     bytes
 }
 
-/// The inverse of [`encode`]. `None` if the row is an earlier version, which has the contents themselves.
+/// The inverse of [`encode`]. Returns `None` if the row has an earlier format, which holds the full contents instead of
+/// a summary.
 pub(crate) fn decode<T: DeserializeOwned>(
     version: u8,
     key: &[u8],

@@ -10,12 +10,12 @@ use nightjar_base::{ShardId, TablesError, parts};
 use nightjar_dynsec::{Applied, Command, Directory, Id, Row};
 use std::collections::BTreeMap;
 
-/// Users, groups and roles, and their rows.
+/// The users, groups and roles of a shard, with the state needed to store them.
 #[derive(Debug, Default)]
 pub(crate) struct Users {
     pub(crate) directory: Directory,
-    /// How many parts a row has, if it has more than one.
-    long_rows: BTreeMap<Id, u16>,
+    /// The number of parts of each row that is stored in more than one part.
+    multi_part_rows: BTreeMap<Id, u16>,
 }
 
 impl Users {
@@ -30,13 +30,13 @@ impl Users {
 
     /// Writes a changed row, or deletes it.
     pub(crate) fn write_row(&mut self, shard: ShardId, (id, row): (Id, Option<Row>), freezer: &mut Freezer) {
-        let (base, mut changes) = (keys::user(shard, id), Vec::new());
-        let old = self.long_rows.remove(&id).unwrap_or(1);
+        let (base, mut changes) = (keys::user_key(shard, id), Vec::new());
+        let old = self.multi_part_rows.remove(&id).unwrap_or(1);
         match row {
             Some(row) => {
                 let parts = parts::put(&mut changes, &base, codec::encode(&row), old);
                 if parts > 1 {
-                    self.long_rows.insert(id, parts);
+                    self.multi_part_rows.insert(id, parts);
                 }
             }
             None => parts::remove(&mut changes, &base, old),
@@ -48,15 +48,15 @@ impl Users {
     pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
         let id = keys::read_u64(base, 3);
         if parts > 1 {
-            self.long_rows.insert(id, parts);
+            self.multi_part_rows.insert(id, parts);
         }
         let is_whole = self.directory.restore(id, codec::decode(base, value)?);
         if is_whole { Ok(()) } else { Err(TablesError::corrupt(base, "another row has the same name")) }
     }
 
-    /// Swaps the contents. Existing handles to either directory see the other's contents afterwards.
-    pub(crate) fn exchange(&mut self, other: &mut Self) {
+    /// Swaps the users, groups and roles with those of `other`. Existing directory handles see the swapped contents.
+    pub(crate) fn swap_contents(&mut self, other: &mut Self) {
         self.directory.exchange(&other.directory);
-        std::mem::swap(&mut self.long_rows, &mut other.long_rows);
+        std::mem::swap(&mut self.multi_part_rows, &mut other.multi_part_rows);
     }
 }

@@ -4,7 +4,8 @@ use crate::reserve::entry_bytes;
 use crate::stored_entry::StoredEntry;
 use nightjar_mqtt::Message;
 
-/// The bytes of an entry in 16 bits: an 11-bit mantissa and a 5-bit exponent, rounded up; 0 is "no entry".
+/// The size of a queue entry, rounded up to fit in 16 bits: an 11-bit mantissa and a 5-bit exponent. 0 marks a removed
+/// entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Weight(u16);
 
@@ -12,7 +13,7 @@ impl Weight {
     /// Marks a removed entry.
     pub(crate) const REMOVED: Self = Self(0);
 
-    /// The weight of `bytes` (at least 1).
+    /// Encodes a size of `bytes`. 0 is rounded up to 1.
     pub(crate) fn from_bytes(bytes: u64) -> Self {
         let bytes = bytes.max(1);
         let mut exponent = (64 - bytes.leading_zeros()).saturating_sub(11);
@@ -40,7 +41,7 @@ impl Weight {
         u64::from(self.0 & 0x7ff) << (self.0 >> 11)
     }
 
-    /// The encoding that pages store.
+    /// The 16-bit encoding, as it is stored in pages.
     pub(crate) fn to_bits(self) -> u16 {
         self.0
     }

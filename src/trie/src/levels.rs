@@ -9,7 +9,7 @@ use std::hash::BuildHasher;
 struct Level {
     text: Box<str>,
     /// The number of trie edges with this level.
-    references: u32,
+    reference_count: u32,
     /// Cached, so that growing the table does not rehash the texts.
     hash: u32,
 }
@@ -59,7 +59,7 @@ impl Levels {
         &self.entries[number].text
     }
 
-    /// The number of `text`, if any filter contains it.
+    /// The number of the level `text`, if any filter contains that level.
     #[inline]
     pub(crate) fn find(&self, text: &str) -> Option<u32> {
         self.find_hashed(self.hash(text), text)
@@ -72,7 +72,7 @@ impl Levels {
             return number;
         }
         self.text_bytes += text.len();
-        let number = self.entries.insert(Level { text: text.into(), references: 0, hash });
+        let number = self.entries.insert(Level { text: text.into(), reference_count: 0, hash });
         let entries = &self.entries;
         self.table.insert(number, |&other| widen_hash(entries[other].hash));
         number
@@ -80,14 +80,14 @@ impl Levels {
 
     /// Adds a reference to the level `number`.
     pub(crate) fn acquire(&mut self, number: u32) {
-        self.entries[number].references += 1;
+        self.entries[number].reference_count += 1;
     }
 
     /// Drops a reference to the level `number`, and removes the level after the last one.
     pub(crate) fn release(&mut self, number: u32) {
         let level = &mut self.entries[number];
-        level.references -= 1;
-        if level.references > 0 {
+        level.reference_count -= 1;
+        if level.reference_count > 0 {
             return;
         }
         let hash = widen_hash(level.hash);
@@ -95,16 +95,16 @@ impl Levels {
         self.text_bytes -= self.entries.remove(number).text.len();
     }
 
-    pub(crate) fn live(&self) -> usize {
+    pub(crate) fn live_count(&self) -> usize {
         self.entries.live()
     }
 
-    pub(crate) fn occupied(&self) -> usize {
+    pub(crate) fn allocated_count(&self) -> usize {
         self.entries.occupied()
     }
 
-    pub(crate) fn memory(&self) -> usize {
-        // An allocation of a few bytes costs about 16 more than its text.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        // Assume 16 bytes of allocator overhead for each level's text.
         self.entries.memory() + self.table.allocation_size() + self.text_bytes + 16 * self.entries.live()
     }
 

@@ -9,14 +9,14 @@ pub const NONE: u32 = u32::MAX;
 /// Numbered entries of one type. The numbers of removed entries are reused.
 pub struct Slab<T> {
     entries: Vec<T>,
-    free: Vec<u32>,
+    free_numbers: Vec<u32>,
 }
 
 impl<T: Default> Slab<T> {
     /// Creates an empty slab.
     #[must_use]
     pub const fn new() -> Self {
-        Self { entries: Vec::new(), free: Vec::new() }
+        Self { entries: Vec::new(), free_numbers: Vec::new() }
     }
 
     /// Adds an entry; returns its number.
@@ -24,7 +24,7 @@ impl<T: Default> Slab<T> {
     /// # Panics
     /// If the slab already has 2^32 entries.
     pub fn insert(&mut self, value: T) -> u32 {
-        if let Some(number) = self.free.pop() {
+        if let Some(number) = self.free_numbers.pop() {
             self[number] = value;
             return number;
         }
@@ -39,14 +39,14 @@ impl<T: Default> Slab<T> {
 
     /// Removes and returns an entry, which must be in use.
     pub fn remove(&mut self, number: u32) -> T {
-        self.free.push(number);
+        self.free_numbers.push(number);
         std::mem::take(&mut self[number])
     }
 
     /// The number of entries in use.
     #[must_use]
     pub fn live(&self) -> usize {
-        self.entries.len() - self.free.len()
+        self.entries.len() - self.free_numbers.len()
     }
 
     /// The number of allocated entries, whether in use or free.
@@ -58,7 +58,7 @@ impl<T: Default> Slab<T> {
     /// The slab's own heap memory, in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
-        self.entries.capacity() * size_of::<T>() + self.free.capacity() * size_of::<u32>()
+        self.entries.capacity() * size_of::<T>() + self.free_numbers.capacity() * size_of::<u32>()
     }
 
     /// Iterates over all entries in order. Removed entries appear as default values.
@@ -74,7 +74,7 @@ impl<T: Default> Slab<T> {
     /// Closes the gaps left by removed entries, preserving the order. Returns the new numbers, indexed by the old ones.
     pub fn compact(&mut self) -> Vec<u32> {
         let mut moved = vec![0; self.entries.len()];
-        for &number in &self.free {
+        for &number in &self.free_numbers {
             moved[number as usize] = NONE;
         }
         let mut next = 0;
@@ -87,7 +87,7 @@ impl<T: Default> Slab<T> {
         }
         self.entries.truncate(next as usize);
         self.entries.shrink_to_fit();
-        self.free = Vec::new();
+        self.free_numbers = Vec::new();
         moved
     }
 }

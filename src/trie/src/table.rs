@@ -4,38 +4,39 @@
 use hashbrown::HashTable;
 
 /// The length at which the table is split into parts.
-const SPLIT_AT: usize = 1 << 13;
-const PARTS: usize = 64;
-/// hashbrown takes its tag from the top seven bits of a hash, and its bucket from the lowest bits.
-const PART_SHIFT: u32 = 64 - 7 - PARTS.ilog2();
+const SPLIT_THRESHOLD_LEN: usize = 1 << 13;
+const PART_COUNT: usize = 64;
+/// Selects the hash bits that choose a part. They avoid the bits that hashbrown uses: the top seven for its tag, and
+/// the lowest for its bucket.
+const PART_SHIFT: u32 = 64 - 7 - PART_COUNT.ilog2();
 
 #[derive(Default)]
 pub(crate) struct PartitionedTable {
-    /// Empty after the split.
-    small: HashTable<u32>,
-    parts: Option<Box<[HashTable<u32>; PARTS]>>,
+    /// Holds all entries until the table is split into parts, and is empty afterwards.
+    unsplit: HashTable<u32>,
+    parts: Option<Box<[HashTable<u32>; PART_COUNT]>>,
 }
 
 #[inline]
-fn part_of(hash: u64) -> usize {
-    (hash >> PART_SHIFT) as usize % PARTS
+fn part_index(hash: u64) -> usize {
+    (hash >> PART_SHIFT) as usize % PART_COUNT
 }
 
 impl PartitionedTable {
     #[inline]
     pub(crate) fn find(&self, hash: u64, is_wanted: impl FnMut(&u32) -> bool) -> Option<u32> {
-        self.parts.as_ref().map_or(&self.small, |parts| &parts[part_of(hash)]).find(hash, is_wanted).copied()
+        self.parts.as_ref().map_or(&self.unsplit, |parts| &parts[part_index(hash)]).find(hash, is_wanted).copied()
     }
 
     fn part_mut(&mut self, hash: u64) -> &mut HashTable<u32> {
-        self.parts.as_mut().map_or(&mut self.small, |parts| &mut parts[part_of(hash)])
+        self.parts.as_mut().map_or(&mut self.unsplit, |parts| &mut parts[part_index(hash)])
     }
 
     /// Adds a number that is not in the table.
     pub(crate) fn insert(&mut self, number: u32, hash_of: impl Fn(&u32) -> u64 + Copy) {
-        if self.small.len() == SPLIT_AT {
+        if self.unsplit.len() == SPLIT_THRESHOLD_LEN {
             self.parts = Some(Box::new(std::array::from_fn(|_| HashTable::new())));
-            std::mem::take(&mut self.small).into_iter().for_each(|moved| self.insert(moved, hash_of));
+            std::mem::take(&mut self.unsplit).into_iter().for_each(|moved| self.insert(moved, hash_of));
         }
         let hash = hash_of(&number);
         self.part_mut(hash).insert_unique(hash, number, hash_of);
@@ -48,7 +49,7 @@ impl PartitionedTable {
     }
 
     pub(crate) fn allocation_size(&self) -> usize {
-        self.parts.iter().flat_map(|parts| parts.iter()).chain([&self.small]).map(HashTable::allocation_size).sum()
+        self.parts.iter().flat_map(|parts| parts.iter()).chain([&self.unsplit]).map(HashTable::allocation_size).sum()
     }
 }
 
@@ -68,7 +69,7 @@ mod tests {
         let mut table = PartitionedTable::default();
         for number in 0..120_000 {
             table.insert(number, hash_of);
-            assert!(calls.take() < 4 * SPLIT_AT, "at {number}");
+            assert!(calls.take() < 4 * SPLIT_THRESHOLD_LEN, "at {number}");
         }
         (0..120_000).step_by(2).for_each(|number| table.remove(hash_of(&number), number));
         for number in 0..120_000 {

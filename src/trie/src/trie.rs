@@ -10,25 +10,25 @@ use std::ops::ControlFlow;
 
 const ROOT: u32 = 0;
 
-/// The [`Node::level`] of a `+` node. Its parent links to it through `plus`, not through the edge table.
-const PLUS: u32 = u32::MAX - 1;
+/// The [`Node::level`] of a `+` node. Its parent links to it through `plus_child`, not through the edge table.
+const PLUS_LEVEL: u32 = u32::MAX - 1;
 
-/// One prefix of the filters in the trie. Links and slots are numbers, or `NONE` if absent.
+/// A trie node, which represents one prefix of the filters. Its links and slots are numbers, or `NONE` if absent.
 struct Node {
     parent: u32,
     level: u32,
-    plus: u32,
-    /// The number of children in the edge table, which excludes `plus`.
-    children: u32,
+    plus_child: u32,
+    /// The number of children in the edge table, which excludes `plus_child`.
+    child_count: u32,
     /// The slot of the filter that ends here.
-    exact: u32,
+    exact_slot: u32,
     /// The slot of the filter that is this prefix followed by `/#`.
-    multi: u32,
+    multi_level_slot: u32,
 }
 
 impl Default for Node {
     fn default() -> Self {
-        Self { parent: NONE, level: NONE, plus: NONE, children: 0, exact: NONE, multi: NONE }
+        Self { parent: NONE, level: NONE, plus_child: NONE, child_count: 0, exact_slot: NONE, multi_level_slot: NONE }
     }
 }
 
@@ -36,7 +36,7 @@ impl Default for Node {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
     node: u32,
-    multi: bool,
+    ends_with_hash: bool,
 }
 
 impl Place {
@@ -77,7 +77,7 @@ fn parse_filter(filter: &str) -> (impl Iterator<Item = &str>, bool) {
     (split_levels(levels), multi)
 }
 
-/// Splits `rest` into levels. For such short strings, this is several times faster than `str::split_levels`.
+/// Splits `rest` into topic levels. For short strings like these, this is several times faster than `str::split`.
 fn split_levels(mut rest: Option<&str>) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let text = rest.take()?;
@@ -109,11 +109,11 @@ impl Trie {
         let mut node = ROOT;
         for text in levels {
             node = match text {
-                "+" => Some(self.nodes[node].plus).filter(|&plus| plus != NONE)?,
+                "+" => Some(self.nodes[node].plus_child).filter(|&plus| plus != NONE)?,
                 _ => self.child(node, self.levels.find(text)?)?,
             };
         }
-        Some(Place { node, multi })
+        Some(Place { node, ends_with_hash: multi })
     }
 
     /// Returns the position of `filter`, creating its nodes if necessary. If the position has no slot, the caller must
@@ -124,15 +124,15 @@ impl Trie {
         for text in levels {
             node = if text == "+" { self.get_or_create_plus(node) } else { self.get_or_create_child(node, text) };
         }
-        Place { node, multi }
+        Place { node, ends_with_hash: multi }
     }
 
     fn get_or_create_plus(&mut self, parent: u32) -> u32 {
-        if self.nodes[parent].plus == NONE {
-            let number = self.nodes.insert(Node { parent, level: PLUS, ..Node::default() });
-            self.nodes[parent].plus = number;
+        if self.nodes[parent].plus_child == NONE {
+            let number = self.nodes.insert(Node { parent, level: PLUS_LEVEL, ..Node::default() });
+            self.nodes[parent].plus_child = number;
         }
-        self.nodes[parent].plus
+        self.nodes[parent].plus_child
     }
 
     fn get_or_create_child(&mut self, parent: u32, text: &str) -> u32 {
@@ -141,7 +141,7 @@ impl Trie {
             return child;
         }
         self.levels.acquire(level);
-        self.nodes[parent].children += 1;
+        self.nodes[parent].child_count += 1;
         let number = self.nodes.insert(Node { parent, level, ..Node::default() });
         self.add_edge(number);
         number
@@ -153,17 +153,17 @@ impl Trie {
         self.edges.insert(number, hash);
     }
 
-    /// The slot at `place`.
+    /// The slot number that is stored for the filter at `place`, if any.
     #[must_use]
     pub fn slot(&self, place: Place) -> Option<u32> {
         let node = &self.nodes[place.node];
-        Some(if place.multi { node.multi } else { node.exact }).filter(|&slot| slot != NONE)
+        Some(if place.ends_with_hash { node.multi_level_slot } else { node.exact_slot }).filter(|&slot| slot != NONE)
     }
 
     /// Sets the slot at `place`.
     pub fn set_slot(&mut self, place: Place, slot: u32) {
         let node = &mut self.nodes[place.node];
-        *(if place.multi { &mut node.multi } else { &mut node.exact }) = slot;
+        *(if place.ends_with_hash { &mut node.multi_level_slot } else { &mut node.exact_slot }) = slot;
     }
 
     /// Clears the slot at `place`, and removes the nodes that no filter uses any more.
@@ -172,16 +172,20 @@ impl Trie {
         let mut number = place.node;
         while number != ROOT {
             let node = &self.nodes[number];
-            if node.exact != NONE || node.multi != NONE || node.plus != NONE || node.children > 0 {
+            if node.exact_slot != NONE
+                || node.multi_level_slot != NONE
+                || node.plus_child != NONE
+                || node.child_count > 0
+            {
                 return;
             }
             let (parent, level) = (node.parent, node.level);
-            if level == PLUS {
-                self.nodes[parent].plus = NONE;
+            if level == PLUS_LEVEL {
+                self.nodes[parent].plus_child = NONE;
             } else {
                 let hash = edge_hash(&self.hasher, parent, level);
                 self.edges.remove(hash, number);
-                self.nodes[parent].children -= 1;
+                self.nodes[parent].child_count -= 1;
                 self.levels.release(level);
             }
             self.nodes.remove(number);
@@ -189,7 +193,8 @@ impl Trie {
         }
     }
 
-    /// Calls `visit` with the slot of every filter that matches `topic`, shorter filters first, until it breaks.
+    /// Calls `visit` with the slot of every filter that matches `topic`, shorter filters first. Stops when `visit`
+    /// returns `Break`.
     ///
     /// The active nodes are the nodes whose prefix matches the topic so far. Each leads to at most two more, and none
     /// is active twice, so their number never exceeds the number of distinct filter prefixes of that length.
@@ -202,13 +207,13 @@ impl Trie {
             let mut level = None;
             for &number in &active {
                 let node = &self.nodes[number];
-                if wildcards && node.multi != NONE {
-                    visit(node.multi)?;
+                if wildcards && node.multi_level_slot != NONE {
+                    visit(node.multi_level_slot)?;
                 }
-                if wildcards && node.plus != NONE {
-                    next.push(node.plus);
+                if wildcards && node.plus_child != NONE {
+                    next.push(node.plus_child);
                 }
-                if node.children > 0
+                if node.child_count > 0
                     && let Some(level) = *level.get_or_insert_with(|| self.levels.find(text))
                     && let Some(child) = self.child(number, level)
                 {
@@ -225,7 +230,7 @@ impl Trie {
         for &number in &active {
             let node = &self.nodes[number];
             // `#` includes its parent level (section 4.7.1.2): "a/#" matches "a".
-            for slot in [node.multi, node.exact] {
+            for slot in [node.multi_level_slot, node.exact_slot] {
                 if slot != NONE {
                     visit(slot)?;
                 }
@@ -234,17 +239,17 @@ impl Trie {
         ControlFlow::Continue(())
     }
 
-    /// The filter at `place`.
+    /// Rebuilds the text of the filter at `place`.
     #[must_use]
     pub fn filter(&self, place: Place) -> String {
         let mut levels: SmallVec<[&str; 16]> = SmallVec::new();
-        if place.multi {
+        if place.ends_with_hash {
             levels.push("#");
         }
         let mut number = place.node;
         while number != ROOT {
             let node = &self.nodes[number];
-            levels.push(if node.level == PLUS { "+" } else { self.levels.text(node.level) });
+            levels.push(if node.level == PLUS_LEVEL { "+" } else { self.levels.text(node.level) });
             number = node.parent;
         }
         levels.reverse();
@@ -260,13 +265,13 @@ impl Trie {
     /// The number of nodes and levels in use, and the number allocated.
     #[must_use]
     pub fn fill(&self) -> (usize, usize) {
-        (self.nodes.live() + self.levels.live(), self.nodes.occupied() + self.levels.occupied())
+        (self.nodes.live() + self.levels.live_count(), self.nodes.occupied() + self.levels.allocated_count())
     }
 
     /// The approximate memory use in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
-        self.nodes.memory() + self.levels.memory() + self.edges.allocation_size()
+        self.nodes.memory() + self.levels.memory_bytes() + self.edges.allocation_size()
     }
 
     /// Frees unused memory and renumbers the nodes. `slots` maps old slot numbers to new ones, or is empty to keep
@@ -274,7 +279,7 @@ impl Trie {
     pub fn compact(&mut self, slots: &[u32]) -> Vec<u32> {
         let levels = self.levels.compact();
         let nodes = self.nodes.compact();
-        // `NONE` and `PLUS` are out of range for every mapping, so they stay unchanged.
+        // `NONE` and `PLUS_LEVEL` are out of range for every mapping, so they stay unchanged.
         let renumber = |number: &mut u32, moved: &[u32]| {
             if let Some(&new) = moved.get(*number as usize) {
                 *number = new;
@@ -282,13 +287,13 @@ impl Trie {
         };
         for node in self.nodes.iter_mut() {
             renumber(&mut node.parent, &nodes);
-            renumber(&mut node.plus, &nodes);
+            renumber(&mut node.plus_child, &nodes);
             renumber(&mut node.level, &levels);
-            renumber(&mut node.exact, slots);
-            renumber(&mut node.multi, slots);
+            renumber(&mut node.exact_slot, slots);
+            renumber(&mut node.multi_level_slot, slots);
         }
         let live = u32::try_from(self.nodes.live()).expect("nodes are numbered by u32");
-        let edges = (ROOT + 1..live).filter(|&number| self.nodes[number].level != PLUS);
+        let edges = (ROOT + 1..live).filter(|&number| self.nodes[number].level != PLUS_LEVEL);
         let edges: Vec<u32> = edges.collect();
         self.edges = PartitionedTable::default();
         for number in edges {

@@ -63,7 +63,7 @@ struct Replica {
 impl Replica {
     fn new() -> Self {
         let mut tables = Rows::new();
-        // Rows of neighbouring groups, which must never be read.
+        // Add rows of other Raft groups with adjacent keys. Loading must never read them.
         tables.insert(vec![0, 15, 1, 0, 0], vec![99]);
         tables.insert(vec![0, 17], vec![99]);
         Self {
@@ -88,7 +88,7 @@ impl Replica {
         self.journal.clear();
     }
 
-    /// Writes the rest of a checkpoint.
+    /// Writes the frozen changes to the tables, which completes the checkpoint.
     fn write(&mut self) {
         for change in self.unwritten.iter() {
             assert!(change.key.starts_with(&GROUP.to_be_bytes()));
@@ -107,7 +107,7 @@ impl Replica {
         self.control.thaw();
     }
 
-    /// The process is killed. Recovery completes a checkpoint whose record was synced.
+    /// Simulates a crash and recovery. Recovery first completes any checkpoint that was already durable.
     fn crash(&mut self) {
         self.write();
         self.control = Control::load(GROUP, &self.tables).unwrap();
@@ -122,7 +122,7 @@ struct Harness {
     replicas: [Replica; 3],
     index: u64,
     now: u64,
-    /// The filters of each current incarnation.
+    /// The expected filters of each running process.
     routes: BTreeMap<IncarnationId, BTreeSet<Arc<str>>>,
     owners: BTreeMap<Arc<str>, Owner>,
 }
@@ -176,7 +176,7 @@ impl Harness {
         filters.extend(added.iter().filter(|filter| topic::parse_filter(filter).is_ok()).cloned());
     }
 
-    /// A bridge changes its owner only after the owner's incarnation has ended or the owner has released it.
+    /// Asserts that a bridge changes its owner only after the owner's process has ended or has released the bridge.
     fn check_bridges(&mut self, op: &ControlOp, effects: &[ControlEffect]) {
         for effect in effects {
             let ControlEffect::BridgesChanged { name, owner, .. } = effect else { continue };

@@ -40,7 +40,7 @@ fn filter(rng: &mut Rng) -> Arc<str> {
     if rng.one_in(4) {
         levels.push("#");
     }
-    // Some are longer than one part of a row, some are invalid.
+    // Some filters are too long for one part of a row, and some are invalid.
     let long = "long".repeat(4_000);
     let filter = levels.join("/").replace("long", if rng.one_in(10) { &long } else { "long" });
     match rng.below(8) {
@@ -51,8 +51,8 @@ fn filter(rng: &mut Rng) -> Arc<str> {
     }
 }
 
-fn node(rng: &mut Rng, state: &Control) -> (NodeId, IncarnationId) {
-    // Rarely a node that has left, or an unknown one.
+fn random_node(rng: &mut Rng, state: &Control) -> (NodeId, IncarnationId) {
+    // Occasionally pick a node that has left, or an unknown node.
     let include_left = rng.one_in(20);
     let candidates: Vec<&Node> = if include_left { state.nodes().collect() } else { state.members().collect() };
     let at = rng.below(candidates.len() as u64 + u64::from(include_left)) as usize;
@@ -73,7 +73,7 @@ fn registration(rng: &mut Rng, id: NodeId, incarnation: IncarnationId, state: &C
     }
 }
 
-fn form(rng: &mut Rng, now: Wall, state: &Control) -> ControlOp {
+fn form_op(rng: &mut Rng, now: Wall, state: &Control) -> ControlOp {
     let settings = Settings { cluster: 9, shards: 1 + rng.below(8) as u16, replicas: 3 };
     let members = 1 + rng.below(4);
     let members = (0..members)
@@ -85,9 +85,9 @@ fn form(rng: &mut Rng, now: Wall, state: &Control) -> ControlOp {
 /// A random op with the timestamp `now`.
 pub fn op(rng: &mut Rng, state: &Control, now: Wall) -> ControlOp {
     if state.settings().is_none() || rng.one_in(500) {
-        return form(rng, now, state);
+        return form_op(rng, now, state);
     }
-    let (id, incarnation) = node(rng, state);
+    let (id, incarnation) = random_node(rng, state);
     let many = state.members().count() > 3;
     let fresh = IncarnationId(rng.below(u64::MAX));
     match rng.below(60) {
@@ -104,7 +104,7 @@ pub fn op(rng: &mut Rng, state: &Control, now: Wall) -> ControlOp {
         5 => ControlOp::NodeDown { id, incarnation, now },
         6 => ControlOp::NodeDraining { id, now },
         7 if many || rng.one_in(20) => ControlOp::NodeLeft { id, now },
-        8 if many || rng.one_in(20) => ControlOp::NodeReplaced { old: id, new: node(rng, state).0, now },
+        8 if many || rng.one_in(20) => ControlOp::NodeReplaced { old: id, new: random_node(rng, state).0, now },
         9 | 10 => ControlOp::PlacementSet { placement: state.plan_with_witnesses(&[].into(), &[].into()) },
         11 => ControlOp::PlacementSet { placement: Placement { shards: vec![vec![id]], control: vec![id] } },
         12 => ControlOp::ReplicasSet { replicas: rng.below(6) as u8 },
@@ -130,7 +130,7 @@ pub fn op(rng: &mut Rng, state: &Control, now: Wall) -> ControlOp {
         _ => {
             let mut filters = |limit| (0..rng.below(limit)).map(|_| filter(rng)).collect::<Vec<_>>();
             let (added, removed) = (filters(6), filters(4));
-            // Shared filters with several members.
+            // Repeat filters, which is how an op reports several members of a shared subscription.
             let added = added.into_iter().flat_map(|filter| repeat_n(filter, 1 + rng.below(4) as usize)).collect();
             ControlOp::Routes { incarnation, added, removed }
         }

@@ -6,20 +6,20 @@ use crate::packet_id::{packet_id, sequence_of};
 use nightjar_mqtt::QoS;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The minimum distance between the session's next sequence-derived identifier and a newly allocated one.
-pub(super) const ALLOCATION_DISTANCE: u64 = 16_384;
-/// The maximum number of messages that one call of `rename` handles.
-const MAX_RENAMED: u64 = 256;
+/// A newly allocated packet identifier is at least this far ahead of the one that the session's next message would use.
+pub(super) const MIN_ALLOCATION_DISTANCE: u64 = 16_384;
+/// The maximum number of messages that get new packet identifiers in one call of `rename`.
+const MAX_RENAMED_PER_CALL: u64 = 256;
 
 /// What an explicit packet identifier is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IdUse {
-    /// Reserved for a new message of the shared subscription with this number.
+    /// Reserved for a future message of a shared subscription. The value identifies the subscription.
     Reserved(u64),
-    /// Kept for the queued message with this sequence, which this connection has not sent yet. It uses no slot in the
-    /// send window.
+    /// Set aside for the queued message with this sequence, which this connection has not sent yet. The message uses no
+    /// slot in the send window.
     Kept(u64),
-    /// In flight. It uses a slot in the send window only if its PUBLISH was sent on this connection.
+    /// Used by an in-flight message, which occupies a slot in the send window only if this connection sent its PUBLISH.
     Sent { owner: Owner, slot: Slot, uses_slot: bool },
 }
 
@@ -38,18 +38,18 @@ pub(super) struct ExplicitPacketIds {
     by_sequence: BTreeMap<u64, u16>,
     /// The number of send window slots that these identifiers use.
     used_slots: usize,
-    /// The number of those slots that are only reserved.
-    reserved: usize,
+    /// The number of send window slots that are reserved for shared subscriptions but not yet used.
+    reserved_slots: usize,
     /// The sequences that the client acknowledged before they were resent.
-    pub(super) acknowledged: BTreeSet<u64>,
+    pub(super) acknowledged_before_resend: BTreeSet<u64>,
     /// The number of the session's QoS 2 messages that got a PUBREC for a PUBLISH of an earlier connection.
-    pub(super) resumed_pubrecs: usize,
-    /// Upcoming sequences whose packet identifiers were just freed. That may not be durable yet, so after a crash the
-    /// message could be resent under a different identifier. These sequences are therefore renamed, which becomes
-    /// durable only after the identifier's release.
-    just_freed: BTreeSet<u64>,
-    /// Where the search for the next free identifier begins.
-    next: u64,
+    pub(super) resumed_pubrec_count: usize,
+    /// The sequences of upcoming messages whose packet identifiers another message has just freed. That release may not
+    /// be durable yet, so after a crash the upcoming message could be resent under a different identifier. These
+    /// messages therefore get explicit identifiers, which become durable only after the release.
+    sequences_with_freed_ids: BTreeSet<u64>,
+    /// The sequence whose packet identifier is tried first in the next search for a free identifier.
+    next_search_sequence: u64,
 }
 
 impl IdUse {
@@ -79,7 +79,7 @@ impl ExplicitPacketIds {
     }
 
     pub(super) fn has_reserved(&self) -> bool {
-        self.reserved > 0
+        self.reserved_slots > 0
     }
 
     pub(super) fn uses(&self) -> impl Iterator<Item = (u16, IdUse)> {
@@ -95,11 +95,11 @@ impl Outbound {
         }
     }
 
-    /// Assigns other packet identifiers to consecutive messages from `sequence` on whose sequence-derived identifiers
-    /// are in use. The returned assignments must be durable before the messages are offered again.
+    /// Assigns free packet identifiers to the run of messages, starting at `sequence`, whose default identifiers are in
+    /// use. The returned assignments must be durable before the messages are offered again.
     pub fn rename(&mut self, sequence: u64) -> Vec<(u64, u16)> {
         let mut renamed = Vec::new();
-        for sequence in sequence..sequence + MAX_RENAMED {
+        for sequence in sequence..sequence + MAX_RENAMED_PER_CALL {
             if self.has_explicit_id(sequence) || !self.needs_other_identifier(sequence) || !self.has_free_identifiers()
             {
                 break;
@@ -111,23 +111,23 @@ impl Outbound {
         renamed
     }
 
-    /// Whether the packet identifier that belongs to the next sequence is in use.
+    /// Whether another message is using the packet identifier that the next sequence maps to.
     #[must_use]
     pub fn is_next_taken(&self) -> bool {
-        self.explicit_ids.is_some() && self.is_explicit(packet_id(self.next()))
+        self.explicit_ids.is_some() && self.is_explicit_id(packet_id(self.next()))
     }
 
     /// Allocates a free packet identifier far from the identifiers that the session uses next.
     pub(super) fn allocate_identifier(&mut self) -> u16 {
-        let nearest = self.next() + ALLOCATION_DISTANCE;
-        let mut next = self.explicit_ids.get_or_insert_default().next;
-        if !(nearest..nearest + 2 * ALLOCATION_DISTANCE).contains(&next) {
+        let nearest = self.next() + MIN_ALLOCATION_DISTANCE;
+        let mut next = self.explicit_ids.get_or_insert_default().next_search_sequence;
+        if !(nearest..nearest + 2 * MIN_ALLOCATION_DISTANCE).contains(&next) {
             next = nearest;
         }
-        while self.is_in_use(packet_id(next)) {
+        while self.is_packet_id_in_use(packet_id(next)) {
             next += 1;
         }
-        self.explicit_ids.get_or_insert_default().next = next + 1;
+        self.explicit_ids.get_or_insert_default().next_search_sequence = next + 1;
         packet_id(next)
     }
 
@@ -135,10 +135,10 @@ impl Outbound {
     pub(super) fn start_search_after(&mut self, packet_id: u16) {
         let behind = sequence_of(packet_id, self.next()).map_or(0, |sequence| sequence + 1);
         let explicit_ids = self.explicit_ids.get_or_insert_default();
-        explicit_ids.next = explicit_ids.next.max(behind);
+        explicit_ids.next_search_sequence = explicit_ids.next_search_sequence.max(behind);
     }
 
-    pub(super) fn is_explicit(&self, packet_id: u16) -> bool {
+    pub(super) fn is_explicit_id(&self, packet_id: u16) -> bool {
         self.id_use(packet_id).is_some()
     }
 
@@ -146,35 +146,40 @@ impl Outbound {
         self.explicit_ids.as_ref()?.uses.get(&packet_id).copied()
     }
 
-    pub(super) fn is_in_use(&self, packet_id: u16) -> bool {
-        let slot = sequence_of(packet_id, self.base)
-            .and_then(|sequence| self.slots.get(usize::try_from(sequence - self.base).ok()?));
-        self.is_explicit(packet_id) || slot.is_some_and(|slot| *slot != Slot::Done)
+    pub(super) fn is_packet_id_in_use(&self, packet_id: u16) -> bool {
+        let slot = sequence_of(packet_id, self.base_sequence)
+            .and_then(|sequence| self.slots.get(usize::try_from(sequence - self.base_sequence).ok()?));
+        self.is_explicit_id(packet_id) || slot.is_some_and(|slot| *slot != Slot::Done)
     }
 
-    /// Whether a message in the session's queue cannot have the packet identifier that follows from its sequence.
+    /// Whether the packet identifier that `sequence` maps to is in use or was only just freed.
     pub(super) fn needs_other_identifier(&self, sequence: u64) -> bool {
-        self.is_in_use(packet_id(sequence))
-            || self.explicit_ids.as_ref().is_some_and(|explicit_ids| explicit_ids.just_freed.contains(&sequence))
+        self.is_packet_id_in_use(packet_id(sequence))
+            || self
+                .explicit_ids
+                .as_ref()
+                .is_some_and(|explicit_ids| explicit_ids.sequences_with_freed_ids.contains(&sequence))
     }
 
-    /// Allows recently freed packet identifiers to be reused immediately, for when messages cannot be renamed. Returns
-    /// whether there were any.
+    /// Allows recently freed packet identifiers to be reused immediately. Use this when [`Self::rename`] is not
+    /// possible. Returns whether there were any such identifiers.
     pub fn forget_freed(&mut self) -> bool {
-        self.explicit_ids.as_mut().is_some_and(|explicit_ids| !std::mem::take(&mut explicit_ids.just_freed).is_empty())
+        self.explicit_ids
+            .as_mut()
+            .is_some_and(|explicit_ids| !std::mem::take(&mut explicit_ids.sequences_with_freed_ids).is_empty())
     }
 
-    fn record_freed(&mut self, packet_id: u16) {
+    fn record_freed_id(&mut self, packet_id: u16) {
         let next = self.next();
         let soon = sequence_of(packet_id, next)
-            .filter(|&sequence| sequence < next + (self.window as u64).min(ALLOCATION_DISTANCE / 2));
+            .filter(|&sequence| sequence < next + (self.window as u64).min(MIN_ALLOCATION_DISTANCE / 2));
         // A message that may have been sent must keep its identifier.
         let soon = soon.filter(|&sequence| sequence >= self.sent_before);
         let Some(explicit_ids) = &mut self.explicit_ids else { return };
-        while explicit_ids.just_freed.first().is_some_and(|&first| first < next) {
-            explicit_ids.just_freed.pop_first();
+        while explicit_ids.sequences_with_freed_ids.first().is_some_and(|&first| first < next) {
+            explicit_ids.sequences_with_freed_ids.pop_first();
         }
-        explicit_ids.just_freed.extend(soon);
+        explicit_ids.sequences_with_freed_ids.extend(soon);
     }
 
     /// The packet identifier of a message in the session's queue.
@@ -188,7 +193,7 @@ impl Outbound {
     }
 
     /// Whether the queued message with `sequence` has an explicit identifier and is not sent yet.
-    pub(super) fn is_kept(&self, sequence: u64) -> bool {
+    pub(super) fn has_unsent_explicit_id(&self, sequence: u64) -> bool {
         self.has_explicit_id(sequence) && !self.is_in_flight_explicitly(sequence)
     }
 
@@ -201,7 +206,7 @@ impl Outbound {
         self.remove_explicit_id(packet_id);
         let explicit_ids = self.explicit_ids.get_or_insert_default();
         explicit_ids.used_slots += id_use.slot_count();
-        explicit_ids.reserved += usize::from(matches!(id_use, IdUse::Reserved(_)));
+        explicit_ids.reserved_slots += usize::from(matches!(id_use, IdUse::Reserved(_)));
         explicit_ids.by_sequence.extend(id_use.sequence().map(|sequence| (sequence, packet_id)));
         explicit_ids.uses.insert(packet_id, id_use);
     }
@@ -210,31 +215,31 @@ impl Outbound {
         let Some(explicit_ids) = &mut self.explicit_ids else { return };
         let Some(id_use) = explicit_ids.uses.remove(&packet_id) else { return };
         explicit_ids.used_slots -= id_use.slot_count();
-        explicit_ids.reserved -= usize::from(matches!(id_use, IdUse::Reserved(_)));
+        explicit_ids.reserved_slots -= usize::from(matches!(id_use, IdUse::Reserved(_)));
         if let Some(sequence) = id_use.sequence() {
             explicit_ids.by_sequence.remove(&sequence);
         }
     }
 
     /// Releases the identifier kept for `sequence`, because the message is being sent or skipped.
-    pub(super) fn drop_kept(&mut self, sequence: u64) {
-        if self.is_kept(sequence) {
+    pub(super) fn release_unsent_explicit_id(&mut self, sequence: u64) {
+        if self.has_unsent_explicit_id(sequence) {
             self.remove_explicit_id(self.packet_id_of(sequence));
         }
     }
 
-    pub(super) fn drop_kept_before(&mut self, after: u64) {
+    pub(super) fn release_unsent_explicit_ids_before(&mut self, after: u64) {
         let from = self.next();
         let Some(explicit_ids) = &mut self.explicit_ids else { return };
-        while explicit_ids.acknowledged.first().is_some_and(|&first| first < after) {
-            explicit_ids.acknowledged.pop_first();
+        while explicit_ids.acknowledged_before_resend.first().is_some_and(|&first| first < after) {
+            explicit_ids.acknowledged_before_resend.pop_first();
         }
         let passed: Vec<u64> =
             explicit_ids.by_sequence.range(from..after.max(from)).map(|(&sequence, _)| sequence).collect();
-        passed.into_iter().for_each(|sequence| self.drop_kept(sequence));
+        passed.into_iter().for_each(|sequence| self.release_unsent_explicit_id(sequence));
     }
 
-    fn exchange(&mut self, packet_id: u16) -> Option<(Owner, &mut Slot)> {
+    fn owner_and_slot_mut(&mut self, packet_id: u16) -> Option<(Owner, &mut Slot)> {
         match self.explicit_ids.as_mut()?.uses.get_mut(&packet_id)? {
             IdUse::Sent { owner, slot, .. } => Some((*owner, slot)),
             IdUse::Reserved(_) | IdUse::Kept(_) => None,
@@ -244,19 +249,19 @@ impl Outbound {
     /// The state of the queued message with `sequence`, if it is in flight under an explicit identifier.
     pub(super) fn explicit_slot(&mut self, sequence: u64) -> Option<&mut Slot> {
         let packet_id = self.explicit_ids.as_ref()?.by_sequence.get(&sequence).copied()?;
-        self.exchange(packet_id).map(|(_, slot)| slot)
+        self.owner_and_slot_mut(packet_id).map(|(_, slot)| slot)
     }
 
     /// The state of a message of a shared subscription.
     pub(super) fn slot_of_shared(&mut self, packet_id: u16) -> Option<&mut Slot> {
-        self.exchange(packet_id).filter(|(owner, _)| matches!(owner, Owner::Shared(_))).map(|(_, slot)| slot)
+        self.owner_and_slot_mut(packet_id).filter(|(owner, _)| matches!(owner, Owner::Shared(_))).map(|(_, slot)| slot)
     }
 
     fn complete_explicit(&mut self, packet_id: u16, expected: Slot) -> Acked {
-        match self.exchange(packet_id) {
+        match self.owner_and_slot_mut(packet_id) {
             Some((owner, slot)) if *slot == expected => {
                 self.remove_explicit_id(packet_id);
-                self.record_freed(packet_id);
+                self.record_freed_id(packet_id);
                 match owner {
                     Owner::Queue(sequence) => Acked::Complete(sequence),
                     Owner::Shared(message) => Acked::CompleteShared(message),
@@ -267,20 +272,20 @@ impl Outbound {
         }
     }
 
-    pub(super) fn puback_explicit(&mut self, packet_id: u16) -> Acked {
+    pub(super) fn handle_explicit_id_puback(&mut self, packet_id: u16) -> Acked {
         self.complete_explicit(packet_id, Slot::Sent(QoS::AtLeastOnce))
     }
 
-    pub(super) fn pubrec_refused_explicit(&mut self, packet_id: u16) -> Acked {
+    pub(super) fn handle_explicit_id_refusal(&mut self, packet_id: u16) -> Acked {
         self.complete_explicit(packet_id, Slot::Sent(QoS::ExactlyOnce))
     }
 
-    pub(super) fn pubcomp_explicit(&mut self, packet_id: u16) -> Acked {
+    pub(super) fn handle_explicit_id_pubcomp(&mut self, packet_id: u16) -> Acked {
         self.complete_explicit(packet_id, Slot::Released)
     }
 
-    pub(super) fn pubrec_explicit(&mut self, packet_id: u16) -> Acked {
-        let Some((owner, slot)) = self.exchange(packet_id) else { return Acked::Unknown };
+    pub(super) fn handle_explicit_id_pubrec(&mut self, packet_id: u16) -> Acked {
+        let Some((owner, slot)) = self.owner_and_slot_mut(packet_id) else { return Acked::Unknown };
         match (*slot, owner) {
             (Slot::Sent(QoS::ExactlyOnce), Owner::Queue(sequence)) => {
                 *slot = Slot::Received;

@@ -1,7 +1,7 @@
 //! Messages of the session's queue that were in flight when an earlier connection ended. The client may acknowledge
 //! them at any time after CONNACK, even before they are resent.
 
-use super::explicit_ids::{ALLOCATION_DISTANCE, ExplicitPacketIds, IdUse, Owner};
+use super::explicit_ids::{ExplicitPacketIds, IdUse, MIN_ALLOCATION_DISTANCE, Owner};
 use super::{Outbound, Slot};
 use crate::packet_id::{PacketIdSet, packet_id, sequence_of};
 use nightjar_mqtt::QoS;
@@ -12,13 +12,13 @@ impl Outbound {
     ///
     /// Some of the messages may never have been sent. If two have the same identifier, the earlier one gets it.
     pub fn keep_sent(&mut self, sequences: impl Iterator<Item = u64>) {
-        let (mut given, base) = (PacketIdSet::default(), self.base);
+        let (mut given, base) = (PacketIdSet::default(), self.base_sequence);
         for sequence in sequences.filter(|&sequence| sequence >= base) {
             let packet_id = packet_id(sequence);
-            if self.has_explicit_id(sequence) || !given.insert(packet_id) || self.is_explicit(packet_id) {
+            if self.has_explicit_id(sequence) || !given.insert(packet_id) || self.is_explicit_id(packet_id) {
                 continue;
             }
-            if sequence >= self.next() + ALLOCATION_DISTANCE {
+            if sequence >= self.next() + MIN_ALLOCATION_DISTANCE {
                 self.keep(sequence, packet_id);
             } else if sequence < self.sent_before {
                 self.resumed_before = sequence + 1;
@@ -29,24 +29,27 @@ impl Outbound {
         kept.into_iter().for_each(|packet_id| self.record_id_collision(packet_id));
     }
 
-    /// Records that `packet_id` is used by a message other than the one whose sequence maps to it. A duplicate
-    /// acknowledgement must not complete the latter.
+    /// Records that `packet_id` is in use by another message than the queued one whose sequence maps to it. A duplicate
+    /// acknowledgement must then not complete the queued message.
     pub(super) fn record_id_collision(&mut self, packet_id: u16) {
         if let Some(sequence) = self.unsent_sequence_for(packet_id) {
             self.resumed_before = self.resumed_before.min(sequence);
         }
     }
 
-    /// The unsent sequence that maps to this identifier, if any.
+    /// The sequence of the message that has `packet_id` by default, if this connection has not sent that message yet.
     fn unsent_sequence_for(&self, packet_id: u16) -> Option<u64> {
         let is_to_come = |&sequence: &u64| sequence >= self.next() && !self.is_acknowledged(sequence);
-        sequence_of(packet_id, self.base).filter(is_to_come).filter(|&sequence| !self.has_explicit_id(sequence))
+        sequence_of(packet_id, self.base_sequence)
+            .filter(is_to_come)
+            .filter(|&sequence| !self.has_explicit_id(sequence))
     }
 
-    /// Marks the message with this identifier as in flight, if an earlier connection sent it. Returns whether it did.
-    /// `qos` is inferred from the acknowledgement. The message is never resent.
+    /// Handles an acknowledgement that arrives before the resend. If an earlier connection sent the message with
+    /// `packet_id`, marks it as in flight so that it is never resent, and returns true. `qos` is inferred from the
+    /// acknowledgement.
     #[cold]
-    pub(super) fn adopt_resumed(&mut self, packet_id: u16, qos: QoS) -> bool {
+    pub(super) fn adopt_from_earlier_connection(&mut self, packet_id: u16, qos: QoS) -> bool {
         let sequence = match self.id_use(packet_id) {
             Some(IdUse::Kept(sequence)) => Some(sequence).filter(|&sequence| sequence < self.sent_before),
             Some(_) => None,
@@ -58,17 +61,18 @@ impl Outbound {
             IdUse::Sent { owner: Owner::Queue(sequence), slot: Slot::Sent(qos), uses_slot: false },
         );
         let explicit_ids = self.explicit_ids.get_or_insert_default();
-        explicit_ids.acknowledged.insert(sequence);
-        explicit_ids.resumed_pubrecs += usize::from(qos == QoS::ExactlyOnce);
+        explicit_ids.acknowledged_before_resend.insert(sequence);
+        explicit_ids.resumed_pubrec_count += usize::from(qos == QoS::ExactlyOnce);
         true
     }
 
-    /// If `packet_id` belongs to a queued message that only an earlier connection sent, returns the send window plus
-    /// the number of such messages with a PUBREC. They use no slot here, but remain in flight until PUBCOMP.
+    /// Returns the send window, enlarged by the number of messages that got a PUBREC for a PUBLISH of an earlier
+    /// connection. Those messages use no slot on this connection, but stay in flight until PUBCOMP. Returns `None`
+    /// unless `packet_id` belongs to a queued message that only an earlier connection sent.
     #[must_use]
     pub fn window_beside(&self, packet_id: u16) -> Option<u16> {
         let is_left = matches!(self.id_use(packet_id)?, IdUse::Sent { owner: Owner::Queue(_), uses_slot: false, .. });
-        let window = self.window + self.explicit_ids.as_ref()?.resumed_pubrecs;
+        let window = self.window + self.explicit_ids.as_ref()?.resumed_pubrec_count;
         is_left.then(|| u16::try_from(window).unwrap_or(u16::MAX))
     }
 
@@ -76,10 +80,12 @@ impl Outbound {
     /// may have more messages than were recorded as in flight.
     pub(super) fn may_be_sent_again(&self, packet_id: u16) -> bool {
         self.unsent_sequence_for(packet_id)
-            .is_some_and(|sequence| sequence < self.sent_before.min(self.next() + ALLOCATION_DISTANCE))
+            .is_some_and(|sequence| sequence < self.sent_before.min(self.next() + MIN_ALLOCATION_DISTANCE))
     }
 
     pub(super) fn is_acknowledged(&self, sequence: u64) -> bool {
-        self.explicit_ids.as_ref().is_some_and(|explicit_ids| explicit_ids.acknowledged.contains(&sequence))
+        self.explicit_ids
+            .as_ref()
+            .is_some_and(|explicit_ids| explicit_ids.acknowledged_before_resend.contains(&sequence))
     }
 }

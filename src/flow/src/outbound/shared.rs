@@ -25,7 +25,7 @@ impl Outbound {
         packet_id
     }
 
-    /// Releases all slots that are reserved for `group`.
+    /// Releases all send window slots that are reserved for the shared subscription numbered `group`.
     pub fn cancel_reserved(&mut self, group: u64) {
         let uses = self
             .explicit_ids
@@ -93,7 +93,7 @@ impl Outbound {
         }
     }
 
-    /// The messages that were sent, on this connection or before, and are not complete.
+    /// The messages of shared subscriptions that were sent, on this or an earlier connection, and are not complete.
     pub fn shared(&self) -> impl Iterator<Item = SharedMessage> {
         let uses = self.explicit_ids.iter().flat_map(|explicit_ids| explicit_ids.uses());
         uses.filter_map(|(_, id_use)| match id_use {

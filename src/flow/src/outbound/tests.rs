@@ -198,21 +198,21 @@ struct Exchange {
     sequence: u64,
     shared: bool,
     state: Slot,
-    /// Whether this connection sent the message, so that it uses a slot.
+    /// Whether this connection sent the message, which then occupies a slot in the send window.
     uses_slot: bool,
     /// Whether the message still has to be resent.
     needs_resend: bool,
 }
 
-/// A model of the client and the store, which tracks the message for each packet identifier.
+/// A model of the client and the store. It tracks which message has each packet identifier.
 #[derive(Default)]
 struct Model {
     by_id: BTreeMap<u16, Exchange>,
     /// The packet identifiers in sending order.
-    order: Vec<u16>,
+    send_order: Vec<u16>,
     renamed: BTreeMap<u64, u16>,
-    next: u64,
-    next_shared: u64,
+    next_sequence: u64,
+    next_shared_sequence: u64,
     window: usize,
 }
 
@@ -223,7 +223,7 @@ impl Model {
         self.by_id.values().filter(|message_state| message_state.uses_slot).count()
     }
 
-    fn sent(&mut self, packet_id: u16, sequence: u64, shared: bool, qos: QoS) {
+    fn record_sent(&mut self, packet_id: u16, sequence: u64, shared: bool, qos: QoS) {
         let exchange = Exchange { sequence, shared, state: Slot::Sent(qos), uses_slot: true, needs_resend: false };
         let before = self.by_id.insert(packet_id, exchange);
         assert!(
@@ -233,8 +233,8 @@ impl Model {
             "{before:?}"
         );
         assert!(self.used_slots() <= self.window, "beyond the window");
-        self.order.retain(|id| *id != packet_id);
-        self.order.push(packet_id);
+        self.send_order.retain(|id| *id != packet_id);
+        self.send_order.push(packet_id);
     }
 
     /// Offers a queued message as the broker does. Returns whether it was sent.
@@ -249,7 +249,7 @@ impl Model {
         assert_eq!(offer == Offer::Later, self.used_slots() >= self.window, "a slow message blocks no other");
         let Offer::Publish { packet_id, .. } = offer else { return false };
         assert_eq!(packet_id, self.renamed.get(&sequence).copied().unwrap_or(super::packet_id(sequence)));
-        self.sent(packet_id, sequence, false, qos);
+        self.record_sent(packet_id, sequence, false, qos);
         true
     }
 
@@ -257,12 +257,14 @@ impl Model {
     fn resume(&mut self, window: u16) -> Outbound {
         self.window = window.into();
         let own = |shared: bool| self.by_id.values().filter(move |message_state| message_state.shared == shared);
-        let head = own(false).map(|message_state| message_state.sequence).min().unwrap_or(self.next);
-        let mut out = Outbound::new(window, head, self.next);
+        let head = own(false).map(|message_state| message_state.sequence).min().unwrap_or(self.next_sequence);
+        let mut out = Outbound::new(window, head, self.next_sequence);
         self.renamed.iter().for_each(|(&sequence, &packet_id)| out.keep(sequence, packet_id));
         // The store treats all messages that fit in the window as sent.
-        let mut sent: Vec<u64> =
-            own(false).map(|message_state| message_state.sequence).chain(self.next..self.next + 40).collect();
+        let mut sent: Vec<u64> = own(false)
+            .map(|message_state| message_state.sequence)
+            .chain(self.next_sequence..self.next_sequence + 40)
+            .collect();
         sent.sort_unstable();
         out.keep_sent(sent.into_iter());
         for (&packet_id, message_state) in &mut self.by_id {
@@ -297,7 +299,7 @@ impl Model {
             } else if out.has_room() {
                 let message = SharedMessage { queue: GROUP, sequence: message_state.sequence };
                 assert!(out.send_shared(packet_id, message, qos, false));
-                self.sent(packet_id, message_state.sequence, true, qos);
+                self.record_sent(packet_id, message_state.sequence, true, qos);
             } else {
                 return false;
             }
@@ -306,12 +308,12 @@ impl Model {
     }
 
     fn ack(&mut self, out: &mut Outbound, age: usize, refuses: bool) {
-        let Some(&packet_id) = self.order.iter().rev().nth(age) else { return };
+        let Some(&packet_id) = self.send_order.iter().rev().nth(age) else { return };
         let Some(message_state) = self.by_id.get_mut(&packet_id) else { return };
         // After an identifier collision, the broker cannot tell which message an early acknowledgement is for.
         if message_state.needs_resend
             && !message_state.shared
-            && !out.is_kept(message_state.sequence)
+            && !out.has_unsent_explicit_id(message_state.sequence)
             && message_state.sequence >= out.resumed_before
         {
             return assert_eq!(out.puback(packet_id), Acked::Unknown);
@@ -346,7 +348,7 @@ impl Model {
             self.renamed.remove(&sequence);
         }
         self.by_id.remove(&packet_id);
-        self.order.retain(|id| *id != packet_id);
+        self.send_order.retain(|id| *id != packet_id);
     }
 }
 
@@ -357,24 +359,24 @@ proptest! {
     /// until it completes, and the window is enforced exactly.
     #[test]
     fn each_message_keeps_one_identifier_and_one_slot(start in 1..200_000u64, steps in prop::collection::vec(step(), 1..300)) {
-        let mut model = Model { next: start, window: 10, ..Model::default() };
+        let mut model = Model { next_sequence: start, window: 10, ..Model::default() };
         let mut out = Outbound::new(10, start, 0);
         for step in steps {
             match step {
                 Step::Offer { gap, qos2 } => {
                     let qos = if qos2 { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
-                    if model.resend_pending(&mut out) && model.offer(&mut out, model.next + gap, qos) {
-                        model.next += gap + 1;
-                        prop_assert_eq!(out.next(), model.next);
+                    if model.resend_pending(&mut out) && model.offer(&mut out, model.next_sequence + gap, qos) {
+                        model.next_sequence += gap + 1;
+                        prop_assert_eq!(out.next(), model.next_sequence);
                     }
                 }
                 Step::Shared { qos2 } if out.has_room() => {
                     let qos = if qos2 { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
                     let packet_id = out.reserve_shared(1);
-                    model.next_shared += 1;
-                    let message = SharedMessage { queue: GROUP, sequence: model.next_shared };
+                    model.next_shared_sequence += 1;
+                    let message = SharedMessage { queue: GROUP, sequence: model.next_shared_sequence };
                     prop_assert!(out.send_shared(packet_id, message, qos, false));
-                    model.sent(packet_id, model.next_shared, true, qos);
+                    model.record_sent(packet_id, model.next_shared_sequence, true, qos);
                 }
                 Step::Shared { .. } => {}
                 Step::Ack { age, refuses } => model.ack(&mut out, age, refuses),

@@ -1,6 +1,6 @@
 //! PUBACK, PUBREC, PUBREL and PUBCOMP, which share one layout (v5 sections 3.4 to 3.7).
 
-use super::reason_code;
+use super::read_reason_code;
 use crate::property::{self, UserProperties, id};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, PacketType, ReasonCode, Version};
@@ -28,7 +28,7 @@ pub struct AckProperties {
 impl AckProperties {
     pub(super) fn decode(block: &[u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
-        property::for_each_property(block, property::USER_REPEATS, |id, cursor| match id {
+        property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| match id {
             id::REASON_STRING => {
                 found.reason_string = Some(cursor.string()?.to_owned());
                 Ok(())
@@ -62,7 +62,7 @@ impl Ack {
         let mut ack = Self::new(body.packet_id("MQTT-2.2.1-5")?, ReasonCode::Success);
         // In v5, the packet may end before the reason code or before the property length (section 3.4.2.1).
         if version == Version::V5 && !body.is_empty() {
-            ack.reason = reason_code(kind, &mut body)?;
+            ack.reason = read_reason_code(kind, &mut body)?;
             if !body.is_empty() {
                 ack.properties = AckProperties::decode(body.properties()?)?;
             }

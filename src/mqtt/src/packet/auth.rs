@@ -1,6 +1,6 @@
 //! AUTH (v5 section 3.15).
 
-use super::reason_code;
+use super::read_reason_code;
 use crate::property::{self, UserProperties, id};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, PacketType, ReasonCode};
@@ -8,7 +8,7 @@ use crate::{DecodeError, PacketType, ReasonCode};
 /// A step of an extended authentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Auth {
-    /// Success, continue, or authenticate again.
+    /// The reason code: Success, Continue authentication or Re-authenticate.
     pub reason: ReasonCode,
     /// The properties.
     pub properties: AuthProperties,
@@ -17,7 +17,7 @@ pub struct Auth {
 /// The properties of AUTH.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuthProperties {
-    /// The method's name.
+    /// The name of the authentication method.
     pub authentication_method: Option<String>,
     /// The authentication data, whose format depends on the method.
     pub authentication_data: Option<Vec<u8>>,
@@ -30,7 +30,7 @@ pub struct AuthProperties {
 impl AuthProperties {
     fn decode(block: &[u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
-        property::for_each_property(block, property::USER_REPEATS, |id, cursor| {
+        property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| {
             match id {
                 id::AUTH_METHOD => found.authentication_method = Some(cursor.string()?.to_owned()),
                 id::AUTH_DATA => found.authentication_data = Some(cursor.binary()?.to_vec()),
@@ -67,7 +67,7 @@ impl Auth {
         let mut auth = Self { reason: ReasonCode::Success, properties: AuthProperties::default() };
         // The reason code and the properties may be omitted, but only together (section 3.15.2.1).
         if !body.is_empty() {
-            auth.reason = reason_code(PacketType::Auth, &mut body)?;
+            auth.reason = read_reason_code(PacketType::Auth, &mut body)?;
             auth.properties = AuthProperties::decode(body.properties()?)?;
         }
         body.finish()?;

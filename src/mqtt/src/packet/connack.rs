@@ -1,7 +1,7 @@
 //! CONNACK (v5 section 3.2).
 
 use super::auth::check_auth_method;
-use super::reason_code;
+use super::read_reason_code;
 use crate::property::{self, UserProperties, id};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, PacketType, QoS, ReasonCode, Version};
@@ -22,27 +22,27 @@ pub struct ConnAck {
 pub struct ConnAckProperties {
     /// The session expiry interval that overrides the client's.
     pub session_expiry: Option<u32>,
-    /// The maximum number of QoS 1 and 2 messages in flight to the server; absent: 65,535.
+    /// The maximum number of QoS 1 and 2 messages in flight to the server. Defaults to 65,535.
     pub receive_maximum: Option<u16>,
-    /// The highest quality of service; absent: 2.
+    /// The highest QoS that the server supports. Defaults to 2.
     pub maximum_qos: Option<QoS>,
-    /// Whether retained messages are supported; absent: yes.
+    /// Whether retained messages are supported. Defaults to true.
     pub retain_available: Option<bool>,
-    /// The largest packet that the server accepts; absent: no limit.
+    /// The largest packet that the server accepts. Defaults to no limit.
     pub maximum_packet_size: Option<u32>,
     /// The client identifier that the server assigned.
     pub assigned_client_id: Option<String>,
-    /// How many topic aliases the client may use; absent: none.
+    /// How many topic aliases the client may use. Defaults to 0.
     pub topic_alias_maximum: Option<u16>,
     /// A human-readable description of the outcome.
     pub reason_string: Option<String>,
     /// User properties.
     pub user_properties: UserProperties,
-    /// Whether wildcard subscriptions are supported; absent: yes.
+    /// Whether wildcard subscriptions are supported. Defaults to true.
     pub wildcard_available: Option<bool>,
-    /// Whether subscription identifiers are supported; absent: yes.
+    /// Whether subscription identifiers are supported. Defaults to true.
     pub identifiers_available: Option<bool>,
-    /// Whether shared subscriptions are supported; absent: yes.
+    /// Whether shared subscriptions are supported. Defaults to true.
     pub shared_available: Option<bool>,
     /// The keep alive that overrides the client's.
     pub server_keep_alive: Option<u16>,
@@ -59,7 +59,9 @@ pub struct ConnAckProperties {
 impl ConnAckProperties {
     fn decode(block: &[u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
-        property::for_each_property(block, property::USER_REPEATS, |id, cursor| found.read_property(id, cursor))?;
+        property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| {
+            found.read_property(id, cursor)
+        })?;
         check_auth_method(found.authentication_method.as_deref(), found.authentication_data.as_deref())?;
         Ok(found)
     }
@@ -67,13 +69,13 @@ impl ConnAckProperties {
     fn read_property(&mut self, id: u8, cursor: &mut Cursor<'_>) -> Result<(), DecodeError> {
         match id {
             id::SESSION_EXPIRY => self.session_expiry = Some(cursor.u32()?),
-            id::RECEIVE_MAXIMUM => self.receive_maximum = Some(receive_maximum(cursor)?),
+            id::RECEIVE_MAXIMUM => self.receive_maximum = Some(read_receive_maximum(cursor)?),
             id::MAXIMUM_QOS => {
                 let above_0 = cursor.flag("maximum QoS is neither 0 nor 1", "v5 3.2.2.3.4")?;
                 self.maximum_qos = Some(if above_0 { QoS::AtLeastOnce } else { QoS::AtMostOnce });
             }
             id::RETAIN_AVAILABLE => self.retain_available = Some(read_availability(cursor)?),
-            id::MAXIMUM_PACKET_SIZE => self.maximum_packet_size = Some(maximum_packet_size(cursor)?),
+            id::MAXIMUM_PACKET_SIZE => self.maximum_packet_size = Some(read_maximum_packet_size(cursor)?),
             id::ASSIGNED_CLIENT_ID => self.assigned_client_id = Some(cursor.string()?.to_owned()),
             id::TOPIC_ALIAS_MAXIMUM => self.topic_alias_maximum = Some(cursor.u16()?),
             id::REASON_STRING => self.reason_string = Some(cursor.string()?.to_owned()),
@@ -93,8 +95,8 @@ impl ConnAckProperties {
 
     fn encode(&self, out: &mut Vec<u8>) {
         wire::put_with_length(out, |out| {
-            // Any order is valid (v5 2.2.2.2). The first three follow mosquitto's order, because test suites compare
-            // bytes.
+            // Properties may come in any order (v5 2.2.2.2). The first three follow mosquitto's order, because test
+            // suites compare the exact bytes.
             property::put_u16(out, id::TOPIC_ALIAS_MAXIMUM, self.topic_alias_maximum);
             property::put_string(out, id::ASSIGNED_CLIENT_ID, self.assigned_client_id.as_deref());
             property::put_u16(out, id::RECEIVE_MAXIMUM, self.receive_maximum);
@@ -122,11 +124,11 @@ fn read_availability(cursor: &mut Cursor<'_>) -> Result<bool, DecodeError> {
     cursor.flag("availability is neither 0 nor 1", "v5 3.2.2.3")
 }
 
-pub(super) fn receive_maximum(cursor: &mut Cursor<'_>) -> Result<u16, DecodeError> {
+pub(super) fn read_receive_maximum(cursor: &mut Cursor<'_>) -> Result<u16, DecodeError> {
     property::require_nonzero(cursor.u16()?, "receive maximum 0", "v5 3.1.2.11.3")
 }
 
-pub(super) fn maximum_packet_size(cursor: &mut Cursor<'_>) -> Result<u32, DecodeError> {
+pub(super) fn read_maximum_packet_size(cursor: &mut Cursor<'_>) -> Result<u32, DecodeError> {
     property::require_nonzero(cursor.u32()?, "maximum packet size 0", "v5 3.1.2.11.4")
 }
 
@@ -142,11 +144,11 @@ impl ConnAck {
         if flags & 0xfe != 0 && version != Version::V31 {
             return Err(DecodeError::malformed("reserved bits in the acknowledge flags", "MQTT-3.2.2-1"));
         }
-        // In 3.1 the byte is reserved, and need not be zero.
+        // In MQTT 3.1 the flags byte is reserved, and need not be zero.
         let session_present = flags & 1 != 0 && version != Version::V31;
         let mut connack = Self::new(session_present, ReasonCode::Success);
         if version == Version::V5 {
-            connack.reason = reason_code(PacketType::ConnAck, &mut body)?;
+            connack.reason = read_reason_code(PacketType::ConnAck, &mut body)?;
             connack.properties = ConnAckProperties::decode(body.properties()?)?;
         } else {
             connack.reason = ReasonCode::from_connack_v3(body.u8()?)

@@ -1,7 +1,7 @@
 //! CONNECT (v5 section 3.1).
 
 use super::auth::check_auth_method;
-use super::connack::{maximum_packet_size, receive_maximum};
+use super::connack::{read_maximum_packet_size, read_receive_maximum};
 use crate::frame::invalid_flags_error;
 use crate::property::{self, UserProperties, id};
 use crate::wire::{self, Cursor};
@@ -12,8 +12,8 @@ use crate::{DecodeError, Frame, QoS, Version, topic};
 pub struct Connect {
     /// The protocol version of the connection.
     pub version: Version,
-    /// Whether the client is a bridge: the high bit of the protocol level, which mosquitto and others set so that the
-    /// server forwards the retain flag and does not send the bridge's own messages back. Not in v5.
+    /// Whether the client is a bridge. Mosquitto and others signal this with the high bit of the protocol level, so
+    /// that the server forwards the retain flag and does not echo the bridge's own messages. Not used in v5.
     pub bridge: bool,
     /// Clean Start; Clean Session before v5.
     pub clean_start: bool,
@@ -44,9 +44,9 @@ pub struct Will {
     pub retain: bool,
     /// Seconds between the end of the connection and the publication (v5).
     pub delay: u32,
-    /// Seconds until the message expires, from its publication on (v5).
+    /// The seconds after its publication at which the will expires (v5).
     pub message_expiry: Option<u32>,
-    /// The forwarded v5 properties, encoded, without a length.
+    /// The encoded v5 properties to forward, without a length prefix.
     pub properties: Vec<u8>,
 }
 
@@ -111,8 +111,8 @@ pub fn decode_connect(frame: &Frame<'_>) -> Result<Connect, DecodeError> {
     };
     let client_id = body.string()?.to_owned();
     let will = if flags.will { Some(Will::decode(&mut body, version, flags)?) } else { None };
-    // In 3.1 "the remaining length takes precedence" over both flags, so a flagged user name or password may be
-    // missing.
+    // In MQTT 3.1 "the remaining length takes precedence" over the user name and password flags, so either field may be
+    // missing although its flag is set.
     let missing = |body: &Cursor<'_>| version == Version::V31 && body.is_empty();
     let username = if flags.username && !missing(&body) { Some(body.string()?.to_owned()) } else { None };
     let password = if flags.password && !missing(&body) { Some(body.binary()?.to_vec()) } else { None };
@@ -202,7 +202,7 @@ impl Will {
     /// Extracts the will delay and the message expiry. The other properties are forwarded with the message (v5 section
     /// 3.1.3.2).
     fn decode_properties(&mut self, block: &[u8]) -> Result<(), DecodeError> {
-        property::for_each_property(block, property::USER_REPEATS, |id, cursor| {
+        property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| {
             match id {
                 id::WILL_DELAY => self.delay = cursor.u32()?,
                 id::MESSAGE_EXPIRY => self.message_expiry = Some(cursor.u32()?),
@@ -231,11 +231,11 @@ impl Will {
 impl ConnectProperties {
     fn decode(block: &[u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
-        property::for_each_property(block, property::USER_REPEATS, |id, cursor| {
+        property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| {
             match id {
                 id::SESSION_EXPIRY => found.session_expiry = cursor.u32()?,
-                id::RECEIVE_MAXIMUM => found.receive_maximum = receive_maximum(cursor)?,
-                id::MAXIMUM_PACKET_SIZE => found.maximum_packet_size = Some(maximum_packet_size(cursor)?),
+                id::RECEIVE_MAXIMUM => found.receive_maximum = read_receive_maximum(cursor)?,
+                id::MAXIMUM_PACKET_SIZE => found.maximum_packet_size = Some(read_maximum_packet_size(cursor)?),
                 id::TOPIC_ALIAS_MAXIMUM => found.topic_alias_maximum = cursor.u16()?,
                 id::REQUEST_RESPONSE_INFORMATION => {
                     found.request_response_information =

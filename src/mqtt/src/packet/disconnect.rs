@@ -1,6 +1,6 @@
 //! DISCONNECT (v5 section 3.14).
 
-use super::reason_code;
+use super::read_reason_code;
 use crate::property::{self, UserProperties, id};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, PacketType, ReasonCode, Version};
@@ -30,7 +30,7 @@ pub struct DisconnectProperties {
 impl DisconnectProperties {
     fn decode(block: &[u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
-        property::for_each_property(block, property::USER_REPEATS, |id, cursor| {
+        property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| {
             match id {
                 id::SESSION_EXPIRY => found.session_expiry = Some(cursor.u32()?),
                 id::REASON_STRING => found.reason_string = Some(cursor.string()?.to_owned()),
@@ -64,7 +64,7 @@ impl Disconnect {
         let mut disconnect = Self::new(ReasonCode::Success);
         // In v5, the packet may end before the reason code or before the property length (section 3.14.2.2.1).
         if version == Version::V5 && !body.is_empty() {
-            disconnect.reason = reason_code(PacketType::Disconnect, &mut body)?;
+            disconnect.reason = read_reason_code(PacketType::Disconnect, &mut body)?;
             if !body.is_empty() {
                 disconnect.properties = DisconnectProperties::decode(body.properties()?)?;
             }

@@ -130,7 +130,7 @@ pub fn encode(packet: &Packet, version: Version, out: &mut Vec<u8>) {
 }
 
 /// Reads a v5 reason code, and checks that a packet of type `kind` may carry it.
-fn reason_code(kind: PacketType, cursor: &mut Cursor<'_>) -> Result<ReasonCode, DecodeError> {
+fn read_reason_code(kind: PacketType, cursor: &mut Cursor<'_>) -> Result<ReasonCode, DecodeError> {
     ReasonCode::from_u8(cursor.u8()?)
         .filter(|code| code.is_allowed_in(kind))
         .ok_or_else(|| DecodeError::malformed("reason code not allowed in this packet", "v5 2.4"))

@@ -17,8 +17,8 @@ pub struct Publish {
     pub topic: String,
     /// The packet identifier; 0 at QoS 0.
     pub packet_id: u16,
-    /// The forwarded v5 properties, encoded, without a length
-    /// ([`property::forwarded_in`](crate::property::forwarded_in) reads them).
+    /// The encoded v5 properties to forward, without a length prefix.
+    /// [`property::forwarded_in`](crate::property::forwarded_in) reads them.
     pub properties: Vec<u8>,
     /// The seconds until the message expires (v5).
     pub message_expiry: Option<u32>,

@@ -1,6 +1,6 @@
 //! SUBACK and UNSUBACK (v5 sections 3.9 and 3.11).
 
-use super::{AckProperties, reason_code};
+use super::{AckProperties, read_reason_code};
 use crate::wire::{self, Cursor};
 use crate::{DecodeError, PacketType, ReasonCode, Version};
 
@@ -29,11 +29,11 @@ pub struct UnsubAck {
 impl SubAck {
     pub(super) fn decode(mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
         let packet_id = body.packet_id("MQTT-2.2.1-6")?;
-        let properties = properties(&mut body, version)?;
+        let properties = read_properties(&mut body, version)?;
         let codes = if version == Version::V5 {
-            codes(PacketType::SubAck, body)?
+            read_reason_codes(PacketType::SubAck, body)?
         } else {
-            body.rest().iter().map(|&code| v3_code(code)).collect::<Result<_, _>>()?
+            body.take_rest().iter().map(|&code| parse_v3_return_code(code)).collect::<Result<_, _>>()?
         };
         Ok(Self { packet_id, properties, codes })
     }
@@ -44,7 +44,7 @@ impl SubAck {
             self.properties.encode(out);
             out.extend(self.codes.iter().map(|code| code.as_u8()));
         } else {
-            // [MQTT-3.9.3-2] of 3.1.1: no other failure code than 0x80.
+            // MQTT 3.1.1 allows only 0x80 as a failure code [MQTT-3.9.3-2].
             out.extend(self.codes.iter().map(|code| if code.is_error() { 0x80 } else { code.as_u8() }));
         }
     }
@@ -53,9 +53,9 @@ impl SubAck {
 impl UnsubAck {
     pub(super) fn decode(mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
         let packet_id = body.packet_id("MQTT-2.2.1-6")?;
-        let properties = properties(&mut body, version)?;
+        let properties = read_properties(&mut body, version)?;
         let codes = if version == Version::V5 {
-            codes(PacketType::UnsubAck, body)?
+            read_reason_codes(PacketType::UnsubAck, body)?
         } else {
             body.finish()?;
             Vec::new()
@@ -72,19 +72,19 @@ impl UnsubAck {
     }
 }
 
-fn properties(body: &mut Cursor<'_>, version: Version) -> Result<AckProperties, DecodeError> {
+fn read_properties(body: &mut Cursor<'_>, version: Version) -> Result<AckProperties, DecodeError> {
     if version == Version::V5 { AckProperties::decode(body.properties()?) } else { Ok(AckProperties::default()) }
 }
 
-fn codes(kind: PacketType, mut body: Cursor<'_>) -> Result<Vec<ReasonCode>, DecodeError> {
+fn read_reason_codes(kind: PacketType, mut body: Cursor<'_>) -> Result<Vec<ReasonCode>, DecodeError> {
     let mut codes = Vec::with_capacity(body.remaining());
     while !body.is_empty() {
-        codes.push(reason_code(kind, &mut body)?);
+        codes.push(read_reason_code(kind, &mut body)?);
     }
     Ok(codes)
 }
 
-fn v3_code(code: u8) -> Result<ReasonCode, DecodeError> {
+fn parse_v3_return_code(code: u8) -> Result<ReasonCode, DecodeError> {
     ReasonCode::from_u8(code)
         .filter(|_| matches!(code, 0..=2 | 0x80))
         .ok_or_else(|| DecodeError::malformed("unknown return code in SUBACK", "3.1.1 MQTT-3.9.3-2"))

@@ -31,7 +31,7 @@ pub struct SubscribeProperties {
 impl SubscribeProperties {
     fn decode(block: &[u8]) -> Result<Self, DecodeError> {
         let mut found = Self::default();
-        property::for_each_property(block, property::USER_REPEATS, |id, cursor| {
+        property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| {
             match id {
                 id::SUBSCRIPTION_IDENTIFIER => found.identifier = Some(property::read_subscription_identifier(cursor)?),
                 id::USER => property::read_user(cursor, &mut found.user_properties)?,

@@ -20,10 +20,14 @@ impl Unsubscribe {
         let packet_id = body.packet_id("MQTT-2.2.1-3")?;
         let mut user_properties = UserProperties::new();
         if version == Version::V5 {
-            property::for_each_property(body.properties()?, property::USER_REPEATS, |id, cursor| match id {
-                id::USER => property::read_user(cursor, &mut user_properties),
-                _ => Err(property::not_allowed_error()),
-            })?;
+            property::for_each_property(
+                body.properties()?,
+                property::ONLY_USER_PROPERTY_REPEATS,
+                |id, cursor| match id {
+                    id::USER => property::read_user(cursor, &mut user_properties),
+                    _ => Err(property::not_allowed_error()),
+                },
+            )?;
         }
         let mut filters = Vec::new();
         while !body.is_empty() {

@@ -65,7 +65,7 @@ fn only_v5<T: Clone + std::fmt::Debug + 'static>(
     if version == Version::V5 { value.boxed() } else { Just(before).boxed() }
 }
 
-/// A block of forwarded properties, each kind but the user properties at most once.
+/// Generates a block of forwarded properties, in which only user properties repeat.
 pub fn forwarded() -> impl Strategy<Value = Vec<u8>> {
     let parts = (option::of(any::<bool>()), option::of(text()), option::of(topic_name()), option::of(binary()));
     (parts, user_properties()).prop_map(|((format, content, response, correlation), user)| {

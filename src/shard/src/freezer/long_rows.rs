@@ -11,7 +11,7 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The contents of a long row.
+/// The very large queued or retained message that a row stores.
 #[derive(Debug)]
 pub(super) enum LongRowValue {
     Queued(Arc<Message>),
@@ -30,11 +30,11 @@ impl Serialize for LongRowValue {
 #[derive(Debug)]
 struct PendingRow {
     value: LongRowValue,
-    parts: u16,
-    written: u16,
+    total_parts: u16,
+    written_parts: u16,
 }
 
-/// The rows with unwritten parts, by base key.
+/// The rows that still have unwritten parts, by their key without the part number.
 #[derive(Debug, Default)]
 pub(super) struct LongRows(BTreeMap<Vec<u8>, PendingRow>);
 
@@ -43,19 +43,19 @@ impl LongRows {
     pub(super) fn add(&mut self, base: Vec<u8>, value: LongRowValue) -> u16 {
         let parts = codec::encoded_length(&value).div_ceil(parts::LENGTH);
         let parts = u16::try_from(parts).expect("a packet is at most 256 MiB on the wire");
-        self.0.insert(base, PendingRow { value, parts, written: 0 });
+        self.0.insert(base, PendingRow { value, total_parts: parts, written_parts: 0 });
         parts
     }
 
-    /// Encodes one more part; `None` when all are written.
-    pub(super) fn next_part(&mut self) -> Option<Change> {
+    /// Encodes the next unwritten part of a row. Returns `None` when all rows are written.
+    pub(super) fn encode_next_part(&mut self) -> Option<Change> {
         let mut entry = self.0.first_entry()?;
-        let key = parts::key(entry.key(), entry.get().written);
+        let key = parts::key(entry.key(), entry.get().written_parts);
         let row = entry.get_mut();
-        let start = usize::from(row.written) * parts::LENGTH;
+        let start = usize::from(row.written_parts) * parts::LENGTH;
         let value = codec::encode_range(&row.value, start..start + parts::LENGTH);
-        row.written += 1;
-        if row.written == row.parts {
+        row.written_parts += 1;
+        if row.written_parts == row.total_parts {
             entry.remove();
         }
         Some(Change { key, value: Some(value) })
@@ -75,7 +75,7 @@ mod tests {
             let (mut rows, mut at_once) = (LongRows::default(), Vec::new());
             let parts = parts::put(&mut at_once, b"base", codec::encode(&*message), 0);
             assert_eq!(rows.add(b"base".to_vec(), LongRowValue::Queued(message)), parts);
-            assert!(std::iter::from_fn(|| rows.next_part()).eq(at_once), "{size} bytes");
+            assert!(std::iter::from_fn(|| rows.encode_next_part()).eq(at_once), "{size} bytes");
         }
     }
 }

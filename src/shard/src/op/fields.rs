@@ -9,7 +9,7 @@ use std::sync::Arc;
 /// The rarely used fields of [`Op::Publish`](super::Op::Publish).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishDetails {
-    /// The id of the publication and the digest of its message, if it may be repeated: see
+    /// The deduplication ID and the message's digest, if the publication may be repeated: see
     /// [`Op::EnqueueOnce`](super::Op::EnqueueOnce).
     pub publication: Option<(PublicationId, u64)>,
     /// Copies of the message with other expiry times, each with its recipients.
@@ -32,11 +32,12 @@ pub struct GroupTarget {
     pub limits: QueueLimits,
     /// The member to assign the message to, if one has room in its send window.
     pub holder: Option<Holder>,
-    /// Without a holder: the process whose members should take the message, or 0 for any process.
+    /// The process whose connected members should take the message, or 0 for any process. Used only if `holder` is
+    /// `None`.
     pub incarnation: u64,
 }
 
-/// Identifies a publication that may be repeated.
+/// The deduplication ID of a QoS 2 message or will, which may be published again after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PublicationId {
     /// The publishing session, which may be in another shard.
@@ -70,7 +71,7 @@ pub struct Subscription {
     pub filter: Arc<str>,
     /// The subscription's options.
     pub options: SubscriptionOptions,
-    /// Whether to send retained messages: starts (or restarts) the replay.
+    /// Whether to send the matching retained messages. If they are already being sent, that starts over.
     pub replay: bool,
 }
 

@@ -1,4 +1,4 @@
-//! A queue's list of pages, and the handover of its tail to a freeze.
+//! A queue's list of stored pages, and the handover of its in-memory entries to a freeze.
 
 use super::{Queue, shrink};
 use crate::frozen_tail::FrozenTail;
@@ -14,42 +14,43 @@ impl Queue {
         self.pages.push_back(page);
     }
 
-    /// Pages that may hold entries from `from` on.
+    /// The pages that may hold queued entries at or after the sequence `from`.
     pub(crate) fn pages_from(&self, from: u64) -> impl Iterator<Item = &PageRef> {
-        let from = from.max(self.first_live());
-        let pages = self.pages.range(self.pages.partition_point(|page| page.end() <= from)..);
-        pages.filter(|page| !self.is_consumed(page))
+        let from = from.max(self.first_live_sequence());
+        let pages = self.pages.range(self.pages.partition_point(|page| page.end_sequence() <= from)..);
+        pages.filter(|page| !self.is_page_consumed(page))
     }
 
-    fn is_consumed(&self, page: &PageRef) -> bool {
-        page.end() <= self.head && self.stragglers.range(page.first..page.end()).next().is_none()
+    fn is_page_consumed(&self, page: &PageRef) -> bool {
+        page.end_sequence() <= self.head
+            && self.stragglers.range(page.first_sequence..page.end_sequence()).next().is_none()
     }
 
     /// The pages whose entries have all been removed.
     fn consumed_pages(&self) -> impl Iterator<Item = &PageRef> {
-        self.pages.iter().take_while(|page| page.end() <= self.head).filter(|page| self.is_consumed(page))
+        self.pages.iter().take_while(|page| page.end_sequence() <= self.head).filter(|page| self.is_page_consumed(page))
     }
 
-    /// Removes and returns the fully consumed pages.
+    /// Removes and returns the pages whose entries have all left the queue.
     pub(crate) fn take_consumed_pages(&mut self) -> Vec<PageRef> {
         let passed: Vec<PageRef> = self.consumed_pages().copied().collect();
         if !passed.is_empty() {
             let mut pages = std::mem::take(&mut self.pages);
-            pages.retain(|page| !self.is_consumed(page));
+            pages.retain(|page| !self.is_page_consumed(page));
             self.pages = pages;
             shrink(&mut self.pages);
         }
         passed
     }
 
-    /// Moves the in-memory entries before `end` to a freeze, which packs them into pages. Only stragglers are moved one
-    /// by one.
+    /// Moves the in-memory entries before the sequence `end` to a freeze, which packs them into pages. The tail is
+    /// moved as a whole; only stragglers are moved one by one.
     pub(crate) fn freeze_tail(&mut self, end: u64) -> FrozenTail {
         let stragglers = self.stragglers.iter_mut().filter_map(|(&at, straggler)| Some((at, straggler.entry.take()?)));
         let stragglers = stragglers.collect();
         let later = self.tail.split_off((end - self.tail_start) as usize);
         let (start, entries) = (replace(&mut self.tail_start, end), replace(&mut self.tail, later));
         self.unfrozen_bytes = self.live_from(end).map(|(_, weight)| weight.bytes()).sum();
-        FrozenTail { stragglers, start, entries }
+        FrozenTail { stragglers, start_sequence: start, entries }
     }
 }

@@ -5,16 +5,16 @@ use crate::weight::Weight;
 use nightjar_base::Wall;
 
 impl Queue {
-    /// Restores the stragglers and the in-flight state during a load.
+    /// Restores the send window, and the sequences of the entries before the head, during a load.
     pub(crate) fn restore_in_flight(&mut self, stragglers: &[u64], window: u16, end: u64) {
         let known = |&sequence| (sequence, Straggler { weight: Weight::REMOVED, entry: None });
         self.stragglers = stragglers.iter().map(known).collect();
-        self.in_flight = InFlight { window, end, messages: 0, bytes: 0 };
+        self.in_flight = InFlight { window, end_sequence: end, message_count: 0, bytes: 0 };
     }
 
     /// Restores a page entry's weight and expiry time during a load. Must be called in ascending sequence order.
     pub(crate) fn restore_entry(&mut self, sequence: u64, weight: Weight, expires: Option<Wall>) {
-        if sequence >= self.next {
+        if sequence >= self.next_sequence {
             return;
         }
         if sequence < self.head {
@@ -29,16 +29,16 @@ impl Queue {
         }
         self.len += 1;
         self.bytes += weight.bytes();
-        if sequence < self.in_flight.end {
-            self.in_flight.messages += 1;
+        if sequence < self.in_flight.end_sequence {
+            self.in_flight.message_count += 1;
             self.in_flight.bytes += weight.bytes();
         }
         self.expiring.extend(expires.map(|at| (at, sequence)));
     }
 
-    /// Removes the entries that were removed out of order, at the end of a load.
+    /// Finishes a load by dropping the entries that the pages still contain, but that the queue's row lists as removed.
     pub(crate) fn restore_removed(&mut self, removed: &[u64]) {
-        self.weights.resize((self.next - self.head) as usize, Weight::REMOVED);
+        self.weights.resize((self.next_sequence - self.head) as usize, Weight::REMOVED);
         for &sequence in removed {
             self.remove_entry(sequence);
         }

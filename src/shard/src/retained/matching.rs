@@ -7,7 +7,7 @@ pub(super) enum MatchResult {
     Match,
     /// The topic does not match, but the next one may.
     Mismatch,
-    /// Neither the topic nor any later topic before this string matches.
+    /// The topic does not match, and the scan can skip to the first topic at or after this string.
     Seek(String),
     /// Neither the topic nor any later topic matches.
     End,
@@ -40,29 +40,31 @@ pub(super) fn match_topic(filter: &str, topic: &str) -> MatchResult {
             (Some("#"), _) | (None, None) => return MatchResult::Match,
             (Some("+"), Some(level)) => stem += level.len() + 1,
             (Some(want), Some(level)) if want == level => stem += level.len() + 1,
-            (Some(want), Some(_)) => return seek(topic, stem, want),
-            // Something between the topic and its children may match: "a!" lies between "a" and "a/".
+            (Some(want), Some(_)) => return seek_to_level(topic, stem, want),
+            // Do not skip ahead: another topic may match before this one's children, as "a!" sorts between "a" and
+            // "a/".
             (Some(_), None) => return MatchResult::Mismatch,
-            (None, Some(_)) => return skip_stem(topic, stem),
+            (None, Some(_)) => return skip_common_prefix(topic, stem),
         }
     }
 }
 
-/// Computes where to continue when the level after `stem` is not `want`. All topics with the same stem are adjacent.
-fn seek(topic: &str, stem: usize, want: &str) -> MatchResult {
+/// Computes where a scan continues when the topic's level at the offset `stem` is not `want`. Topics that share their
+/// first `stem` bytes are adjacent.
+fn seek_to_level(topic: &str, stem: usize, want: &str) -> MatchResult {
     let rest = &topic[stem..];
     if rest < want {
         return MatchResult::Seek(format!("{}{want}", &topic[..stem]));
     }
     match rest.strip_prefix(want) {
-        // "b!" lies between "b" and "b/".
+        // Topics such as "b!" sort between "b" and "b/", so the children of `want` are still ahead.
         Some(more) if more < "/" => MatchResult::Seek(format!("{}{want}/", &topic[..stem])),
-        _ => skip_stem(topic, stem),
+        _ => skip_common_prefix(topic, stem),
     }
 }
 
-/// Skips all remaining topics that begin with the stem. '0' is the character after '/'.
-fn skip_stem(topic: &str, stem: usize) -> MatchResult {
+/// Skips all remaining topics that share the first `stem` bytes of `topic`. '0' is the character after '/'.
+fn skip_common_prefix(topic: &str, stem: usize) -> MatchResult {
     match stem.checked_sub(1) {
         Some(slash) => MatchResult::Seek(format!("{}0", &topic[..slash])),
         None => MatchResult::End,
@@ -73,17 +75,17 @@ fn skip_stem(topic: &str, stem: usize) -> MatchResult {
 mod tests {
     use super::*;
 
-    fn naive(filter: &[&str], topic: &[&str]) -> bool {
+    fn matches_naively(filter: &[&str], topic: &[&str]) -> bool {
         match (filter.first(), topic.first()) {
             (Some(&"#"), _) | (None, None) => true,
-            (Some(want), Some(level)) => (*want == "+" || want == level) && naive(&filter[1..], &topic[1..]),
+            (Some(want), Some(level)) => (*want == "+" || want == level) && matches_naively(&filter[1..], &topic[1..]),
             _ => false,
         }
     }
 
     fn matches(filter: &str, topic: &str) -> bool {
         let dollar = topic.starts_with('$') && filter.starts_with(['+', '#']);
-        !dollar && naive(&filter.split('/').collect::<Vec<_>>(), &topic.split('/').collect::<Vec<_>>())
+        !dollar && matches_naively(&filter.split('/').collect::<Vec<_>>(), &topic.split('/').collect::<Vec<_>>())
     }
 
     /// Checks each filter against every topic of up to four characters. The alphabet has characters on both sides of

@@ -1,5 +1,5 @@
-//! Retained messages. All topics and all small messages stay in memory, in topic order. Once frozen, large messages are
-//! only in the tables.
+//! Retained messages. All topics and all small messages stay in memory, in topic order. Large messages leave memory
+//! when a checkpoint writes them.
 
 mod matching;
 mod queries;
@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Messages larger than this leave memory when they are frozen.
+/// Retained messages larger than this leave memory when a checkpoint writes them.
 const MAX_RESIDENT_BYTES: usize = 1024;
 
 /// The user property that holds a stamp, which records where and when a bridged message was published.
@@ -39,14 +39,15 @@ const TARGET_ROW_BYTES: u32 = 8 * 1024;
 #[derive(Debug)]
 struct Retained {
     index: u64,
-    /// The log index since which the topic has continuously had a message. A load resets it to `index`.
+    /// The log index since which the topic has had a retained message without interruption. Loading the shard resets it
+    /// to the index of the current message.
     present_since_index: u64,
     /// When the message was retained.
     at: Wall,
     expires: Option<Wall>,
-    /// The number of its row.
+    /// The number of the table row that stores the message.
     row: u64,
-    /// `None` for a large message that is only in the tables or the frozen changes. Such a message has its own row.
+    /// `None` for a large message that has left memory, and must be read from its own row.
     message: Option<Arc<Message>>,
     bytes: u32,
 }
@@ -62,7 +63,7 @@ struct Row {
     /// The number of parts in the tables, or 0 if the row is not written yet.
     parts: u16,
     dirty: Dirty,
-    /// The stamp of the row's large message, kept after the message has left memory.
+    /// The [`STAMP_PROPERTY`] value of the row's large message, kept after the message has left memory.
     stamp: Option<Box<str>>,
 }
 
@@ -118,17 +119,17 @@ pub(crate) struct RetainedStore {
     topics: BTreeMap<Arc<str>, Retained>,
     bytes: u64,
     rows: BTreeMap<u64, Row>,
-    last_row: u64,
-    /// The row that takes the next small message, if it has room.
-    open_row: u64,
+    last_row_number: u64,
+    /// The number of the row that the next small message is added to, if that row has room.
+    open_row_number: u64,
     /// Rows that are out of date in the tables.
     dirty: DirtyList<u64>,
     /// The dirty flag of the rows that the freeze in progress has not written yet. Such a row is written before it
     /// changes.
-    unwritten: Dirty,
+    unwritten_flag: Dirty,
     dirty_bytes: usize,
-    /// Deleted rows (number, parts).
-    removed: Vec<(u64, u16)>,
+    /// The rows that the next freeze must delete, as (row number, number of parts).
+    deleted_rows: Vec<(u64, u16)>,
     loaded: LoadedMessages,
 }
 
@@ -181,14 +182,14 @@ impl RetainedStore {
     /// Adds a topic to a row.
     fn add_to_row(&mut self, topic: &Arc<str>, bytes: u32, freezer: &mut Freezer) -> u64 {
         let has_room = |row: &Row| row.bytes + bytes <= TARGET_ROW_BYTES;
-        let number = if !is_large(bytes) && self.rows.get(&self.open_row).is_some_and(has_room) {
-            self.open_row
+        let number = if !is_large(bytes) && self.rows.get(&self.open_row_number).is_some_and(has_room) {
+            self.open_row_number
         } else {
-            self.last_row += 1;
+            self.last_row_number += 1;
             if !is_large(bytes) {
-                self.open_row = self.last_row;
+                self.open_row_number = self.last_row_number;
             }
-            self.last_row
+            self.last_row_number
         };
         self.write_before_change(number, freezer);
         let row = self.rows.entry(number).or_default();
@@ -207,26 +208,26 @@ impl RetainedStore {
         row.bytes -= bytes;
         if row.topics.is_empty() {
             if row.parts > 0 {
-                self.removed.push((number, row.parts));
+                self.deleted_rows.push((number, row.parts));
             }
             self.rows.remove(&number);
             return;
         }
         if row.bytes < TARGET_ROW_BYTES / 2 {
-            self.open_row = number;
+            self.open_row_number = number;
         }
         self.mark_dirty(number);
     }
 
-    /// Marks a row for the next freeze.
+    /// Marks a row as changed, so that the next checkpoint writes it.
     fn mark_dirty(&mut self, number: u64) {
         if let Some(row) = self.rows.get_mut(&number) {
             self.dirty.mark(&mut row.dirty, number);
         }
     }
 
-    /// The index at which the topic's message was retained.
-    pub(crate) fn index_of(&self, topic: &str) -> Option<u64> {
+    /// The log index at which the topic's message was retained.
+    pub(crate) fn log_index_of(&self, topic: &str) -> Option<u64> {
         self.topics.get(topic).map(|retained| retained.index)
     }
 
@@ -239,14 +240,14 @@ impl RetainedStore {
         Some(RetainedAge { at: *at, expires: *expires, stamp })
     }
 
-    /// Whether the topic is new, or `message` keeps much more in memory than the one that it replaces.
+    /// Whether retaining `message` would add a topic, or use much more memory than the topic's current message.
     pub(crate) fn would_grow(&self, message: &Message) -> bool {
         let resident = |bytes: u32| if is_large(bytes) { 0 } else { bytes };
         let is_larger = |old: u32| resident(size_of_message(message)) > old + old / 2 + 32;
         self.topics.get(message.topic()).is_none_or(|old| is_larger(resident(old.bytes)))
     }
 
-    pub(crate) fn is_larger(&self, message: &Message) -> bool {
+    pub(crate) fn is_larger_than_current(&self, message: &Message) -> bool {
         u64::from(size_of_message(message)) > self.size_of(message.topic())
     }
 
@@ -287,10 +288,10 @@ impl RetainedStore {
     pub(crate) fn overlay_bytes(&self) -> usize {
         self.dirty_bytes.min(usize::try_from(self.bytes).unwrap_or(usize::MAX))
             + self.dirty.len() * 8
-            + self.removed.len() * 16
+            + self.deleted_rows.len() * 16
     }
 
-    /// The topic's message.
+    /// Looks up the topic's retained message, without reading the tables.
     pub(crate) fn get(&self, topic: &str) -> Option<LocatedMessage> {
         self.topics.get(topic).map(|retained| self.locate(retained))
     }
@@ -360,27 +361,29 @@ impl RetainedStore {
 
     /// Begins a freeze. Returns the rows to write, and adds the removed rows to `deleted`.
     pub(crate) fn begin_freeze(&mut self, deleted: &mut DeletedRows) -> Vec<u64> {
-        deleted.delete_retained(std::mem::take(&mut self.removed));
+        deleted.delete_retained(std::mem::take(&mut self.deleted_rows));
         self.dirty_bytes = 0;
-        let (rows, mark) = self.dirty.take();
-        self.unwritten = mark;
+        let (rows, mark) = self.dirty.take_for_freeze();
+        self.unwritten_flag = mark;
         rows
     }
 
     fn write_before_change(&mut self, number: u64, freezer: &mut Freezer) {
-        if self.rows.get(&number).is_some_and(|row| row.dirty != Dirty::Clean && row.dirty == self.unwritten) {
+        if self.rows.get(&number).is_some_and(|row| row.dirty != Dirty::Clean && row.dirty == self.unwritten_flag) {
             self.write_row(number, freezer);
         }
     }
 
-    /// Writes a row, unless that was done already, and removes a large message from memory.
+    /// Writes a row for the freeze in progress, unless it is already written. If the row holds a large message, that
+    /// message leaves memory.
     pub(crate) fn write_row(&mut self, number: u64, freezer: &mut Freezer) {
-        let Some(row) = self.rows.get_mut(&number).filter(|row| row.dirty == self.unwritten) else { return };
+        let Some(row) = self.rows.get_mut(&number).filter(|row| row.dirty == self.unwritten_flag) else { return };
         row.dirty = Dirty::Clean;
         let mut packed = Vec::with_capacity(row.topics.len());
         for topic in &row.topics {
             let Some(retained) = self.topics.get_mut(topic) else { continue };
-            // A message leaves memory only here, when its row becomes clean, and a large one is alone in its row.
+            // This never skips a message: only a large one leaves memory, and it is alone in a row that is then no
+            // longer dirty.
             let Some(message) = retained.message.clone() else { continue };
             if row.topics.len() == 1 && is_large(retained.bytes) {
                 (retained.message, row.stamp) = (None, stamp_of(&message).map(Box::from));
@@ -403,8 +406,8 @@ impl RetainedStore {
                 !is_large(size) && bytes <= TARGET_ROW_BYTES
             };
             let (row, rest) = messages.split_at(messages.iter().take_while(fits).count().max(1));
-            self.last_row += 1;
-            parts::put(&mut changes, &keys::retained(shard, self.last_row), codec::encode(&row), 0);
+            self.last_row_number += 1;
+            parts::put(&mut changes, &keys::retained_key(shard, self.last_row_number), codec::encode(&row), 0);
             messages = rest;
         }
         changes
@@ -440,12 +443,12 @@ impl RetainedStore {
             row.topics.push(topic.clone());
             restored.push((topic, expires));
         }
-        // A large message stays alone in its row.
+        // Reuse a half-empty row for new small messages, unless it holds a large message, which must stay alone.
         if row.bytes < TARGET_ROW_BYTES / 2 && !row.topics.first().is_some_and(|topic| self.is_large(topic)) {
-            self.open_row = number;
+            self.open_row_number = number;
         }
         self.rows.insert(number, row);
-        self.last_row = self.last_row.max(number);
+        self.last_row_number = self.last_row_number.max(number);
         Ok(restored)
     }
 }
@@ -467,14 +470,14 @@ fn is_large(bytes: u32) -> bool {
 
 impl LocatedMessage {
     /// Prefetches the rows of the messages that are not in memory.
-    pub(crate) fn prepare(found: &[Self], shard: ShardId, reader: &RowReader<'_>) -> Result<(), TablesError> {
+    pub(crate) fn prefetch(found: &[Self], shard: ShardId, reader: &RowReader<'_>) -> Result<(), TablesError> {
         let absent = found.iter().filter(|found| found.message.is_none());
         // The log index serves as the row's version, because it changes whenever the message is replaced.
-        reader.prepare(absent.map(|found| (keys::retained(shard, found.row), found.parts, found.index)))
+        reader.prefetch(absent.map(|found| (keys::retained_key(shard, found.row), found.parts, found.index)))
     }
 
     /// Returns the message, reading it from the tables if necessary.
-    pub(crate) fn message(
+    pub(crate) fn load_message(
         self,
         shard: ShardId,
         store: &RetainedStore,
@@ -483,8 +486,8 @@ impl LocatedMessage {
         if let Some(message) = self.message {
             return Ok(message);
         }
-        let base = keys::retained(shard, self.row);
-        let value = reader.row(&base, self.parts)?;
+        let base = keys::retained_key(shard, self.row);
+        let value = reader.read_row(&base, self.parts)?;
         let packed: Vec<RetainedV1> = codec::decode(&base, &value)?;
         match packed.into_iter().next() {
             Some(RetainedV1 { message, .. }) => {

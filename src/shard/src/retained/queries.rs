@@ -12,8 +12,8 @@ use std::sync::Arc;
 pub struct RetainedMessage {
     /// The message.
     pub message: Arc<Message>,
-    /// The log index since which the topic has continuously had a message. After a load, the index of the loaded
-    /// message.
+    /// The log index since which the topic has had a retained message without interruption. Loading the shard resets it
+    /// to the index of the current message.
     pub present_since_index: u64,
     /// When this message was retained.
     pub at: Wall,
@@ -23,15 +23,15 @@ pub struct RetainedMessage {
 const RETAINED_PAGE_BYTES: usize = 256 * 1024;
 
 impl Shard {
-    /// The retained message of a topic, and the index at which it was retained.
+    /// The retained message of a topic, and the log index at which it was retained.
     ///
     /// # Errors
     /// When the tables cannot be read or are damaged.
     pub fn retained(&self, tables: &dyn Tables, topic: &str) -> Result<Option<(Arc<Message>, u64)>, TablesError> {
         let Some(found) = self.retained.get(topic) else { return Ok(None) };
         let (index, reader) = (found.index, self.reader(tables));
-        LocatedMessage::prepare(std::slice::from_ref(&found), self.id, &reader)?;
-        Ok(Some((found.message(self.id, &self.retained, &reader)?, index)))
+        LocatedMessage::prefetch(std::slice::from_ref(&found), self.id, &reader)?;
+        Ok(Some((found.load_message(self.id, &self.retained, &reader)?, index)))
     }
 
     /// Reads the retained messages that match `filter` (without `$share`) after the topic `after`, in topic order.
@@ -56,10 +56,10 @@ impl Shard {
             bytes >= RETAINED_PAGE_BYTES
         });
         let reader = self.reader(tables);
-        LocatedMessage::prepare(&page, self.id, &reader)?;
+        LocatedMessage::prefetch(&page, self.id, &reader)?;
         for found in page {
             let (present_since_index, at) = (found.present_since_index, found.at);
-            let message = found.message(self.id, &self.retained, &reader)?;
+            let message = found.load_message(self.id, &self.retained, &reader)?;
             out.push(RetainedMessage { message, present_since_index, at });
         }
         Ok(last)
@@ -90,13 +90,13 @@ impl Shard {
     /// Whether `message` is larger than its topic's current retained message by any amount.
     #[must_use]
     pub fn enlarges_retained(&self, message: &Message) -> bool {
-        self.retained.is_larger(message)
+        self.retained.is_larger_than_current(message)
     }
 
     /// Whether `topic` has a retained message.
     #[must_use]
     pub fn has_retained(&self, topic: &str) -> bool {
-        self.retained.index_of(topic).is_some()
+        self.retained.log_index_of(topic).is_some()
     }
 
     /// How many messages are retained.
