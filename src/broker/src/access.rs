@@ -43,9 +43,9 @@ pub struct Access {
 }
 
 impl Access {
-    /// The rights of a client without an address.
+    /// The rights of a client whose IP address is unknown.
     pub(crate) fn rights(&self, client_id: &str, identity: &Identity) -> Rights {
-        self.combine(&self.policy, &subject(client_id, identity), None, identity.method)
+        self.collect_rights(&self.policy, &rule_subject(client_id, identity), None, identity.method)
     }
 
     /// The rights of a connected client.
@@ -69,7 +69,7 @@ impl Access {
         mount_point: Option<&Arc<str>>,
     ) -> Rights {
         let policy = if self.exempt_listeners.contains(listener) { &Policy::Open } else { &self.policy };
-        let rights = self.combine(policy, &subject(client_id, identity), address, identity.method);
+        let rights = self.collect_rights(policy, &rule_subject(client_id, identity), address, identity.method);
         match mount_point {
             Some(prefix) => rights.mounted_at(Arc::clone(prefix)),
             None => rights,
@@ -85,11 +85,11 @@ impl Access {
     /// Like [`Self::rights_of`], for a client at `address`.
     #[must_use]
     pub fn rights_from(&self, client: &Subject<'_>, address: Option<IpAddr>) -> Rights {
-        self.combine(&self.policy, client, address, "")
+        self.collect_rights(&self.policy, client, address, "")
     }
 
     /// Collects a client's permissions from all sources. `method` is empty if it is unknown.
-    fn combine(&self, policy: &Policy, client: &Subject<'_>, address: Option<IpAddr>, method: &str) -> Rights {
+    fn collect_rights(&self, policy: &Policy, client: &Subject<'_>, address: Option<IpAddr>, method: &str) -> Rights {
         if method == Identity::operator().method {
             return Rights::open();
         }
@@ -97,8 +97,8 @@ impl Access {
         self.with_roles(fallback, client, Some(method).filter(|method| !method.is_empty()))
     }
 
-    /// Puts the client's roles in front of `fallback` if dynamic security is on. The absence of rules then grants nothing,
-    /// unless the client [keeps its access](Self::keeps_access).
+    /// If dynamic security is on, returns rights that consult the client's roles first, and then `fallback`. A
+    /// `fallback` without any rules then grants nothing, unless the client [keeps its access](Self::keeps_access).
     fn with_roles(&self, fallback: Rights, client: &Subject<'_>, method: Option<&str>) -> Rights {
         let user = client.user.filter(|_| !client.is_claimed);
         let Some(roles) = self.auth.role_rights(user, client.client_id) else { return fallback };
@@ -111,29 +111,37 @@ impl Access {
         }
     }
 
-    /// Whether a client keeps the access it has without dynamic security. The `method` of an offline client is unknown, so
-    /// any possible one counts: its queue is checked again when it connects.
+    /// Whether a client keeps the unrestricted access that it would have without dynamic security. The login `method`
+    /// of an offline client is unknown, so any possible method counts. This is safe because the client's queue is
+    /// authorized again when it connects.
     fn keeps_access(&self, client_id: &str, user: Option<&str>, method: Option<&str>) -> bool {
         let Some(directory) = self.auth.directory() else { return true };
         let state = directory.read();
         match method {
             _ if user.is_some_and(|user| state.user(user).is_some() || state.is_being_removed(user)) => false,
             Some(method) => LoginMethod::from_name(method).is_some_and(|method| state.keeps_access(method)),
-            None => self.possible_logins(client_id, user).any(|method| state.keeps_access(method)),
+            None => self.possible_login_methods(client_id, user).any(|method| state.keeps_access(method)),
         }
     }
 
     /// The methods other than dynamic security by which the owner of a session can log in.
-    pub(crate) fn possible_logins(&self, client_id: &str, user: Option<&str>) -> impl Iterator<Item = LoginMethod> {
+    pub(crate) fn possible_login_methods(
+        &self,
+        client_id: &str,
+        user: Option<&str>,
+    ) -> impl Iterator<Item = LoginMethod> {
         LoginMethod::all().filter(move |&method| match user {
             _ if is_bridge(client_id) => method == LoginMethod::Bridge && user.is_some(),
             None => method == LoginMethod::Anonymous,
-            Some(user) => self.offers(method) && (method != LoginMethod::Password || self.auth.has_password_user(user)),
+            Some(user) => {
+                self.offers_login_method(method)
+                    && (method != LoginMethod::Password || self.auth.has_password_user(user))
+            }
         })
     }
 
-    /// Whether an authentication method is configured and in the chain.
-    pub(crate) fn offers(&self, method: LoginMethod) -> bool {
+    /// Whether an authentication method is configured, and is among the methods that logins are checked against.
+    pub(crate) fn offers_login_method(&self, method: LoginMethod) -> bool {
         self.auth.offers(method.name(), None) || (method == LoginMethod::Password && self.auth.offers("scram", None))
     }
 
@@ -155,9 +163,9 @@ impl Access {
         let may_be_exempt = !self.exempt_listeners.is_empty() && self.keeps_access(client_id, user, None);
         if may_be_exempt
             || (may_have_grants && self.credentials_may_grant(user))
-            || self.may_claim_name(&self.policy, user)
+            || self.may_have_unverified_name(&self.policy, user)
         {
-            return Some(self.roles_only(&client));
+            return Some(self.rights_from_roles_only(&client));
         }
         let widest = || self.widest_rights(&self.policy, client_id, user, false);
         if self.exempt_listeners.is_empty() {
@@ -171,7 +179,7 @@ impl Access {
     pub(crate) fn possible_rights_under(&self, policy: &Policy, client_id: &str, user: Option<&str>) -> Rights {
         match offline_subject(client_id, user) {
             None => Rights::open(),
-            Some(client) if self.may_claim_name(policy, user) => self.roles_only(&client),
+            Some(client) if self.may_have_unverified_name(policy, user) => self.rights_from_roles_only(&client),
             Some(_) => self.widest_rights(policy, client_id, user, self.credentials_may_grant(user)),
         }
     }
@@ -186,12 +194,13 @@ impl Access {
     }
 
     /// Allows everything that dynamic security does not deny.
-    fn roles_only(&self, client: &Subject<'_>) -> Rights {
+    fn rights_from_roles_only(&self, client: &Subject<'_>) -> Rights {
         let roles = self.auth.role_rights(client.user, client.client_id);
         roles.map_or_else(Rights::open, |roles| Rights::with_roles(roles, Some(Rights::open())))
     }
 
-    /// Whether a token or the login service can give this user permissions. They cannot authenticate a dynamic-security user.
+    /// Whether a token or the login service can give this user permissions. Neither can authenticate a user that
+    /// dynamic security manages.
     pub(crate) fn credentials_may_grant(&self, user: Option<&str>) -> bool {
         match (self.auth.directory(), user) {
             _ if !self.auth.may_grant() => false,
@@ -201,8 +210,9 @@ impl Access {
         }
     }
 
-    /// Whether a session without an owner may belong to a client whose unverified name matters to the rules.
-    fn may_claim_name(&self, policy: &Policy, owner: Option<&str>) -> bool {
+    /// Whether an ownerless session may belong to a client that claimed an unverified user name, which the access rules
+    /// would take into account.
+    fn may_have_unverified_name(&self, policy: &Policy, owner: Option<&str>) -> bool {
         owner.is_none()
             && self.auth.leaves_names_unchecked()
             && policy.names_users()
@@ -211,7 +221,7 @@ impl Access {
 
     /// The publisher details that are stored with a will or a delayed message. `is_granted` means that the client's
     /// credentials allowed the message.
-    pub(crate) fn publisher(&self, ingress: &Ingress, identity: &Identity, is_granted: bool) -> Box<Publisher> {
+    pub(crate) fn stored_publisher(&self, ingress: &Ingress, identity: &Identity, is_granted: bool) -> Box<Publisher> {
         Box::new(Publisher {
             user: identity.user.clone(),
             method: identity.method.into(),
@@ -222,7 +232,8 @@ impl Access {
         })
     }
 
-    /// The rights that the publisher of a stored message has now, for that message.
+    /// The current rights of the client that published a stored will or delayed message. They apply only to that
+    /// message.
     pub(crate) fn rights_of_publisher(&self, policy: &Policy, client_id: &str, publisher: &Publisher) -> Rights {
         let grants = publisher.is_granted.then(Grants::superuser);
         let client = Subject {
@@ -232,7 +243,7 @@ impl Access {
             groups: &publisher.groups,
             grants: grants.as_ref(),
         };
-        self.combine(
+        self.collect_rights(
             if publisher.is_exempt { &Policy::Open } else { policy },
             &client,
             publisher.address,
@@ -257,23 +268,25 @@ impl Access {
     }
 
     /// Whether dynamic security is on and has this user.
-    pub(crate) fn manages(&self, user: &str) -> bool {
+    pub(crate) fn is_dynsec_user(&self, user: &str) -> bool {
         self.auth.directory().is_some_and(|directory| directory.read().user(user).is_some())
     }
 
     /// Whether the password file lacks a user that has not moved to dynamic security.
     pub(crate) fn lacks_password_user(&self, user: &str) -> bool {
-        self.offers(LoginMethod::Password) && !self.auth.has_password_user(user) && !self.manages(user)
+        self.offers_login_method(LoginMethod::Password)
+            && !self.auth.has_password_user(user)
+            && !self.is_dynsec_user(user)
     }
 
     /// Whether an anonymous client is accepted through `ingress`.
     pub(crate) fn accepts_anonymous(&self, ingress: &Ingress) -> bool {
         let is_open =
-            ingress.listener.settings().accepts_anonymous(ingress.is_local) && !ingress.is_cut_off_by_rebind();
+            ingress.listener.settings().accepts_anonymous(ingress.is_local) && !ingress.is_remote_on_local_listener();
         is_open && !self.auth.closes(&ingress.listener.name)
     }
 
-    /// Checks that an earlier successful login would still succeed.
+    /// Checks that a client that has logged in earlier would still be accepted under these settings.
     pub(crate) fn recheck_login(&self, identity: &Identity, client_id: &str, ingress: &Ingress) -> Result<(), Denied> {
         if let Some(why) = self.auth.keeps_out(identity, client_id) {
             return Err(Denied::KeptOut(why));
@@ -298,13 +311,14 @@ impl Access {
         }
     }
 
-    /// Whether CONNECT is refused if the client has no right to publish its will. Mosquitto's rules accept it.
-    pub(crate) fn refuses_wills(&self) -> bool {
+    /// Whether CONNECT is refused if the client has no right to publish its will. With a mosquitto ACL file, such a
+    /// CONNECT is accepted.
+    pub(crate) fn refuses_unauthorized_wills(&self) -> bool {
         !matches!(self.policy, Policy::Mosquitto(_))
     }
 }
 
-fn subject<'a>(client_id: &'a str, identity: &'a Identity) -> Subject<'a> {
+fn rule_subject<'a>(client_id: &'a str, identity: &'a Identity) -> Subject<'a> {
     Subject {
         user: identity.user.as_deref(),
         is_claimed: identity.owner().is_none(),
@@ -314,7 +328,7 @@ fn subject<'a>(client_id: &'a str, identity: &'a Identity) -> Subject<'a> {
     }
 }
 
-/// The rule subject for an offline client, or `None` for a bridge without a user, which is unrestricted.
+/// Describes an offline client for the access rules. Returns `None` for a bridge without a user, which is unrestricted.
 fn offline_subject<'a>(client_id: &'a str, user: Option<&'a str>) -> Option<Subject<'a>> {
     let is_unrestricted = user.is_none() && is_bridge(client_id);
     (!is_unrestricted).then(|| Subject { user, client_id, ..Subject::default() })

@@ -32,13 +32,15 @@ pub(crate) struct EffectApplier {
     /// The shared subscriptions that have messages for members on this node.
     groups_to_dispatch: BTreeMap<u64, Arc<LocalGroup>>,
     logged_overflows: HashSet<(ShardId, SessionId)>,
-    /// The drop counts by queue and reason. They are reported once per batch, because reporting takes a contended lock.
+    /// The numbers of dropped messages, by queue and reason. They are reported once per batch of effects, because
+    /// reporting takes a contended lock.
     drop_counts: HashMap<(ShardId, SessionId, DropReason), u64>,
     has_recorded: bool,
     has_thread_counters: bool,
 }
 
-/// The maximum number of sessions whose logged overflow is remembered. The set is cleared when it is full.
+/// The maximum number of sessions in `logged_overflows`, which keeps a queue overflow from being logged repeatedly. The
+/// set is cleared when it is full.
 const MAX_LOGGED_OVERFLOWS: usize = 10_000;
 
 impl EffectApplier {
@@ -65,10 +67,10 @@ impl EffectApplier {
     }
 
     fn on_queued(&mut self, shard: ShardId, session: SessionId, entry: &Entry, now: Wall) {
-        let now = self.broker.time.now_for(entry.message.expires, now);
+        let now = self.broker.time.now_for_expiry(entry.message.expires, now);
         let Some(subscriber) = self.subscriber(shard, session) else { return };
         if let Some(policy) = subscriber.bridge_queue_policy() {
-            policy.queued.notify_one();
+            policy.on_queued.notify_one();
         }
         let offered = subscriber.client().as_ref().map(|client| offer_live(client, entry, now));
         let client = if offered == Some(OfferResult::PacketIdInUse) { subscriber.client().clone() } else { None };
@@ -84,16 +86,16 @@ impl EffectApplier {
         }
     }
 
-    fn hand_out(&mut self, group: Option<Arc<LocalGroup>>) {
+    fn schedule_group_dispatch(&mut self, group: Option<Arc<LocalGroup>>) {
         self.groups_to_dispatch.extend(group.map(|group| (group.number, group)));
     }
 
-    /// Sends PUBREL to the member that holds the message of a shared subscription.
+    /// Sends PUBREL to the member of a shared subscription whose PUBREC has become durable.
     fn on_member_pubrec(&self, holder: &Holder) {
         let client = self.broker.groups.member(holder.connection);
         let Some(client) = client.filter(|_| holder.incarnation == self.broker.cluster.incarnation()) else { return };
         let mut state = client.lock();
-        if state.out.released_shared(holder.packet_id) {
+        if state.outbound.released_shared(holder.packet_id) {
             state.acknowledge(PacketType::PubRel, holder.packet_id, ReasonCode::Success);
             client.schedule(&mut state);
         }
@@ -104,20 +106,21 @@ impl EffectApplier {
         let client = subscriber.client();
         let Some(client) = &*client else { return };
         let mut state = client.lock();
-        if let Some(packet_id) = state.out.released(sequence) {
+        if let Some(packet_id) = state.outbound.released(sequence) {
             state.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
             client.schedule(&mut state);
         }
     }
 
-    /// Schedules a presence check in a cluster, because the client's node may be unable to publish the change.
-    fn presence_changed(&self, client_id: &ClientId) {
+    /// In a cluster, schedules a check of the client's presence topics, because the client's own node may be unable to
+    /// update them.
+    fn schedule_presence_check(&self, client_id: &ClientId) {
         if !self.broker.cluster.is_standalone() {
             self.broker.presence.check_later(client_id, &self.broker.clock);
         }
     }
 
-    /// Counts a dropped message, and records it among the client's drops, for `explain`.
+    /// Counts a message that a full queue has dropped, and records the drop for the `explain` command.
     fn record_overflow(&mut self, shard: ShardId, session: SessionId) {
         let subscriber = self.subscriber(shard, session).map(Arc::clone);
         if let Some(policy) = subscriber.as_ref().and_then(|subscriber| subscriber.bridge_queue_policy()) {
@@ -127,7 +130,7 @@ impl EffectApplier {
         let client = subscriber.and_then(|subscriber| subscriber.client().clone());
         match client {
             Some(client) => client.lock().drops.record(DropReason::QueueFull, b""),
-            None => stats::dropped(DropReason::QueueFull),
+            None => stats::count_dropped(DropReason::QueueFull),
         }
     }
 
@@ -146,8 +149,9 @@ impl EffectApplier {
             routes::add(&self.broker, &subscriber, filter, options);
         }
         if is_shared(filter) {
-            // Move this node's in-memory queue to the store before other nodes add newer messages there.
-            self.hand_out(self.broker.groups.get(filter));
+            // Move this node's in-memory queue of the shared subscription to the store, before other nodes add newer
+            // messages there.
+            self.schedule_group_dispatch(self.broker.groups.get(filter));
         }
     }
 
@@ -174,7 +178,7 @@ impl EffectApplier {
     }
 }
 
-/// Sends a newly queued message, unless the connection is lagging.
+/// Sends a newly queued message to a connected client, unless older messages are still waiting for that client.
 fn offer_live(client: &Arc<ClientHandle>, entry: &Entry, now: Wall) -> OfferResult {
     let mut state = client.lock();
     if state.lagging || state.reading != Reading::Idle {
@@ -202,56 +206,59 @@ impl EffectHandler for EffectApplier {
                 Effect::PubrecReceived { holder: Some(holder), .. } => self.on_member_pubrec(&holder),
                 Effect::PubrecReceived { session, sequence, .. } => self.on_pubrec(shard, session, sequence),
                 Effect::Dropped { session, reason: StoreDrop::Expired, .. } => {
-                    stats::dropped(DropReason::Expired);
+                    stats::count_dropped(DropReason::Expired);
                     *self.drop_counts.entry((shard, session, DropReason::Expired)).or_default() += 1;
                 }
                 Effect::Dropped { session, reason, .. } => self.on_overflow(shard, session, reason),
                 Effect::QueuedForGroup(queued) => {
                     let group = groups::on_queued(&self.broker, shard, *queued, &mut self.pending_ops);
-                    self.hand_out(group);
+                    self.schedule_group_dispatch(group);
                 }
                 Effect::Taken(taken) => {
                     let group = groups::on_take_result(&self.broker, shard, &taken, &mut self.pending_ops);
-                    self.hand_out(group);
+                    self.schedule_group_dispatch(group);
                 }
                 Effect::Returned { share, sequence } => {
                     let group = self.broker.groups.get(&share);
                     group.iter().for_each(|group| group.record_returned(sequence));
-                    self.hand_out(group);
+                    self.schedule_group_dispatch(group);
                 }
                 Effect::Ended { client_id, .. } if client_id.starts_with('\0') => {
-                    groups::queue_ended(&self.broker, client_id.trim_start_matches('\0'));
+                    groups::on_queue_ended(&self.broker, client_id.trim_start_matches('\0'));
                 }
                 Effect::Ended { session, client_id, subscriptions } => {
-                    self.presence_changed(&client_id);
+                    self.schedule_presence_check(&client_id);
                     self.last_subscriber = None;
                     self.logged_overflows.remove(&(shard, session));
                     let shares = subscriptions.iter().filter(|filter| is_shared(filter));
-                    groups::session_ended(&self.broker, (shard, session), shares, &mut self.pending_ops);
+                    groups::on_session_ended(&self.broker, (shard, session), shares, &mut self.pending_ops);
                     routes::remove_subscriber(&self.broker, shard, session, &subscriptions);
                 }
                 Effect::Attached { session, client_id, incarnation, epoch, present } => {
                     let client_id = &client_id;
                     if nightjar_policy::is_bridge(client_id) {
-                        // Routes depend on the overflow policy, which the attachment may have changed.
+                        // Routes depend on the queue's overflow policy, which the new connection may have changed.
                         self.broker.routes.invalidate();
                     }
                     if incarnation != self.broker.cluster.incarnation() {
                         report(&self.broker, ClientEvent::ConnectedElsewhere { client_id });
                     }
-                    takeover::attached(
+                    takeover::on_attached(
                         &self.broker,
-                        &AttachedSession { shard, session, client_id, incarnation, epoch, present },
+                        &AttachedSession { shard, session, client_id, incarnation, epoch, session_present: present },
                     );
                 }
-                Effect::NotAttached { incarnation, epoch } => takeover::not_attached(&self.broker, incarnation, epoch),
+                Effect::NotAttached { incarnation, epoch } => {
+                    takeover::on_attach_refused(&self.broker, incarnation, epoch)
+                }
                 Effect::Detached { session, client_id, incarnation, .. } => {
-                    self.presence_changed(&client_id);
-                    takeover::detached(&self.broker, shard, session, incarnation);
+                    self.schedule_presence_check(&client_id);
+                    takeover::on_detached(&self.broker, shard, session, incarnation);
                     if !self.broker.cluster.is_standalone() && self.broker.store.lock(shard).is_fenced(incarnation) {
-                        takeover::fenced(&self.broker, &client_id, incarnation);
+                        takeover::on_fenced(&self.broker, &client_id, incarnation);
                         self.broker.cluster.recent_publications.record_process_loss();
-                        // A node that is catching up does not know when the loss happened.
+                        // A node that is catching up with the log does not know when the client's node failed, so it
+                        // reports nothing.
                         if !self.broker.cluster.has_lost_quorum() {
                             let node = IncarnationId(incarnation);
                             report(&self.broker, ClientEvent::LostWithNode { client_id: &client_id, node });
@@ -268,13 +275,13 @@ impl EffectHandler for EffectApplier {
                     groups::redistribute_orphan(&self.broker, (shard, session), *entry, &mut self.pending_ops);
                 }
                 Effect::Recorded => self.has_recorded = true,
-                Effect::RecordsChanged(keys) => stream_catalog::records_changed(&self.broker, &keys),
-                Effect::UsersChanged(applied) => dynsec::users_changed(&self.broker, *applied),
+                Effect::RecordsChanged(keys) => stream_catalog::on_records_changed(&self.broker, &keys),
+                Effect::UsersChanged(applied) => dynsec::on_users_changed(&self.broker, *applied),
                 Effect::InboundReleased { session, packet_id } if !self.broker.cluster.is_standalone() => {
                     let id = PublicationId { session: (shard, session), number: packet_id.into() };
                     self.broker.cluster.recent_publications.record_release(id);
                 }
-                // The PUBCOMP waits for the store position, so this effect needs no handling.
+                // The PUBCOMP is already queued and waits for this operation to be durable, so there is nothing to do.
                 Effect::InboundReleased { .. } => {}
             }
         }
@@ -288,16 +295,16 @@ impl EffectHandler for EffectApplier {
 
     fn replaced(&mut self, shard: ShardId) {
         shard_replacement::end(&self.broker, shard);
-        enforce::shard_replaced(&self.broker, shard);
-        groups::shard_replaced(&self.broker, shard, &mut self.pending_ops);
+        enforce::on_shard_replaced(&self.broker, shard);
+        groups::on_shard_replaced(&self.broker, shard, &mut self.pending_ops);
         stream_catalog::reload(&self.broker);
-        self.broker.streams.recorded.send_replace(());
+        self.broker.streams.on_recorded.send_replace(());
     }
 
     fn applied(&mut self, _position: Position) {
         self.last_subscriber = None;
         if std::mem::take(&mut self.has_recorded) {
-            self.broker.streams.recorded.send_replace(());
+            self.broker.streams.on_recorded.send_replace(());
         }
         std::mem::take(&mut self.groups_to_dispatch).values().for_each(|group| groups::hand_out(&self.broker, group));
         for ((shard, session, reason), count) in std::mem::take(&mut self.drop_counts) {

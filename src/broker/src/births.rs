@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 /// The memory limit for all messages. Above it, the oldest are evicted.
-const MAX_BYTES: usize = 16 << 20;
+const MAX_TOTAL_BYTES: usize = 16 << 20;
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// The approximate memory that a message needs besides its topic and payload.
-const ENTRY_BYTES: usize = 128;
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// Whether the topic is that of an NBIRTH or DBIRTH, possibly below a mount point or a bridge's prefix.
 pub(crate) fn is_birth(topic: &str) -> bool {
@@ -24,7 +24,7 @@ pub(crate) fn is_birth(topic: &str) -> bool {
 }
 
 #[derive(Default)]
-pub(crate) struct Births(Mutex<Stored>);
+pub(crate) struct Births(Mutex<StoredBirths>);
 
 struct Birth {
     /// The key in `by_age`.
@@ -34,17 +34,17 @@ struct Birth {
 }
 
 #[derive(Default)]
-struct Stored {
+struct StoredBirths {
     by_topic: HashMap<Arc<str>, Birth>,
     by_age: BTreeMap<u64, Arc<str>>,
     bytes: usize,
 }
 
-impl Stored {
+impl StoredBirths {
     fn remove(&mut self, topic: &str) {
         if let Some(Birth { number, payload, .. }) = self.by_topic.remove(topic) {
             self.by_age.remove(&number);
-            self.bytes -= ENTRY_BYTES + topic.len() + payload.len();
+            self.bytes -= ENTRY_OVERHEAD_BYTES + topic.len() + payload.len();
         }
     }
 }
@@ -53,7 +53,7 @@ impl Births {
     #[cold]
     pub(crate) fn record(&self, topic: &Arc<str>, payload: &[u8], now: Wall) {
         let mut stored = self.0.lock();
-        // An oversized message still invalidates the aliases of the previous one.
+        // Remove the previous BIRTH even if the new one is too large to store, because its metric aliases are outdated.
         stored.remove(topic);
         if payload.len() > MAX_MESSAGE_BYTES {
             return;
@@ -61,8 +61,8 @@ impl Births {
         let number = stored.by_age.last_key_value().map_or(0, |(last, _)| last + 1);
         stored.by_age.insert(number, Arc::clone(topic));
         stored.by_topic.insert(Arc::clone(topic), Birth { number, arrived: now, payload: payload.into() });
-        stored.bytes += ENTRY_BYTES + topic.len() + payload.len();
-        while stored.bytes > MAX_BYTES
+        stored.bytes += ENTRY_OVERHEAD_BYTES + topic.len() + payload.len();
+        while stored.bytes > MAX_TOTAL_BYTES
             && let Some(oldest) = stored.by_age.first_key_value().map(|(_, topic)| Arc::clone(topic))
         {
             stored.remove(&oldest);
@@ -92,7 +92,7 @@ mod tests {
             births.record(&number.to_string().into(), &payload, Wall(number));
             births.record(&"restarting".into(), b"x", Wall(number));
         }
-        assert!(births.0.lock().bytes <= MAX_BYTES);
+        assert!(births.0.lock().bytes <= MAX_TOTAL_BYTES);
         assert!(births.last("0").is_none() && births.last("39").is_some());
         assert_eq!(births.last("restarting").map(|(at, _)| at), Some(Wall(39)));
         births.record(&"restarting".into(), &[payload, vec![0]].concat(), Wall(50));

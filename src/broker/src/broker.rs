@@ -33,7 +33,7 @@ use crate::presence::Presence;
 use crate::publish::delayed::DelayedMessages;
 use crate::publish::forwarded;
 use crate::registry::Registry;
-use crate::rights::Renewals;
+use crate::rights::RightsUpdateLocks;
 use crate::routes::Routes;
 use crate::rule_warnings::CredentialChecks;
 use crate::session::shard_replacement::ReplacedShards;
@@ -76,11 +76,11 @@ pub struct Broker {
     pub(crate) credential_checks: CredentialChecks,
     pub(crate) pending_pins: PendingPins,
     pub(crate) dynsec: DynamicSecurity,
-    pub(crate) renewals: Renewals,
+    pub(crate) rights_update_locks: RightsUpdateLocks,
     pub(crate) pressure: Pressure,
-    pub(crate) counts: ConnectionCounts,
+    pub(crate) connection_counts: ConnectionCounts,
     pub(crate) memory: Arc<MemoryBudget>,
-    pub(crate) unfinished: Arc<UnfinishedPackets>,
+    pub(crate) unfinished_packets: Arc<UnfinishedPackets>,
 
     // Clients.
     pub(crate) listeners: OpenListeners,
@@ -128,11 +128,11 @@ impl Broker {
         let routes = Routes::new(store.shard_count());
         let dynsec = DynamicSecurity::new(&store, clock.now());
         access.auth.use_directory(dynsec.directory.clone());
-        // Epochs increase across restarts, so that an earlier process's connection is never mistaken for a current one.
-        // In a cluster, a random start makes collisions between processes unlikely.
+        // Connection epochs increase across restarts, so that an earlier process's connection is never mistaken for a
+        // current one. In a cluster, a random first epoch makes collisions between processes unlikely.
         let first_epoch = if cluster.is_standalone() { clock.now().0 << 16 } else { entropy::u64() };
         let events = Events::default();
-        events.select(EventKinds::from_names(&limits.client_events));
+        events.select_kinds(EventKinds::from_names(&limits.client_events));
         let broker = Arc::new(Self {
             store,
             time: TrustedTime::new(clock.clone()),
@@ -145,11 +145,11 @@ impl Broker {
             credential_checks: CredentialChecks::default(),
             pending_pins: PendingPins::default(),
             dynsec,
-            renewals: Renewals::default(),
+            rights_update_locks: RightsUpdateLocks::default(),
             pressure: Pressure::default(),
-            counts: ConnectionCounts::default(),
+            connection_counts: ConnectionCounts::default(),
             memory: Arc::default(),
-            unfinished: Arc::default(),
+            unfinished_packets: Arc::default(),
             listeners: OpenListeners::default(),
             registry: Registry::new(),
             drain: Drain::default(),
@@ -183,7 +183,7 @@ impl Broker {
         startup::recover(self).await;
     }
 
-    /// Handles the effects of applied operations.
+    /// Creates the handler that passes the effects of applied store operations on to connected clients.
     #[must_use]
     #[doc(hidden)]
     pub fn effect_applier(self: &Arc<Self>) -> Box<dyn EffectHandler> {
@@ -229,7 +229,7 @@ impl Broker {
 
     /// Starts a shutdown: disconnects every client, as in [MQTT-3.1.4-2], and refuses new connections.
     pub fn begin_stop(&self) {
-        crate::session::bridge::synchronize(self);
+        crate::session::bridge::sync_options_and_drop_counts(self);
         self.drain.stop();
         for client in self.registry.clients() {
             client.close(CloseReason::ShuttingDown);
@@ -239,19 +239,20 @@ impl Broker {
     /// The current number of connections.
     #[must_use]
     pub fn connected(&self) -> usize {
-        self.registry.connected()
+        self.registry.connection_count()
     }
 
     // Configuration reload.
 
     /// Replaces the node's limits. The limits of a listener are replaced together with its settings.
     pub fn replace_limits(&self, limits: Limits) {
-        // Update this before invalidating the routes, because a route records whether its topic is reserved.
-        self.events.select(EventKinds::from_names(&limits.client_events));
+        // Select the events before invalidating the routes, because enabling events reserves `$events`, and a route
+        // records whether its topic is reserved.
+        self.events.select_kinds(EventKinds::from_names(&limits.client_events));
         let before = self.limits.swap(Arc::new(limits));
         stream_catalog::reload(self);
         self.routes.invalidate();
-        if before.queue != self.limits.load().queue && self.cluster.has_group_queues() {
+        if before.queue != self.limits.load().queue && self.cluster.supports_group_queues() {
             let leads = |shard: &ShardId| self.cluster.leads(*shard);
             (0..self.store.shard_count())
                 .map(ShardId)
@@ -273,7 +274,8 @@ impl Broker {
         self.password_changes.record(&old, &self.access());
     }
 
-    /// Warnings about the stored data that users of the password file lose if `new` replaces the access in effect.
+    /// Warnings about the stored data that password-file users would lose if `new` replaced the current access
+    /// settings.
     #[doc(hidden)]
     #[must_use]
     pub fn removal_warnings(&self, new: &Access) -> Vec<String> {
@@ -282,7 +284,7 @@ impl Broker {
         effects.map(|(user, effect)| format!("auth.password_file: user {user} {effect}")).collect()
     }
 
-    /// Warnings about the roles, given the rules file and the settings in effect.
+    /// Warnings about likely mistakes in the dynamic-security roles, given the current rules file and settings.
     #[doc(hidden)]
     #[must_use]
     pub fn role_warnings(&self) -> Vec<String> {
@@ -299,7 +301,7 @@ impl Broker {
     /// Registers a listener before a thread accepts on it, so that the clients of the listener that it replaces can
     /// stay connected.
     pub fn note_listener(&self, listener: &Arc<Listener>) {
-        self.listeners.opened(listener);
+        self.listeners.register(listener);
     }
 
     /// Disconnects clients whose certificates are no longer accepted, and clients of closed listeners that no other
@@ -336,7 +338,8 @@ impl Broker {
         takeover::close_unacknowledged(self, all);
     }
 
-    /// Accepts the clock's current time as the cluster's time.
+    /// Accepts the clock's current time as the cluster's time. `untrusted_ms` is the total of the recent forward clock
+    /// jumps on other nodes.
     pub fn adopt_time(&self, untrusted_ms: u64) {
         self.time.adopt(untrusted_ms);
     }
@@ -347,8 +350,8 @@ impl Broker {
         self.time.untrusted_ms()
     }
 
-    /// Whether this node has yet to enforce a change of users. Another node checks this before it acknowledges the
-    /// change.
+    /// Whether this node has yet to enforce a change to users, groups or roles. The node that received the change waits
+    /// for the enforcement before it acknowledges the change.
     #[must_use]
     pub fn is_following_users(&self) -> bool {
         self.dynsec.backlog.has_pending()
@@ -362,7 +365,7 @@ impl Broker {
 
     /// The number of clients that are connected.
     pub fn client_count(&self) -> u32 {
-        u32::try_from(self.registry.connected()).unwrap_or(u32::MAX)
+        u32::try_from(self.registry.connection_count()).unwrap_or(u32::MAX)
     }
 
     /// An injected fault that the simulation must detect: removes a shard's routes as soon as a snapshot has emptied
@@ -379,7 +382,7 @@ impl Broker {
         self.pressure.shortage()
     }
 
-    /// Whether publishers have been blocked for seconds.
+    /// Whether backpressure has kept publishers waiting for seconds without interruption.
     #[doc(hidden)]
     #[must_use]
     pub fn blocks_publishers(&self) -> bool {
@@ -411,7 +414,8 @@ impl Broker {
         self.drain.disconnect_clients(&self.registry, most);
     }
 
-    /// Sends clients to other nodes, because this one cannot acknowledge.
+    /// Disconnects clients so that they move to other nodes, because this node cannot acknowledge messages. Unless
+    /// `others_serve`, it keeps the clients that need no acknowledgements.
     pub fn send_elsewhere(&self, others_serve: bool) {
         drain::disconnect_unservable_clients(self, others_serve);
     }

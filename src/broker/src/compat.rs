@@ -95,7 +95,7 @@ impl Handle {
     /// Like [`Self::bridge_message`], for the message with this sequence.
     #[must_use]
     pub fn bridge_message_at(&self, client_id: &str, sequence: u64) -> Option<Message> {
-        self.read_entry(client_id, |_| Some(sequence)).ok()?.as_ref().map(crate::session::bridge::as_queued)
+        self.read_entry(client_id, |_| Some(sequence)).ok()?.as_ref().map(crate::session::bridge::message_as_delivered)
     }
 }
 

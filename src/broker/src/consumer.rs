@@ -1,4 +1,5 @@
-//! Reads stored queues for code in this process, with sequences and arrival times.
+//! Reads stored queues for code in this process, such as sinks. Each message comes with its sequence number and arrival
+//! time.
 
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
@@ -87,10 +88,11 @@ impl Consumer {
             .is_some_and(|session| session.next_sequence() > self.next)
     }
 
-    /// Waits until [`Self::read`] may have messages. The caller must also poll, because a regained lease wakes nobody.
+    /// Waits until [`Self::read`] may have messages. The caller must also poll periodically, because there is no wakeup
+    /// when this node regains its lease.
     pub async fn ready(&self) {
         if !(self.broker.cluster.may_acknowledge() && self.has_unread()) {
-            self.subscriber.bridge_queue_policy_or_default().queued.notified().await;
+            self.subscriber.bridge_queue_policy_or_default().on_queued.notified().await;
         }
     }
 
@@ -105,7 +107,7 @@ impl Consumer {
         let (mut page, end) = read_page(&self.broker, self.queue, self.next, limit).await?;
         let undeliverable = self.take_undeliverable(&mut page)?;
         if !undeliverable.is_empty() {
-            // A sink's progress must not pass these messages before they are dead letters.
+            // Store these messages as dead letters first, so that the sink's recorded progress cannot skip them.
             Handle::new(Arc::clone(&self.broker)).set_aside(&self.subscriber.client_id, undeliverable).await?;
         }
         self.next = end;
@@ -115,18 +117,18 @@ impl Consumer {
     /// Removes the expired and denied messages from a page and returns them. Counts the remaining messages as sent.
     fn take_undeliverable(&self, page: &mut Vec<StoredEntry>) -> Result<Vec<(StoredEntry, Reason, String)>, String> {
         let mut state = self.client.lock();
-        if state.is_closed() || state.close.is_some() {
+        if state.is_closed() || state.close_reason.is_some() {
             return Err("the local broker has closed the bridge's connection".to_owned());
         }
         let now = self.broker.clock.now();
         let mut undeliverable = Vec::new();
         page.retain(|entry| {
             let skip_reason =
-                state.undeliverable_reason(entry, false, self.broker.time.now_for(entry.message.expires, now));
+                state.undeliverable_reason(entry, false, self.broker.time.now_for_expiry(entry.message.expires, now));
             undeliverable.extend(skip_reason.map(|reason| (entry.clone(), reason, String::new())));
             skip_reason.is_none()
         });
-        state.sent += page.len() as u64;
+        state.sent_publishes += page.len() as u64;
         crate::stats::add(|stats| &stats.publish_sent, page.len() as u64);
         crate::stats::add(
             |stats| &stats.publish_bytes_sent,
@@ -147,7 +149,7 @@ impl Consumer {
         let store = &self.broker.store;
         let refuses = store.lock(shard).session(session).is_some_and(|queue| queue.limits().policy == Overflow::Refuse);
         // Until the removal is applied, the messages take up room in the queue.
-        if refuses || self.has_unread() || self.broker.limits.load().may_refuse() {
+        if refuses || self.has_unread() || self.broker.limits.load().may_refuse_messages() {
             store.submit_ops_unsynced(&mut ops);
         } else {
             store.submit_ops_deferred(&mut ops);

@@ -5,7 +5,7 @@ use nightjar_mqtt::ReasonCode;
 use nightjar_policy::internal::{Name, Prefix};
 
 /// The longest delay in seconds, as in EMQX. A larger number is a Unix timestamp.
-const MAX_DELAY: u64 = 42_949_669;
+const MAX_DELAY_SECONDS: u64 = 42_949_669;
 
 /// Why a message for `$delayed` is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,10 +49,10 @@ impl Delay {
     }
 
     /// When a message that arrives at `now` is due.
-    pub(crate) fn due(self, now: Wall) -> Result<Wall, DelayError> {
-        if self.0 <= MAX_DELAY {
+    pub(crate) fn due_time(self, now: Wall) -> Result<Wall, DelayError> {
+        if self.0 <= MAX_DELAY_SECONDS {
             Ok(now.plus_seconds(self.0))
-        } else if self.0.abs_diff(now.0 / 1_000) <= MAX_DELAY {
+        } else if self.0.abs_diff(now.0 / 1_000) <= MAX_DELAY_SECONDS {
             Ok(now.max(Wall(self.0 * 1_000)))
         } else {
             Err(DelayError::OutOfRange)
@@ -69,9 +69,10 @@ mod tests {
     fn a_delay_is_an_interval_or_a_timestamp() {
         let resolver = Resolver { delayed_publish: true, ..Resolver::default() };
         let now = Wall(1_800_000_000_500);
-        let due = |name| Delay::from_name(&resolver.topic(name)).map(|delay| delay.and_then(|delay| delay.due(now)));
+        let due =
+            |name| Delay::from_name(&resolver.topic(name)).map(|delay| delay.and_then(|delay| delay.due_time(now)));
         assert_eq!(due("$delayed/0/a"), Some(Ok(now)));
-        assert_eq!(due("$delayed/42949669//"), Some(Ok(now.plus_seconds(MAX_DELAY))));
+        assert_eq!(due("$delayed/42949669//"), Some(Ok(now.plus_seconds(MAX_DELAY_SECONDS))));
         assert_eq!(due("$delayed/1800000060/a"), Some(Ok(Wall(1_800_000_060_000))));
         assert_eq!(due("$delayed/1799999999/a"), Some(Ok(now)));
         for name in ["$delayed/42949670/a", "$delayed/1800000060000/a", "$delayed/18446744073709551615/a"] {

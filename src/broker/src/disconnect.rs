@@ -1,4 +1,4 @@
-//! Why a connection ended: the reason code for the client, the cause for alerts, and the message for the log.
+//! Why a connection ended: the reason code for the client, the category for alerts, and the message for the log.
 
 use crate::limits::reached::LimitReached;
 use crate::outbound::client::CloseReason;
@@ -62,7 +62,7 @@ impl DisconnectCause {
     }
 
     /// The reason in a client event. The names are a stable interface, and match EMQX's where it has the same reason.
-    pub(crate) fn name(&self) -> &'static str {
+    pub(crate) fn event_reason_name(&self) -> &'static str {
         use CloseReason as Close;
         match self {
             Self::Disconnected | Self::WithWill => "normal",

@@ -78,7 +78,7 @@ impl Drain {
     }
 
     /// The DISCONNECT that refers an MQTT 5 client to another node, if one has an address for clients.
-    pub(crate) fn referral(&self) -> Option<Vec<u8>> {
+    pub(crate) fn redirect_disconnect_packet(&self) -> Option<Vec<u8>> {
         let server_reference = Some(self.next_address()?.to_string());
         let properties = DisconnectProperties { server_reference, ..DisconnectProperties::default() };
         let mut bytes = Vec::new();
@@ -119,7 +119,8 @@ pub(crate) fn redirect_reason(broker: &Broker) -> Option<ConnectError> {
     if broker.drain.is_draining() {
         return Some(DRAINING);
     }
-    // Near the memory watermark a node still serves most clients, and some know no other address.
+    // Memory use that is only near the watermark is no reason to redirect: the node still serves most clients, and some
+    // clients know no other address.
     if broker.pressure.shortage() >= Shortage::Messages && broker.cluster.others_have_more_room() {
         let message = "this node is low on memory or disk space, and other nodes have more";
         return Some(ConnectError::new(ReasonCode::UseAnotherServer, Cause::Resources, message));

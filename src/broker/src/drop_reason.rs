@@ -1,13 +1,13 @@
 //! The table of reasons for which a message is dropped.
 //!
 //! Each row defines the counter in [`Totals`](crate::Totals), the metric label, the API value, the line in the manual,
-//! the text for `explain`, and the alert. [`stats::dropped`](crate::stats::dropped) counts a drop. A dashboard test
-//! requires a text for each reason, and `make config-docs` regenerates the manual.
+//! the text for `explain`, and the alert. [`stats::count_dropped`](crate::stats::count_dropped) counts a drop. A
+//! dashboard test requires a text for each reason, and `make config-docs` regenerates the manual.
 
 use crate::trouble::Trouble;
 
-/// Calls the macro `$with` with `$before` followed by the table. The names are metric labels and API values, so they
-/// must not change.
+/// Invokes the macro `$with` with the tokens `$before`, followed by the table of drop reasons. The names in the table
+/// are metric labels and API values, so they must not change.
 macro_rules! drop_reasons {
     ($with:ident $(, $before:tt)*) => {
         $with! {

@@ -28,7 +28,7 @@ pub(crate) type Users = BTreeSet<Arc<str>>;
 /// The names that reloads have added to the password file or removed from it, until their sessions are updated.
 #[derive(Default)]
 pub(crate) struct PasswordChanges {
-    /// Each name with the entry that was removed, if any.
+    /// Each user name, with an identifier of its removed password-file entry, if there was one.
     names: Mutex<BTreeMap<Arc<str>, Option<u64>>>,
     wake: Notify,
 }
@@ -48,7 +48,7 @@ impl PasswordChanges {
 
 /// The task that applies changes of the password file to the stored sessions.
 pub(crate) async fn run(broker: Arc<Broker>) {
-    // A cluster node may start with an outdated file, so its file proves no removal.
+    // A cluster node may start with an outdated password file, so a missing user does not prove a removal.
     let mut names = if broker.cluster.is_standalone() { changes_since_shutdown(&broker) } else { BTreeMap::new() };
     loop {
         while !names.is_empty() && apply_password_changes(&broker, &names).await.is_err() {
@@ -72,7 +72,7 @@ fn for_each_password_session(broker: &Broker, mut visit: impl FnMut(ShardId, &Se
 fn changes_since_shutdown(broker: &Broker) -> BTreeMap<Arc<str>, Option<u64>> {
     let access = broker.access.load();
     let mut names = BTreeMap::new();
-    if access.offers(LoginMethod::Password) {
+    if access.offers_login_method(LoginMethod::Password) {
         for_each_password_session(broker, |_, _, user, entry| match entry {
             PasswordEntry::Used(used) if access.lacks_password_user(user) => {
                 names.extend([(Arc::clone(user), Some(used))])
@@ -137,7 +137,7 @@ pub(crate) async fn end_sessions(broker: &Broker, users: &Users, sessions: Vec<Q
         for (share, queue) in queues {
             if belongs_to_users(&share, users, &templates)
                 && !has_members(broker, &share, users)
-                && dead_letters::enable(broker, shard, &mut ops)
+                && dead_letters::ensure_enabled(broker, shard, &mut ops)
             {
                 dead_letters::end_session(broker, (shard, queue), Reason::UserRemoved, &mut ops);
             }
@@ -196,7 +196,7 @@ pub(crate) async fn cancel_delayed(
             let now = broker.clock.now();
             let affected = page.iter().filter(|(_, message)| is_affected(message));
             let ops = affected
-                .map(|(id, message)| (shard, delayed::set_aside(*id, message, Reason::UserRemoved, now)))
+                .map(|(id, message)| (shard, delayed::dead_letter_op(*id, message, Reason::UserRemoved, now)))
                 .collect();
             commit(broker, ops).await?;
         }

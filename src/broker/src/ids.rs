@@ -23,7 +23,7 @@ impl Ids {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// An epoch for a new connection.
+    /// A new epoch, which distinguishes a connection from the other connections of its session.
     pub(crate) fn new_connection_epoch(&self) -> u64 {
         self.next_connection_epoch.fetch_add(1, Ordering::Relaxed)
     }

@@ -7,7 +7,7 @@
 use crate::disconnect::DisconnectCause;
 use crate::drop_reason::DropReason;
 use crate::events::event::Action;
-use crate::names::{is_assigned, shorten};
+use crate::names::{is_assigned_client_id, shorten};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::AckReason;
 use crate::refusal::{ConnectRefused, cause_of_violation};
@@ -24,9 +24,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The number of examples for one client or refused address. A further one replaces the oldest.
-const MAX_RUNS_PER_CLIENT: usize = 16;
-/// The number of examples for all clients together. The least recently active client is evicted first.
+/// The maximum number of example incidents for one client or refused address. A further one replaces the oldest.
+const MAX_EXAMPLES_PER_CLIENT: usize = 16;
+/// The maximum number of example incidents for all clients together. The least recently active client is evicted first.
 const MAX_REFUSALS: usize = 8_192;
 /// The limit for disconnections, which have their own table so that a network outage does not evict the refusals.
 const MAX_DISCONNECTIONS: usize = 16_384;
@@ -61,7 +61,7 @@ impl IncidentReason {
 
 /// Repeated incidents with the same kind, topic, reason, user and address.
 #[derive(Clone, Debug)]
-pub(crate) struct Run {
+pub(crate) struct IncidentSeries {
     pub(crate) kind: Kind,
     pub(crate) reason: IncidentReason,
     /// The topic or filter; empty if there is none.
@@ -72,13 +72,13 @@ pub(crate) struct Run {
     pub(crate) streak: Streak,
 }
 
-/// All incidents of a client with one kind of trouble and one cause.
+/// The count of a client's incidents that have the same alert category and cause.
 #[derive(Debug)]
-pub(crate) struct Tally {
+pub(crate) struct IncidentTally {
     pub(crate) trouble: Trouble,
     pub(crate) streak: Streak,
     /// The most recent incident.
-    pub(crate) last: Run,
+    pub(crate) last: IncidentSeries,
     /// Whether all incidents had the same topic. For refused connections, the topic field holds the claimed client ID.
     pub(crate) is_one_topic: bool,
     pub(crate) is_one_user: bool,
@@ -105,17 +105,24 @@ impl<'a> Incident<'a> {
         Self { user, address: Some(info.ingress.client_address), ..self }
     }
 
-    fn repeats(&self, run: &Run) -> bool {
+    fn is_repetition_of(&self, run: &IncidentSeries) -> bool {
         let ip = |address: Option<ClientAddress>| address.and_then(|address| address.ip());
         // Compare the strings last, because that is slowest.
         (run.kind, ip(run.address)) == (self.kind, ip(self.address))
             && (&run.reason, &*run.topic, run.user.as_deref()) == (&self.reason, &*self.topic, self.user.as_deref())
     }
 
-    fn to_run(&self) -> Run {
+    fn to_series(&self) -> IncidentSeries {
         let topic = Box::from(&*self.topic);
         let user = self.user.as_deref().map(Box::from);
-        Run { kind: self.kind, reason: self.reason.clone(), topic, user, address: self.address, streak: self.streak }
+        IncidentSeries {
+            kind: self.kind,
+            reason: self.reason.clone(),
+            topic,
+            user,
+            address: self.address,
+            streak: self.streak,
+        }
     }
 }
 
@@ -167,7 +174,7 @@ impl Incidents {
     }
 
     /// Records a refused PUBLISH or SUBSCRIBE.
-    pub(crate) fn request_refused(
+    pub(crate) fn record_request_refused(
         &self,
         client: &ClientHandle,
         action: Action,
@@ -186,14 +193,14 @@ impl Incidents {
     }
 
     /// Records a PUBLISH that violates the settings and so ends its connection.
-    pub(crate) fn violated(&self, client: &ClientHandle, topic: &str, end: &DisconnectCause, now: Wall) {
+    pub(crate) fn record_violation(&self, client: &ClientHandle, topic: &str, end: &DisconnectCause, now: Wall) {
         let incident = Incident::new(Kind::PublishRefused, disconnect_reason(end), topic, Streak::new(1, now))
             .with_client(Some(client));
         self.refusals.lock().record(&client.client_id, &incident, None);
     }
 
     /// Records that a stored queue dropped `count` messages.
-    pub(crate) fn dropped_from_store(&self, name: &str, reason: DropReason, count: u64, now: Wall) {
+    pub(crate) fn record_dropped_from_store(&self, name: &str, reason: DropReason, count: u64, now: Wall) {
         self.stored_drops.fetch_add(count, Ordering::Relaxed);
         let incident =
             Incident::new(Kind::Dropped, IncidentReason::DroppedFromStore(reason), "", Streak::new(count, now));
@@ -201,13 +208,13 @@ impl Incidents {
     }
 
     /// Records that a publisher was refused because the queue of this client or shared subscription was full.
-    pub(crate) fn queue_refused(&self, name: &str, now: Wall) {
+    pub(crate) fn record_queue_refused(&self, name: &str, now: Wall) {
         let incident = Incident::new(Kind::QueueRefused, IncidentReason::QueueRefused, "", Streak::new(1, now));
         self.refusals.lock().record(name, &incident, Some(Trouble::QueueFull));
     }
 
     /// Records messages that were dropped in memory, for a client or a shared subscription.
-    pub(crate) fn dropped(
+    pub(crate) fn record_dropped(
         &self,
         queue: &str,
         client: Option<&ClientHandle>,
@@ -230,27 +237,27 @@ impl Incidents {
     }
 
     /// Records the end of a connection.
-    pub(crate) fn disconnected(&self, client: &ClientHandle, end: &DisconnectCause, now: Wall) {
+    pub(crate) fn record_disconnected(&self, client: &ClientHandle, end: &DisconnectCause, now: Wall) {
         if client.info.identity.is_operator() {
             return;
         }
         let incident = Incident::new(Kind::Disconnected, disconnect_reason(end), "", Streak::new(1, now))
             .with_client(Some(client));
         let trouble = (end.cause() == Cause::DuplicateClientId).then_some(Trouble::TakenOver);
-        // A command such as `mosquitto_pub` has finished. It is not a missing device.
-        let is_finished = end.cause() == Cause::ClientDisconnected && is_assigned(&client.client_id);
+        // A one-off client such as `mosquitto_pub` has finished. Do not list it as a missing device.
+        let is_finished = end.cause() == Cause::ClientDisconnected && is_assigned_client_id(&client.client_id);
         self.disconnections.lock().update(&client.client_id, |entries| {
             if is_client_fault(end) {
-                entries.count(&incident, Trouble::ThrownOut);
+                entries.add_to_tally(&incident, Trouble::ThrownOut);
             }
             entries.record(&incident, trouble);
             (entries.is_offline, entries.last_message) =
-                (trouble.is_none() && !is_finished, client.activity.last_message());
+                (trouble.is_none() && !is_finished, client.activity.last_message_time());
         });
     }
 
     /// Records that a persistent session lost its connection because its node failed.
-    pub(crate) fn lost_with_node(&self, client_id: &str, incarnation: IncarnationId, now: Wall) {
+    pub(crate) fn record_lost_with_node(&self, client_id: &str, incarnation: IncarnationId, now: Wall) {
         let incident =
             Incident::new(Kind::Disconnected, IncidentReason::NodeLost(incarnation), "", Streak::new(1, now));
         self.disconnections.lock().update(client_id, |entries| {
@@ -260,7 +267,7 @@ impl Incidents {
     }
 
     /// Marks a client as connected, to any node. Returns the time of its last message on an earlier connection.
-    pub(crate) fn connected(&self, client_id: &str) -> Option<Wall> {
+    pub(crate) fn record_connected(&self, client_id: &str) -> Option<Wall> {
         let mut disconnections = self.disconnections.lock();
         let entries = disconnections.entries.get_mut(&*shorten(client_id))?;
         entries.is_offline = false;
@@ -268,12 +275,12 @@ impl Incidents {
     }
 
     /// When a client last published, if it has disconnected from this node and not returned.
-    pub(crate) fn last_message(&self, client_id: &str) -> Option<Wall> {
+    pub(crate) fn last_message_time(&self, client_id: &str) -> Option<Wall> {
         self.disconnections.lock().entries.get(&*shorten(client_id))?.last_message
     }
 
     /// The clients that have not reconnected, each with its last disconnection and the time of its last message.
-    pub(crate) fn offline_clients(&self) -> Vec<(Arc<str>, Run, Option<Wall>)> {
+    pub(crate) fn offline_clients(&self) -> Vec<(Arc<str>, IncidentSeries, Option<Wall>)> {
         let disconnections = self.disconnections.lock();
         let offline = disconnections.entries.iter().filter(|(_, entries)| entries.is_offline);
         let with_last_run = offline.filter_map(|(client_id, entries)| {
@@ -284,7 +291,7 @@ impl Incidents {
     }
 
     /// Records a refused connection.
-    pub(crate) fn connect_refused(&self, address: &ClientAddress, refusal: &ConnectRefused, now: Wall) {
+    pub(crate) fn record_connect_refused(&self, address: &ClientAddress, refusal: &ConnectRefused, now: Wall) {
         let reason = logged_reason(refusal.cause(), &refusal.stable_reason());
         let client_id = refusal.client_id().unwrap_or_default();
         let mut incident = Incident::new(Kind::ConnectRefused, reason, client_id, Streak::new(1, now));
@@ -299,9 +306,9 @@ impl Incidents {
         self.refused_connections.lock().record(&host(address), &incident, (!is_probe).then_some(Trouble::Connect));
     }
 
-    /// Visits all examples, grouped by client, with the possibly shortened client ID. Refused connections have the ID
-    /// that they claimed.
-    pub(crate) fn for_each(&self, mut visit: impl FnMut(&str, &Run)) {
+    /// Visits all example incidents, grouped by client, with the possibly shortened client ID. A refused connection has
+    /// the ID that it claimed.
+    pub(crate) fn for_each(&self, mut visit: impl FnMut(&str, &IncidentSeries)) {
         for table in [&self.refusals, &self.disconnections] {
             table.lock().for_each(|key, entries| entries.runs.iter().for_each(|run| visit(key, run)));
         }
@@ -312,7 +319,7 @@ impl Incidents {
 
     /// Visits all tallies like [`Self::for_each`]. The ID is empty if the refused connections of an address claimed
     /// none, or several.
-    pub(crate) fn for_each_tally(&self, mut visit: impl FnMut(&str, &Tally)) {
+    pub(crate) fn for_each_tally(&self, mut visit: impl FnMut(&str, &IncidentTally)) {
         for table in [&self.refusals, &self.disconnections] {
             table.lock().for_each(|key, entries| entries.tallies.iter().for_each(|tally| visit(key, tally)));
         }
@@ -335,74 +342,75 @@ pub(crate) fn host(address: &ClientAddress) -> String {
 struct Table {
     capacity: usize,
     size: usize,
-    entries: HashMap<Arc<str>, Entries, foldhash::fast::RandomState>,
+    entries: HashMap<Arc<str>, ClientIncidents, foldhash::fast::RandomState>,
     order: BTreeMap<u64, Arc<str>>,
-    next: u64,
+    next_lru_key: u64,
 }
 
 #[derive(Debug, Default)]
-struct Entries {
+struct ClientIncidents {
     /// The key in the table's `order`.
     lru_key: u64,
-    runs: Vec<Run>,
-    tallies: Vec<Tally>,
+    runs: Vec<IncidentSeries>,
+    tallies: Vec<IncidentTally>,
     /// In the table of disconnections: whether the client has not reconnected, and when it last published.
     is_offline: bool,
     last_message: Option<Wall>,
 }
 
-impl Entries {
+impl ClientIncidents {
     fn record(&mut self, incident: &Incident<'_>, trouble: Option<Trouble>) {
         self.add_example(incident);
         if let Some(trouble) = trouble {
-            self.count(incident, trouble);
+            self.add_to_tally(incident, trouble);
         }
     }
 
-    /// The size that counts against the table's capacity.
+    /// How much this client's entries count against the table's capacity.
     fn size(&self) -> usize {
         self.runs.len().max(self.tallies.len())
     }
 
     fn add_example(&mut self, incident: &Incident<'_>) {
-        let same = |run: &&mut Run| incident.repeats(run) && run.streak.reaches(incident.streak.since.0);
+        let same =
+            |run: &&mut IncidentSeries| incident.is_repetition_of(run) && run.streak.reaches(incident.streak.since.0);
         if let Some(run) = self.runs.iter_mut().rev().find(same) {
             run.streak.add(incident.streak);
             run.address = incident.address;
             return;
         }
-        if self.runs.len() >= MAX_RUNS_PER_CLIENT
+        if self.runs.len() >= MAX_EXAMPLES_PER_CLIENT
             && let Some(oldest) = (0..self.runs.len()).min_by_key(|index| self.runs[*index].streak.last)
         {
             self.runs.remove(oldest);
         }
-        // Most clients have only one run, so avoid spare capacity.
+        // Most clients have only one example incident, so avoid spare capacity.
         self.runs.reserve_exact(1);
-        self.runs.push(incident.to_run());
+        self.runs.push(incident.to_series());
     }
 
-    fn count(&mut self, incident: &Incident<'_>, trouble: Trouble) {
+    fn add_to_tally(&mut self, incident: &Incident<'_>, trouble: Trouble) {
         let key = (trouble, incident.reason.cause());
-        let is_same = |tally: &Tally| (tally.trouble, tally.last.reason.cause()) == key;
+        let is_same = |tally: &IncidentTally| (tally.trouble, tally.last.reason.cause()) == key;
         self.tallies.retain(|tally| !is_same(tally) || tally.streak.reaches(incident.streak.since.0));
         let Some(tally) = self.tallies.iter_mut().find(|tally| is_same(tally)) else {
             let streak = incident.streak;
-            let last = incident.to_run();
+            let last = incident.to_series();
             self.tallies.reserve_exact(1);
-            return self.tallies.push(Tally { trouble, streak, last, is_one_topic: true, is_one_user: true });
+            return self.tallies.push(IncidentTally { trouble, streak, last, is_one_topic: true, is_one_user: true });
         };
         tally.streak.add(incident.streak);
-        if !incident.repeats(&tally.last) {
+        if !incident.is_repetition_of(&tally.last) {
             tally.is_one_topic &= *tally.last.topic == *incident.topic;
             tally.is_one_user &= tally.last.user.as_deref() == incident.user.as_deref();
-            tally.last = incident.to_run();
+            tally.last = incident.to_series();
         }
     }
 }
 
 impl Table {
     fn new(capacity: usize) -> Self {
-        Self { capacity, size: 0, entries: HashMap::default(), order: BTreeMap::new(), next: 0 }
+        Self { capacity, size: 0, entries: HashMap::default(), order: BTreeMap::new(), next_lru_key: 0 }
     }
 
     fn record(&mut self, key: &str, incident: &Incident<'_>, trouble: Option<Trouble>) {
@@ -410,7 +418,7 @@ impl Table {
     }
 
     /// Changes the entries for `key`, and marks them as most recently used.
-    fn update(&mut self, key: &str, change: impl FnOnce(&mut Entries)) {
+    fn update(&mut self, key: &str, change: impl FnOnce(&mut ClientIncidents)) {
         let key = shorten(key);
         let (key, is_new) = match self.entries.get_key_value(&*key) {
             Some((key, _)) => (Arc::clone(key), false),
@@ -420,13 +428,13 @@ impl Table {
         self.size -= entries.size();
         change(entries);
         self.size += entries.size();
-        if is_new || entries.lru_key + 1 != self.next {
+        if is_new || entries.lru_key + 1 != self.next_lru_key {
             if !is_new {
                 self.order.remove(&entries.lru_key);
             }
-            entries.lru_key = self.next;
-            self.order.insert(self.next, key);
-            self.next += 1;
+            entries.lru_key = self.next_lru_key;
+            self.order.insert(self.next_lru_key, key);
+            self.next_lru_key += 1;
         }
         while self.size > self.capacity {
             let Some((_, key)) = self.order.pop_first() else { break };
@@ -435,14 +443,14 @@ impl Table {
     }
 
     /// Visits the entries, most recently used first.
-    fn for_each(&self, mut visit: impl FnMut(&str, &Entries)) {
+    fn for_each(&self, mut visit: impl FnMut(&str, &ClientIncidents)) {
         for key in self.order.values().rev() {
             self.entries.get(key).into_iter().for_each(|entries| visit(key, entries));
         }
     }
 }
 
-impl Run {
+impl IncidentSeries {
     pub(crate) fn reason(&self) -> Reason {
         let dropped = |reason: DropReason| Reason::Logged(Cause::Other, reason.explanation().into());
         match &self.reason {
@@ -471,7 +479,7 @@ impl Run {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::streak::PAUSE_MS;
+    use crate::time::streak::STREAK_TIMEOUT_MS;
 
     fn record(table: &mut Table, key: &str, topic: &str, now: u64) {
         let incident = Incident::new(Kind::Dropped, IncidentReason::QueueRefused, topic, Streak::new(1, Wall(now)));
@@ -489,7 +497,7 @@ mod tests {
     #[test]
     fn repetitions_are_counted_until_there_is_a_pause() {
         let mut table = Table::new(100);
-        for now in [1, 2, 3, 3 + PAUSE_MS] {
+        for now in [1, 2, 3, 3 + STREAK_TIMEOUT_MS] {
             record(&mut table, "a", "t", now);
         }
         record(&mut table, "b", "t", 4);
@@ -506,7 +514,7 @@ mod tests {
             record(&mut table, "loud", &number.to_string(), 2 + number);
         }
         let all = examples(&table);
-        assert_eq!(all.len(), MAX_RUNS_PER_CLIENT + 1);
+        assert_eq!(all.len(), MAX_EXAMPLES_PER_CLIENT + 1);
         assert!(all.iter().any(|(key, ..)| key == "quiet") && all.iter().any(|(_, topic, _)| topic == "999"));
         assert_eq!(table.entries["loud"].tallies[0].streak.count, 1000);
         for number in 0..1000 {

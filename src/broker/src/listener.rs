@@ -104,7 +104,7 @@ impl Listener {
     }
 
     /// Waits until the listener stops accepting.
-    pub(crate) async fn closed(&self) {
+    pub(crate) async fn wait_closed(&self) {
         let closing = self.closing.notified();
         tokio::pin!(closing);
         closing.as_mut().enable();
@@ -129,7 +129,7 @@ impl Listener {
     pub(crate) fn admit(self: &Arc<Self>, now: Tick) -> Result<HalfOpenPermit, &'static str> {
         let permit = HalfOpenPermit(Arc::clone(self));
         if self.half_open.fetch_add(1, Ordering::Relaxed) >= self.settings.load().max_connections {
-            return Err(TOO_MANY);
+            return Err(TOO_MANY_CONNECTIONS);
         }
         if self.rate.lock().as_mut().is_some_and(|rate| !rate.try_take(1, now)) {
             return Err("the listener's connection rate limit was reached");
@@ -144,7 +144,7 @@ pub(crate) struct OpenListeners(Mutex<Vec<Weak<Listener>>>);
 
 impl OpenListeners {
     /// Registers a listener when a thread starts accepting on it.
-    pub(crate) fn opened(&self, listener: &Arc<Listener>) {
+    pub(crate) fn register(&self, listener: &Arc<Listener>) {
         let mut all = self.0.lock();
         all.retain(|known| known.strong_count() > 0 && known.as_ptr() != Arc::as_ptr(listener));
         all.push(Arc::downgrade(listener));
@@ -159,7 +159,7 @@ impl OpenListeners {
     }
 }
 
-const TOO_MANY: &str = "too many connections on this listener (max_connections)";
+const TOO_MANY_CONNECTIONS: &str = "too many connections on this listener (max_connections)";
 
 fn bucket(rate: u64) -> Option<Bucket> {
     (rate > 0).then(|| Bucket::new(rate, rate))
@@ -173,7 +173,10 @@ impl HalfOpenPermit {
     pub(crate) fn connect(self, replaces: bool) -> Result<ConnectionPermit, &'static str> {
         let max_connections = self.0.settings.load().max_connections;
         let increment = |clients| (replaces || clients < max_connections).then_some(clients + 1);
-        self.0.clients.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).map_err(|_| TOO_MANY)?;
+        self.0
+            .clients
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment)
+            .map_err(|_| TOO_MANY_CONNECTIONS)?;
         Ok(ConnectionPermit(Arc::clone(&self.0)))
     }
 }
@@ -208,7 +211,7 @@ pub(crate) struct Ingress {
 
 impl Ingress {
     /// Whether the client connected over the network, but its listener has since moved to a local address.
-    pub(crate) fn is_cut_off_by_rebind(&self) -> bool {
+    pub(crate) fn is_remote_on_local_listener(&self) -> bool {
         self.is_from_network && self.listener.settings().address.is_local()
     }
 }

@@ -6,14 +6,15 @@ use nightjar_proposals::Publication;
 use std::cell::OnceCell;
 use std::sync::Arc;
 
-/// A publisher's messages for a shared subscription's stored queue that are not applied yet.
-pub(crate) struct QueuedJob {
+/// The messages that one publisher has sent to a shared subscription's stored queue, and that the store has not applied
+/// yet.
+pub(crate) struct PendingGroupQueue {
     /// `$share/group/filter`.
     pub(crate) share: Arc<str>,
     /// Whether any of the messages is not assigned to a member yet.
     pub(crate) has_unassigned: bool,
     /// The store position of the last message, once it is submitted.
-    pub(crate) submitted: Option<Position>,
+    pub(crate) submitted_at: Option<Position>,
 }
 
 /// One application message. It is copied into an `Arc` only when it must be stored.
@@ -26,7 +27,7 @@ pub(crate) struct MessageView<'a> {
     /// Identifies the publication if it may be published again through another node. Shards use it to drop duplicates.
     pub(crate) publication: Option<Publication>,
     /// The shared subscriptions for which the publisher has earlier messages pending, sorted by name.
-    pub(crate) queued_jobs: &'a [QueuedJob],
+    pub(crate) pending_group_queues: &'a [PendingGroupQueue],
     /// Whether to skip full queues and deliver to all others, because there is no publisher to reject.
     pub(crate) skip_full_queues: bool,
     /// Whether the message is older than its topic's retained message, and so must not replace it.
@@ -63,7 +64,7 @@ impl<'a> MessageView<'a> {
             qos,
             retain,
             publication: None,
-            queued_jobs: &[],
+            pending_group_queues: &[],
             skip_full_queues: false,
             is_outdated: false,
             is_retained_by_policy: false,
@@ -84,7 +85,7 @@ impl<'a> MessageView<'a> {
             qos: message.qos,
             retain: message.retain,
             publication: None,
-            queued_jobs: &[],
+            pending_group_queues: &[],
             skip_full_queues: false,
             is_outdated: false,
             is_retained_by_policy: false,
@@ -137,7 +138,10 @@ impl<'a> MessageView<'a> {
     }
 
     /// The publisher's earlier messages that are pending for the queue of `share`.
-    pub(crate) fn queued_job(&self, share: &Arc<str>) -> Option<&'a QueuedJob> {
-        self.queued_jobs.binary_search_by(|job| job.share.cmp(share)).ok().map(|at| &self.queued_jobs[at])
+    pub(crate) fn pending_group_queue(&self, share: &Arc<str>) -> Option<&'a PendingGroupQueue> {
+        self.pending_group_queues
+            .binary_search_by(|job| job.share.cmp(share))
+            .ok()
+            .map(|at| &self.pending_group_queues[at])
     }
 }

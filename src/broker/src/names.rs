@@ -7,7 +7,7 @@ use std::borrow::Cow;
 /// The longest name that is stored unchanged, in bytes.
 const MAX_NAME_BYTES: usize = 256;
 /// Separates the prefix of a shortened name from its digest.
-const SEPARATOR: char = '…';
+const DIGEST_SEPARATOR: char = '…';
 /// The number of hexadecimal digits in the digest.
 const DIGEST_DIGITS: usize = 16;
 
@@ -18,17 +18,17 @@ pub(crate) fn shorten(name: &str) -> Cow<'_, str> {
         return name.into();
     }
     let prefix = &name[..name.floor_char_boundary(MAX_NAME_BYTES / 2)];
-    format!("{prefix}{SEPARATOR}{:0DIGEST_DIGITS$x}", digest(&[name.as_bytes()])).into()
+    format!("{prefix}{DIGEST_SEPARATOR}{:0DIGEST_DIGITS$x}", digest(&[name.as_bytes()])).into()
 }
 
 /// Whether `name` looks like a name that [`shorten`] has shortened.
 pub(crate) fn is_shortened(name: &str) -> bool {
     name.len() > MAX_NAME_BYTES / 2
-        && name.rsplit_once(SEPARATOR).is_some_and(|(_, digest)| digest.len() == DIGEST_DIGITS)
+        && name.rsplit_once(DIGEST_SEPARATOR).is_some_and(|(_, digest)| digest.len() == DIGEST_DIGITS)
 }
 
 /// Whether the broker has assigned this client ID, so that no later connection will have it.
-pub(crate) fn is_assigned(client_id: &str) -> bool {
+pub(crate) fn is_assigned_client_id(client_id: &str) -> bool {
     client_id.len() == "auto-00000000-0000-0000-0000-000000000000".len() && client_id.starts_with("auto-")
 }
 

@@ -8,7 +8,7 @@
 
 use crate::disconnect::DisconnectCause;
 use crate::limits::overload;
-use crate::names::is_assigned;
+use crate::names::is_assigned_client_id;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush;
 use crate::publish::internal;
@@ -33,19 +33,20 @@ const STATE_SUFFIX: &str = "/state";
 const DETAILS_SUFFIX: &str = "/details";
 pub(crate) const TOPIC_FILTER: &str = "$SYS/broker/connection/client/#";
 
-/// The delay before a published state is checked. Every node has applied it by then.
-const CHECK_AFTER_MS: u64 = 3_000;
+/// The delay before a client's published presence state is checked. Every node has applied the state by then.
+const CHECK_DELAY_MS: u64 = 3_000;
 /// How often all topics are compared with all clients.
 const SWEEP_INTERVAL_MS: u64 = 300_000;
 /// How often the topics are recounted while the retained messages approach their limit. Other nodes add topics too.
-const COUNT_INTERVAL_MS: u64 = 5_000;
+const RECOUNT_INTERVAL_MS: u64 = 5_000;
 /// How long a recount waits for the store before it is skipped.
-const COUNT_WAIT_MS: u64 = 1_000;
+const RECOUNT_TIMEOUT_MS: u64 = 1_000;
 /// The maximum number of pending changes. Further changes are dropped, and the next sweep repairs their topics.
 const MAX_PENDING_CHANGES: usize = 1 << 18;
-/// The maximum number of offline clients with a record. Single-use client IDs must not fill the store.
-const MAX_OFFLINE: u64 = 100_000;
-/// Each record needs this much of `limits.memory_high_watermark`, about ten times its size in memory.
+/// The maximum number of offline clients that have presence topics. Single-use client IDs must not fill the store.
+const MAX_OFFLINE_CLIENTS: u64 = 100_000;
+/// One offline client keeps its presence topics per this many bytes of `limits.memory_high_watermark`, which is about
+/// ten times their size in memory.
 const WATERMARK_BYTES_PER_RECORD: u64 = 16 << 10;
 /// How long the topics of an offline client are kept.
 const OFFLINE_RETENTION_SECONDS: u64 = 30 * 86_400;
@@ -116,14 +117,14 @@ impl Presence {
     }
 
     /// Queues an update for a client that has connected.
-    pub(crate) fn connected(&self, client: &ClientHandle) {
+    pub(crate) fn on_connected(&self, client: &ClientHandle) {
         if self.is_on() && has_presence_topics(client) {
             self.push(PresenceChange { client_id: Arc::clone(&client.client_id), end: None, due: Tick(0) }, false);
         }
     }
 
     /// Queues an update for a closed connection. Call it after the connection's last operations are submitted.
-    pub(crate) fn ended(&self, client: &ClientHandle, end: &DisconnectCause, clock: &Clock) {
+    pub(crate) fn on_disconnected(&self, client: &ClientHandle, end: &DisconnectCause, clock: &Clock) {
         if !self.is_on() || !has_presence_topics(client) {
             return;
         }
@@ -138,13 +139,13 @@ impl Presence {
     /// Schedules a delayed check of a client's topics.
     pub(crate) fn check_later(&self, client_id: &ClientId, clock: &Clock) {
         if self.is_on() {
-            let due = clock.tick().plus_millis(CHECK_AFTER_MS);
+            let due = clock.tick().plus_millis(CHECK_DELAY_MS);
             self.push(PresenceChange { client_id: Arc::clone(client_id), end: None, due }, true);
         }
     }
 
     /// Waits for the next task. Returns `None` when the broker has stopped.
-    fn next(&self, clock: &Clock) -> Option<PresenceTask> {
+    fn wait_for_task(&self, clock: &Clock) -> Option<PresenceTask> {
         let mut work = self.work.lock();
         loop {
             let now = clock.tick();
@@ -162,7 +163,7 @@ impl Presence {
                 return Some(PresenceTask::Sweep);
             }
             if work.count_at <= now {
-                work.count_at = now.plus_millis(COUNT_INTERVAL_MS);
+                work.count_at = now.plus_millis(RECOUNT_INTERVAL_MS);
                 return Some(PresenceTask::Count);
             }
             let next = work.sweep_at.min(work.count_at);
@@ -210,7 +211,7 @@ pub(crate) fn run(broker: &Broker) {
         }
         return;
     }
-    while let Some(step) = broker.presence.next(&broker.clock) {
+    while let Some(step) = broker.presence.wait_for_task(&broker.clock) {
         match step {
             PresenceTask::Update(change) => update_topics(broker, &change),
             PresenceTask::Sweep => sweep(broker),
@@ -223,7 +224,7 @@ pub(crate) fn run(broker: &Broker) {
     }
 }
 
-fn locate(broker: &Broker, client_id: &ClientId) -> Location {
+fn locate_client(broker: &Broker, client_id: &ClientId) -> Location {
     if let Some(client) = broker.registry.find(client_id) {
         return Location::ThisNode(client.info.connected_at);
     }
@@ -243,7 +244,7 @@ fn update_topics(broker: &Broker, change: &PresenceChange) {
     let Some(state) = presence_topic(client_id, STATE_SUFFIX) else { return };
     let published_state = retained::message(broker, &state).map(|(message, _)| message.payload() == b"1");
     let was_offline = published_state == Some(false);
-    match (locate(broker, client_id), end) {
+    match (locate_client(broker, client_id), end) {
         (Location::OtherNode, _) => return,
         (Location::ThisNode(since), _) => {
             // A delayed check usually finds the state correct.
@@ -277,7 +278,7 @@ fn publish_state(
     let others = broker.presence.offline.load(Ordering::Relaxed).saturating_sub(was_offline.into());
     broker.presence.offline.store(others + usize::from(is_offline), Ordering::Relaxed);
     let node = broker.cluster.own_name();
-    // A lost connection is reported by another node than its own, so the node is unknown.
+    // If the client's node has failed, this node is not the one that the client was connected to, so report no node.
     let node = json!(node.as_deref().filter(|_| why != LOST_REASON));
     let since = Time(since);
     let why = json!(why);
@@ -306,20 +307,20 @@ fn publish_state(
 }
 
 fn has_retained_limit(broker: &Broker) -> bool {
-    let limits = broker.limits.load().total();
+    let limits = broker.limits.load().total_limits();
     limits.retained != u64::MAX || limits.retained_bytes != u64::MAX
 }
 
 /// Recounts the presence topics, if their number could decide whether a client's message is retained.
 fn recount_topics(broker: &Broker) {
     let stored = broker.store.stored();
-    let limits = broker.limits.load().total();
+    let limits = broker.limits.load().total_limits();
     if stored.retained < limits.retained / 2 && stored.retained_bytes < limits.retained_bytes / 2 {
         return;
     }
     // Wait for this thread's last messages to be applied. Otherwise they would count as a client's.
     let published = broker.store.submitted();
-    let deadline = broker.clock.tick().plus_millis(COUNT_WAIT_MS);
+    let deadline = broker.clock.tick().plus_millis(RECOUNT_TIMEOUT_MS);
     while broker.store.applied() < published {
         if broker.clock.tick() >= deadline || broker.presence.is_stopped() {
             return;
@@ -338,7 +339,7 @@ fn sweep(broker: &Broker) {
         let Some(client_id) = client_id_from_topic(message.topic()) else { return };
         let (client_id, payload): (ClientId, _) = (client_id.into(), message.payload());
         offline += usize::from(payload == b"0");
-        let is_stale = match locate(broker, &client_id) {
+        let is_stale = match locate_client(broker, &client_id) {
             Location::ThisNode(_) => payload != b"1",
             Location::OtherNode => false,
             Location::Offline => payload == b"1",
@@ -356,13 +357,13 @@ fn sweep(broker: &Broker) {
     }
 }
 
-/// If too many offline clients have a record, removes the oldest ones down to three quarters of the limit.
+/// If too many offline clients have presence topics, removes the oldest ones down to three quarters of the limit.
 fn evict_oldest(broker: &Broker) {
-    let limit = MAX_OFFLINE.min(broker.limits.load().memory_mark / WATERMARK_BYTES_PER_RECORD) as usize;
+    let limit = MAX_OFFLINE_CLIENTS.min(broker.limits.load().memory_watermark / WATERMARK_BYTES_PER_RECORD) as usize;
     if broker.presence.offline.load(Ordering::Relaxed) <= limit {
         return;
     }
-    // Only the records of offline clients expire, all after the same time.
+    // Only the topics of offline clients expire, all after the same interval, so the earliest expiry is the oldest.
     let mut expiries = Vec::new();
     for_each_topic(broker, &mut |message| {
         expiries.extend(message.expires.filter(|_| message.topic().ends_with(STATE_SUFFIX)))
@@ -375,7 +376,7 @@ fn evict_oldest(broker: &Broker) {
     broker.presence.offline.store(expiries.len() - evicted.len(), Ordering::Relaxed);
 }
 
-/// Removes all records after the setting was turned off, because nothing updates them any more.
+/// Removes all presence topics after `sys.presence` was turned off, because nothing updates them any more.
 fn remove_all(broker: &Broker) {
     remove_where(broker, |_| true);
 }
@@ -440,7 +441,7 @@ impl Handle {
 /// none, because no subscriber could know their IDs.
 fn has_presence_topics(client: &ClientHandle) -> bool {
     let id = &client.client_id;
-    !is_bridge(id) && !is_assigned(id) && !client.info.identity.is_operator()
+    !is_bridge(id) && !is_assigned_client_id(id) && !client.info.identity.is_operator()
 }
 
 /// A client's presence topic, or `None` if its ID is too long. Wildcards and `%` are percent-encoded.

@@ -18,7 +18,7 @@ pub(crate) const DRAINING: ConnectError =
 pub(crate) struct ConnectError {
     /// The reason code for CONNACK.
     pub(crate) reason: ReasonCode,
-    /// The cause for alerts.
+    /// The category under which alerts report this refusal.
     pub(crate) cause: Cause,
     /// The message for the log.
     pub(crate) message: &'static str,
@@ -45,10 +45,10 @@ pub(crate) enum ConnectRefused {
     Io(#[from] io::Error),
     #[error("{0}")]
     Transport(#[from] AcceptError),
-    /// A limit of the client's address, checked before anything is read.
+    /// The client's address has reached a connection limit. This is checked before anything is read.
     #[error("{}", .0.message)]
     TooMany(ConnectError),
-    /// Above the memory watermark, the rest of a large CONNECT is not read.
+    /// Memory use is above the watermark, so the rest of a large CONNECT is not read.
     #[error("not enough memory for a large CONNECT (limits.memory_high_watermark)")]
     Full,
     #[error("{0}")]
@@ -61,7 +61,7 @@ pub(crate) enum ConnectRefused {
 
 impl ConnectRefused {
     /// Whether the refusal is logged only at debug level, because it is a health check or can occur in floods.
-    pub(crate) fn is_quiet(&self) -> bool {
+    pub(crate) fn is_logged_at_debug_level(&self) -> bool {
         match self {
             Self::Transport(refused) => refused.is_quiet(),
             Self::TooMany(_) | Self::Full => true,
@@ -107,7 +107,7 @@ impl ConnectRefused {
         }
     }
 
-    /// The message without the client ID and the user name.
+    /// The description of the refusal, without the client ID and the user name.
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Denied { reason, .. } => reason.clone(),
@@ -126,7 +126,7 @@ impl ConnectRefused {
     }
 }
 
-/// The cause of an invalid packet that is answered with `reason`.
+/// The alert category for an invalid packet that is answered with `reason`.
 pub(crate) fn cause_of_violation(reason: ReasonCode) -> Cause {
     match reason {
         ReasonCode::NotAuthorized => Cause::NotAuthorized,
@@ -177,7 +177,8 @@ pub(crate) fn cause_of_transport(error: &AcceptError) -> Cause {
 pub(crate) async fn send_connack(stream: &Socket, version: Version, maximum: usize, connack: &ConnAck) {
     let mut bytes = Vec::new();
     encode(&Packet::ConnAck(Box::new(connack.clone())), version, &mut bytes);
-    // [MQTT-3.1.2-24]. A new socket has room for these few bytes; if it has not, nothing is lost.
+    // The CONNACK must not exceed the client's maximum [MQTT-3.1.2-24]. A new socket has room for these few bytes, and
+    // a failed write is harmless.
     if bytes.len() <= maximum && stream.writable().await.is_ok() && stream.try_write(&bytes).is_ok() {
         let _ = stream.try_flush();
         stats::add(|s| &s.packets_sent, 1);
@@ -186,7 +187,7 @@ pub(crate) async fn send_connack(stream: &Socket, version: Version, maximum: usi
 }
 
 /// The largest packet that a client accepts.
-pub(crate) fn client_maximum(connect: &Connect) -> usize {
+pub(crate) fn client_max_packet_size(connect: &Connect) -> usize {
     match connect.properties.maximum_packet_size.map(usize::try_from) {
         Some(Ok(size)) if size < MAX_PACKET_SIZE => size,
         _ => usize::MAX,

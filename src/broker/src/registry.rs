@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Semaphore;
 
-const STRIPES: usize = 64;
+const LOCK_STRIPES: usize = 64;
 
 /// The connections, by client identifier.
 pub(crate) struct Registry {
@@ -32,13 +32,13 @@ struct Slot {
     current: Mutex<Option<Arc<ClientHandle>>>,
 }
 
-/// The remaining takeover allowance of one client.
+/// How many more takeovers the rate limit allows for one client ID.
 struct Takeovers {
     allowance: Bucket,
     last: Tick,
 }
 
-/// After this time without a takeover, the allowance is reset.
+/// After this time without a takeover, a client ID's takeovers are no longer counted.
 const TAKEOVER_WINDOW_MS: u64 = 60_000;
 /// The maximum number of clients whose takeovers are counted. At the limit, old entries are removed, or all if none is
 /// old.
@@ -62,7 +62,7 @@ impl Default for Slot {
 impl Registry {
     pub(crate) fn new() -> Self {
         Self {
-            stripes: (0..STRIPES).map(|_| Mutex::default()).collect(),
+            stripes: (0..LOCK_STRIPES).map(|_| Mutex::default()).collect(),
             hasher: FastState::default(),
             connected: AtomicUsize::new(0),
             maximum: AtomicUsize::new(0),
@@ -93,7 +93,7 @@ impl Registry {
 
     fn stripe(&self, client_id: &str) -> &Mutex<HashMap<ClientId, Arc<Slot>>> {
         use std::hash::BuildHasher;
-        let hash = usize::try_from(self.hasher.hash_one(client_id) % STRIPES as u64).unwrap_or_default();
+        let hash = usize::try_from(self.hasher.hash_one(client_id) % LOCK_STRIPES as u64).unwrap_or_default();
         &self.stripes[hash]
     }
 
@@ -110,7 +110,7 @@ impl Registry {
     }
 
     /// Unregisters `client`, unless another connection has replaced it.
-    pub(crate) fn disconnected(&self, client: &Arc<ClientHandle>) {
+    pub(crate) fn unregister(&self, client: &Arc<ClientHandle>) {
         let mut stripe = self.stripe(&client.client_id).lock();
         let Some(slot) = stripe.get(&client.client_id) else { return };
         let mut current = slot.current.lock();
@@ -127,12 +127,12 @@ impl Registry {
     }
 
     /// The current number of connections.
-    pub(crate) fn connected(&self) -> usize {
+    pub(crate) fn connection_count(&self) -> usize {
         self.connected.load(Ordering::Relaxed)
     }
 
     /// The peak number of concurrent connections.
-    pub(crate) fn maximum(&self) -> usize {
+    pub(crate) fn peak_connection_count(&self) -> usize {
         self.maximum.load(Ordering::Relaxed)
     }
 

@@ -16,13 +16,13 @@ pub(crate) fn message(broker: &Broker, topic: &str) -> Option<(Arc<Message>, Wal
     });
     read.ok()?;
     let RetainedMessage { message, at, .. } = found.pop()?;
-    let is_live = !message.is_expired(broker.time.now_for(message.expires, broker.clock.now()));
+    let is_live = !message.is_expired(broker.time.now_for_expiry(message.expires, broker.clock.now()));
     is_live.then_some((message, at))
 }
 
 /// Whether a replay of `filter` would certainly find nothing: no matching message is retained, and no operation is
 /// pending. A wildcard filter qualifies only if there are no retained messages at all.
-pub(crate) fn is_empty_for(broker: &Broker, filter: &str) -> bool {
+pub(crate) fn certainly_has_no_match(broker: &Broker, filter: &str) -> bool {
     if filter.starts_with('$') || broker.store.submitted() != broker.store.applied() {
         return false;
     }

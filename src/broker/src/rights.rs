@@ -1,7 +1,7 @@
 //! Keeps each session's owner, rights and routes up to date.
 //!
 //! While the client is connected to this node, they derive from its login. Otherwise, they derive from the stored
-//! session, and are the same on every node. Every change goes through [`renew`].
+//! session, and are the same on every node. Every change goes through [`refresh_rights`].
 
 use crate::access::Access;
 use crate::listener::{Ingress, Listener};
@@ -18,27 +18,27 @@ use nightjar_shard::internal::Publisher;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// Locks that serialize the renewals of a subscriber, so that old rights never replace newer ones. Take one before any
-/// other lock.
+/// Locks that serialize the recomputation of each subscriber's rights, so that old rights never replace newer ones.
+/// Take one before any other lock.
 #[derive(Default)]
-pub(crate) struct Renewals([Mutex<()>; 32]);
+pub(crate) struct RightsUpdateLocks([Mutex<()>; 32]);
 
 /// Recomputes a session's rights and routes, whether or not it is connected.
-fn renew(broker: &Broker, subscriber: &Arc<Subscriber>) {
-    let locks = &broker.renewals.0;
+fn refresh_rights(broker: &Broker, subscriber: &Arc<Subscriber>) {
+    let locks = &broker.rights_update_locks.0;
     let _guard = locks[(subscriber.id % locks.len() as u64) as usize].lock();
     let client = subscriber.client().clone();
     match client {
-        Some(client) => renew_connected(broker, subscriber, &client),
-        None => renew_offline(broker, subscriber),
+        Some(client) => refresh_connected_rights(broker, subscriber, &client),
+        None => refresh_offline_rights(broker, subscriber),
     }
-    // Only roles mute subscriptions.
+    // Only dynamic-security roles can suspend an existing subscription.
     if broker.dynsec.directory.has_been_on() {
         update_routes(broker, subscriber);
     }
 }
 
-fn renew_connected(broker: &Broker, subscriber: &Arc<Subscriber>, client: &Arc<ClientHandle>) {
+fn refresh_connected_rights(broker: &Broker, subscriber: &Arc<Subscriber>, client: &Arc<ClientHandle>) {
     let identity = &client.info.identity;
     // Index the owner first, so that a concurrent change to the user either finds this session or is visible below.
     broker.dynsec.index_owner(identity.owner(), subscriber);
@@ -50,7 +50,7 @@ fn renew_connected(broker: &Broker, subscriber: &Arc<Subscriber>, client: &Arc<C
     subscriber.set_rights_of(client, rights);
 }
 
-fn renew_offline(broker: &Broker, subscriber: &Arc<Subscriber>) {
+fn refresh_offline_rights(broker: &Broker, subscriber: &Arc<Subscriber>) {
     let user = stored_owner(broker, subscriber);
     broker.dynsec.index_owner(user.as_ref(), subscriber);
     let access = broker.access.load();
@@ -69,14 +69,14 @@ pub(crate) fn on_login(broker: &Broker, subscriber: &Arc<Subscriber>, is_here: b
     let had_login = !is_here && subscriber.forget_login();
     if had_login || stored_owner(broker, subscriber) != subscriber.user() {
         let was_open = subscriber.rights().is_open();
-        renew(broker, subscriber);
+        refresh_rights(broker, subscriber);
         if !was_open || !subscriber.rights().is_open() {
             broker.routes.invalidate();
         }
     }
 }
 
-/// The subscriptions of a connected session, if `rights` mute any.
+/// A snapshot of a connected session's subscriptions, if `rights` suspend any of them.
 fn muted_filters(broker: &Broker, subscriber: &Subscriber, rights: &Rights) -> Option<MutedFilters> {
     let (shard, id) = subscriber.session.filter(|_| rights.has_roles())?;
     let (muted, others): (Vec<_>, Vec<_>) =
@@ -84,24 +84,25 @@ fn muted_filters(broker: &Broker, subscriber: &Subscriber, rights: &Rights) -> O
     if muted.is_empty() {
         return None;
     }
-    Some(MutedFilters { muted, others, before: broker.store.lock(shard).session(id)?.next_sequence() })
+    Some(MutedFilters { muted, others, next_sequence: broker.store.lock(shard).session(id)?.next_sequence() })
 }
 
 /// Removes the routes of subscriptions that are no longer allowed, and restores those that are allowed again.
 fn update_routes(broker: &Broker, subscriber: &Arc<Subscriber>) {
-    let update = |filter: &str, options: SubscriptionOptions| match subscriber.mutes(filter) {
+    let update = |filter: &str, options: SubscriptionOptions| match subscriber.is_subscription_suspended(filter) {
         true => routes::remove(broker, subscriber, filter),
         false => routes::add(broker, subscriber, filter, options),
     };
     // UNSUBSCRIBE removes the filter before its route, so this cannot restore an unsubscribed route.
     subscriber.filters().iter().for_each(|(filter, options)| update(filter, *options));
     let Some((shard, session)) = subscriber.session else { return };
-    // A client that reconnects meanwhile is not read until its own renewal, which waits for this one.
+    // If the client reconnects meanwhile, its packets are not read until its rights are recomputed, which waits for
+    // this call.
     let is_offline = subscriber.client().is_none();
     let store = broker.store.lock(shard);
     let stored = store.session(session).filter(|_| broker.routes.is_current(subscriber));
     for (filter, subscription) in stored.into_iter().flat_map(|session| session.subscriptions()) {
-        if is_offline || subscriber.mutes(filter) {
+        if is_offline || subscriber.is_subscription_suspended(filter) {
             update(filter, subscription.options);
         }
     }
@@ -113,7 +114,7 @@ pub(crate) fn replace_access(broker: &Broker, access: Access) {
     access.auth.use_directory(broker.dynsec.directory.clone());
     broker.access.store(Arc::new(access));
     routes::all_subscribers(broker).iter().for_each(|subscriber| enforce_access(broker, subscriber));
-    invalidate_decisions(broker);
+    invalidate_routes_and_scans(broker);
 }
 
 /// Renews a session's rights, and disconnects its client if it could no longer log in.
@@ -122,7 +123,7 @@ pub(crate) fn enforce_access(broker: &Broker, subscriber: &Arc<Subscriber>) {
     if let Some(client) = client {
         recheck_credentials(broker, &client);
     }
-    renew(broker, subscriber);
+    refresh_rights(broker, subscriber);
 }
 
 /// Disconnects the client if its credentials are no longer valid.
@@ -135,7 +136,12 @@ pub(crate) fn recheck_credentials(broker: &Broker, client: &ClientHandle) {
 }
 
 /// Applies the changes that occurred while this client was connecting. `used` is the `Access` that admitted it.
-pub(crate) fn catch_up(broker: &Broker, client: &ClientHandle, subscriber: &Arc<Subscriber>, used: &Arc<Access>) {
+pub(crate) fn apply_changes_since_login(
+    broker: &Broker,
+    client: &ClientHandle,
+    subscriber: &Arc<Subscriber>,
+    used: &Arc<Access>,
+) {
     let is_reloaded = !Arc::ptr_eq(&broker.access.load(), used);
     // The session may have been treated as offline while the client was connecting.
     if is_reloaded || !subscriber.has_login_rights() || broker.dynsec.directory.has_been_on() {
@@ -163,9 +169,9 @@ fn enforce_listener(broker: &Broker, client: &ClientHandle) {
             .listeners
             .all()
             .into_iter()
-            .any(|listener| accepts(&access, client, &Ingress { listener, ..own.clone() })),
+            .any(|listener| listener_would_accept(&access, client, &Ingress { listener, ..own.clone() })),
         false => {
-            (own.listener.tls().is_none() || passes_tls(client, &own.listener))
+            (own.listener.tls().is_none() || listener_accepts_certificate(client, &own.listener))
                 && has_same_placement(&access, client, &own.listener)
         }
     };
@@ -175,21 +181,26 @@ fn enforce_listener(broker: &Broker, client: &ClientHandle) {
 }
 
 /// Whether the listener of `ingress` would accept a connected client as it is.
-pub(crate) fn accepts(access: &Access, client: &ClientHandle, ingress: &Ingress) -> bool {
-    passes_tls(client, &ingress.listener)
+pub(crate) fn listener_would_accept(access: &Access, client: &ClientHandle, ingress: &Ingress) -> bool {
+    listener_accepts_certificate(client, &ingress.listener)
         && has_same_placement(access, client, &ingress.listener)
-        && !ingress.is_cut_off_by_rebind()
+        && !ingress.is_remote_on_local_listener()
         && access.recheck_login(&client.info.identity, &client.client_id, ingress).is_ok()
 }
 
-/// Whether a listener would give the client the mount point and the client ID namespace that it has.
+/// Whether `listener` would give the client its current mount point and client ID namespace.
 pub(crate) fn has_same_placement(access: &Access, client: &ClientHandle, listener: &Listener) -> bool {
-    let wanted = tenant::place(access, &listener.limits(), &client.info.identity, sent_client_id(&client.client_id));
+    let wanted = tenant::determine_placement(
+        access,
+        &listener.limits(),
+        &client.info.identity,
+        sent_client_id(&client.client_id),
+    );
     wanted.is_ok_and(|wanted| wanted.mount_point == client.info.mount_point && wanted.client_id == client.client_id)
 }
 
 /// Whether a listener accepts the client's certificate, or its lack of one.
-fn passes_tls(client: &ClientHandle, listener: &Listener) -> bool {
+fn listener_accepts_certificate(client: &ClientHandle, listener: &Listener) -> bool {
     let certificate = client.info.tls.as_ref().and_then(|tls| tls.certificate.as_ref());
     match certificate.filter(|certificate| certificate.proxied_name().is_none()) {
         Some(certificate) => listener.tls().is_some_and(|tls| tls.still_accepts(certificate)),
@@ -220,13 +231,15 @@ pub(crate) fn may_still_publish(
     let access = broker.access.load();
     let request = Request::Publish { qos: message.qos, retain: message.retain };
     let allows = |policy: &Policy| access.rights_of_publisher(policy, client_id, publisher).allows(request, name);
-    // `Open` also represents rules that this node could not read, and no later check would correct that.
+    // Ignore another node's `Policy::Open`: it also represents rules that this node could not read, and no later check
+    // would correct that.
     allows(&access.policy)
         || broker.other_policies.load().iter().any(|policy| !matches!(**policy, Policy::Open) && allows(policy))
 }
 
-/// Invalidates the routes and group scans that depended on the old rights.
-pub(crate) fn invalidate_decisions(broker: &Broker) {
+/// Invalidates the cached routes, and makes members of shared subscriptions rescan their queues, after rights have
+/// changed.
+pub(crate) fn invalidate_routes_and_scans(broker: &Broker) {
     broker.groups.reset_scans();
     broker.routes.invalidate();
 }

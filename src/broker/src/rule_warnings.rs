@@ -14,10 +14,11 @@ use std::time::Duration;
 
 pub(crate) const MAX_WARNINGS: usize = 20;
 /// How many users are searched for distinct sets of roles, and how many of these are examined.
-const MAX_USERS: usize = 10_000;
+const MAX_SEARCHED_USERS: usize = 10_000;
 const MAX_ROLE_SETS: usize = 32;
 
-/// Limits the logins whose credentials are examined, so that a reconnect storm does not pay for it.
+/// Limits how many logins are checked for mistakes in their permissions, so that the checks do not slow a reconnect
+/// storm.
 pub(crate) struct CredentialChecks {
     rate: Mutex<Bucket>,
     log: LogThrottle,
@@ -37,7 +38,7 @@ pub(crate) fn check_credentials(broker: &Broker, client_id: &str, identity: &Ide
         return;
     }
     let problem = (mount_point.and_then(mount_point_warning))
-        .or_else(|| broker.limits.load().reach.credentials_warning(rights))
+        .or_else(|| broker.limits.load().reachable_topics.credentials_warning(rights))
         .or_else(|| rights.overridden_denies().first().map(|(deny, why)| describe_override(deny, "this client", why)));
     if let Some(problem) = problem
         && let Some(held_back) = log.admit(broker.clock.tick())
@@ -53,24 +54,25 @@ fn describe_override(deny: &RuleRef, who: &str, why: &str) -> String {
     format!("{}:{}: this deny is overridden for {who}: {why}", deny.file, deny.line)
 }
 
-/// The ACLs of a role that cannot match.
+/// Warnings about the ACLs of a role that can never match.
 pub(crate) fn role_warnings(broker: &Broker, role: &Role) -> Vec<String> {
     let limits = broker.limits.load();
     let problems: BTreeSet<_> =
-        role.acls.iter().filter_map(|acl| limits.reach.acl_warning(acl)).take(MAX_WARNINGS).collect();
+        role.acls.iter().filter_map(|acl| limits.reachable_topics.acl_warning(acl)).take(MAX_WARNINGS).collect();
     problems.iter().map(|problem| format!("role {}: {problem}", role.name)).collect()
 }
 
 /// One user for each distinct set of roles and groups.
-pub(crate) fn representatives<'u>(users: impl Iterator<Item = &'u User>) -> Vec<User> {
+pub(crate) fn one_user_per_role_set<'u>(users: impl Iterator<Item = &'u User>) -> Vec<User> {
     let mut seen = BTreeSet::new();
     let is_new =
         |user: &&User| seen.insert(user.roles.iter().chain(&user.groups).map(|held| held.id).collect::<Vec<_>>());
-    users.take(MAX_USERS).filter(is_new).take(MAX_ROLE_SETS).cloned().collect()
+    users.take(MAX_SEARCHED_USERS).filter(is_new).take(MAX_ROLE_SETS).cloned().collect()
 }
 
-/// The denies of the rules file that the roles of these users override. Call it without the lock of the directory.
-pub(crate) fn overridden_for(broker: &Broker, users: &[User]) -> Vec<String> {
+/// Warnings about the deny rules in the rules file that these users' roles override. The caller must not hold the lock
+/// of the user directory.
+pub(crate) fn overridden_deny_warnings(broker: &Broker, users: &[User]) -> Vec<String> {
     let access = broker.access.load();
     let warnings_for = |user: &User| {
         let rights = access.offline_rights(user.client_id.as_deref().unwrap_or("CLIENT"), Some(&user.name));
@@ -85,12 +87,12 @@ pub(crate) fn all_role_warnings(broker: &Broker) -> Vec<String> {
         return Vec::new();
     }
     let roles: Vec<_> = broker.dynsec.directory.read().roles().cloned().collect();
-    let users = representatives(broker.dynsec.directory.read().users().map(|user| &**user));
+    let users = one_user_per_role_set(broker.dynsec.directory.read().users().map(|user| &**user));
     roles
         .iter()
         .flat_map(|role| role_warnings(broker, role))
         .take(MAX_WARNINGS)
-        .chain(overridden_for(broker, &users))
+        .chain(overridden_deny_warnings(broker, &users))
         .collect()
 }
 
@@ -107,7 +109,7 @@ pub(crate) fn denied_bridges(broker: &Broker) -> BTreeMap<String, String> {
         let problem = format!("its local_user {user} may receive no topic of {filter} ({})", verdict.why);
         Some((client_id.strip_prefix(BRIDGE_PREFIX)?.to_owned(), problem))
     };
-    broker.expected_bridges.with_sessions().into_iter().filter_map(describe).collect()
+    broker.expected_bridges.client_ids_with_sessions().into_iter().filter_map(describe).collect()
 }
 
 impl Handle {

@@ -160,7 +160,7 @@ pub(crate) fn add(counter: impl Fn(&Stats) -> &AtomicU64, amount: u64) {
 
 /// Counts a dropped message.
 #[inline]
-pub(crate) fn dropped(reason: DropReason) {
+pub(crate) fn count_dropped(reason: DropReason) {
     add(|stats| stats.dropped(reason), 1);
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct StoreTotals {
     pub(crate) queued_bytes: u64,
 }
 
-/// The task that publishes the tree every `interval`.
+/// The task that publishes the `$SYS` topics every `interval`.
 pub(crate) async fn run(broker: Arc<Broker>, interval: Duration) {
     let started = broker.clock.tick();
     let mut loads = LoadAverages::default();
@@ -42,9 +42,9 @@ pub(crate) async fn run(broker: Arc<Broker>, interval: Duration) {
 }
 
 /// The current totals of the store.
-pub(crate) fn stored(broker: &Broker) -> StoreTotals {
+pub(crate) fn store_totals(broker: &Broker) -> StoreTotals {
     let nightjar_shard::Stored { queued, queued_bytes, retained, retained_bytes } =
-        crate::publish::delayed::stored_without_pending(broker);
+        crate::publish::delayed::store_totals_without_delayed(broker);
     let retained = usize::try_from(retained).unwrap_or(usize::MAX);
     let mut sum = StoreTotals { queued, queued_bytes, retained, retained_bytes, ..StoreTotals::default() };
     for shard in 0..broker.store.shard_count() {
@@ -57,7 +57,7 @@ pub(crate) fn stored(broker: &Broker) -> StoreTotals {
 
 fn publish_sys(broker: &Broker, loads: &LoadAverages, started: Tick) {
     let totals = broker.counters.totals();
-    let stored = stored(broker);
+    let stored = store_totals(broker);
     let uptime = broker.clock.tick().since(started) / 1000;
     publish_value(broker, "version", &format!("nightjar version {}", env!("CARGO_PKG_VERSION")));
     publish_value(broker, "uptime", &format!("{uptime} seconds"));
@@ -75,7 +75,7 @@ fn publish_sys(broker: &Broker, loads: &LoadAverages, started: Tick) {
 
 /// Publishes the client counts from one reading, so that they are consistent.
 fn publish_clients(broker: &Broker, totals: &Totals, stored: &StoreTotals) {
-    let connected = broker.registry.connected();
+    let connected = broker.registry.connection_count();
     let disconnected = stored.sessions.saturating_sub(stored.attached);
     for name in ["clients/connected", "clients/active"] {
         publish_value(broker, name, &connected.to_string());
@@ -86,7 +86,7 @@ fn publish_clients(broker: &Broker, totals: &Totals, stored: &StoreTotals) {
     // In a cluster every connection has its session in the store, on any node.
     let total = if broker.cluster.is_standalone() { connected + disconnected } else { stored.sessions };
     publish_value(broker, "clients/total", &total.to_string());
-    publish_value(broker, "clients/maximum", &broker.registry.maximum().to_string());
+    publish_value(broker, "clients/maximum", &broker.registry.peak_connection_count().to_string());
     publish_value(broker, "clients/expired", &totals.sessions_expired.to_string());
 }
 

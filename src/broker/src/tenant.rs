@@ -16,11 +16,11 @@ pub(crate) struct Placement {
     pub(crate) client_id: ClientId,
 }
 
-/// Determines the placement of a client on the listener with these `limits`.
+/// Determines the mount point and full client ID of a client on the listener with these `limits`.
 ///
 /// # Errors
 /// Returns the message for the log if the client cannot be confined as its listener or its credentials require.
-pub(crate) fn place(
+pub(crate) fn determine_placement(
     access: &Access,
     limits: &Limits,
     identity: &Identity,
@@ -54,13 +54,14 @@ pub(crate) fn place(
 }
 
 fn check_enforceable(assignment: &Assignment, limits: &Limits) -> Result<(), &'static str> {
-    if assignment.max_packet_size.is_some_and(|size| limits.max_packet as u64 > size) {
+    if assignment.max_packet_size.is_some_and(|size| limits.max_packet_bytes as u64 > size) {
         return Err("the login service sets max_message_size: give the listener a max_packet_size that is no larger");
     }
     if assignment.publish_rate.is_some_and(|rate| !(1..=rate).contains(&limits.rate.messages)) {
         return Err("the login service sets max_message_rate: give the listener a publish_rate that is no higher");
     }
-    // The listener's other clients could read this tree, unless they are confined to another one.
+    // The listener's other clients could read the topics below this client's mount point, unless they are confined to
+    // another one.
     let default_tree =
         limits.mount_point.as_deref().and_then(|template| template.split('%').next()).unwrap_or_default();
     let tree = assignment.mount_point.as_deref().filter(|_| assignment.is_separate_tree);

@@ -8,8 +8,8 @@ use std::sync::Arc;
 /// The limits of one topic's history: the number of messages, and their total payload size.
 const MAX_MESSAGES: usize = 1_000;
 const MAX_BYTES: usize = 1 << 20;
-/// A longer payload is truncated.
-pub(crate) const MAX_PAYLOAD: usize = 256 << 10;
+/// The maximum number of payload bytes that are recorded per message. A longer payload is truncated.
+pub(crate) const MAX_PAYLOAD_BYTES: usize = 256 << 10;
 
 /// One recorded message.
 #[derive(Clone, Debug)]
@@ -48,7 +48,8 @@ impl TopicHistory {
     }
 
     pub(crate) fn push(&mut self, message: RecordedMessage) {
-        // Derived from the time, so that a reader's position stays valid when the history is started again.
+        // A sequence number is at least the time in microseconds, so that a reader's position stays valid when the
+        // history is started again.
         let next = self.messages.back().map_or(0, |(sequence, _)| sequence + 1);
         self.bytes += message.payload.len();
         self.messages.push_back((next.max(message.at.0.saturating_mul(1_000)), message));
@@ -80,8 +81,8 @@ mod tests {
         (1..=3 * MAX_MESSAGES as u64).for_each(|at| history.push(message(at, 1)));
         let kept = history.after(0);
         assert_eq!((kept.len(), kept[0].1.at), (MAX_MESSAGES, Wall(2 * MAX_MESSAGES as u64 + 1)));
-        (0..10).for_each(|_| history.push(message(5_000, MAX_PAYLOAD)));
-        assert_eq!((history.after(0).len(), history.bytes), (MAX_BYTES / MAX_PAYLOAD, MAX_BYTES));
+        (0..10).for_each(|_| history.push(message(5_000, MAX_PAYLOAD_BYTES)));
+        assert_eq!((history.after(0).len(), history.bytes), (MAX_BYTES / MAX_PAYLOAD_BYTES, MAX_BYTES));
     }
 
     #[test]

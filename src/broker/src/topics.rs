@@ -5,7 +5,7 @@
 
 use crate::births::{Births, is_birth};
 use crate::names::shorten;
-use crate::topic_history::{MAX_PAYLOAD, RecordedMessage, TopicHistory};
+use crate::topic_history::{MAX_PAYLOAD_BYTES, RecordedMessage, TopicHistory};
 use nightjar_base::{Tick, Wall};
 use nightjar_mqtt::{Message, QoS};
 use parking_lot::Mutex;
@@ -16,24 +16,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// The size of the table of last publishers: 3 MB if all slots are in use. On a collision, the later message wins.
-const SLOTS: usize = 1 << 17;
+const LAST_PUBLISHER_SLOTS: usize = 1 << 17;
 /// The number of slots that are allocated together, on first use.
 const SLOTS_PER_CHUNK: usize = 512;
 /// How many bytes of a live topic's last payload are stored, and how many are shown in lists.
-const KEPT_BYTES: usize = 1_024;
+const STORED_PAYLOAD_BYTES: usize = 1_024;
 const PREVIEW_BYTES: usize = 256;
 /// The maximum number of live topics.
 const MAX_LIVE_TOPICS: usize = 16_384;
 /// The number of locks over which the live topics are spread.
-const STRIPES: usize = 16;
+const LOCK_STRIPES: usize = 16;
 /// The maximum number of topics with a message history, per stripe.
-const MAX_WATCHED: usize = 4;
+const MAX_WATCHED_TOPICS_PER_STRIPE: usize = 4;
 /// Recording continues for this many milliseconds after a request. It outlasts a visit to another page or browser tab.
-const TRACKING_MS: u64 = 300_000;
+const TRACKING_DURATION_MS: u64 = 300_000;
 
 /// Pseudo client IDs for messages from the API and for wills. No connected client can have them [MQTT-1.5.4-2].
-pub(crate) const BY_API: &str = "";
-pub(crate) const BY_WILL: &str = "\0";
+pub(crate) const API_CLIENT_ID: &str = "";
+pub(crate) const WILL_CLIENT_ID: &str = "\0";
 
 /// The hashes of a topic and of the publisher's client ID, or 0 for none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub(crate) struct LiveTopic {
 
 impl LiveTopic {
     /// Converts the last message to a history entry with the given, possibly truncated, payload.
-    fn recorded(&self, payload: &[u8]) -> RecordedMessage {
+    fn to_recorded_message(&self, payload: &[u8]) -> RecordedMessage {
         let Self { at, qos, retain, bytes, .. } = *self;
         RecordedMessage { client: Arc::clone(&self.client), at, qos, retain, bytes, payload: payload.into() }
     }
@@ -108,19 +108,19 @@ impl Default for Topics {
     fn default() -> Self {
         Self {
             hasher: foldhash::fast::RandomState::default(),
-            chunks: (0..SLOTS / SLOTS_PER_CHUNK).map(|_| Chunk::new()).collect(),
+            chunks: (0..LAST_PUBLISHER_SLOTS / SLOTS_PER_CHUNK).map(|_| Chunk::new()).collect(),
             is_tracking: AtomicBool::new(false),
             has_evicted: AtomicBool::new(false),
             requested_at: Mutex::new(Tick(0)),
-            stripes: (0..STRIPES).map(|_| Mutex::default()).collect(),
+            stripes: (0..LOCK_STRIPES).map(|_| Mutex::default()).collect(),
             births: Births::default(),
         }
     }
 }
 
 /// Maps a hash to a slot index.
-fn index(hash: u64) -> usize {
-    usize::try_from(hash % SLOTS as u64).unwrap_or_default()
+fn slot_index(hash: u64) -> usize {
+    usize::try_from(hash % LAST_PUBLISHER_SLOTS as u64).unwrap_or_default()
 }
 
 impl Topics {
@@ -137,11 +137,11 @@ impl Topics {
     /// Records the publisher of an accepted message.
     #[inline]
     pub(crate) fn record_publisher(&self, publisher: Publisher, now: Wall) {
-        let index = index(publisher.topic);
+        let index = slot_index(publisher.topic);
         let chunk = self.chunks[index / SLOTS_PER_CHUNK]
             .get_or_init(|| (0..SLOTS_PER_CHUNK).map(|_| Slot::default()).collect());
         let slot = &chunk[index % SLOTS_PER_CHUNK];
-        // Most messages share their millisecond with another one, and so avoid writing to shared memory.
+        // Write at most once per millisecond and topic, so that most messages avoid writing to shared memory.
         if slot.at.load(Ordering::Relaxed) != now.0 {
             slot.topic.store(publisher.topic, Ordering::Relaxed);
             slot.client.store(publisher.client, Ordering::Relaxed);
@@ -162,9 +162,9 @@ impl Topics {
     }
 
     /// The hash of the client that published last on `topic`, and when, if that is still known.
-    pub(crate) fn last(&self, topic: &str) -> Option<(u64, Wall)> {
+    pub(crate) fn last_publisher(&self, topic: &str) -> Option<(u64, Wall)> {
         let hash = self.hash(topic);
-        let slot = self.chunks[index(hash) / SLOTS_PER_CHUNK].get()?.get(index(hash) % SLOTS_PER_CHUNK)?;
+        let slot = self.chunks[slot_index(hash) / SLOTS_PER_CHUNK].get()?.get(slot_index(hash) % SLOTS_PER_CHUNK)?;
         let is_same = slot.topic.load(Ordering::Relaxed) == hash;
         is_same.then(|| (slot.client.load(Ordering::Relaxed), Wall(slot.at.load(Ordering::Relaxed))))
     }
@@ -189,20 +189,20 @@ impl Topics {
         let known = watched.extract_if(.., |history| *history.topic == *topic).next();
         let mut history = known.unwrap_or_else(|| {
             let mut history = TopicHistory::new(topic, now);
-            // The tree has shown this message, so the topic's page starts with it.
-            live_topics.get(topic).into_iter().for_each(|live| history.push(live.recorded(&live.payload)));
+            // The dashboard's topic tree has already shown the last message, so start the history with it.
+            live_topics.get(topic).into_iter().for_each(|live| history.push(live.to_recorded_message(&live.payload)));
             history
         });
         history.requested_at = now;
         let messages = history.after(after);
         watched.insert(0, history);
-        watched.truncate(MAX_WATCHED);
+        watched.truncate(MAX_WATCHED_TOPICS_PER_STRIPE);
         messages
     }
 
     /// For how many milliseconds a watched topic has been recorded, and the sequence number and time of the last
     /// message that was evicted.
-    pub(crate) fn coverage(&self, topic: &str, now: Tick) -> Option<(u64, Option<(u64, Wall)>)> {
+    pub(crate) fn history_coverage(&self, topic: &str, now: Tick) -> Option<(u64, Option<(u64, Wall)>)> {
         let topic = &*shorten(topic);
         let stripe = self.stripe(topic).lock();
         let history = stripe.watched.iter().find(|history| *history.topic == *topic)?;
@@ -214,18 +214,18 @@ impl Topics {
         if !self.is_tracking() {
             return;
         }
-        if now.since(*self.requested_at.lock()) > TRACKING_MS {
+        if now.since(*self.requested_at.lock()) > TRACKING_DURATION_MS {
             self.is_tracking.store(false, Ordering::Relaxed);
             self.has_evicted.store(false, Ordering::Relaxed);
             return self.stripes.iter().for_each(|stripe| *stripe.lock() = Stripe::default());
         }
         for stripe in &self.stripes {
-            stripe.lock().watched.retain(|history| now.since(history.requested_at) <= TRACKING_MS);
+            stripe.lock().watched.retain(|history| now.since(history.requested_at) <= TRACKING_DURATION_MS);
         }
     }
 
     fn stripe(&self, topic: &str) -> &Mutex<Stripe> {
-        &self.stripes[usize::try_from(self.hash(topic) >> 32).unwrap_or_default() % STRIPES]
+        &self.stripes[usize::try_from(self.hash(topic) >> 32).unwrap_or_default() % LOCK_STRIPES]
     }
 
     /// Records a message for the operators who are watching.
@@ -235,9 +235,9 @@ impl Topics {
         sample: &MessageSample<'_>,
         now: Wall,
     ) {
-        let (topic, client) = (&*shorten_shared(topic), &*shorten_shared(client));
+        let (topic, client) = (&*shorten_arc(topic), &*shorten_arc(client));
         let Stripe { live_topics, watched } = &mut *self.stripe(topic).lock();
-        if live_topics.len() >= MAX_LIVE_TOPICS / STRIPES && !live_topics.contains_key(topic) {
+        if live_topics.len() >= MAX_LIVE_TOPICS / LOCK_STRIPES && !live_topics.contains_key(topic) {
             evict_older_half(live_topics);
             self.has_evicted.store(true, Ordering::Relaxed);
         }
@@ -258,9 +258,9 @@ impl Topics {
         live.bytes = sample.payload.len();
         live.messages += 1;
         live.payload.clear();
-        live.payload.extend_from_slice(&sample.payload[..sample.payload.len().min(KEPT_BYTES)]);
+        live.payload.extend_from_slice(&sample.payload[..sample.payload.len().min(STORED_PAYLOAD_BYTES)]);
         if let Some(history) = watched.iter_mut().find(|history| *history.topic == **topic) {
-            history.push(live.recorded(&sample.payload[..sample.payload.len().min(MAX_PAYLOAD)]));
+            history.push(live.to_recorded_message(&sample.payload[..sample.payload.len().min(MAX_PAYLOAD_BYTES)]));
         }
     }
 
@@ -278,7 +278,7 @@ impl Topics {
 }
 
 /// Shortens a long name, and borrows any other.
-fn shorten_shared(name: &Arc<str>) -> Cow<'_, Arc<str>> {
+fn shorten_arc(name: &Arc<str>) -> Cow<'_, Arc<str>> {
     match shorten(name) {
         Cow::Borrowed(_) => Cow::Borrowed(name),
         Cow::Owned(cut) => Cow::Owned(cut.into()),
@@ -337,14 +337,14 @@ mod tests {
     #[test]
     fn the_last_publisher_is_recorded() {
         let topics = Topics::default();
-        assert_eq!(topics.last("a/b"), None);
+        assert_eq!(topics.last_publisher("a/b"), None);
         for (client, now) in [("one", 1), ("two", 2), ("three", 2)] {
             topics.record_publisher(topics.publisher("a/b", client), Wall(now));
         }
         topics.record_publisher(topics.publisher("a/c", "four"), Wall(9));
         // Within one millisecond, the first publisher is kept.
-        assert_eq!(topics.last("a/b"), Some((topics.hash("two"), Wall(2))));
-        assert_eq!(topics.last("a"), None);
+        assert_eq!(topics.last_publisher("a/b"), Some((topics.hash("two"), Wall(2))));
+        assert_eq!(topics.last_publisher("a"), None);
     }
 
     #[test]
@@ -361,9 +361,9 @@ mod tests {
             topics.for_each_live_topic(|_, live| count += live.messages);
             count
         };
-        topics.discard_idle(Tick(1_000 + TRACKING_MS));
+        topics.discard_idle(Tick(1_000 + TRACKING_DURATION_MS));
         assert_eq!((topics.is_tracking(), count(&topics)), (true, 3));
-        topics.discard_idle(Tick(1_001 + TRACKING_MS));
+        topics.discard_idle(Tick(1_001 + TRACKING_DURATION_MS));
         assert_eq!((topics.is_tracking(), count(&topics)), (false, 0));
     }
 
@@ -382,10 +382,10 @@ mod tests {
         assert_eq!(watch(0), b"2");
         ["3", "4"].iter().for_each(|payload| publish(payload, 2));
         assert_eq!(watch(1), b"234");
-        topics.start_tracking(Tick(TRACKING_MS));
-        topics.discard_idle(Tick(TRACKING_MS + 2));
+        topics.start_tracking(Tick(TRACKING_DURATION_MS));
+        topics.discard_idle(Tick(TRACKING_DURATION_MS + 2));
         ["5", "6"].iter().for_each(|payload| publish(payload, 3));
-        assert_eq!(watch(TRACKING_MS + 3), b"6");
+        assert_eq!(watch(TRACKING_DURATION_MS + 3), b"6");
     }
 
     #[test]

@@ -21,7 +21,7 @@ const MAX_WAITING_EVENTS: usize = 4096;
 static SUBSCRIBER_COUNT: AtomicUsize = AtomicUsize::new(0);
 static SUBSCRIBER_LIST: RwLock<Vec<Arc<TraceSubscriber>>> = RwLock::new(Vec::new());
 
-/// Whether there is a subscriber.
+/// Whether any trace is running.
 #[inline]
 pub(crate) fn is_enabled() -> bool {
     SUBSCRIBER_COUNT.load(Ordering::Relaxed) > 0

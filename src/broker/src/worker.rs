@@ -29,7 +29,7 @@ impl Worker {
     /// `$SYS` and client events.
     pub(crate) fn start(broker: &Arc<Broker>, first: bool, sys_interval: Option<Duration>) -> Self {
         stats::set_thread_counters(broker.counters.register_thread());
-        let write_gate = broker.cluster.resuming_check().map(WriteGate::new);
+        let write_gate = broker.cluster.is_resuming_closure().map(WriteGate::new);
         let event_loop = Arc::new(EventLoop { write_gate, ..EventLoop::default() });
         task::spawn({
             let event_loop = Arc::clone(&event_loop);
@@ -39,7 +39,7 @@ impl Worker {
                 }
             }
         });
-        task::spawn(flush::flusher(Arc::clone(&event_loop)));
+        task::spawn(flush::run_flusher(Arc::clone(&event_loop)));
         task::spawn({
             let event_loop = Arc::clone(&event_loop);
             let clock = broker.clock.clone();
@@ -73,13 +73,13 @@ impl Worker {
         moved: impl Future<Output = ()> + Send + 'static,
     ) {
         let (broker, event_loop) = (Arc::clone(&self.broker), Arc::clone(&self.event_loop));
-        broker.listeners.opened(&listener);
+        broker.listeners.register(&listener);
         task::spawn(async move {
             let serve_socket = |socket| {
                 stats::add(|s| &s.sockets_opened, 1);
                 admit(&broker, &event_loop, &listener, socket);
             };
-            let (mut closed, mut moved) = (pin!(listener.closed()), pin!(moved));
+            let (mut closed, mut moved) = (pin!(listener.wait_closed()), pin!(moved));
             while !broker.drain.is_stopping() {
                 let accepted = tokio::select! {
                     biased;

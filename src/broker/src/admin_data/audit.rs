@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Longer texts are truncated, which bounds the size of the log.
+/// The maximum length of a text in an audit entry. Longer texts are truncated, which bounds the size of the log.
 const MAX_TEXT_BYTES: usize = 512;
 /// The suffix of the error text for a command that was not committed in time.
-const MAY_BE_APPLIED: &str = "may still be applied";
+const MAY_BE_APPLIED_SUFFIX: &str = "may still be applied";
 /// One dynamic security request gets at most this many entries, so that a bulk load does not displace the log.
 const MAX_COMMAND_ENTRIES: usize = 100;
 
@@ -98,7 +98,7 @@ impl AuditResult {
     /// The result of a command that was answered with this error.
     #[must_use]
     pub fn of_error(error: &str) -> Self {
-        if error.ends_with(MAY_BE_APPLIED) { Self::Unknown } else { Self::Failed }
+        if error.ends_with(MAY_BE_APPLIED_SUFFIX) { Self::Unknown } else { Self::Failed }
     }
 }
 
@@ -156,7 +156,7 @@ pub(crate) async fn append(broker: &Broker, entries: &[(AuditLog, AuditEntry)]) 
         let max_messages = log.max_entries();
         (!messages.is_empty()).then(|| Op::AppendToLog { log: log.name().into(), messages, max_messages, now })
     };
-    super::store(broker, AuditLog::ALL.into_iter().filter_map(op).collect::<Vec<_>>()).await
+    super::submit_and_wait(broker, AuditLog::ALL.into_iter().filter_map(op).collect::<Vec<_>>()).await
 }
 
 impl Handle {
@@ -176,7 +176,7 @@ impl Handle {
         append(&self.broker, entries).await
     }
 
-    /// The range of sequences in one part of the audit log.
+    /// The range of sequence numbers of the entries in one part of the audit log.
     #[doc(hidden)]
     #[must_use]
     pub fn audit_range(&self, log: AuditLog) -> Range<u64> {
@@ -184,7 +184,7 @@ impl Handle {
         shard.log(log.name()).map_or(0..0, |log| log.next_sequence() - log.queued()..log.next_sequence())
     }
 
-    /// The entries with these sequences, oldest first.
+    /// The audit entries with these sequence numbers, oldest first.
     ///
     /// # Errors
     /// If the log cannot be read.

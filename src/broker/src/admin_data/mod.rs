@@ -9,17 +9,18 @@ pub(crate) mod audit;
 mod records;
 
 use crate::Broker;
-use crate::dead_letters::{commit, enable};
+use crate::dead_letters::{commit, ensure_enabled};
 use crate::users::SHARD;
 use nightjar_shard::internal::Op;
 
-const OLD_NODES: &str = "a node runs an older release, or the cluster has not formed yet: try again afterwards";
+const OLD_NODES_ERROR: &str = "a node runs an older release, or the cluster has not formed yet: try again afterwards";
 
-/// Submits operations for the shard, and waits until they are durable. On a full disk, it waits for space.
-async fn store(broker: &Broker, ops: impl IntoIterator<Item = Op>) -> Result<(), String> {
+/// Submits operations to the shard of the admin data, and waits until they are durable. On a full disk, it waits for
+/// space.
+async fn submit_and_wait(broker: &Broker, ops: impl IntoIterator<Item = Op>) -> Result<(), String> {
     let mut all = Vec::new();
-    if !enable(broker, SHARD, &mut all) {
-        return Err(OLD_NODES.to_owned());
+    if !ensure_enabled(broker, SHARD, &mut all) {
+        return Err(OLD_NODES_ERROR.to_owned());
     }
     all.extend(ops.into_iter().map(|op| (SHARD, op)));
     commit(broker, all).await

@@ -39,7 +39,7 @@ impl Handle {
     #[doc(hidden)]
     pub async fn change_records(&self, groups: Vec<Vec<RecordChange>>) -> Result<(), String> {
         let now = self.broker.clock.now();
-        super::store(&self.broker, groups.into_iter().map(|changes| Op::ChangeRecords { changes, now })).await
+        super::submit_and_wait(&self.broker, groups.into_iter().map(|changes| Op::ChangeRecords { changes, now })).await
     }
 
     /// Waits until every node with a quorum has the records that this node has.

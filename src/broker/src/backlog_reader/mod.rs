@@ -14,18 +14,18 @@ use crate::backlog_reader::replay::Step;
 use crate::deliver::backlog::{begin_page, read_page, resend_shared};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
-use crate::outbound::lanes::{BacklogTask, Lane, request};
+use crate::outbound::lanes::{BacklogTask, Lane, request_backlog_read};
 use crate::outbound::send_state::Reading;
 use crate::{Broker, groups};
 use nightjar_platform::task;
 use std::sync::Arc;
 
-/// Starts a thread for each of the other lanes, and serves the memory lane on the calling thread.
+/// Runs the backlog reader: serves [`Lane::Memory`] on the calling thread, and starts a thread for each other lane.
 pub(crate) fn run(broker: &Broker) {
     let run_lane = |lane| {
         crate::stats::set_thread_counters(broker.counters.register_thread());
-        while let Some(backlog_task) = broker.backlog_reader.next(lane, &broker.store) {
-            serve(broker, &backlog_task, lane);
+        while let Some(backlog_task) = broker.backlog_reader.wait_for_task(lane, &broker.store) {
+            run_task(broker, &backlog_task, lane);
         }
     };
     std::thread::scope(|scope| {
@@ -43,38 +43,38 @@ pub(crate) fn run(broker: &Broker) {
 pub fn run_once(broker: &Broker) -> bool {
     for lane in [Lane::Memory, Lane::Disk, Lane::Store] {
         let tasks = broker.backlog_reader.take_all(lane);
-        tasks.iter().for_each(|backlog_task| serve(broker, backlog_task, lane));
+        tasks.iter().for_each(|backlog_task| run_task(broker, backlog_task, lane));
     }
     !broker.backlog_reader.is_empty()
 }
 
-fn serve(broker: &Broker, backlog_task: &BacklogTask, lane: Lane) {
+fn run_task(broker: &Broker, backlog_task: &BacklogTask, lane: Lane) {
     match backlog_task {
-        BacklogTask::Client(client) => serve_client(broker, client, lane),
+        BacklogTask::Client(client) => send_client_backlog(broker, client, lane),
         BacklogTask::Group(group) => groups::hand_out_from_disk(broker, group),
         BacklogTask::Returned(group) => {
-            group.set_requested(false);
+            group.set_dispatch_requested(false);
             groups::hand_out_returned(broker, group);
         }
-        BacklogTask::MeasureMemory => waiting_memory::limit(broker, &broker.backlog_reader.waiting_memory),
+        BacklogTask::MeasureMemory => waiting_memory::enforce_limit(broker, &broker.backlog_reader.waiting_memory),
     }
 }
 
-fn serve_client(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) {
-    let next_lane = step(broker, client, lane);
+fn send_client_backlog(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) {
+    let next_lane = send_next_page(broker, client, lane);
     flush::flush();
     if let Some(lane) = next_lane {
         return broker.backlog_reader.push(lane, BacklogTask::Client(Arc::clone(client)));
     }
     let mut state = client.lock();
     if state.has_backlog(Some(broker.store.applied())) {
-        request(client, &mut state);
+        request_backlog_read(client, &mut state);
     }
 }
 
 /// Sends one page of a connection's queue or retained messages. If another lane must do the work, returns that lane and
 /// leaves the connection [`Reading::Busy`].
-fn step(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane> {
+fn send_next_page(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane> {
     let mut state = client.lock();
     if state.is_closed() {
         state.reading = Reading::Idle;
@@ -109,7 +109,7 @@ fn step(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane>
         _ if state.is_closed() || replaced => {}
         Step::Finished => {}
         Step::More | Step::SwitchLane(_) => state.replays.push_front(replay),
-        // Other replays of the client continue while this one waits.
+        // Requeue this replay of retained messages last, so that the client's other replays continue while it waits.
         Step::Wait => state.replays.push_back(replay),
     }
     state.end_replays();

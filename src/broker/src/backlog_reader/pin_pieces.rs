@@ -1,7 +1,8 @@
-//! Replicates a very large pin in pieces, so that other clients' operations can commit in between.
+//! Pins a very large retained message in pieces, so that other clients' operations can commit in between. A pinned
+//! message is stored in a shard once, and operations refer to it by a key.
 //!
-//! A piece is a pin without a topic, and has its index in place of properties. Nodes that need the same message take
-//! its pieces in random order, and reuse each other's.
+//! A piece is a pinned message without a topic, and has its index in place of properties. Nodes that need the same
+//! message submit its pieces in random order, and reuse the pieces that other nodes have submitted.
 
 use nightjar_base::{Position, ShardId, Wall};
 use nightjar_mqtt::Message;
@@ -16,19 +17,19 @@ pub(super) fn is_piece(message: &Message) -> bool {
     message.topic_bytes().is_empty()
 }
 
-pub(super) struct Upload {
+pub(super) struct PiecewisePin {
     pub(super) shard: ShardId,
     pub(super) message: Arc<Message>,
-    /// The indexes of the pieces that have no key yet.
+    /// The indexes of the pieces that are not pinned yet.
     missing: Vec<usize>,
     keys: Vec<u64>,
     /// The position of the operation that joins the pieces, once it is submitted.
     joined_at: Option<Position>,
-    /// Set by the periodic cleanup, and cleared by each step.
+    /// Whether the upload has made no progress since the last periodic cleanup.
     pub(super) is_idle: bool,
 }
 
-impl Upload {
+impl PiecewisePin {
     pub(super) fn new(shard: ShardId, message: Arc<Message>) -> Self {
         let count = message.payload().len().div_ceil(PIECE_BYTES);
         Self { shard, message, missing: (0..count).collect(), keys: vec![0; count], joined_at: None, is_idle: false }

@@ -28,14 +28,14 @@ const LARGE_PAGE_BYTES: usize = 64 * 1024;
 /// In a cluster, pages of at least this size are paced, because each one delays the acknowledgements of all nodes.
 const PACED_PAGE_BYTES: usize = 2 << 20;
 
-/// The result of one step.
+/// The result of one step of sending retained messages to a new subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// More messages may remain.
     More,
     /// The client or the journal must make progress first.
     Wait,
-    /// The step would block, so it must run on the given lane.
+    /// The step would block this thread, so the backlog reader's thread for the given lane must run it.
     SwitchLane(Lane),
     /// All retained messages were sent.
     Finished,
@@ -44,13 +44,13 @@ pub(crate) enum Step {
 impl RetainedReplay {
     fn begin(&mut self, broker: &Broker) {
         self.has_started = true;
-        if self.ceilings.is_empty() {
-            self.ceilings = Self::ceilings(broker);
-            // Wait for retained messages that are being delivered, so that the live deliveries to this client are
-            // known.
+        if self.last_log_indexes.is_empty() {
+            self.last_log_indexes = Self::applied_log_indexes(broker);
+            // Wait for the retained messages that are being delivered right now, so that the replay knows which of them
+            // this client has received live.
             drop(broker.routes.retained_deliveries.write());
         }
-        if let Some(after) = &self.after {
+        if let Some(after) = &self.after_topic {
             self.shard = broker.store.shard_of(after).0;
         } else if !topic::has_wildcard(&self.filter) {
             self.shard = broker.store.shard_of(&self.filter).0;
@@ -63,7 +63,7 @@ impl RetainedReplay {
             return Step::Wait;
         }
         {
-            // The SUBACK at the same position may still be pending, and must be sent first.
+            // The SUBACK may still be waiting for the same store position, and must precede the retained messages.
             let mut state = client.lock();
             if state.release_acks(broker.store.applied()) {
                 client.schedule(&mut state);
@@ -97,13 +97,13 @@ impl RetainedReplay {
             if self.scope == ReplayScope::Qos0 {
                 MAX_MESSAGES_PER_STEP
             } else {
-                state.out.room().min(MAX_MESSAGES_PER_STEP)
+                state.outbound.room().min(MAX_MESSAGES_PER_STEP)
             }
         };
         let mut page = Vec::new();
         let read_result = lane.read(&broker.store, ShardId(self.shard), |shard, tables| {
             page.clear();
-            shard.retained_page(tables, &self.filter, self.after.as_deref(), MAX_TOPICS_PER_STEP, room, &mut page)
+            shard.retained_page(tables, &self.filter, self.after_topic.as_deref(), MAX_TOPICS_PER_STEP, room, &mut page)
         });
         let Some(read_result) = read_result else { return Step::SwitchLane(Lane::Disk) };
         let next = match read_result {
@@ -124,35 +124,37 @@ impl RetainedReplay {
         }
         if is_paced && let Some(subscriber) = client.subscriber.upgrade() {
             let mut very_large =
-                self.pinnable(&subscriber, &page).filter(|(_, message)| message.size() >= PACED_PAGE_BYTES);
-            if let Some(position) = very_large.find_map(|(shard, message)| pins::prepare(broker, shard, message)) {
-                broker.backlog_reader.pace_by(position);
+                self.pinnable_messages(&subscriber, &page).filter(|(_, message)| message.size() >= PACED_PAGE_BYTES);
+            if let Some(position) =
+                very_large.find_map(|(shard, message)| pins::advance_pinning_in_pieces(broker, shard, message))
+            {
+                broker.backlog_reader.delay_store_lane_until(position);
                 return Step::SwitchLane(Lane::Store);
             }
         }
         let complete = self.send_page(broker, client, &page, now);
         if is_paced {
-            broker.backlog_reader.pace_by(self.position);
+            broker.backlog_reader.delay_store_lane_until(self.start_position);
         }
         if !complete {
             return Step::Wait;
         }
         let literal = !topic::has_wildcard(&self.filter);
         match next {
-            Some(topic) => self.after = Some(topic),
+            Some(topic) => self.after_topic = Some(topic),
             None if literal || self.shard + 1 >= broker.store.shard_count() => {
                 self.finish(broker, client);
                 return Step::Finished;
             }
             None => {
-                self.after = None;
+                self.after_topic = None;
                 self.shard += 1;
             }
         }
         Step::More
     }
 
-    /// The bytes of `page` that go through the session's queue.
+    /// The total size of the messages in `page` that are delivered through the session's stored queue.
     fn queued_bytes(&self, page: &[RetainedMessage]) -> usize {
         let queued = page.iter().filter(|retained| retained.message.qos.min(self.options.qos) > QoS::AtMostOnce);
         let has_queue = self.durable && self.scope != ReplayScope::Qos0;
@@ -163,31 +165,32 @@ impl RetainedReplay {
     /// message sent.
     fn send_page(&mut self, broker: &Broker, client: &Arc<ClientHandle>, page: &[RetainedMessage], now: Wall) -> bool {
         let for_shard = |ceilings: &[u64]| ceilings.get(usize::from(self.shard)).copied().unwrap_or(u64::MAX);
-        let (ceiling, request_indexes) = (for_shard(&self.ceilings), for_shard(&self.request_indexes));
+        let (ceiling, request_indexes) = (for_shard(&self.last_log_indexes), for_shard(&self.request_indexes));
         let mut entries = Vec::new();
         let subscriber = client.subscriber.upgrade();
         let is_bridge = subscriber.as_ref().is_some_and(|subscriber| subscriber.is_bridge_connection());
         let overlaps =
             subscriber.as_ref().map(|subscriber| subscriber.overlapping_rules(&self.filter)).unwrap_or_default();
-        let pinnable = subscriber.iter().flat_map(|subscriber| self.pinnable(subscriber, page));
-        let pinned: Vec<_> =
-            pinnable.filter_map(|(shard, message)| Some((message, pins::key_for(broker, shard, message)?))).collect();
+        let pinnable = subscriber.iter().flat_map(|subscriber| self.pinnable_messages(subscriber, page));
+        let pinned: Vec<_> = pinnable
+            .filter_map(|(shard, message)| Some((message, pins::find_or_create_pin(broker, shard, message)?)))
+            .collect();
         let mut state = client.lock();
         let mut complete = true;
         let mut last = None;
         for RetainedMessage { message, present_since_index, at } in page {
             let name = message.topic();
             let mut message = state.newest_retained(message);
-            let now = broker.time.now_for(message.expires, now);
+            let now = broker.time.now_for_expiry(message.expires, now);
             let options = overlaps.options(self.options, name);
             let qos = message.qos.min(options.qos);
-            let qos = subscriber.as_ref().map_or(qos, |subscriber| subscriber.copy_qos(qos, true));
+            let qos = subscriber.as_ref().map_or(qos, |subscriber| subscriber.delivery_qos(qos, true));
             let is_out_of_scope = match self.scope {
                 ReplayScope::All => false,
                 ReplayScope::Qos0 => qos > QoS::AtMostOnce,
                 ReplayScope::Qos1And2 => qos == QoS::AtMostOnce,
             };
-            // Newer messages were already queued for the session, except at QoS 0.
+            // A message that was retained after the SUBSCRIBE was already queued for the session, unless it has QoS 0.
             let queued = qos > QoS::AtMostOnce && self.subscribed_at.is_some_and(|subscribed_at| *at > subscribed_at);
             let removed = message.payload().is_empty() || *at < self.not_before;
             let live =
@@ -197,16 +200,16 @@ impl RetainedReplay {
                 || queued
                 || removed
                 || message.is_expired(now)
-                // A client may have retained the message before the topic was reserved. It would look like the broker's
-                // own.
+                // Skip a reserved topic: a client may have retained this message before the topic was reserved, and it
+                // would look like a message from the broker.
                 || broker.dynsec.is_reserved(name)
-                || broker.events.reserves(name)
+                || broker.events.reserves_topic(name)
                 || !state.may_receive(message.topic_bytes())
             {
                 continue;
             }
             if is_bridge {
-                message = loops::retained_for_bridge(broker, &message, *at);
+                message = loops::stamp_retained_for_bridge(broker, &message, *at);
             }
             let message = &message;
             if self.durable && qos > QoS::AtMostOnce {
@@ -215,7 +218,8 @@ impl RetainedReplay {
             } else if state.has_room() || (qos == QoS::AtMostOnce && !state.is_slow()) {
                 self.send(&mut state, message, qos, now);
             } else {
-                // A replay with `ReplayScope::All` does not wait, because its next step splits it by QoS.
+                // A replay of all QoS levels does not wait for the send window, because its next step splits it into
+                // one replay for QoS 0 and one for the rest.
                 self.waits_for_window = self.scope == ReplayScope::Qos1And2;
                 complete = false;
                 break;
@@ -223,36 +227,37 @@ impl RetainedReplay {
             last = Some(name);
         }
         if let Some(last) = last {
-            self.after = Some(last.into());
+            self.after_topic = Some(last.into());
         }
         if !state.outbox.is_empty() {
             client.schedule(&mut state);
         }
         let session = state.session.filter(|_| state.active_replay.is_some());
-        // Submit under the lock, so that any message retained later is queued after this page.
+        // Submit while the client is locked, so that any message retained later is queued after this page.
         if let (Some((shard, session)), false) = (session, entries.is_empty()) {
             let mut ops = self.queue_ops(session, entries, &pinned, now).into_iter().map(|op| (shard, op)).collect();
-            self.position = broker.store.submit_ops(&mut ops, Some(Arc::clone(client) as _));
+            self.start_position = broker.store.submit_ops(&mut ops, Some(Arc::clone(client) as _));
         }
         complete
     }
 
     /// The large messages of a page that will go through the session's queue, with the shard of that queue.
-    fn pinnable<'p>(
+    fn pinnable_messages<'p>(
         &self,
         subscriber: &'p Subscriber,
         page: &'p [RetainedMessage],
     ) -> impl Iterator<Item = (ShardId, &'p Arc<Message>)> + use<'p> {
-        // A bridge gets each message with its own stamp.
+        // A bridge gets a separate copy of each message with a loop-detection stamp, so it cannot use a pinned one.
         let session = subscriber.session.filter(|_| self.queued_bytes(page) > 0 && !subscriber.is_bridge_connection());
         page.iter().filter_map(move |retained| Some((session?.0, &retained.message))).filter(|(_, message)| {
             message.qos > QoS::AtMostOnce
-                && message.size() >= pins::MIN_BYTES
+                && message.size() >= pins::MIN_PINNED_MESSAGE_BYTES
                 && subscriber.may_receive(message.topic())
         })
     }
 
-    /// The operations that queue `entries` in order. Each one moves the durable cursor only past its own messages.
+    /// Builds the operations that queue `entries` in order. Each operation advances the replay's stored cursor only
+    /// past its own messages.
     fn queue_ops(
         &self,
         session: SessionId,
@@ -274,11 +279,11 @@ impl RetainedReplay {
             let RetainedDelivery { qos, identifiers, .. } = entry;
             ops.push(Op::QueuePinned { session, filter: Arc::clone(&self.filter), key, qos, identifiers, now });
         }
-        ops.extend((!embedded.is_empty()).then(|| embed(embedded, self.after.clone())));
+        ops.extend((!embedded.is_empty()).then(|| embed(embedded, self.after_topic.clone())));
         ops
     }
 
-    /// A message sent because of a new subscription carries the retain flag [MQTT-3.3.1-8].
+    /// Sends a retained message. It has the retain flag, because a new subscription has caused it [MQTT-3.3.1-8].
     fn send(&self, state: &mut SendState, message: &Arc<Message>, qos: QoS, now: Wall) {
         let identifiers = self.options.identifier.as_slice();
         let options = DeliveryOptions { qos, retain: true, identifiers, share: None };
@@ -298,7 +303,7 @@ impl RetainedReplay {
         }
     }
 
-    /// Removes the durable cursor.
+    /// Ends the replay by removing its cursor from the stored session.
     fn finish(&self, broker: &Broker, client: &Arc<ClientHandle>) {
         let session = {
             let state = client.lock();

@@ -6,22 +6,23 @@ use crate::limits::overload;
 use crate::outbound::waiting::BacklogMemory;
 use std::cmp::Reverse;
 
-/// While memory is above the watermark, the pool shrinks by this factor.
+/// While memory use is above the watermark, the limit for all backlogs is divided by this value.
 const PRESSURE_DIVISOR: u64 = 4;
 
 /// Measures the backlogs of all clients, and shrinks the largest ones until the total is within the limit.
-pub(super) fn limit(broker: &Broker, account: &BacklogMemory) {
+pub(super) fn enforce_limit(broker: &Broker, account: &BacklogMemory) {
     account.begin_measurement();
     overload::check_memory(broker);
-    let divisor = if broker.pressure.memory() { PRESSURE_DIVISOR } else { 1 };
-    let limit = usize::try_from(Pool::Backlogs.limit(broker.limits.load().memory_mark) / divisor).unwrap_or(usize::MAX);
+    let divisor = if broker.pressure.is_memory_low() { PRESSURE_DIVISOR } else { 1 };
+    let limit =
+        usize::try_from(Pool::Backlogs.limit(broker.limits.load().memory_watermark) / divisor).unwrap_or(usize::MAX);
     let headroom = eviction_headroom(limit as u64) as usize;
     let mut holders = Vec::new();
     let mut largest = 0;
     for client in broker.registry.clients() {
         let (held, message) = {
             let state = client.lock();
-            (state.held_memory(), state.outbox.len() - state.outbox.backlog())
+            (state.backlog_memory(), state.outbox.len() - state.outbox.backlog_bytes())
         };
         if held.bytes() > 0 {
             largest = largest.max(message);
@@ -34,15 +35,16 @@ pub(super) fn limit(broker: &Broker, account: &BacklogMemory) {
     if total > limit {
         holders.sort_unstable_by_key(|(held, _)| Reverse(held.bytes()));
         let mut excess = total - (limit - headroom);
-        let level = level(holders.iter().map(|(held, _)| held.bytes()), excess);
+        let level = shrink_target_size(holders.iter().map(|(held, _)| held.bytes()), excess);
         for (held, client) in holders {
             if excess == 0 || held.bytes() <= level {
                 break;
             }
             let must_close = client.lock().shed_memory(held, level);
             if must_close {
-                client.close_now();
-                // Messages shared with other clients are not freed, so measure again soon.
+                client.wake_to_close();
+                // Closing the client does not free the messages that it shares with other clients, so measure again
+                // soon.
                 room = 0;
             }
             excess = excess.saturating_sub(held.bytes() - if must_close { 0 } else { level });
@@ -53,7 +55,7 @@ pub(super) fn limit(broker: &Broker, account: &BacklogMemory) {
 
 /// The size to which the largest of `sizes` must be cut to free `excess` bytes in total. `sizes` must be in descending
 /// order.
-fn level(sizes: impl Iterator<Item = usize>, excess: usize) -> usize {
+fn shrink_target_size(sizes: impl Iterator<Item = usize>, excess: usize) -> usize {
     let (mut sum, mut level) = (0_usize, 0);
     for (count, size) in (1..).zip(sizes) {
         if size <= level {
@@ -71,7 +73,7 @@ mod tests {
 
     #[test]
     fn the_largest_backlogs_shrink_to_a_common_level() {
-        let level = |excess| level([100, 60, 10].into_iter(), excess);
+        let level = |excess| shrink_target_size([100, 60, 10].into_iter(), excess);
         assert_eq!([level(30), level(40), level(60), level(155), level(500)], [70, 60, 50, 5, 0]);
     }
 }

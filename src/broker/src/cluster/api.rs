@@ -23,7 +23,8 @@ pub trait ClusterHandle: Send + Sync {
     /// The cluster ID that other brokers see.
     fn cluster(&self) -> u64;
 
-    /// The protocol version that all nodes support. An operation is used only once this reaches its version.
+    /// The cluster protocol version that all nodes support. An operation is used only once all nodes support the
+    /// version that introduced it.
     fn protocol(&self) -> u16;
 
     /// Whether this node may acknowledge messages, because it knows every acknowledged subscription.
@@ -87,8 +88,8 @@ pub trait ClusterHandle: Send + Sync {
     /// Forwards `message` to the process `to`. Messages for one process arrive in order and once, as long as it lives.
     fn forward(&self, to: IncarnationId, message: Forwarded);
 
-    /// Completes when the other processes have received all messages forwarded so far or have ended, or after a
-    /// timeout. Returns `None` if no message is in transit.
+    /// Completes when every other process has received the messages forwarded to it so far or has ended, or after a
+    /// timeout. Returns `None` if no forwarded message is in transit.
     fn forwarded(&self) -> Option<BoxFuture<()>> {
         None
     }
@@ -107,7 +108,7 @@ pub trait ClusterHandle: Send + Sync {
         None
     }
 
-    /// The numbers of nodes and of shards that this node leads.
+    /// The numbers of member nodes, of nodes that are up, and of shards that this node leads.
     fn counts(&self) -> ClusterCounts;
 
     /// Whether the forwarding backlog is so large that publishers must be paused.
@@ -128,7 +129,7 @@ pub trait ClusterHandle: Send + Sync {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// Whether another node is still applying a change of users to the rights of its sessions.
+    /// Whether another node is still updating its sessions' rights after a change to users, groups or roles.
     fn others_follow_users(&self) -> BoxFuture<bool> {
         Box::pin(std::future::ready(false))
     }
@@ -137,7 +138,8 @@ pub trait ClusterHandle: Send + Sync {
 /// The shards that a SUBSCRIBE affects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionScope {
-    /// The shard that stores the subscriptions; `None` if the other nodes know them only as routes.
+    /// The shard that stores the subscriptions. `None` for a transient session, whose subscriptions are announced to
+    /// the other nodes instead.
     pub session: Option<ShardId>,
     /// The shards that may have matching retained messages.
     pub retained: BTreeSet<ShardId>,

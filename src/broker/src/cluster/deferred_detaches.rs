@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 const MAX_DELAY: Duration = Duration::from_millis(250);
-/// At this number, the deferred detaches are submitted in their own log entry.
-const MAX_DEFERRED: usize = 64;
+/// When this many detaches are deferred, they are submitted without waiting for a CONNECT.
+const MAX_DEFERRED_DETACHES: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct DeferredDetaches {
@@ -21,11 +21,11 @@ pub(crate) struct DeferredDetaches {
 }
 
 impl DeferredDetaches {
-    /// Defers `detach`. All earlier operations of the client must be applied.
+    /// Defers the operation `detach`. The caller must ensure that all earlier operations of the client are applied.
     pub(crate) fn push(&self, store: &Store, detach: (ShardId, Op)) {
         let mut ops = self.ops.lock();
         ops.push(detach);
-        let is_full = ops.len() >= MAX_DEFERRED;
+        let is_full = ops.len() >= MAX_DEFERRED_DETACHES;
         drop(ops);
         if is_full { self.submit(store) } else { self.added.notify_one() }
     }
@@ -43,7 +43,8 @@ impl DeferredDetaches {
         }
     }
 
-    /// Submits the detaches that no CONNECT has picked up within [`MAX_DELAY`]. Runs until the task is dropped.
+    /// Submits the deferred detaches that were not submitted together with a CONNECT within [`MAX_DELAY`]. Runs until
+    /// the task is dropped.
     pub(crate) async fn run(&self, store: &Store) {
         loop {
             self.added.notified().await;

@@ -3,7 +3,8 @@
 use nightjar_base::IncarnationId;
 use std::sync::Arc;
 
-/// A flag in a forwarded message's hop count: the message was already queued on another node, so no limit applies.
+/// A flag in a forwarded message's hop count: another node had already queued the message, so no queue limit applies to
+/// it.
 pub(crate) const HANDED_OVER: u8 = 0x80;
 
 /// For each process: whether its non-shared subscriptions get the message, and which shared subscriptions do.

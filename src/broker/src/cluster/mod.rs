@@ -46,7 +46,7 @@ pub(crate) struct Cluster {
     pub(crate) recent_publications: RecentPublications,
     pub(crate) pending_attaches: PendingAttaches,
     pub(crate) deferred_detaches: DeferredDetaches,
-    /// Rotates among the nodes with members of a shared subscription.
+    /// The counter for round-robin selection among the nodes with members of a shared subscription.
     round_robin: AtomicUsize,
 }
 
@@ -67,13 +67,13 @@ impl Cluster {
         self.handle.as_ref().map(|handle| handle.cluster())
     }
 
-    /// The numbers of nodes and of shards that this node leads.
+    /// The numbers of member nodes, of nodes that are up, and of shards that this node leads.
     pub(crate) fn counts(&self) -> Option<ClusterCounts> {
         self.handle.as_ref().map(|handle| handle.counts())
     }
 
-    /// The ID of this process in sessions and message holders. It changes when the cluster fences the process, which
-    /// drops its uncommitted operations.
+    /// The ID that identifies this process in stored sessions and in the holders of shared-subscription messages. It
+    /// changes when the cluster fences the process, which drops the process's uncommitted operations.
     pub(crate) fn incarnation(&self) -> u64 {
         self.handle.as_ref().map_or(STANDALONE, |handle| handle.incarnation().0)
     }
@@ -158,8 +158,8 @@ impl Cluster {
         self.handle.as_ref().is_some_and(|handle| handle.is_resuming())
     }
 
-    /// [`Self::is_resuming`] as an owned closure, or `None` on a standalone node.
-    pub(crate) fn resuming_check(&self) -> Option<impl Fn() -> bool + Send + Sync + use<>> {
+    /// Returns a closure that evaluates [`Self::is_resuming`] without borrowing `self`, or `None` on a standalone node.
+    pub(crate) fn is_resuming_closure(&self) -> Option<impl Fn() -> bool + Send + Sync + use<>> {
         self.handle.clone().map(|handle| move || handle.is_resuming())
     }
 
@@ -181,15 +181,16 @@ impl Cluster {
 
     /// The incarnation of this process, if it [gets its lease in time](Self::wait_for_lease). Operations submitted
     /// afterwards are not dropped unless [`incarnation`](Self::incarnation) changes.
-    pub(crate) async fn leased_incarnation(&self) -> Option<u64> {
-        // Read before checking the lease: a new incarnation gets a lease only after the old one's operations are
-        // dropped.
+    pub(crate) async fn wait_for_leased_incarnation(&self) -> Option<u64> {
+        // Read the incarnation before checking the lease, because a new incarnation gets a lease only after the
+        // previous incarnation's operations are dropped.
         let incarnation = self.incarnation();
         (self.wait_for_lease().await && incarnation == self.incarnation()).then_some(incarnation)
     }
 
-    /// Waits for `applied`. Returns false if that takes too long for a client. A standalone node never times out.
-    pub(crate) async fn is_applied_in_time(&self, applied: impl Future<Output = ()>) -> bool {
+    /// Waits for the future `applied`. Returns false if that takes longer than a client should wait. A standalone node
+    /// never times out.
+    pub(crate) async fn wait_until_applied_or_timeout(&self, applied: impl Future<Output = ()>) -> bool {
         let mut applied = pin!(applied);
         let Some(handle) = &self.handle else {
             applied.await;
@@ -238,14 +239,14 @@ impl Cluster {
     }
 
     /// Announces that a transient subscriber of this node has subscribed to `filter`.
-    pub(crate) fn route_added(&self, filter: &str) {
+    pub(crate) fn announce_route_added(&self, filter: &str) {
         if let Some(handle) = &self.handle {
             handle.route_added(filter);
         }
     }
 
     /// Announces that a transient subscriber of this node has unsubscribed from `filter`.
-    pub(crate) fn route_removed(&self, filter: &str) {
+    pub(crate) fn announce_route_removed(&self, filter: &str) {
         if let Some(handle) = &self.handle {
             handle.route_removed(filter);
         }
@@ -261,7 +262,7 @@ impl Cluster {
     }
 
     /// Picks one of the processes with members of a shared subscription, round robin.
-    pub(crate) fn next_round_robin(&self, incarnations: &[IncarnationId]) -> Option<IncarnationId> {
+    pub(crate) fn pick_node_round_robin(&self, incarnations: &[IncarnationId]) -> Option<IncarnationId> {
         let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
         incarnations.get(turn % incarnations.len().max(1)).copied()
     }
@@ -274,7 +275,7 @@ impl Cluster {
     }
 
     /// See [`ClusterHandle::forwarded`].
-    pub(crate) fn forwarded(&self) -> Option<BoxFuture<()>> {
+    pub(crate) fn wait_for_forwarded(&self) -> Option<BoxFuture<()>> {
         self.handle.as_ref()?.forwarded()
     }
 
@@ -295,7 +296,7 @@ impl Cluster {
     }
 
     /// See [`ClusterHandle::others_follow_users`].
-    pub(crate) async fn others_follow_users(&self) -> bool {
+    pub(crate) async fn others_are_enforcing_user_change(&self) -> bool {
         match &self.handle {
             Some(handle) => handle.others_follow_users().await,
             None => false,
@@ -303,27 +304,27 @@ impl Cluster {
     }
 
     /// Whether all nodes support stored queues for shared subscriptions.
-    pub(crate) fn has_group_queues(&self) -> bool {
+    pub(crate) fn supports_group_queues(&self) -> bool {
         const MIN_VERSION: u16 = 2;
         self.supports_version(MIN_VERSION)
     }
 
-    /// Whether all nodes support storing digests and packet identifiers in sessions, and replacing a queue's oldest
-    /// message.
+    /// Whether all nodes support storing message digests and packet identifiers in sessions, and the overflow policy
+    /// that replaces a queue's oldest message.
     pub(crate) fn supports_packet_ids(&self) -> bool {
         const MIN_VERSION: u16 = 3;
         self.supports_version(MIN_VERSION)
     }
 
-    /// Whether all nodes support [`HANDED_OVER`](crate::cluster::forward_targets::HANDED_OVER), and keep the queue of a
-    /// group without persistent members until it is empty.
+    /// Whether all nodes support the flag [`HANDED_OVER`](crate::cluster::forward_targets::HANDED_OVER), and keep the
+    /// stored queue of a shared subscription without persistent members until it is empty.
     pub(crate) fn supports_handover(&self) -> bool {
         const MIN_VERSION: u16 = 3;
         self.supports_version(MIN_VERSION)
     }
 
     /// Whether all nodes support changes to users, groups and roles.
-    pub(crate) fn supports_users(&self) -> bool {
+    pub(crate) fn supports_user_changes(&self) -> bool {
         const MIN_VERSION: u16 = 3;
         self.supports_version(MIN_VERSION)
     }
@@ -334,7 +335,7 @@ impl Cluster {
         self.supports_version(MIN_VERSION)
     }
 
-    /// Whether all nodes support dead letters and arrival times.
+    /// Whether all nodes support dead letters, and storing the arrival times of queued messages.
     pub(crate) fn supports_dead_letters(&self) -> bool {
         const MIN_VERSION: u16 = 5;
         self.supports_version(MIN_VERSION)

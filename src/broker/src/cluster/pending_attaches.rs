@@ -6,10 +6,10 @@ use std::collections::HashMap;
 /// The outcome of attaching a connection to its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AttachOutcome {
-    /// This node has not seen the operation applied. It may still have been applied before a snapshot replaced the
-    /// shard, or before this process was fenced.
+    /// This node has not seen the attach operation applied. It may still have been applied before a snapshot replaced
+    /// the shard, or before this process was fenced.
     Unknown,
-    /// The shard ignored the operation.
+    /// The shard ignored the attach operation.
     Refused,
     Attached {
         /// Whether there was a session to resume.
@@ -21,7 +21,7 @@ pub(crate) enum AttachOutcome {
 #[derive(Default)]
 pub(crate) struct PendingAttaches(Mutex<HashMap<u64, AttachOutcome>>);
 
-/// A guard that keeps one attachment registered until it is dropped.
+/// Keeps the entry for one connection's attach operation in [`PendingAttaches`] until the guard is dropped.
 pub(crate) struct AttachGuard<'a> {
     pending_attaches: &'a PendingAttaches,
     epoch: u64,

@@ -8,25 +8,26 @@ use nightjar_shard::PublicationId;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 
-/// The minimum number of remembered publications. It exceeds the number in flight when a node fails.
+/// The minimum number of QoS 2 messages that are remembered for deduplication. It exceeds the number that are in flight
+/// when a node fails.
 const GENERATION_SIZE: usize = 65_536;
 
 #[derive(Default)]
 pub(crate) struct RecentPublications {
-    /// The digest of the last message delivered to this node's live subscribers, by identifier.
-    delivered: Mutex<Recent<u64>>,
-    /// The identifiers that were released, at any node, since the cluster last lost a process.
-    released: Mutex<Recent<()>>,
+    /// The digest of the last message that was delivered to this node's live subscribers, by publication ID.
+    delivered: Mutex<RecentMap<u64>>,
+    /// The publication IDs whose QoS 2 exchange has completed, on any node, since the cluster last lost a process.
+    released: Mutex<RecentMap<()>>,
 }
 
-/// A bounded map that keeps its newest entries, in two generations.
+/// A bounded map that keeps its newest entries. When `young` is full, it replaces `old`.
 #[derive(Default)]
-struct Recent<T> {
+struct RecentMap<T> {
     young: HashMap<PublicationId, T, foldhash::fast::RandomState>,
     old: HashMap<PublicationId, T, foldhash::fast::RandomState>,
 }
 
-impl<T: Copy> Recent<T> {
+impl<T: Copy> RecentMap<T> {
     fn get(&self, id: PublicationId) -> Option<T> {
         self.young.get(&id).or_else(|| self.old.get(&id)).copied()
     }
@@ -42,7 +43,7 @@ impl<T: Copy> Recent<T> {
 
 impl RecentPublications {
     /// Records a delivery. Returns false if live subscribers have already received this message.
-    pub(crate) fn admit(&self, publication: Option<Publication>) -> bool {
+    pub(crate) fn record_unless_duplicate(&self, publication: Option<Publication>) -> bool {
         let Some(Publication { id, digest, again }) = publication else { return true };
         let mut delivered = self.delivered.lock();
         let is_duplicate = again && delivered.get(id) == Some(digest);
@@ -50,18 +51,19 @@ impl RecentPublications {
         !is_duplicate
     }
 
-    /// Records that the log has completed the QoS 2 exchange with this identifier.
+    /// Records that the completion of the QoS 2 exchange `id` has been committed.
     pub(crate) fn record_release(&self, id: PublicationId) {
         self.released.lock().insert(id, ());
     }
 
-    /// Forgets all releases, because a process may have failed and lost its record of forwarded messages.
+    /// Forgets all completed exchanges, because a process may have failed after forwarding messages that it had not
+    /// stored.
     pub(crate) fn record_process_loss(&self) {
-        *self.released.lock() = Recent::default();
+        *self.released.lock() = RecentMap::default();
     }
 
-    /// Whether `id` was released since the last process loss. If so, the session knows every later message with this
-    /// identifier.
+    /// Whether the QoS 2 exchange `id` has completed since the cluster last lost a process. If so, the publisher's
+    /// session has a record of every later message with this ID.
     pub(crate) fn is_released(&self, id: PublicationId) -> bool {
         self.released.lock().get(id).is_some()
     }
@@ -79,7 +81,7 @@ mod tests {
     #[test]
     fn only_the_last_message_of_an_identifier_can_be_repeated() {
         let recent = RecentPublications::default();
-        let admit = |(digest, again)| recent.admit(Some(Publication { id: id(1), digest, again }));
+        let admit = |(digest, again)| recent.record_unless_duplicate(Some(Publication { id: id(1), digest, again }));
         assert_eq!(
             [(7, false), (7, true), (7, false), (8, false), (7, true)].map(admit),
             [true, false, true, true, true]

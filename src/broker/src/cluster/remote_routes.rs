@@ -11,7 +11,7 @@ use std::sync::Arc;
 /// [`ClusterRoutes`], with the suspected nodes of each shared subscription listed separately.
 pub(crate) struct RemoteRoutes {
     /// The nodes with subscriptions that are not shared.
-    pub(crate) plain: Vec<IncarnationId>,
+    pub(crate) non_shared: Vec<IncarnationId>,
     /// The nodes of each `$share/GROUP/FILTER`.
     pub(crate) groups: Vec<(Arc<str>, RemoteMembers)>,
 }
@@ -19,11 +19,11 @@ pub(crate) struct RemoteRoutes {
 impl RemoteRoutes {
     pub(crate) fn new(routes: ClusterRoutes, suspected: &[IncarnationId]) -> Self {
         let groups = routes.groups.into_iter().map(|(share, nodes)| (share, RemoteMembers::new(nodes, suspected)));
-        Self { plain: routes.plain, groups: groups.collect() }
+        Self { non_shared: routes.plain, groups: groups.collect() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.plain.is_empty() && self.groups.is_empty()
+        self.non_shared.is_empty() && self.groups.is_empty()
     }
 }
 
@@ -49,7 +49,7 @@ impl RemoteMembers {
         group.map_or(Self::NONE, |(_, members)| members)
     }
 
-    /// The nodes that share the load with this node's members.
+    /// The nodes that are not suspected of having failed. They share the load with this node's members.
     #[inline]
     pub(crate) fn responsive(&self) -> &[IncarnationId] {
         &self.responsive

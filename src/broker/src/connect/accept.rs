@@ -28,11 +28,12 @@ static FILE_LIMIT_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener: &Arc<Listener>, socket: NewSocket) {
     let limits = broker.limits.load();
     let now = broker.clock.tick();
-    let half_open = broker.counts.half_open.load(Ordering::Relaxed);
-    let permit = if half_open.saturating_sub(broker.counts.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open
+    let half_open = broker.connection_counts.half_open.load(Ordering::Relaxed);
+    let permit = if half_open.saturating_sub(broker.connection_counts.waiting_for_disk.load(Ordering::Relaxed))
+        >= limits.max_half_open
     {
         Err("too many connections are waiting to send CONNECT")
-    } else if broker.registry.connected().saturating_add(half_open) >= limits.max_sockets {
+    } else if broker.registry.connection_count().saturating_add(half_open) >= limits.max_sockets {
         if let Some(held_back) = FILE_LIMIT_LOG.admit(now) {
             tracing::warn!(
                 connections = limits.max_sockets,
@@ -47,7 +48,7 @@ pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener:
     match permit {
         Ok(permit) => {
             // Box the handshake future: it is large and short-lived, but the task lives as long as the connection.
-            task::spawn_isolated(serve(Box::pin(open(
+            task::spawn_isolated(serve(Box::pin(handshake_or_report_refusal(
                 Arc::clone(broker),
                 Arc::clone(event_loop),
                 Arc::clone(listener),
@@ -66,7 +67,7 @@ pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener:
 async fn serve<F: Future<Output = Option<(Box<Connection>, ConnectionPermits)>>>(opening: Pin<Box<F>>) {
     let Some((mut connection, permits)) = opening.await else { return };
     let closing = {
-        let end = match connection.begin().err() {
+        let end = match connection.handle_initial_input().err() {
             Some(end) => end,
             None => poll_fn(|context| connection.poll_end(context)).await,
         };
@@ -74,13 +75,14 @@ async fn serve<F: Future<Output = Option<(Box<Connection>, ConnectionPermits)>>>
         Box::pin(connection.close(end))
     };
     closing.await;
-    // A client that sees its socket close may reconnect at once, and must not count twice against a limit.
+    // Release the permits first: a client that sees its socket close may reconnect at once, and must not count twice
+    // against a connection limit.
     drop(permits);
     drop(connection);
 }
 
-/// Performs the handshake. Reports a refusal, and returns `None` for it.
-async fn open(
+/// Performs the handshake. If the connection is refused, reports the refusal and returns `None`.
+async fn handshake_or_report_refusal(
     broker: Arc<Broker>,
     event_loop: Arc<EventLoop>,
     listener: Arc<Listener>,
@@ -116,16 +118,17 @@ async fn handshake(
     claimed_user: &mut Option<String>,
 ) -> Result<(Connection, ConnectionPermits), ConnectRefused> {
     let settings = listener.settings().clone();
-    let half_open = CountGuard::new(&broker.counts.half_open);
+    let half_open = CountGuard::new(&broker.connection_counts.half_open);
     let peer_address = *remote;
-    // The listener may have moved since the socket was accepted.
+    // A reload may have changed the listener's address since the socket was accepted, so check the socket too.
     let is_from_network = !peer_address.is_local() && (!settings.address.is_local() || !socket.has_local_end());
-    // Count the address before the first wait. Behind a proxy, the client's address is known only after the handshake.
+    // Count the connection against its address before the first `await`. Behind a proxy, the client's address is known
+    // only after the handshake.
     let is_proxied = settings.transport.trusts_proxy(&peer_address);
-    let address_permit = if is_proxied { None } else { permits::count_address(broker, &peer_address)? };
+    let address_permit = if is_proxied { None } else { permits::acquire_address_permit(broker, &peer_address)? };
     let memory = HandshakeMemory::new(broker);
     let opening = async {
-        let may_hold = |bytes| memory.may_hold(bytes);
+        let may_hold = |bytes| memory.try_charge(bytes);
         let mut read = Vec::new();
         let accepted = nightjar_transport::accept_within(socket, &settings.transport, &may_hold, Some(&mut read)).await;
         let accepted = accepted.map_err(|refused| match &refused {
@@ -138,7 +141,7 @@ async fn handshake(
             _ => refused.into(),
         })?;
         *remote = accepted.remote;
-        let address_permit = if is_proxied { permits::count_address(broker, remote)? } else { address_permit };
+        let address_permit = if is_proxied { permits::acquire_address_permit(broker, remote)? } else { address_permit };
         let request = receive_connect(&accepted.socket, read, &settings.limits, &memory).await?;
         Ok((accepted, address_permit, request))
     };
@@ -146,7 +149,7 @@ async fn handshake(
     // future.
     let opened = task::timeout(settings.limits.connect_timeout, pin!(opening)).await;
     let (accepted, address_permit, request) = opened.unwrap_or(Err(ConnectRefused::Timeout))?;
-    if broker.events.records(EventKind::Denied) {
+    if broker.events.is_recording(EventKind::Denied) {
         let user = request.connect.username.as_deref();
         *claimed_user = user.map(|user| broker.access.load().auth.shown_refused(user).to_owned());
     }

@@ -10,7 +10,7 @@ use crate::outbound::event_loop::EventLoop;
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::subscriber::{Filters, Subscriber};
 use crate::refusal::ConnectError;
-use crate::session::takeover::{AttachRequest, IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
+use crate::session::takeover::{AttachRequest, CLIENT_ID_IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
 use crate::session::{SessionBinding, previous, takeover};
 use crate::{Broker, routes, stats};
 use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId, Tick};
@@ -30,27 +30,27 @@ use std::time::Duration;
 /// The client closed its connection while it was waiting for CONNACK.
 pub(super) const CLIENT_DISCONNECTED: ConnectError =
     ConnectError::new(ReasonCode::ServerUnavailable, Cause::Other, "the client disconnected before CONNACK");
-/// The sync time, in milliseconds, above which a client may time out and reconnect before its CONNACK.
+/// If a recent disk sync took this many milliseconds, a client may time out and reconnect before its CONNACK.
 const SLOW_SYNC_MS: u64 = 200;
-/// The waiting time, in milliseconds, after which a client may have timed out and reconnected.
+/// A client that has waited this many milliseconds for its CONNACK may have timed out and reconnected.
 const LONG_WAIT_MS: u64 = 1_000;
-/// How often the connection of a client that waits for the disk is checked.
+/// How often to check whether a client that waits for disk space has disconnected.
 const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The session that a connection starts with.
 pub(crate) struct SessionStart {
     pub(crate) binding: Option<SessionBinding>,
-    pub(crate) present: bool,
+    pub(crate) session_present: bool,
     pub(crate) subscriber: Arc<Subscriber>,
-    pub(crate) head: u64,
-    /// All queued messages before this sequence were certainly sent.
-    pub(crate) certainly_sent: u64,
+    pub(crate) queue_head_sequence: u64,
+    /// All queued messages before this sequence number were certainly sent to an earlier connection.
+    pub(crate) certainly_sent_before: u64,
     /// The QoS exchanges that earlier connections left incomplete.
-    pub(crate) exchanges: Exchanges,
+    pub(crate) exchanges: IncompleteExchanges,
     /// The packet identifiers and digests of the client's QoS 2 messages that await PUBREL.
-    pub(crate) inbound: Vec<(u16, u64)>,
-    /// The identifiers in `inbound` whose messages some shards may lack.
-    pub(crate) unconfirmed_ids: Vec<u16>,
+    pub(crate) inbound_qos2: Vec<(u16, u64)>,
+    /// The packet identifiers in `inbound` whose messages may not have reached every shard.
+    pub(crate) unconfirmed_packet_ids: Vec<u16>,
     pub(crate) filters: Filters,
     pub(crate) replays: Vec<RetainedReplay>,
 }
@@ -62,16 +62,17 @@ impl SessionStart {
     }
 }
 
-/// The queued messages that the client may already have, by sequence.
+/// The queued messages that the client may already have received, by sequence number.
 #[derive(Default)]
-pub(crate) struct Exchanges {
-    /// The messages before this sequence were in flight when the last connection ended.
+pub(crate) struct IncompleteExchanges {
+    /// The messages before this sequence number were in flight when the last connection ended.
     pub(crate) in_flight_before: u64,
     /// The messages that were sent.
-    pub(crate) sent: Vec<u64>,
+    pub(crate) sent_sequences: Vec<u64>,
     /// The messages for which the client sent PUBREC, and which need a PUBREL.
-    pub(crate) received: Vec<u64>,
-    /// The messages whose packet identifier is not derived from their sequence.
+    pub(crate) received_sequences: Vec<u64>,
+    /// The sequence number and packet identifier of each message whose identifier is not derived from its sequence
+    /// number.
     pub(crate) packet_ids: Vec<(u64, u16)>,
 }
 
@@ -82,7 +83,7 @@ pub(crate) struct AuthenticatedClient {
     pub(crate) tls: Option<TlsInfo>,
     pub(crate) event_loop: Arc<EventLoop>,
     pub(crate) connect: Box<Connect>,
-    pub(crate) rest: Vec<u8>,
+    pub(crate) bytes_after_connect: Vec<u8>,
     pub(crate) limits: Arc<Limits>,
     pub(crate) access: Arc<Access>,
     pub(crate) authenticated: Authenticated,
@@ -102,7 +103,7 @@ impl AuthenticatedClient {
             broker.store.recent_sync_millis() >= SLOW_SYNC_MS
                 || broker.clock.tick().since(self.authenticated_at) >= LONG_WAIT_MS
         };
-        !broker.cluster.is_standalone() && is_slow() && self.rest.is_empty() && self.socket.has_ended()
+        !broker.cluster.is_standalone() && is_slow() && self.bytes_after_connect.is_empty() && self.socket.has_ended()
     }
 
     pub(crate) fn owner(&self) -> Option<&Arc<str>> {
@@ -123,7 +124,7 @@ pub(super) async fn acquire(
             return Ok(start);
         }
     }
-    Err(IN_USE)
+    Err(CLIENT_ID_IN_USE)
 }
 
 /// One attempt of [`acquire`]. Returns `None` to try again: the client has connected elsewhere in
@@ -137,7 +138,7 @@ async fn try_acquire(
 ) -> Result<Option<SessionStart>, ConnectError> {
     let connect = &client.connect;
     let limits = &client.limits;
-    let expiry = limits.expiry(connect);
+    let expiry = limits.session_expiry_for(connect);
     let shard = broker.store.shard_of(client_id);
     let must_store = expiry > 0 || will.is_some();
     if !broker.store.is_writable() && (must_store || broker.store.lock(shard).session_id_by_client(client_id).is_some())
@@ -161,7 +162,7 @@ async fn try_acquire(
         let owner = existing.and_then(|id| store.session(id)?.user().cloned());
         (existing, owner, existing.and_then(|id| why_not_resumable(store.session(id)?, &client.login)))
     };
-    // Check again, because the session may have been created since the takeover.
+    // Check the owner again, because another user may have created the session since the takeover.
     check_owner(client, owner.as_deref())?;
     let is_foreign = belongs_to_another(owner.as_deref(), client.owner().map(|user| &**user));
     if let Some((_, why)) = resume_blocker.filter(|_| !connect.clean_start && !is_foreign) {
@@ -184,7 +185,7 @@ async fn try_acquire(
             return Err(CLIENT_DISCONNECTED);
         }
     }
-    let has_ledger = (must_store || existing.is_some()) && crate::dead_letters::enable(broker, shard, &mut ops);
+    let has_ledger = (must_store || existing.is_some()) && crate::dead_letters::ensure_enabled(broker, shard, &mut ops);
     // The old session's owner did not ask to end it, so its messages become dead letters.
     if let Some(session) = existing.filter(|_| has_ledger && (is_foreign || resume_blocker.is_some())) {
         let epoch = broker.store.lock(shard).session(session).map(Session::epoch);
@@ -200,7 +201,7 @@ async fn try_acquire(
         }
         return Ok(Some(transient_session(broker, client_id, None)));
     }
-    // Read this before the new connection's window is added.
+    // Read the previous connection's in-flight range now, before the new connection's send window extends it.
     let in_flight_before = {
         let store = broker.store.lock(shard);
         let session = existing.and_then(|id| store.session(id)).filter(|session| !session.attached());
@@ -219,9 +220,9 @@ async fn try_acquire(
     };
     ops.append(&mut broker.cluster.deferred_detaches.take(shard));
     ops.push((shard, takeover::attach_op(broker, attach)));
-    if broker.cluster.has_group_queues() && (expiry > 0 || resumes) {
+    if broker.cluster.supports_group_queues() && (expiry > 0 || resumes) {
         let client_id = Arc::clone(client_id);
-        let window = limits.window(connect);
+        let window = limits.send_window_for(connect);
         ops.push((shard, Op::SetWindow { client_id, epoch, window }));
     }
     if has_ledger && (must_store || resumes) {
@@ -232,7 +233,7 @@ async fn try_acquire(
     }
     let attach_guard = broker.cluster.pending_attaches.register(epoch);
     let position = broker.store.submit_ops(&mut ops, None);
-    let applied = broker.cluster.is_applied_in_time(broker.store.wait(position));
+    let applied = broker.cluster.wait_until_applied_or_timeout(broker.store.wait(position));
     let attached = unless_disconnected(broker, &client.socket, applied).await;
     if attached != Ok(true) {
         takeover::detach_when_attached(broker, client_id, shard, epoch, position);
@@ -247,7 +248,7 @@ async fn try_acquire(
     // The client lock protects the session on this node only. Other nodes may have fenced this process meanwhile, which
     // closes its connections and publishes their wills. The client must then send CONNECT again, because another
     // attachment would publish the same will twice.
-    let refusal = if applied_present.is_some() { IN_USE } else { NO_QUORUM };
+    let refusal = if applied_present.is_some() { CLIENT_ID_IN_USE } else { NO_QUORUM };
     let session = store
         .session_by_client(client_id)
         .filter(|session| broker.cluster.is_attached_here(session, epoch))
@@ -262,30 +263,30 @@ async fn try_acquire(
     }
     let subscriptions = || session.subscriptions();
     let subscriber = routes::add_subscriber(broker, shard, id, client_id, client.owner());
-    // Another node may have sent part of the queue.
+    // Another node may already have sent part of the session's queue to the client.
     subscriber.record_first_unsent(session.first_unsent());
     let start = SessionStart {
-        present,
+        session_present: present,
         subscriber,
-        head: session.first_unfinished(),
-        certainly_sent: session.certainly_sent(),
-        exchanges: Exchanges {
+        queue_head_sequence: session.first_unfinished(),
+        certainly_sent_before: session.certainly_sent(),
+        exchanges: IncompleteExchanges {
             in_flight_before,
-            sent: session.in_flight().collect(),
-            received: session.received().collect(),
+            sent_sequences: session.in_flight().collect(),
+            received_sequences: session.received().collect(),
             packet_ids: session.packet_ids().collect(),
         },
-        inbound: session.inbound().iter().copied().zip(session.inbound_digests().iter().copied()).collect(),
-        unconfirmed_ids: unconfirmed_ids(&store, session),
+        inbound_qos2: session.inbound().iter().copied().zip(session.inbound_digests().iter().copied()).collect(),
+        unconfirmed_packet_ids: unconfirmed_packet_ids(&store, session),
         filters: subscriptions().map(|(filter, state)| (Arc::clone(filter), state.options)).collect(),
         replays: subscriptions().filter_map(|(filter, state)| resume_replay(filter, state)).collect(),
         binding: Some(binding),
     };
     drop(store);
-    if broker.cluster.has_group_queues() && !start.exchanges.received.is_empty() {
-        // Messages that await PUBCOMP use no slot in the window, but the store counts them as in flight.
-        let received = u16::try_from(start.exchanges.received.len()).unwrap_or(u16::MAX);
-        let window = limits.window(connect).saturating_add(received);
+    if broker.cluster.supports_group_queues() && !start.exchanges.received_sequences.is_empty() {
+        // Messages that await PUBCOMP use no slot in the send window, but the store counts them as in flight.
+        let received = u16::try_from(start.exchanges.received_sequences.len()).unwrap_or(u16::MAX);
+        let window = limits.send_window_for(connect).saturating_add(received);
         let op = Op::SetWindow { client_id: Arc::clone(client_id), epoch, window };
         broker.store.submit_ops(&mut vec![(shard, op)], None);
     }
@@ -296,7 +297,7 @@ async fn try_acquire(
 fn why_not_resumable(session: &Session, new: &Login) -> Option<(Reason, &'static str)> {
     const MOUNT_POINT_CHANGED: (Reason, &str) = (Reason::SessionReplaced, "the client's mount point has changed");
     let Some(old) = session.login() else {
-        // An older release has not stored the mount point.
+        // The mount point is unknown if an older release stored the session.
         let prefix = new.mount_point.as_deref()?;
         return session
             .subscriptions()
@@ -377,8 +378,9 @@ pub(super) async fn unless_disconnected<T>(
         // While it waits for the disk, the client does not count against the limit on half-open connections.
         let mut waiting_guard = None;
         while broker.store.is_writable() || !socket.has_ended() {
-            waiting_guard = (!broker.store.is_writable())
-                .then(|| waiting_guard.take().unwrap_or_else(|| CountGuard::new(&broker.counts.waiting_for_disk)));
+            waiting_guard = (!broker.store.is_writable()).then(|| {
+                waiting_guard.take().unwrap_or_else(|| CountGuard::new(&broker.connection_counts.waiting_for_disk))
+            });
             task::sleep(FULL_DISK_POLL_INTERVAL).await;
         }
     };
@@ -391,7 +393,7 @@ pub(super) async fn unless_disconnected<T>(
 
 /// The QoS 2 messages that an earlier connection published in a cluster, which some shards may lack. A standalone node
 /// applies each message atomically, and records no publication.
-fn unconfirmed_ids(shard: &Shard, session: &Session) -> Vec<u16> {
+fn unconfirmed_packet_ids(shard: &Shard, session: &Session) -> Vec<u16> {
     let session_key = (shard.id(), session.id());
     let is_recorded =
         |id: &&u16| shard.has_publication(PublicationId { session: session_key, number: u64::from(**id) });
@@ -401,7 +403,7 @@ fn unconfirmed_ids(shard: &Shard, session: &Session) -> Vec<u16> {
 fn transient_session(broker: &Broker, client_id: &ClientId, binding: Option<SessionBinding>) -> SessionStart {
     SessionStart {
         binding,
-        present: false,
+        session_present: false,
         subscriber: Arc::new(Subscriber::new(
             broker.ids.new_id(),
             Arc::clone(client_id),
@@ -410,11 +412,11 @@ fn transient_session(broker: &Broker, client_id: &ClientId, binding: Option<Sess
             Rights::open(),
             None,
         )),
-        head: 1,
-        certainly_sent: 0,
-        exchanges: Exchanges::default(),
-        inbound: Vec::new(),
-        unconfirmed_ids: Vec::new(),
+        queue_head_sequence: 1,
+        certainly_sent_before: 0,
+        exchanges: IncompleteExchanges::default(),
+        inbound_qos2: Vec::new(),
+        unconfirmed_packet_ids: Vec::new(),
         filters: Filters::default(),
         replays: Vec::new(),
     }

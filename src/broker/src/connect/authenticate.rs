@@ -19,7 +19,7 @@ use nightjar_transport::{ClientAddress, Socket, TlsInfo};
 use std::sync::Arc;
 
 /// Why a client without credentials is refused by a listener that does not set `anonymous`.
-const NOT_LOCAL: &str = "no credentials: this listener accepts anonymous clients only from this host, and not through a \
+const ANONYMOUS_NOT_LOCAL_MESSAGE: &str = "no credentials: this listener accepts anonymous clients only from this host, and not through a \
     proxy or from a foreign web page (set listeners.NAME.anonymous = true to accept all)";
 /// The maximum number of steps in an AUTH exchange.
 const MAX_AUTH_STEPS: usize = 16;
@@ -32,7 +32,7 @@ pub(crate) struct Authenticated {
 }
 
 /// Authenticates a CONNECT.
-pub(super) async fn client(
+pub(super) async fn authenticate_client(
     broker: &Broker,
     access: &Access,
     socket: &Socket,
@@ -42,15 +42,15 @@ pub(super) async fn client(
 ) -> Result<Authenticated, ConnectRefused> {
     let connect = &request.connect;
     let result = match &connect.properties.authentication_method {
-        Some(method) => by_exchange(broker, access, socket, ingress, method.clone(), request).await,
-        None => by_credentials(access, socket, ingress, tls, connect).await,
+        Some(method) => authenticate_by_auth_exchange(broker, access, socket, ingress, method.clone(), request).await,
+        None => authenticate_by_credentials(access, socket, ingress, tls, connect).await,
     };
     let result = result.and_then(|authenticated| {
         if let Some(assigned) =
             authenticated.identity.assignment().and_then(|assignment| assignment.client_id.as_deref())
         {
             if is_bridge(assigned) || assigned.contains('\0') {
-                return Err(Failed::Denied(
+                return Err(AuthFailure::Denied(
                     Denied::Unavailable("the assigned client ID is not valid".to_owned()).into(),
                 ));
             }
@@ -58,7 +58,7 @@ pub(super) async fn client(
         }
         if ingress.listener.settings().limits.uses_user_as_client_id {
             let user = authenticated.identity.user.as_deref().filter(|user| !user.is_empty() && !is_bridge(user));
-            user.ok_or(Failed::NoUserName)?.clone_into(&mut request.connect.client_id);
+            user.ok_or(AuthFailure::NoUserName)?.clone_into(&mut request.connect.client_id);
         }
         Ok(authenticated)
     });
@@ -67,38 +67,43 @@ pub(super) async fn client(
     let result =
         result.and_then(|authenticated| match access.auth.keeps_out(&authenticated.identity, &connect.client_id) {
             None => Ok(authenticated),
-            Some(why) => Err(Failed::Denied(Denied::KeptOut(why).into())),
+            Some(why) => Err(AuthFailure::Denied(Denied::KeptOut(why).into())),
         });
     let connecting = ConnectingClient { socket, ingress, connect };
     match result {
         Ok(authenticated) => Ok(authenticated),
-        Err(Failed::Denied(refusal)) => {
+        Err(AuthFailure::Denied(refusal)) => {
             let code = denial_reason_code(&refusal.denied, connect.version);
             Err(deny(access, connecting, code, cause_of_denial(&refusal.denied), refusal.reason).await)
         }
-        Err(Failed::NotLocal) => {
-            Err(deny(access, connecting, ReasonCode::NotAuthorized, Cause::Credentials, NOT_LOCAL.to_owned()).await)
-        }
-        Err(Failed::NoUserName) => {
+        Err(AuthFailure::NotLocal) => Err(deny(
+            access,
+            connecting,
+            ReasonCode::NotAuthorized,
+            Cause::Credentials,
+            ANONYMOUS_NOT_LOCAL_MESSAGE.to_owned(),
+        )
+        .await),
+        Err(AuthFailure::NoUserName) => {
             let why = "no usable user name: this listener has use_username_as_clientid".to_owned();
             Err(deny(access, connecting, ReasonCode::NotAuthorized, Cause::Credentials, why).await)
         }
-        Err(Failed::Method) => {
+        Err(AuthFailure::Method) => {
             let refused = ConnAck::new(false, ReasonCode::BadAuthenticationMethod);
             connecting.send_refusal(&refused).await;
             Err(refused_login(access, connect, Cause::Credentials, "unsupported authentication method".to_owned()))
         }
-        Err(Failed::Socket(refusal)) => Err(refusal),
+        Err(AuthFailure::Socket(refusal)) => Err(refusal),
     }
 }
 
-async fn by_credentials(
+async fn authenticate_by_credentials(
     access: &Access,
     socket: &Socket,
     ingress: &Ingress,
     tls: Option<&TlsInfo>,
     connect: &Connect,
-) -> Result<Authenticated, Failed> {
+) -> Result<Authenticated, AuthFailure> {
     let settings = ingress.listener.settings().clone();
     if let Some(known) = &settings.known {
         return Ok(Authenticated { identity: Arc::clone(known), method: None, data: None });
@@ -127,31 +132,33 @@ async fn by_credentials(
         details.clean_start = connect.clean_start;
     }
     let identity = access.auth.login(&attempt, &details).await.map_err(|refusal| match refusal.denied {
-        Denied::NoCredentials if settings.anonymous && !access.auth.closes(&ingress.listener.name) => Failed::NotLocal,
-        _ => Failed::Denied(refusal),
+        Denied::NoCredentials if settings.anonymous && !access.auth.closes(&ingress.listener.name) => {
+            AuthFailure::NotLocal
+        }
+        _ => AuthFailure::Denied(refusal),
     })?;
     Ok(Authenticated { identity: identity.shared(), method: None, data: None })
 }
 
 /// Enhanced authentication (v5 section 4.12): exchanges AUTH packets until the method succeeds or fails.
-async fn by_exchange(
+async fn authenticate_by_auth_exchange(
     broker: &Broker,
     access: &Access,
     socket: &Socket,
     ingress: &Ingress,
     method: String,
-    ConnectRequest { connect, rest }: &mut ConnectRequest,
-) -> Result<Authenticated, Failed> {
+    ConnectRequest { connect, bytes_after_connect: rest }: &mut ConnectRequest,
+) -> Result<Authenticated, AuthFailure> {
     let mut data = connect.properties.authentication_data.take().unwrap_or_default();
     let exchange = access.auth.start_exchange(&method, ingress.listener.settings().methods.as_deref());
-    let mut exchange = exchange.ok_or(Failed::Method)?.for_client(&connect.client_id);
+    let mut exchange = exchange.ok_or(AuthFailure::Method)?.for_client(&connect.client_id);
     let limits = ingress.listener.limits();
     let deadline = broker.clock.tick().plus_millis(millis(limits.connect_timeout));
     for _ in 0..MAX_AUTH_STEPS {
         match access
             .auth
             .continue_exchange(&mut exchange, ingress.client_address.ip(), &data)
-            .map_err(|denied| Failed::Denied(denied.into()))?
+            .map_err(|denied| AuthFailure::Denied(denied.into()))?
         {
             Step::Done(identity, data) => {
                 return Ok(Authenticated { identity: Arc::new(identity), method: Some(method), data });
@@ -160,23 +167,23 @@ async fn by_exchange(
             Step::Continue(challenge) => {
                 let packet = auth_packet(ReasonCode::ContinueAuthentication, &method, Some(challenge));
                 // A fresh socket has room for these few bytes.
-                socket.writable().await.map_err(|error| Failed::Socket(error.into()))?;
+                socket.writable().await.map_err(|error| AuthFailure::Socket(error.into()))?;
                 let sent = socket.try_write(&packet).and_then(|_| socket.try_flush());
-                sent.map_err(|error| Failed::Socket(error.into()))?;
+                sent.map_err(|error| AuthFailure::Socket(error.into()))?;
                 stats::add(|s| &s.packets_sent, 1);
                 let remaining_ms = deadline.since(broker.clock.tick());
                 let memory = HandshakeMemory::new(broker);
-                let answer = read_auth(socket, rest, &method, limits.max_connect, &memory);
+                let answer = read_auth(socket, rest, &method, limits.max_connect_bytes, &memory);
                 let answer = task::timeout(std::time::Duration::from_millis(remaining_ms), answer).await;
-                data = answer.unwrap_or(Err(ConnectRefused::Timeout)).map_err(Failed::Socket)?;
+                data = answer.unwrap_or(Err(ConnectRefused::Timeout)).map_err(AuthFailure::Socket)?;
             }
         }
     }
-    Err(Failed::Denied(Denied::BadCredentials.into()))
+    Err(AuthFailure::Denied(Denied::BadCredentials.into()))
 }
 
 /// Why authentication failed.
-enum Failed {
+enum AuthFailure {
     Denied(Refusal),
     /// The client has no credentials, and only local clients may be anonymous.
     NotLocal,
@@ -208,7 +215,7 @@ fn refused_login(access: &Access, connect: &Connect, cause: Cause, why: String) 
 
 pub(super) fn denial_reason_code(denied: &Denied, version: Version) -> ReasonCode {
     match denied {
-        // The removal finishes soon, so the client should retry.
+        // The removal of the previous user with this name finishes soon, so the client should retry.
         Denied::KeptOut(KeptOut::BeingRemoved) => ReasonCode::ServerBusy,
         // Before v5, "bad user name or password" means malformed credentials (3.1.1 table 3.1).
         Denied::BadCredentials | Denied::KeptOut(_) if version != Version::V5 => ReasonCode::NotAuthorized,

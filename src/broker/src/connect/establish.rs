@@ -8,7 +8,7 @@ use crate::connection::start::Start;
 use crate::deliver::backlog;
 use crate::limits::Limits;
 use crate::limits::quotas::UserQuota;
-use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, connects_as_bridge, is_nightjar};
+use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, connects_as_bridge, is_nightjar_bridge};
 use crate::notices::prefixes::{self, Usage};
 use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
 use crate::outbound::event_loop::EventLoop;
@@ -41,25 +41,35 @@ pub(super) fn connect(
 ) -> Connection {
     let is_assigned = client.needs_assigned_id;
     let mount_point = client.login.mount_point.clone();
-    let AuthenticatedClient { socket, ingress, tls, event_loop, connect, rest, limits, access, authenticated, .. } =
-        client;
+    let AuthenticatedClient {
+        socket,
+        ingress,
+        tls,
+        event_loop,
+        connect,
+        bytes_after_connect: rest,
+        limits,
+        access,
+        authenticated,
+        ..
+    } = client;
     let Authenticated { identity, method, data } = authenticated;
-    let state = send_state(broker, &connect, &limits, &start, &rights);
+    let state = new_send_state(broker, &connect, &limits, &start, &rights);
     start.subscriber.set_owner(&identity, rights);
     let info = ConnectionInfo {
         ingress,
         tls: tls.map(Box::new),
         identity,
         mount_point,
-        keep_alive: limits.keep_alive(&connect).unwrap_or(connect.keep_alive),
+        keep_alive: limits.keep_alive_override(&connect).unwrap_or(connect.keep_alive),
         clean_start: connect.clean_start,
-        session_present: start.present,
-        expiry: limits.expiry(&connect),
+        session_present: start.session_present,
+        expiry: limits.session_expiry_for(&connect),
         epoch: start.binding.as_ref().map_or(0, |binding| binding.epoch),
         connected_at: broker.clock.now(),
     };
     let client = new_handle(broker, &start, info, socket, event_loop, state);
-    let credentials_expire = client.info.auth_expiry(client.info.identity.expires);
+    let credentials_expire_at = client.info.auth_expiry(client.info.identity.expires);
 
     let mut connack = connack(broker, &client, &connect, &limits, is_assigned);
     (connack.properties.authentication_method, connack.properties.authentication_data) = (method.clone(), data);
@@ -70,50 +80,52 @@ pub(super) fn connect(
 
     client_lock.connect(&client);
     let shares = restore_subscriptions(broker, &client, &mut start);
-    rights::catch_up(broker, &client, &start.subscriber, &access);
+    rights::apply_changes_since_login(broker, &client, &start.subscriber, &access);
     close_if_unservable(broker, &client, &start);
     resume_queues(broker, &client, &start, &shares);
     report(broker, ClientEvent::Connected { client: &client });
 
-    let SessionStart { subscriber, binding, inbound, unconfirmed_ids, .. } = start;
+    let SessionStart { subscriber, binding, inbound_qos2: inbound, unconfirmed_packet_ids, .. } = start;
     let start = Start {
         client,
         subscriber,
         binding,
-        inbound,
-        unconfirmed_ids,
+        inbound_qos2: inbound,
+        unconfirmed_packet_ids,
         will,
         limits,
         user_quota,
-        credentials_expire,
-        method,
-        rest,
+        credentials_expire_at,
+        auth_method: method,
+        bytes_after_connect: rest,
     };
     Connection::new(broker, &connect, start)
 }
 
 /// Creates the send state, which continues from the session's last connection.
-fn send_state(
+fn new_send_state(
     broker: &Broker,
     connect: &Connect,
     limits: &Arc<Limits>,
     start: &SessionStart,
     rights: &Rights,
 ) -> SendState {
-    let mut out = Outbound::new(limits.window(connect), start.head, start.subscriber.first_unsent());
+    let mut out =
+        Outbound::new(limits.send_window_for(connect), start.queue_head_sequence, start.subscriber.first_unsent());
     start.exchanges.packet_ids.iter().for_each(|(sequence, packet_id)| out.keep(*sequence, *packet_id));
-    out.keep_sent(start.exchanges.sent.iter().copied());
-    let mut state = limits.sending_state(connect, out, Arc::clone(&broker.memory), start.queue());
-    (state.certainly_sent, state.in_flight_before) = (start.certainly_sent, start.exchanges.in_flight_before);
+    out.keep_sent(start.exchanges.sent_sequences.iter().copied());
+    let mut state = limits.new_send_state(connect, out, Arc::clone(&broker.memory), start.queue());
+    (state.certainly_sent_before, state.in_flight_before) =
+        (start.certainly_sent_before, start.exchanges.in_flight_before);
     state.set_rights(rights, None);
     state.escapes_properties = match limits.escape_properties {
         EscapeProperties::Never => false,
         EscapeProperties::Bridges => {
-            (is_bridge(&connect.client_id) || connects_as_bridge(connect)) && !is_nightjar(connect)
+            (is_bridge(&connect.client_id) || connects_as_bridge(connect)) && !is_nightjar_bridge(connect)
         }
         EscapeProperties::Always => true,
     };
-    start.filters.keys().for_each(|filter| state.observe_filter(filter));
+    start.filters.keys().for_each(|filter| state.stop_escaping_if_filter_has_controls(filter));
     state
 }
 
@@ -143,10 +155,10 @@ fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &L
         sent_client_id(&client.client_id),
         assigned,
         client.info.session_present,
-        limits.keep_alive(connect),
+        limits.keep_alive_override(connect),
     );
-    if is_nightjar(connect) {
-        let clock = broker.loops.clock(broker.clock.now());
+    if is_nightjar_bridge(connect) {
+        let clock = broker.loops.clock_property_value(broker.clock.now());
         let properties = [(BRIDGE_PROPERTY.to_owned(), ids::broker_id_hex(broker)), (CLOCK_PROPERTY.to_owned(), clock)];
         connack.properties.user_properties.extend(properties);
     }
@@ -158,14 +170,15 @@ fn queue_connack(client: &Arc<ClientHandle>, connack: ConnAck, start: &mut Sessi
     let mut bytes = Vec::new();
     encode(&Packet::ConnAck(Box::new(connack)), client.version, &mut bytes);
     let mut state = client.lock();
-    // A CONNACK that is too large for the client must not be sent [MQTT-3.1.2-24], and no other packet may precede it.
+    // A CONNACK that exceeds the client's Maximum Packet Size must not be sent [MQTT-3.1.2-24], and no other packet may
+    // be sent before a CONNACK.
     if state.accepts_size(bytes.len()) {
-        state.packet(&bytes);
+        state.append_packet(&bytes);
     } else {
-        state.close = Some(CloseReason::MaxPacketTooSmall);
+        state.close_reason = Some(CloseReason::MaxPacketTooSmall);
     }
-    for sequence in &start.exchanges.received {
-        let packet_id = state.out.release_again(*sequence);
+    for sequence in &start.exchanges.received_sequences {
+        let packet_id = state.outbound.release_again(*sequence);
         state.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
     }
     state.lagging = start.queue().is_some();
@@ -173,7 +186,8 @@ fn queue_connack(client: &Arc<ClientHandle>, connack: ConnAck, start: &mut Sessi
     client.schedule(&mut state);
 }
 
-/// Reports the will and the resumed subscriptions if they may not do what the client expects.
+/// Reports a will topic or a resumed subscription that may not do what the client expects, for example because it has
+/// another broker's prefix.
 fn report_suspicious_topics(
     broker: &Broker,
     client: &ClientHandle,
@@ -183,40 +197,43 @@ fn report_suspicious_topics(
 ) {
     if let Some(will) = &connect.will {
         if let Some(prefix) = prefixes::find(broker, limits, Usage::Publish, &will.topic) {
-            notices::prefix_used(broker, client, prefix, &will.topic, None);
+            notices::record_prefix_use(broker, client, prefix, &will.topic, None);
         }
         if limits.control_characters != ControlCharacters::Allow && disallowed::in_text(will.topic.as_bytes()) {
-            notices::control_character_used(broker, client, &will.topic);
+            notices::record_control_character_use(broker, client, &will.topic);
         }
     }
     let is_bridge = client.info.ingress.listener.settings().bridge || connects_as_bridge(connect);
     for filter in start.filters.keys().filter(|_| !is_bridge) {
-        // The client may have subscribed again since `mqtt.queue_prefix` was set.
+        // Do not report a `$queue/` filter if the client has subscribed to it again since `mqtt.queue_prefix` was set.
         let Ok(name) = limits.resolver(None).filter(filter) else { continue };
         if let Some(prefix) = prefixes::find(broker, limits, Usage::Subscribe, filter)
             && (name.prefix() != Prefix::Queue || !start.filters.contains_key(name.stored()))
         {
-            notices::prefix_used(broker, client, prefix, filter, Some(filter));
+            notices::record_prefix_use(broker, client, prefix, filter, Some(filter));
         }
     }
 }
 
-/// Connects the client to its subscriber, and restores the session's subscriptions. Returns the shared ones.
+/// Links the client to its subscriber, and restores the session's subscriptions. Returns the filters of the shared
+/// subscriptions.
 fn restore_subscriptions(broker: &Broker, client: &Arc<ClientHandle>, start: &mut SessionStart) -> Vec<Arc<str>> {
     let session = start.queue();
-    // Include muted subscriptions: they have no route now, but may regain one.
+    // Include the subscriptions that the client's roles currently deny: they have no route now, but may regain one.
     let shares: Vec<Arc<str>> = start.filters.keys().filter(|filter| is_shared(filter)).cloned().collect();
-    broker.presence.connected(client);
+    broker.presence.on_connected(client);
     *start.subscriber.filters() = std::mem::take(&mut start.filters);
     shares.iter().for_each(|share| groups::join(broker, share, client));
     if let Some(session) = session {
-        // Resume these messages before any new one, because their packet identifiers are in use.
+        // Resume the unacknowledged shared-subscription messages before any new message, because their packet
+        // identifiers are in use.
         groups::resume_held(broker, client, session);
     }
-    start.subscriber.connected(Arc::clone(client));
+    start.subscriber.set_client(Arc::clone(client));
     if session.is_some() && !client.lock().replays.is_empty() {
-        // Messages that are retained from now on arrive live, so a resumed replay can skip them.
-        let ceilings = RetainedReplay::ceilings(broker);
+        // Messages that are retained from now on reach the client live, so a resumed replay of retained messages can
+        // skip them.
+        let ceilings = RetainedReplay::applied_log_indexes(broker);
         client.lock().replays.iter_mut().for_each(|replay| replay.set_request_indexes(&ceilings));
     }
     shares
@@ -224,7 +241,7 @@ fn restore_subscriptions(broker: &Broker, client: &Arc<ClientHandle>, start: &mu
 
 /// Closes a new connection that cannot be served, or that has lost a race with a shutdown or a takeover.
 fn close_if_unservable(broker: &Broker, client: &ClientHandle, start: &SessionStart) {
-    let unusable = client.lock().close;
+    let unusable = client.lock().close_reason;
     // The broker may have begun to stop before this connection was registered.
     let stopping = broker.drain.is_stopping().then_some(CloseReason::ShuttingDown);
     // A connection on another node may have taken the session meanwhile.

@@ -19,22 +19,23 @@ use nightjar_transport::Socket;
 use std::io;
 
 /// The approximate memory of a mostly idle connection.
-const CONNECTION_BYTES: usize = 8 << 10;
+const CONNECTION_MEMORY_BYTES: usize = 8 << 10;
 /// The approximate memory of a decoded user property, excluding its text. In the packet, it may take only five bytes.
-const PROPERTY_BYTES: usize = 160;
+const USER_PROPERTY_MEMORY_BYTES: usize = 160;
 /// The size of each read before CONNECT is complete. Most CONNECT packets are far smaller.
-const READ_BYTES: usize = 2048;
+const READ_CHUNK_BYTES: usize = 2048;
 
 /// A CONNECT, and the bytes that followed it in the same read.
 pub(crate) struct ConnectRequest {
     pub(crate) connect: Box<Connect>,
-    pub(crate) rest: Vec<u8>,
+    pub(crate) bytes_after_connect: Vec<u8>,
 }
 
 impl ConnectRequest {
     /// The approximate memory that the request uses during authentication. `size` is the packet's length.
     fn memory_size(&self, size: usize) -> usize {
-        size + self.connect.properties.user_properties.len() * PROPERTY_BYTES + self.rest.capacity()
+        size + self.connect.properties.user_properties.len() * USER_PROPERTY_MEMORY_BYTES
+            + self.bytes_after_connect.capacity()
     }
 }
 
@@ -53,7 +54,7 @@ pub(super) async fn receive_connect(
         if buffer.first().is_some_and(|first| first >> 4 != PacketType::Connect as u8) {
             return Err(ConnectRefused::NotConnect);
         }
-        let Some(frame) = frame::peek(&buffer, limits.max_connect, Version::V31)? else {
+        let Some(frame) = frame::peek(&buffer, limits.max_connect_bytes, Version::V31)? else {
             read_some(socket, &mut buffer, memory).await?;
             continue;
         };
@@ -69,8 +70,8 @@ pub(super) async fn receive_connect(
                 return Err(error.into());
             }
         };
-        let request = ConnectRequest { connect: Box::new(connect), rest: buffer.split_off(size) };
-        let has_room = memory.may_hold(request.memory_size(size) + socket.held());
+        let request = ConnectRequest { connect: Box::new(connect), bytes_after_connect: buffer.split_off(size) };
+        let has_room = memory.try_charge(request.memory_size(size) + socket.held());
         return if has_room { Ok(request) } else { Err(ConnectRefused::Full) };
     }
 }
@@ -95,11 +96,12 @@ pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits)
         return Err(SHUTTING_DOWN);
     }
     let will = connect.will.as_ref().map_or(0, |will| will.topic.len() + will.properties.len() + will.payload.len());
-    // A large will may outlive the connection, so it must leave memory for the connection that would remove it.
-    let kind = if will > CONNECTION_BYTES { AllocationKind::RetainedTopic } else { AllocationKind::Connection };
-    // Bridges are exempt, because they drain queues.
-    if limits.memory_mark != u64::MAX && !overload::has_memory_for(broker, kind, CONNECTION_BYTES + will) {
-        return low_memory("memory use is above limits.memory_high_watermark");
+    // A large will may outlive its connection, so it gets the lower memory threshold of stored data. That leaves memory
+    // for a new connection that would remove the will.
+    let kind = if will > CONNECTION_MEMORY_BYTES { AllocationKind::RetainedTopic } else { AllocationKind::Connection };
+    // This broker's bridges have no memory watermark, because their connections drain queues.
+    if limits.memory_watermark != u64::MAX && !overload::has_memory_for(broker, kind, CONNECTION_MEMORY_BYTES + will) {
+        return refuse_for_low_memory("memory use is above limits.memory_high_watermark");
     }
     Ok(())
 }
@@ -113,14 +115,14 @@ pub(super) fn check_new_session(
     client_id: &str,
 ) -> Result<(), ConnectError> {
     let is_new = || broker.store.lock(broker.store.shard_of(client_id)).session_by_client(client_id).is_none();
-    let is_persistent = limits.memory_mark != u64::MAX && limits.expiry(connect) > 0;
+    let is_persistent = limits.memory_watermark != u64::MAX && limits.session_expiry_for(connect) > 0;
     if is_persistent && !overload::has_memory_for(broker, AllocationKind::Subscription, 0) && is_new() {
-        return low_memory("new sessions are refused: memory use is near limits.memory_high_watermark");
+        return refuse_for_low_memory("new sessions are refused: memory use is near limits.memory_high_watermark");
     }
     Ok(())
 }
 
-fn low_memory(message: &'static str) -> Result<(), ConnectError> {
+fn refuse_for_low_memory(message: &'static str) -> Result<(), ConnectError> {
     Err(ConnectError::new(ReasonCode::ServerBusy, Cause::Resources, message))
 }
 
@@ -139,7 +141,7 @@ fn check_settings(connect: &Connect, limits: &Limits) -> Result<(), (ReasonCode,
             return Err((ClientIdentifierNotValid, "the client ID is empty (mqtt.allow_empty_client_id)"));
         }
     }
-    if connect.client_id.len() > limits.max_client_id {
+    if connect.client_id.len() > limits.max_client_id_bytes {
         return Err((ClientIdentifierNotValid, "the client ID exceeds mqtt.max_client_id_length"));
     }
     let Some(will) = &connect.will else { return Ok(()) };
@@ -162,7 +164,7 @@ pub(super) fn check_will_topic(
     will: &Name<'_>,
 ) -> Result<(), (ReasonCode, &'static str)> {
     use ReasonCode::NotAuthorized;
-    if let Some(Err(error)) = Delay::from_name(will).map(|delay| delay?.due(broker.clock.now())) {
+    if let Some(Err(error)) = Delay::from_name(will).map(|delay| delay?.due_time(broker.clock.now())) {
         return Err((ReasonCode::TopicNameInvalid, error.text()));
     }
     let name = will.topic();
@@ -172,7 +174,7 @@ pub(super) fn check_will_topic(
     if broker.dynsec.is_reserved(name) {
         return Err((NotAuthorized, "the last will uses a reserved $CONTROL topic"));
     }
-    if broker.events.reserves(name) {
+    if broker.events.reserves_topic(name) {
         return Err((NotAuthorized, "the last will uses a reserved $events topic (mqtt.client_events)"));
     }
     if will.stored().len() > nightjar_mqtt::topic::MAX_LENGTH || !limits.accepts_topic(name) {
@@ -202,10 +204,10 @@ pub(super) async fn read_some(
         }
         rounds = rounds.saturating_add(1);
         let length = buffer.len();
-        buffer.resize(length + READ_BYTES, 0);
+        buffer.resize(length + READ_CHUNK_BYTES, 0);
         let result = socket.try_read(&mut buffer[length..]);
         buffer.truncate(length + *result.as_ref().unwrap_or(&0));
-        if !memory.may_hold(buffer.capacity().saturating_sub(READ_BYTES) + socket.held()) {
+        if !memory.try_charge(buffer.capacity().saturating_sub(READ_CHUNK_BYTES) + socket.held()) {
             return Err(ConnectRefused::Full);
         }
         match result {

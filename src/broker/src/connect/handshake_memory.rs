@@ -3,10 +3,10 @@
 use crate::Broker;
 use crate::limits::memory_budget::{Charge, Pool};
 
-/// The bytes of each connection that are not charged. Nearly every CONNECT fits into them.
+/// This many bytes of each handshake do not count against the memory budget. Nearly every CONNECT is smaller.
 const UNCHARGED_BYTES: usize = 4 * 1024;
 
-/// The buffers of one connection that the broker has not accepted yet.
+/// Tracks the buffer memory of one connection whose CONNECT has not been accepted yet.
 pub(super) struct HandshakeMemory<'b> {
     broker: &'b Broker,
     charge: Charge,
@@ -18,12 +18,12 @@ impl<'b> HandshakeMemory<'b> {
     }
 
     /// Records the size of the buffers. Returns false if they have grown although the node or the pool is out of memory.
-    pub(super) fn may_hold(&self, bytes: usize) -> bool {
+    pub(super) fn try_charge(&self, bytes: usize) -> bool {
         if !self.charge.set(bytes.saturating_sub(UNCHARGED_BYTES) as u64) {
             return true;
         }
-        let watermark = self.broker.limits.load().memory_mark;
-        let is_above_watermark = self.broker.pressure.memory() && watermark != u64::MAX;
+        let watermark = self.broker.limits.load().memory_watermark;
+        let is_above_watermark = self.broker.pressure.is_memory_low() && watermark != u64::MAX;
         !is_above_watermark && !self.charge.is_pool_exceeded(watermark)
     }
 }

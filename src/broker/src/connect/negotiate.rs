@@ -3,7 +3,7 @@
 use crate::limits::Limits;
 use crate::limits::memory_budget::MemoryBudget;
 use crate::outbound::send_state::SendState;
-use crate::refusal::client_maximum;
+use crate::refusal::client_max_packet_size;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_flow::{Aliases, Outbound};
 use nightjar_mqtt::property::ConnAckProperties;
@@ -13,39 +13,39 @@ use std::sync::Arc;
 
 impl Limits {
     /// The session expiry interval that the connection gets, in seconds.
-    pub(crate) fn expiry(&self, connect: &Connect) -> u32 {
+    pub(crate) fn session_expiry_for(&self, connect: &Connect) -> u32 {
         let requested = match connect.version {
             Version::V5 => connect.properties.session_expiry,
             _ if connect.clean_start => 0,
-            _ => self.expiry_v3,
+            _ => self.v3_session_expiry,
         };
-        requested.min(self.max_expiry)
+        requested.min(self.max_session_expiry)
     }
 
     /// The maximum number of QoS 1 and 2 messages in flight to the client.
-    pub(crate) fn window(&self, connect: &Connect) -> u16 {
+    pub(crate) fn send_window_for(&self, connect: &Connect) -> u16 {
         let receive_maximum = if connect.version == Version::V5 { connect.properties.receive_maximum } else { 65_535 };
         receive_maximum.min(self.max_inflight)
     }
 
-    pub(crate) fn sending_state(
+    pub(crate) fn new_send_state(
         self: &Arc<Self>,
         connect: &Connect,
         out: Outbound,
         memory: Arc<MemoryBudget>,
         session: Option<(ShardId, SessionId)>,
     ) -> SendState {
-        let max_packet = client_maximum(connect);
+        let max_packet = client_max_packet_size(connect);
         // Clients before v5 have no topic aliases, so their maximum is 0.
         let aliases = connect.properties.topic_alias_maximum.min(self.topic_alias_maximum_out);
         let aliases = (aliases > 0).then(|| Aliases::new(aliases));
         let mut state = SendState::new(connect.version, out, aliases, Arc::clone(self), memory, max_packet, session);
-        state.explains_refusals = connect.version == Version::V5 && connect.properties.request_problem_information;
+        state.sends_reason_strings = connect.version == Version::V5 && connect.properties.request_problem_information;
         state
     }
 
     /// The keep alive that overrides the client's own [MQTT-3.2.2-21]. Only v5 supports an override.
-    pub(crate) fn keep_alive(&self, connect: &Connect) -> Option<u16> {
+    pub(crate) fn keep_alive_override(&self, connect: &Connect) -> Option<u16> {
         if connect.version != Version::V5 {
             return None;
         }
@@ -66,14 +66,14 @@ impl Limits {
             return connack;
         }
         let limits = self;
-        let expiry = self.expiry(connect);
+        let expiry = self.session_expiry_for(connect);
         connack.properties = ConnAckProperties {
             session_expiry: (expiry != connect.properties.session_expiry).then_some(expiry),
             receive_maximum: (limits.receive_maximum != u16::MAX).then_some(limits.receive_maximum),
             maximum_qos: (limits.max_qos < QoS::ExactlyOnce).then_some(limits.max_qos),
             retain_available: (!limits.retain_available).then_some(false),
             // Some clients refuse a value above the largest remaining length, so unlimited is not announced.
-            maximum_packet_size: u32::try_from(limits.max_packet).ok().filter(|size| *size < 268_435_455),
+            maximum_packet_size: u32::try_from(limits.max_packet_bytes).ok().filter(|size| *size < 268_435_455),
             assigned_client_id: is_assigned.then(|| client_id.to_owned()),
             topic_alias_maximum: (limits.topic_alias_maximum > 0).then_some(limits.topic_alias_maximum),
             server_keep_alive: keep_alive,

@@ -17,19 +17,19 @@ use nightjar_transport::ClientAddress;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-const NODE_LIMIT: ConnectError =
+const NODE_LIMIT_REACHED: ConnectError =
     ConnectError::new(ReasonCode::ServerBusy, Cause::NodeConnections, "too many connections (limits.max_connections)");
-const ADDRESS_LIMIT: ConnectError = ConnectError::new(
+const ADDRESS_LIMIT_REACHED: ConnectError = ConnectError::new(
     ReasonCode::QuotaExceeded,
     Cause::AddressConnections,
     "too many connections from this address (limits.connections_per_address)",
 );
-const ADDRESS_RATE: ConnectError = ConnectError::new(
+const ADDRESS_RATE_EXCEEDED: ConnectError = ConnectError::new(
     ReasonCode::QuotaExceeded,
     Cause::ConnectRate,
     "this address connects too often (limits.connect_rate_per_address)",
 );
-const USER_LIMIT: ConnectError = ConnectError::new(
+const USER_LIMIT_REACHED: ConnectError = ConnectError::new(
     ReasonCode::QuotaExceeded,
     Cause::UserConnections,
     "too many connections for this user (limits.connections_per_user)",
@@ -45,21 +45,21 @@ pub(crate) struct ConnectionPermits {
 }
 
 /// Counts a socket against its address, if addresses are limited.
-pub(super) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<AddressPermit, ConnectRefused> {
+pub(super) fn acquire_address_permit(broker: &Broker, remote: &ClientAddress) -> Result<AddressPermit, ConnectRefused> {
     let limits = broker.limits.load();
     let quota_limits = QuotaLimits {
         connections: limits.connections_per_address,
-        arrivals: limits.connect_rate_per_address,
+        connection_rate: limits.connect_rate_per_address,
         rate: RateLimit::default(),
     };
     let Some(address) = remote.ip().map(network).filter(|_| !quota_limits.is_unlimited()) else { return Ok(None) };
-    match broker.counts.addresses.add_half_open(address, &quota_limits, broker.clock.tick()) {
+    match broker.connection_counts.addresses.add_half_open(address, &quota_limits, broker.clock.tick()) {
         Ok(permit) => Ok(Some(Box::new(permit))),
         Err(why) => {
             stats::add(|s| &s.refused_address, 1);
             Err(ConnectRefused::TooMany(match why {
-                QuotaExceeded::Connections => ADDRESS_LIMIT,
-                QuotaExceeded::Arrivals => ADDRESS_RATE,
+                QuotaExceeded::Connections => ADDRESS_LIMIT_REACHED,
+                QuotaExceeded::Arrivals => ADDRESS_RATE_EXCEEDED,
             }))
         }
     }
@@ -76,9 +76,10 @@ pub(super) fn acquire(
     let AuthenticatedClient { ingress, limits, authenticated, .. } = client;
     let identity = &authenticated.identity;
     if old.is_none()
-        && broker.registry.connected().saturating_sub(broker.loops.own_connected()) >= limits.max_connections
+        && broker.registry.connection_count().saturating_sub(broker.loops.own_connected_bridge_count())
+            >= limits.max_connections
     {
-        return Err(NODE_LIMIT);
+        return Err(NODE_LIMIT_REACHED);
     }
     let old = old.map(|old| &old.info);
     let same_listener = old.is_some_and(|old| Arc::ptr_eq(&old.ingress.listener, &ingress.listener));
@@ -90,16 +91,16 @@ pub(super) fn acquire(
         let same_address = old.is_some_and(|old| network_of(&old.ingress) == network_of(ingress));
         address.connect(same_address).map_err(|_| {
             stats::add(|s| &s.refused_address, 1);
-            ADDRESS_LIMIT
+            ADDRESS_LIMIT_REACHED
         })?;
     }
     let same_user = old.is_some_and(|old| old.identity.owner() == identity.owner());
     let user_quota = broker
-        .counts
-        .count_user(identity, limits, limits.connections_per_user, same_user, &broker.clock)
+        .connection_counts
+        .acquire_user_quota(identity, limits, limits.connections_per_user, same_user, &broker.clock)
         .map_err(|_| {
             stats::add(|s| &s.refused_user, 1);
-            USER_LIMIT
+            USER_LIMIT_REACHED
         })?;
     Ok((ConnectionPermits { _listener: listener, _address: address }, user_quota))
 }

@@ -7,7 +7,7 @@ use crate::connect::acquire_session::CLIENT_DISCONNECTED;
 use crate::connect::handshake::ConnectRequest;
 use crate::listener::Ingress;
 use crate::loops::connects_as_bridge;
-use crate::refusal::{ConnectError, ConnectRefused, client_maximum, send_connack};
+use crate::refusal::{ConnectError, ConnectRefused, client_max_packet_size, send_connack};
 use crate::session::takeover::NO_QUORUM;
 use crate::{Broker, drain, stats};
 use nightjar_diagnostics::Cause;
@@ -17,7 +17,7 @@ use nightjar_transport::Socket;
 use std::time::Duration;
 
 /// The delay before closing the socket of a client that should use another node. Some clients retry immediately.
-const HOLD_TIME: Duration = Duration::from_secs(1);
+const REDIRECT_CLOSE_DELAY: Duration = Duration::from_secs(1);
 
 /// A client that has sent CONNECT and may still be refused.
 #[derive(Clone, Copy)]
@@ -30,7 +30,7 @@ pub(super) struct ConnectingClient<'a> {
 impl ConnectingClient<'_> {
     /// Whether temporary refusals get a CONNACK. Bridges always retry, and may mistake a closed connection for an
     /// unsupported protocol version.
-    fn gets_temporary_reasons(self) -> bool {
+    fn gets_connack_for_temporary_refusal(self) -> bool {
         let settings = self.ingress.listener.settings();
         settings.limits.sends_temporary_reasons || settings.bridge || connects_as_bridge(self.connect)
     }
@@ -39,14 +39,15 @@ impl ConnectingClient<'_> {
     pub(super) async fn send_refusal(self, connack: &ConnAck) {
         use ReasonCode::{QuotaExceeded, ServerBusy, ServerUnavailable, UseAnotherServer};
         let is_temporary = matches!(connack.reason, QuotaExceeded | ServerBusy | ServerUnavailable | UseAnotherServer);
-        if !is_temporary || connack.properties.server_reference.is_some() || self.gets_temporary_reasons() {
-            send_connack(self.socket, self.connect.version, client_maximum(self.connect), connack).await;
+        if !is_temporary || connack.properties.server_reference.is_some() || self.gets_connack_for_temporary_refusal() {
+            send_connack(self.socket, self.connect.version, client_max_packet_size(self.connect), connack).await;
         }
     }
 
     pub(super) async fn refuse(self, error: ConnectError) -> ConnectRefused {
         let mut connack = ConnAck::new(false, error.reason);
-        // Otherwise the client would suspect its credentials, which are correct.
+        // Explain that the session belongs to another user. Otherwise the client would suspect its credentials, which
+        // are correct.
         connack.properties.reason_string = (error.cause == Cause::ForeignSession).then(|| error.message.to_owned());
         self.refuse_with(&connack, error).await
     }
@@ -63,11 +64,11 @@ impl ConnectingClient<'_> {
         connack.properties.server_reference = broker.drain.next_address().map(|address| address.to_string());
         let mut bytes = Vec::new();
         encode(&Packet::ConnAck(Box::new(connack.clone())), Version::V5, &mut bytes);
-        if self.connect.version != Version::V5 || bytes.len() > client_maximum(self.connect) {
+        if self.connect.version != Version::V5 || bytes.len() > client_max_packet_size(self.connect) {
             connack.properties.server_reference = None;
         }
-        if connack.properties.server_reference.is_none() && !self.gets_temporary_reasons() {
-            task::sleep(HOLD_TIME).await;
+        if connack.properties.server_reference.is_none() && !self.gets_connack_for_temporary_refusal() {
+            task::sleep(REDIRECT_CLOSE_DELAY).await;
         }
         self.refuse_with(&connack, error).await
     }
@@ -75,7 +76,7 @@ impl ConnectingClient<'_> {
     /// Refuses a client because this node has no lease. Other nodes may lack one too, so by default the client is not
     /// redirected.
     pub(super) async fn refuse_without_lease(self, broker: &Broker) -> ConnectRefused {
-        if self.gets_temporary_reasons() && !self.ingress.listener.settings().bridge {
+        if self.gets_connack_for_temporary_refusal() && !self.ingress.listener.settings().bridge {
             self.redirect(broker, NO_QUORUM).await
         } else {
             self.refuse(NO_QUORUM).await
@@ -105,7 +106,7 @@ pub(super) async fn ensure_serving(
     }
     // The client may have given up during the wait. Its stale CONNECT must not take the session from its next
     // connection.
-    if request.rest.is_empty() && socket.has_ended() {
+    if request.bytes_after_connect.is_empty() && socket.has_ended() {
         return Err(client.refuse(CLIENT_DISCONNECTED).await);
     }
     Ok(())

@@ -64,9 +64,10 @@ pub(super) async fn attach(
             .await);
     }
     let needs_assigned_id = request.connect.client_id.is_empty();
-    let authenticated = authenticate::client(broker, &access, &socket, &ingress, tls.as_ref(), &mut request).await?;
-    let ConnectRequest { connect, rest } = request;
-    socket.allow_frames(limits.max_packet);
+    let authenticated =
+        authenticate::authenticate_client(broker, &access, &socket, &ingress, tls.as_ref(), &mut request).await?;
+    let ConnectRequest { connect, bytes_after_connect: rest } = request;
+    socket.allow_frames(limits.max_packet_bytes);
     let client = AuthenticatedClient {
         authenticated_at: broker.clock.tick(),
         socket,
@@ -74,7 +75,7 @@ pub(super) async fn attach(
         tls,
         event_loop: Arc::clone(event_loop),
         connect,
-        rest,
+        bytes_after_connect: rest,
         limits,
         access,
         authenticated,
@@ -136,8 +137,9 @@ fn authorize(
     let identity = &client.authenticated.identity;
     let generated = client.connect.client_id.is_empty().then(generate_client_id);
     let sent_id = generated.as_deref().unwrap_or(&client.connect.client_id);
-    let tenant::Placement { mount_point, client_id } = tenant::place(&client.access, &client.limits, identity, sent_id)
-        .map_err(|why| ConnectError::new(ReasonCode::NotAuthorized, Cause::Setting, why))?;
+    let tenant::Placement { mount_point, client_id } =
+        tenant::determine_placement(&client.access, &client.limits, identity, sent_id)
+            .map_err(|why| ConnectError::new(ReasonCode::NotAuthorized, Cause::Setting, why))?;
     handshake::check_new_session(broker, &client.connect, &client.limits, &client_id)?;
     let rights = client.access.rights_for_ingress(&client.ingress, &client_id, identity, mount_point.as_ref());
     if mount_point.is_some() || identity.grants.is_some() {
@@ -162,18 +164,19 @@ fn authorize_will(
     let request = Request::Publish { qos: will.qos, retain: will.retain };
     if rights.allows(request, &name) {
         let is_granted = rights.credentials_allow(request, &name);
-        client.login.will = Some(client.access.publisher(&client.ingress, &client.authenticated.identity, is_granted));
+        client.login.will =
+            Some(client.access.stored_publisher(&client.ingress, &client.authenticated.identity, is_granted));
         return Ok(Some(stored_will(will, &name, client)));
     }
     stats::add(|s| &s.denied_publish, 1);
     // With roles or its ACL file, mosquitto accepts the client and does not publish the will.
-    if rights.has_roles() || !client.access.refuses_wills() {
+    if rights.has_roles() || !client.access.refuses_unauthorized_wills() {
         return Ok(None);
     }
     Err(ConnectError::new(ReasonCode::NotAuthorized, Cause::NotAuthorized, "not authorized to publish the last will"))
 }
 
-/// Waits until this node knows every acknowledged change of users, which a lease guarantees.
+/// Waits until this node has a lease, and so knows every acknowledged change to users, groups and roles.
 async fn wait_for_current_users(broker: &Broker) -> Result<(), ConnectError> {
     let is_behind = broker.dynsec.directory.has_been_on() && !broker.cluster.wait_for_lease().await;
     if is_behind { Err(NO_QUORUM) } else { Ok(()) }

@@ -16,7 +16,7 @@ const MAX_PENDING_REQUESTS: usize = 32;
 
 impl Connection {
     /// Handles a PUBLISH on a `$CONTROL` topic. The acknowledgement confirms only that the request was received.
-    pub(crate) fn control_request(
+    pub(crate) fn handle_control_request(
         &mut self,
         publish: &PublishRef<'_>,
         topic: &str,
@@ -28,7 +28,8 @@ impl Connection {
             return Ok(self.deny_publish()?.into());
         }
         let Some(endpoint) = Endpoint::of(topic) else {
-            // Tools also try the control topics of other plugins, and cannot parse an unexpected response.
+            // Ignore the request: tools also try the control topics of other mosquitto plugins, and cannot parse an
+            // unexpected response.
             return Ok(ReasonCode::Success.into());
         };
         let (broker, client) = (&self.broker, &self.client);

@@ -15,29 +15,29 @@ use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Session, Will};
 use std::sync::Arc;
 
 impl Connection {
-    /// Cleans up after the connection without waiting. On a standalone node the submission order suffices, because the
-    /// next connection submits later. For a cluster, see [`submit_after_pending`].
+    /// Cleans up after the connection, without waiting for the store. On a standalone node that is safe, because the
+    /// client's next connection submits its operations later. For a cluster, see [`submit_after_pending`].
     pub(crate) fn finish(&mut self, end: &DisconnectCause) {
         self.cancel_deadline();
         stats::add(|s| &s.disconnections, 1);
         if self.is_bridge_connection {
             let is_own_bridge = self.client.info.ingress.listener.settings().bridge;
-            self.broker.loops.bridge_disconnected(&self.client.client_id, self.subscriber.id, is_own_bridge);
+            self.broker.loops.record_bridge_disconnected(&self.client.client_id, self.subscriber.id, is_own_bridge);
             self.broker.routes.invalidate();
         }
         let (shared, sent, is_exact, has_drops) = {
             let mut state = self.client.lock();
-            let sent = state.out.sent();
+            let sent = state.outbound.sent();
             let has_drops = !state.drops.is_empty();
-            (state.finish(), sent, sent <= state.out.next().max(state.certainly_sent), has_drops)
+            (state.finish(), sent, sent <= state.outbound.next().max(state.certainly_sent_before), has_drops)
         };
-        // Return these messages before removing the routes. Removing a group's last route forwards the messages queued
-        // after them.
+        // Return the unacknowledged shared-subscription messages to their groups before removing the routes. Removing a
+        // group's last route forwards its queued messages, which must not overtake the returned ones.
         groups::return_to_groups(&self.broker, shared);
         if has_drops && !self.client.info.identity.is_operator() {
             report_client_drops(&self.broker, &self.client);
         }
-        let filters = self.subscriber.disconnected(&self.client, sent);
+        let filters = self.subscriber.detach_client(&self.client, sent);
         // All nodes must queue the same messages for an offline session, but other nodes do not know what this
         // connection's credentials grant. Another node may also have accepted a new login for the session meanwhile.
         let must_reset_rights = |binding| {
@@ -64,14 +64,14 @@ impl Connection {
         let mut detach_ops = Vec::new();
         let is_stateless = self.will.is_none() && self.binding.is_some_and(|binding| !binding.has_queue);
         if let Some(binding) = self.binding {
-            // The position is inexact if this connection has not reached everything that an earlier connection may have
-            // sent.
+            // The send position is inexact if this connection has not resent everything that an earlier connection may
+            // have sent.
             let certainty = if is_exact { FIRST_UNSENT_IS_EXACT } else { 0 };
             self.detach(binding, end, sent | certainty, &mut detach_ops, now);
         }
         let may_defer =
             is_stateless && matches!(end, DisconnectCause::Disconnected) && !self.broker.cluster.is_standalone();
-        if let Some(detach) = detach_ops.pop_if(|_| may_defer && is_settled(&self.broker, &ops)) {
+        if let Some(detach) = detach_ops.pop_if(|_| may_defer && are_earlier_ops_ordered(&self.broker, &ops)) {
             self.broker.cluster.deferred_detaches.push(&self.broker.store, detach);
         }
         submit_after_pending(&self.broker, ops, detach_ops);
@@ -79,8 +79,8 @@ impl Connection {
 
     /// Allows the next connection with this client ID to proceed. Call it after [`Self::finish`].
     pub(super) fn release_client_id(&self, end: &DisconnectCause) {
-        self.broker.registry.disconnected(&self.client);
-        self.broker.presence.ended(&self.client, end, &self.broker.clock);
+        self.broker.registry.unregister(&self.client);
+        self.broker.presence.on_disconnected(&self.client, end, &self.broker.clock);
         self.client.set_closed();
     }
 
@@ -98,14 +98,14 @@ impl Connection {
         if let Some(will) = self.will.take()
             && self.broker.cluster.is_standalone()
             && !discard_will
-            && self.publishes_now(&will, end)
+            && self.publishes_will_now(&will, end)
         {
             let message = &will.message;
-            // The right may have been revoked since CONNECT.
+            // The right to publish the will may have been revoked since CONNECT.
             let name = self.broker.limits.load().resolver(None).topic(message.topic());
             let request = Request::Publish { qos: message.qos, retain: message.retain };
             if self.subscriber.rights().allows(request, &name) {
-                let publisher = self.publisher(request, &name);
+                let publisher = self.stored_publisher(request, &name);
                 wills::publish(
                     &self.broker,
                     Author { client_id: &self.client.client_id, publisher: Some(&publisher) },
@@ -126,8 +126,8 @@ impl Connection {
         ));
     }
 
-    /// Whether the will is discarded. As in mosquitto, a client that is disconnected by a change of users publishes no
-    /// will.
+    /// Whether the will is discarded. As in mosquitto, a client that is disconnected because its user or roles have
+    /// changed publishes no will.
     fn discards_will(&self, end: &DisconnectCause) -> bool {
         let identity = &self.client.info.identity;
         match end {
@@ -143,7 +143,7 @@ impl Connection {
     }
 
     /// Whether the will is published as soon as the connection ends [MQTT-3.1.2-8].
-    fn publishes_now(&self, will: &Will, end: &DisconnectCause) -> bool {
+    fn publishes_will_now(&self, will: &Will, end: &DisconnectCause) -> bool {
         match end {
             // The subscribers are being disconnected too, so the will is published after the restart.
             DisconnectCause::ClosedByBroker(CloseReason::ShuttingDown) => false,
@@ -182,7 +182,7 @@ fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters)
 /// after its new ones, or be published twice. The session therefore stays attached until all operations submitted here
 /// are applied.
 fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut detach_ops: Vec<(ShardId, Op)>) {
-    if is_settled(broker, &ops) || detach_ops.is_empty() {
+    if are_earlier_ops_ordered(broker, &ops) || detach_ops.is_empty() {
         ops.append(&mut detach_ops);
     }
     if !ops.is_empty() {
@@ -193,7 +193,7 @@ fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut detach
     }
 }
 
-/// Whether an operation that is submitted after `ops` cannot overtake any earlier operation.
-fn is_settled(broker: &Broker, ops: &[(ShardId, Op)]) -> bool {
+/// Whether an operation that is submitted after `ops` is certain to be applied after all earlier operations.
+fn are_earlier_ops_ordered(broker: &Broker, ops: &[(ShardId, Op)]) -> bool {
     broker.cluster.is_standalone() || (ops.is_empty() && broker.store.applied() >= broker.store.submitted())
 }

@@ -1,6 +1,6 @@
 //! Drains both directions of a socket before it is closed.
 
-use crate::connection::read::BUFFER;
+use crate::connection::read::READ_BUFFER;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::socket_state::SocketState;
 use nightjar_platform::task;
@@ -9,9 +9,9 @@ use std::io;
 use std::sync::Arc;
 
 /// Reads and drops everything until the client closes.
-pub(super) async fn discard(client: Arc<ClientHandle>) {
+pub(super) async fn discard_input(client: Arc<ClientHandle>) {
     loop {
-        match BUFFER.with(|buffer| client.read(&mut buffer.borrow_mut())) {
+        match READ_BUFFER.with(|buffer| client.read(&mut buffer.borrow_mut())) {
             Ok(0) => return,
             Ok(_) => task::yield_now().await,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -25,7 +25,7 @@ pub(super) async fn discard(client: Arc<ClientHandle>) {
 }
 
 /// Waits until everything in the outbox is written, by any thread.
-pub(super) async fn drain(client: Arc<ClientHandle>) {
+pub(super) async fn drain_outbox(client: Arc<ClientHandle>) {
     loop {
         client.flush();
         let (is_done, blocked) = {

@@ -22,8 +22,8 @@ pub(crate) mod timeouts;
 pub(crate) mod unfinished;
 
 use crate::cluster::api::BoxFuture;
-use crate::connection::flush_outbox::{discard, drain};
-use crate::connection::queued_jobs::QueuedJobs;
+use crate::connection::flush_outbox::{discard_input, drain_outbox};
+use crate::connection::queued_jobs::PendingGroupQueues;
 use crate::connection::reauthentication::Reauthentication;
 use crate::connection::results::ReadResults;
 use crate::connection::unfinished::UnfinishedPacket;
@@ -68,12 +68,12 @@ pub(crate) struct Connection {
     connect_expiry: u32,
     inbound: Inbound,
     routes: RouteCache,
-    /// The shared-subscription queues for which this client has messages that are not applied yet.
-    queued_jobs: QueuedJobs,
+    /// The shared subscriptions for which this client has published messages that the store has not applied yet.
+    pending_group_queues: PendingGroupQueues,
 
     /// Whether the client has added data to the store, and must therefore pause while the store is congested.
     store_backpressure: bool,
-    /// Whether the next acknowledgements must also wait for operations that were submitted separately from this read's.
+    /// Whether the next acknowledgements must also wait for all operations that were submitted before the current read.
     waits_for_earlier_ops: bool,
     /// Whether any of the client's messages may have been forwarded live to other nodes.
     may_have_forwarded: bool,
@@ -87,7 +87,7 @@ pub(crate) struct Connection {
     /// The number of bytes read on this connection. It wraps around.
     received_bytes: u32,
     liveness: Liveness,
-    /// The slot of this connection's next check, see [`timers`](crate::outbound::timers).
+    /// The time slot of this connection's next deadline check, see [`timers`](crate::outbound::timers).
     timer_slot: u64,
     will: Option<Will>,
     /// The effective limits. A reload does not change the values that CONNACK announced.
@@ -97,18 +97,19 @@ pub(crate) struct Connection {
     throttle: Option<Box<Throttle>>,
     /// Counts this connection against its user's quota.
     user_quota: Option<Box<QuotaGuard<Arc<str>>>>,
-    credentials_expire: Option<Wall>,
+    credentials_expire_at: Option<Wall>,
     /// The state of an enhanced authentication, for re-authentication.
     reauthentication: Option<Box<Reauthentication>>,
     readers: Option<Box<crate::streams::readers::Readers>>,
 
-    /// The packet identifiers of QoS 2 messages from earlier connections that some shards may lack.
+    /// The packet identifiers of the client's QoS 2 messages from earlier connections that may not have reached every
+    /// shard.
     #[allow(clippy::box_collection, reason = "seldom there")]
-    unconfirmed_ids: Option<Box<HashSet<u16>>>,
+    unconfirmed_packet_ids: Option<Box<HashSet<u16>>>,
     /// Whether the client is a bridge, of this broker or another one.
     is_bridge_connection: bool,
-    /// Whether the client is a bridge that may drop a refused message. Only the outgoing half of a Nightjar bridge is
-    /// known to keep it.
+    /// Whether the client is a bridge that may discard a message that this broker refuses. Only the outgoing half of a
+    /// Nightjar bridge is known to keep such a message.
     drops_refused: bool,
     has_bridge_flag: bool,
     /// Whether the last read contained so many packets that the task must yield.
@@ -124,7 +125,8 @@ pub(crate) struct Connection {
     finished: bool,
     /// Whether [`ClientEvent::Disconnecting`] was reported.
     is_end_reported: bool,
-    /// Holds the client's packets back until it completes, for example because of a rate limit or a congested store.
+    /// While this future is pending, the client's packets are held back, for example because of a rate limit or a
+    /// congested store.
     pause: Option<std::pin::Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -144,7 +146,7 @@ impl Drop for Connection {
             self.finish(&end);
             self.release_client_id(&end);
         }
-        // Released before the client can see the socket close.
+        // Release the user's quota before the client can see the socket close, because it may reconnect at once.
         self.user_quota = None;
         self.client.shutdown_socket();
     }
@@ -176,29 +178,31 @@ impl Connection {
         report(&self.broker, ClientEvent::Disconnecting { client: &self.client, cause: &end });
         self.is_end_reported = true;
         let events_forwarded = event_topics::publish_before_detach(&self.broker);
-        // The wait for the client's messages includes its events.
-        if let Some(forwarded) = self.forwarded().or(events_forwarded) {
+        // Waiting for the client's forwarded messages also covers its forwarded events.
+        if let Some(forwarded) = self.wait_for_forwarded().or(events_forwarded) {
             if matches!(end, DisconnectCause::ClosedByBroker(_)) {
-                // This wait can be long, and most clients get no DISCONNECT that would make them reconnect.
+                // Close the socket first: the wait for forwarding can be long, and most clients get no DISCONNECT that
+                // would make them reconnect.
                 self.client.stream.shutdown();
             }
             forwarded.await;
         }
         self.finish(&end);
         report(&self.broker, ClientEvent::Disconnected { client: &self.client, cause: &end });
-        // Released after the log line, so that a successor's `connected` follows it.
+        // Release the client ID only now, so that the next connection's `connected` log line follows this one's
+        // `disconnected`.
         self.release_client_id(&end);
         self.finished = true;
         if self.should_linger(&end) {
             // A timeout means that the client has not closed its side in time.
-            let _ = task::timeout(DISCONNECT_TIMEOUT, discard(Arc::clone(&self.client))).await;
+            let _ = task::timeout(DISCONNECT_TIMEOUT, discard_input(Arc::clone(&self.client))).await;
         }
     }
 
     /// A future that completes when the client's live messages have reached the other nodes. The session stays attached
     /// until then. Otherwise the client's will, or its next messages through another node, could overtake them.
-    fn forwarded(&self) -> Option<BoxFuture<()>> {
-        if self.may_have_forwarded { self.broker.cluster.forwarded() } else { None }
+    fn wait_for_forwarded(&self) -> Option<BoxFuture<()>> {
+        if self.may_have_forwarded { self.broker.cluster.wait_for_forwarded() } else { None }
     }
 
     /// Whether to give the client time to read the DISCONNECT. Closing a socket with unread input, or receiving more
@@ -208,16 +212,16 @@ impl Connection {
     }
 
     /// Handles the packets that followed CONNECT in the same read.
-    pub(crate) fn begin(&mut self) -> Result<(), End> {
+    pub(crate) fn handle_initial_input(&mut self) -> Result<(), End> {
         // A reload during the handshake may already have closed the connection.
-        let cause = self.client.lock().close;
+        let cause = self.client.lock().close_reason;
         if let Some(close) = cause.filter(|close| !matches!(close, CloseReason::TakenOver | CloseReason::ShuttingDown))
         {
             return Err(End::Now(DisconnectCause::ClosedByBroker(close)));
         }
         let result = self.handle_held();
         self.schedule_deadline();
-        result.map_err(|end| End::Now(self.finish_held(end)))
+        result.map_err(|end| End::Now(self.handle_held_at_close(end)))
     }
 
     /// Handles events until the connection ends.
@@ -228,13 +232,16 @@ impl Connection {
                 Event::Resumed => self.handle_held(),
                 Event::Timer => self.check_deadlines(),
                 Event::Closed => {
-                    let cause =
-                        self.client.lock().close.map_or(DisconnectCause::Closed, DisconnectCause::ClosedByBroker);
+                    let cause = self
+                        .client
+                        .lock()
+                        .close_reason
+                        .map_or(DisconnectCause::Closed, DisconnectCause::ClosedByBroker);
                     return Poll::Ready(End::AfterRemainingInput(cause));
                 }
             };
             if let Err(end) = result {
-                return Poll::Ready(End::Now(self.finish_held(end)));
+                return Poll::Ready(End::Now(self.handle_held_at_close(end)));
             }
         }
     }
@@ -276,29 +283,29 @@ impl Connection {
 
     /// Submits this read's operations, queues its acknowledgements, and sends more messages if the window has opened.
     fn finish_read(&mut self, results: &mut ReadResults) {
-        self.routes.enforce_budget(&self.broker.memory, self.limits.memory_mark);
+        self.routes.enforce_budget(&self.broker.memory, self.limits.memory_watermark);
         if !results.is_empty() {
             self.waits_for_earlier_ops = false;
             if let Some(position) = results.submit(&self.broker, &self.client, self.binding.as_ref()) {
-                self.queued_jobs.submitted(position);
+                self.pending_group_queues.record_submitted(position);
             }
         }
-        // Send nothing more to a closing client, because a sent QoS 2 message cannot be reassigned to another group
-        // member.
+        // Send nothing more to a closing client, because a QoS 2 message that was sent cannot be reassigned to another
+        // member of a shared subscription.
         if std::mem::take(&mut results.window_opened) && !self.ending {
-            self.window_opened();
+            self.on_window_opened();
         }
     }
 
     /// Sends queued messages, now that the client has acknowledged some.
-    pub(crate) fn window_opened(&mut self) {
+    pub(crate) fn on_window_opened(&mut self) {
         self.readers.iter().for_each(|readers| readers.wake());
         let mut state = self.client.lock();
         state.on_exchange_completed();
         if state.has_transient_backlog() && state.send_queued(&self.broker.time) {
             self.client.schedule(&mut state);
         }
-        let needs_backlog = state.needs_backlog();
+        let needs_backlog = state.needs_backlog_reader();
         state.rotate_groups();
         let groups: Vec<_> = state.groups().iter().filter(|group| group.has_backlog()).cloned().collect();
         drop(state);
@@ -312,7 +319,7 @@ impl Connection {
     async fn send_disconnect(&mut self, end: &DisconnectCause) {
         let is_redirected =
             matches!(end, DisconnectCause::ClosedByBroker(CloseReason::Draining | CloseReason::NoQuorum));
-        let referral = is_redirected.then(|| self.broker.drain.referral()).flatten();
+        let referral = is_redirected.then(|| self.broker.drain.redirect_disconnect_packet()).flatten();
         // libmosquitto never reconnects after a DISCONNECT, although other nodes would serve it.
         let node_stops = matches!(end, DisconnectCause::ClosedByBroker(CloseReason::ShuttingDown));
         let is_temporary = (is_redirected || node_stops) && !self.broker.cluster.is_standalone();
@@ -332,7 +339,7 @@ impl Connection {
         }
         if !matches!(end, DisconnectCause::Io(_) | DisconnectCause::WriteTimeout) {
             // A timeout means that the client is not reading, so the remaining bytes are dropped.
-            let _ = task::timeout(DISCONNECT_TIMEOUT, drain(Arc::clone(&self.client))).await;
+            let _ = task::timeout(DISCONNECT_TIMEOUT, drain_outbox(Arc::clone(&self.client))).await;
         }
         if self.should_linger(end) {
             self.client.stream.finish();

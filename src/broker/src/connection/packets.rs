@@ -32,13 +32,13 @@ impl Connection {
         }
         if frame.kind == PacketType::Publish {
             let publish = decode_publish(frame, self.client.version)?;
-            return self.publish(results, &publish);
+            return self.handle_publish(results, &publish);
         }
         // Fast path for the usual form of PUBACK, which is every second packet at QoS 1.
         if let (PacketType::PubAck, 0, &[high, low]) = (frame.kind, frame.flags, frame.body)
             && let packet_id @ 1.. = u16::from_be_bytes([high, low])
         {
-            return self.handle_ack(results, |state| state.out.puback(packet_id));
+            return self.handle_ack(results, |state| state.outbound.puback(packet_id));
         }
         if frame.kind == PacketType::PingReq && frame.body.is_empty() {
             return self.send_pingresp();
@@ -53,16 +53,16 @@ impl Connection {
         }
         match decode(frame, self.client.version)? {
             Packet::PubAck(ack) if ack.reason.is_error() => {
-                self.handle_negative_ack(results, |state| state.out.puback(ack.packet_id))
+                self.handle_negative_ack(results, |state| state.outbound.puback(ack.packet_id))
             }
-            Packet::PubAck(ack) => self.handle_ack(results, |state| state.out.puback(ack.packet_id)),
-            Packet::PubRec(ack) => self.pubrec(results, ack.packet_id, ack.reason),
-            Packet::PubRel(ack) => self.pubrel(results, ack.packet_id),
-            Packet::PubComp(ack) => self.handle_ack(results, |state| state.out.pubcomp(ack.packet_id)),
+            Packet::PubAck(ack) => self.handle_ack(results, |state| state.outbound.puback(ack.packet_id)),
+            Packet::PubRec(ack) => self.handle_pubrec(results, ack.packet_id, ack.reason),
+            Packet::PubRel(ack) => self.handle_pubrel(results, ack.packet_id),
+            Packet::PubComp(ack) => self.handle_ack(results, |state| state.outbound.pubcomp(ack.packet_id)),
             Packet::Subscribe(subscribe) => self.subscribe(results, &subscribe),
             Packet::Unsubscribe(unsubscribe) => self.unsubscribe(results, &unsubscribe),
-            Packet::Disconnect(disconnect) => Err(self.disconnect(&disconnect)),
-            Packet::Auth(auth) => self.auth(&auth),
+            Packet::Disconnect(disconnect) => Err(self.handle_disconnect(&disconnect)),
+            Packet::Auth(auth) => self.handle_auth(&auth),
             // The remaining types were handled above, or are rejected by the decoder, like a PINGREQ with a body.
             _ => Err(protocol_error("unexpected packet")),
         }
@@ -71,12 +71,12 @@ impl Connection {
     /// Sends PINGRESP without waiting for pending acknowledgements.
     fn send_pingresp(&self) -> Result<(), DisconnectCause> {
         let mut state = self.client.lock();
-        state.packet(&[0xd0, 0]);
+        state.append_packet(&[0xd0, 0]);
         self.client.schedule(&mut state);
         Ok(())
     }
 
-    fn publish(&mut self, results: &mut ReadResults, publish: &PublishRef<'_>) -> Result<(), DisconnectCause> {
+    fn handle_publish(&mut self, results: &mut ReadResults, publish: &PublishRef<'_>) -> Result<(), DisconnectCause> {
         self.client.activity.record(results.now);
         stats::add(|s| &s.publish_received, 1);
         stats::add(|s| &s.publish_bytes_received, publish.payload.len() as u64);
@@ -84,7 +84,7 @@ impl Connection {
             throttle.record(publish.payload.len());
         }
         self.check_publish(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
-        let route = self.resolve(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
+        let route = self.resolve_route(publish).inspect_err(|end| self.report_violation(publish.topic, end))?;
         let mut digest = 0;
         let mut is_reused = false;
         let mut arrival = Arrival::New;
@@ -95,9 +95,10 @@ impl Connection {
             is_reused = self.inbound.holds(publish.packet_id);
             arrival = self.inbound.exactly_once(publish.packet_id, digest);
             self.check_receive_maximum(results, 0)?;
-            let is_unconfirmed = self.repeats_publication(publish.packet_id);
+            let is_unconfirmed = self.take_unconfirmed_packet_id(publish.packet_id);
             if arrival == Arrival::Repeat && !is_unconfirmed {
-                // This PUBREC is queued after the original one, which may still be waiting for durability.
+                // This PUBREC for a retransmission is queued after the original PUBREC, which may still be waiting for
+                // the store.
                 return acknowledge(results, PacketType::PubRec, publish.packet_id, ReasonCode::Success, false);
             }
         }
@@ -110,12 +111,12 @@ impl Connection {
             return Err(DisconnectCause::ClosedByBroker(CloseReason::NoQuorum));
         }
         if let Some(prefix) = &route.foreign_prefix {
-            notices::prefix_used(&self.broker, &self.client, **prefix, &route.sent_topic, None);
+            notices::record_prefix_use(&self.broker, &self.client, **prefix, &route.sent_topic, None);
         }
         let reason: AckReason = if let Some(Err(error)) = route.delay {
             error.into()
         } else if route.delay.is_none() && self.broker.dynsec.is_reserved(&route.topic) {
-            self.control_request(publish, &route.topic)?
+            self.handle_control_request(publish, &route.topic)?
         } else if route.is_reserved_topic || !route.may_publish.allows(publish.qos, publish.retain) {
             let denied = self.deny_publish();
             if denied.is_err() {
@@ -132,16 +133,17 @@ impl Connection {
                 let from = Sender {
                     subscriber: &self.subscriber,
                     is_bridge_connection: self.is_bridge_connection,
-                    since: self.client.info.connected_at,
+                    connected_at: self.client.info.connected_at,
                     now: results.now,
                 };
                 checked = *publish;
                 verdict = loops::check(&self.broker, &from, &mut checked, &route);
                 publish = &checked;
             }
-            let accepted = self.accept(results, publish, arrival, &route, &verdict);
+            let accepted = self.route_message(results, publish, arrival, &route, &verdict);
             if !self.may_have_forwarded && !self.broker.cluster.is_standalone() {
-                // A retained message follows the newest route.
+                // A retained message is routed again if subscriptions have changed, so it may be forwarded even if
+                // `route` has no other nodes.
                 let is_retained = publish.retain || route.options.forces_retain(false, publish.payload);
                 let was_rerouted = is_retained && route.version != self.broker.routes.version();
                 self.may_have_forwarded = was_rerouted || route.may_forward(publish.qos);
@@ -149,7 +151,14 @@ impl Connection {
             accepted?
         };
         if trace::is_enabled() {
-            trace::routed(results.now, self.client.trace_info(), &route.topic, publish, reason.code, route.receivers());
+            trace::routed(
+                results.now,
+                self.client.trace_info(),
+                &route.topic,
+                publish,
+                reason.code,
+                route.receiver_count(),
+            );
         }
         if reason.code.is_error() {
             let topic = if reason.delay_error.is_some() { &route.sent_topic } else { &route.topic };
@@ -170,7 +179,8 @@ impl Connection {
         if let Some(limit) = reason.limit
             && (self.client.version != Version::V5 || (self.drops_refused && limit.is_per_queue()))
         {
-            // Without an acknowledgement, the sender keeps the message. Before MQTT 5 there is no other way to refuse it.
+            // Before MQTT 5, the only way to refuse a message is to disconnect. The sender then keeps the
+            // unacknowledged message.
             return Err(DisconnectCause::LimitReached(limit));
         }
         // A duplicate is acknowledged only once the original is durable.
@@ -183,7 +193,7 @@ impl Connection {
                 self.check_receive_maximum(results, 1)
             }
             QoS::ExactlyOnce => {
-                let digest = if route.has_digests { digest } else { 0 };
+                let digest = if route.supports_digests { digest } else { 0 };
                 if is_reused && reason.code.is_error() {
                     // The refusal also ends the exchange of the earlier message with this packet identifier.
                     self.end_exchange(results, publish.packet_id, true);
@@ -197,7 +207,7 @@ impl Connection {
     #[inline]
     fn record_published(&self, route: &Route, publish: &PublishRef<'_>, now: Wall) {
         let topics = &self.broker.topics;
-        topics.record_publisher(route.source, now);
+        topics.record_publisher(route.publisher_hashes, now);
         if route.is_birth {
             topics.births.record(&route.topic, publish.payload, now);
         }
@@ -234,7 +244,7 @@ impl Connection {
                 "retained messages are disabled by mqtt.retain_available [MQTT-3.2.2-14]",
             ));
         }
-        // The stamp of a bridge does not count as the client's property.
+        // The loop-detection stamp that a bridge adds does not count against the limit on user properties.
         if publish.properties.user_properties
             > limits.max_user_properties.saturating_add(self.is_bridge_connection.into())
         {
@@ -253,9 +263,10 @@ impl Connection {
         }
         // A malformed packet is reported when it is handled.
         let Ok(publish) = decode_publish(frame, self.client.version) else { return false };
-        // A deletion frees space. Below the disk watermark, messages for queues are refused instead of stored.
+        // An empty retained message is a deletion, which frees space. Below the disk watermark, QoS 1 and 2 messages
+        // for queues are refused instead of stored.
         let is_retained = publish.retain && !publish.payload.is_empty();
-        let is_refused = publish.qos > QoS::AtMostOnce && self.broker.pressure.disk();
+        let is_refused = publish.qos > QoS::AtMostOnce && self.broker.pressure.is_disk_low();
         let broker = Arc::clone(&self.broker);
         let is_stored = |route: Arc<Route>| {
             let is_queued = (publish.qos > QoS::AtMostOnce || route.queue_qos0 || route.upgrades_qos0())
@@ -264,7 +275,7 @@ impl Connection {
             route.options.forces_retain(false, publish.payload)
                 || (!is_refused && (is_queued || is_recorded || route.delay.is_some()))
         };
-        is_retained || self.resolve(&publish).is_ok_and(is_stored)
+        is_retained || self.resolve_route(&publish).is_ok_and(is_stored)
     }
 
     /// Returns the reason for refusing a payload that is marked as UTF-8 but is not.
@@ -273,7 +284,7 @@ impl Connection {
         if !publish.properties.payload_is_utf8 || std::str::from_utf8(publish.payload).is_ok() {
             return Ok(None);
         }
-        // A bridge must not be disconnected for a message from a client of its remote.
+        // A bridge must not be disconnected for an invalid message that a client of the remote broker has published.
         if publish.qos == QoS::AtMostOnce && !self.is_bridge_connection {
             let why = "the payload is marked as UTF-8 but is not valid UTF-8";
             return Err(DisconnectCause::Violation(ReasonCode::PayloadFormatInvalid, why));
@@ -301,10 +312,10 @@ impl Connection {
         source
     }
 
-    /// The login data that is needed to authorize a request again after this connection has ended.
-    pub(super) fn publisher(&self, request: Request, name: &Name<'_>) -> Box<Publisher> {
+    /// The login data that is needed to authorize a message again after this connection has ended.
+    pub(super) fn stored_publisher(&self, request: Request, name: &Name<'_>) -> Box<Publisher> {
         let is_granted = self.subscriber.rights().credentials_allow(request, name);
-        self.broker.access.load().publisher(&self.client.info.ingress, &self.client.info.identity, is_granted)
+        self.broker.access.load().stored_publisher(&self.client.info.ingress, &self.client.info.identity, is_granted)
     }
 
     /// Stores an authorized message for `$delayed/…`.
@@ -325,19 +336,21 @@ impl Connection {
             let mut source = self.message_view(publish, route, properties, (results.now, due));
             source.publication = self.publication(publish, arrival, &source);
             source.skip_full_queues = self.is_bridge_connection;
-            let publisher = self
-                .publisher(Request::Publish { qos: publish.qos, retain: publish.retain }, &Name::routed(&route.topic));
+            let publisher = self.stored_publisher(
+                Request::Publish { qos: publish.qos, retain: publish.retain },
+                &Name::routed(&route.topic),
+            );
             let author = delayed::Author { client_id: &self.client.client_id, publisher: Some(&publisher) };
             delayed::accept(&self.broker, &source, route, due, Some(author), &mut results.ops)
         };
-        let reason = delay.due(results.now).map_or_else(DelayError::into, store);
+        let reason = delay.due_time(results.now).map_or_else(DelayError::into, store);
         self.store_backpressure = true;
         Ok(reason)
     }
 
     /// Routes an accepted message. It is always inlined, because a call would cost 3 % more instructions per message.
     #[inline(always)]
-    fn accept(
+    fn route_message(
         &mut self,
         results: &mut ReadResults,
         publish: &PublishRef<'_>,
@@ -367,7 +380,7 @@ impl Connection {
             if let Some(publication) = self.publication(publish, arrival, &source) {
                 source.publication = Some(publication);
             }
-            source.queued_jobs = self.queued_jobs.all();
+            source.pending_group_queues = self.pending_group_queues.all();
             match admission::admit(broker, &source, route) {
                 Err(limit) => Outcome::Refused(limit),
                 Ok(admitted) if source.updates_retained() => match admission::admit_retained(broker, &source) {
@@ -383,7 +396,7 @@ impl Connection {
                         publish::deliver_admitted(broker, &source, route, admitted, &mut results.ops, now)
                     }
                     Err(limit) => {
-                        admission::withdraw(broker, admitted);
+                        admission::release_reservations(broker, admitted);
                         Outcome::Refused(limit)
                     }
                 },
@@ -394,7 +407,7 @@ impl Connection {
             stats::add(|s| &s.unmatched, 1);
         }
         for (_, op) in results.ops.get(before..).unwrap_or_default() {
-            self.queued_jobs.record(op);
+            self.pending_group_queues.record(op);
         }
         self.store_backpressure |= results.ops.len() > before || route.remote_routes.is_some();
         Ok(match outcome {
@@ -432,10 +445,10 @@ impl Connection {
         acknowledge(results, PacketType::PubRec, packet_id, reason, durable)
     }
 
-    fn pubrel(&mut self, results: &mut ReadResults, packet_id: u16) -> Result<(), DisconnectCause> {
+    fn handle_pubrel(&mut self, results: &mut ReadResults, packet_id: u16) -> Result<(), DisconnectCause> {
         let known = self.inbound.release(packet_id);
-        // An unknown identifier means that the PUBCOMP was lost. With 0x92, clients would treat the message as
-        // undelivered.
+        // An unknown identifier means that the PUBCOMP was lost. Answer with success, because clients would treat the
+        // message as undelivered after 0x92 (Packet Identifier not found).
         let reason = ReasonCode::Success;
         if self.end_exchange(results, packet_id, known) {
             return acknowledge(results, PacketType::PubComp, packet_id, reason, true);
@@ -444,7 +457,8 @@ impl Connection {
         acknowledge(results, PacketType::PubComp, packet_id, reason, durable)
     }
 
-    /// Frees the packet identifier of a QoS 2 message in the store, if it is `known`. Returns whether it was stored.
+    /// Ends an incoming QoS 2 exchange. If the packet identifier is `known` and the session is persistent, appends the
+    /// operation that releases the identifier, and returns true.
     fn end_exchange(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) -> bool {
         self.forget_publication(results, packet_id, known);
         let Some(binding) = self.binding.filter(|binding| binding.has_queue && known) else { return false };
@@ -466,7 +480,7 @@ impl Connection {
             }
         }
         let pending = self.client.lock().pending_pubacks();
-        let durable_in_read = if more == 0 { 0 } else { results.durable_pubacks() };
+        let durable_in_read = if more == 0 { 0 } else { results.pubacks_waiting_for_store() };
         Ok(self.inbound.check_quota(pending + durable_in_read, self.client.info.ingress.strict)?)
     }
 
@@ -480,8 +494,8 @@ impl Connection {
         self.record_ack(results, acked)
     }
 
-    /// Handles a PUBACK or PUBREC with an error. This broker's bridges store their own dead letters before they send
-    /// one.
+    /// Handles a PUBACK or PUBREC with an error code. This broker's bridges store the refused message as a dead letter
+    /// themselves, before they send such a packet.
     #[cold]
     fn handle_negative_ack(
         &mut self,
@@ -507,7 +521,7 @@ impl Connection {
             let mut state = self.client.lock();
             let acked = ack(&mut state);
             if let Acked::Complete(sequence) = acked {
-                state.shared_done(sequence);
+                state.record_shared_received(sequence);
             }
             (acked, state.take_full_mark())
         };
@@ -517,17 +531,22 @@ impl Connection {
         acked
     }
 
-    fn pubrec(&mut self, results: &mut ReadResults, packet_id: u16, reason: ReasonCode) -> Result<(), DisconnectCause> {
+    fn handle_pubrec(
+        &mut self,
+        results: &mut ReadResults,
+        packet_id: u16,
+        reason: ReasonCode,
+    ) -> Result<(), DisconnectCause> {
         if reason.is_error() {
-            return self.handle_negative_ack(results, |state| state.out.pubrec_refused(packet_id));
+            return self.handle_negative_ack(results, |state| state.outbound.pubrec_refused(packet_id));
         }
         let mut state = self.client.lock();
-        let acked = state.out.pubrec(packet_id);
+        let acked = state.outbound.pubrec(packet_id);
         let durable = state.session.is_some();
         match acked {
             Acked::Received(sequence) if !durable => {
-                state.shared_done(sequence);
-                if let Some(packet_id) = state.out.released(sequence) {
+                state.record_shared_received(sequence);
+                if let Some(packet_id) = state.outbound.released(sequence) {
                     state.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
                 }
             }
@@ -540,12 +559,13 @@ impl Connection {
             _ => {}
         }
         self.client.schedule(&mut state);
-        let window = state.out.window_beside(packet_id).filter(|_| matches!(acked, Acked::Received(_)));
+        let window = state.outbound.window_beside(packet_id).filter(|_| matches!(acked, Acked::Received(_)));
         drop(state);
         if let (Some(window), Some(binding)) = (window, self.binding)
-            && self.broker.cluster.has_group_queues()
+            && self.broker.cluster.supports_group_queues()
         {
-            // Otherwise the store would count the next message sent as waiting, and a full queue could drop it.
+            // Enlarge the stored send window. Otherwise the store would count the next message sent as still waiting,
+            // and a full queue could drop it.
             let client_id = Arc::clone(&self.client.client_id);
             let epoch = binding.epoch;
             results.ops.push((binding.shard, Op::SetWindow { client_id, epoch, window }));
@@ -557,19 +577,19 @@ impl Connection {
     fn record_ack(&mut self, results: &mut ReadResults, acked: Acked) -> Result<(), DisconnectCause> {
         match (acked, self.binding.filter(|binding| binding.has_queue)) {
             (Acked::Complete(sequence), Some(binding)) => {
-                results.record_sequence((binding.shard, binding.session), sequence, false);
+                results.record_acknowledged_sequence((binding.shard, binding.session), sequence, false);
                 results.window_opened = true;
             }
             (Acked::CompleteShared(SharedMessage { queue, sequence }), _) => {
-                results.record_sequence(queue, sequence, false);
+                results.record_acknowledged_sequence(queue, sequence, false);
                 results.window_opened = true;
             }
             (Acked::ReceivedShared(SharedMessage { queue, sequence }), _) => {
-                results.record_sequence(queue, sequence, true);
+                results.record_acknowledged_sequence(queue, sequence, true);
             }
             (Acked::Complete(_), None) => results.window_opened = true,
             (Acked::Received(sequence), Some(binding)) => {
-                results.record_sequence((binding.shard, binding.session), sequence, true);
+                results.record_acknowledged_sequence((binding.shard, binding.session), sequence, true);
             }
             (Acked::Misplaced, _) => {
                 return Err(protocol_error("the acknowledgement does not match the message's QoS"));
@@ -579,13 +599,13 @@ impl Connection {
         Ok(())
     }
 
-    fn disconnect(&mut self, disconnect: &Disconnect) -> DisconnectCause {
+    fn handle_disconnect(&mut self, disconnect: &Disconnect) -> DisconnectCause {
         if let Some(expiry) = disconnect.properties.session_expiry {
             // [MQTT-3.14.2-2]
             if self.connect_expiry == 0 && expiry > 0 {
                 return protocol_error("DISCONNECT sets a session expiry interval, but CONNECT had none");
             }
-            self.expiry = expiry.min(self.limits.max_expiry);
+            self.expiry = expiry.min(self.limits.max_session_expiry);
         }
         if disconnect.reason == ReasonCode::DisconnectWithWill {
             DisconnectCause::WithWill

@@ -18,18 +18,18 @@ use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
 impl Connection {
-    /// Whether this connection's QoS 2 messages are recorded as publications.
-    fn has_publications(&self) -> bool {
-        !self.broker.cluster.is_standalone() || self.unconfirmed_ids.is_some()
+    /// Whether this connection's QoS 2 messages are recorded in the shards for deduplication.
+    fn deduplicates_qos2(&self) -> bool {
+        !self.broker.cluster.is_standalone() || self.unconfirmed_packet_ids.is_some()
     }
 
     /// Whether a QoS 2 message from an earlier connection must be published again, because some shards may lack it. The
     /// other shards ignore the duplicate. Returns true at most once per message.
-    pub(super) fn repeats_publication(&mut self, packet_id: u16) -> bool {
-        self.unconfirmed_ids.as_mut().is_some_and(|ids| ids.remove(&packet_id))
+    pub(super) fn take_unconfirmed_packet_id(&mut self, packet_id: u16) -> bool {
+        self.unconfirmed_packet_ids.as_mut().is_some_and(|ids| ids.remove(&packet_id))
     }
 
-    /// The message's publication, if the client may retransmit it through another node.
+    /// The data by which shards deduplicate the message, if the client may retransmit it through another node.
     #[inline(always)]
     pub(super) fn publication(
         &self,
@@ -37,7 +37,7 @@ impl Connection {
         arrival: Arrival,
         source: &MessageView<'_>,
     ) -> Option<Publication> {
-        if publish.qos != QoS::ExactlyOnce || !self.has_publications() {
+        if publish.qos != QoS::ExactlyOnce || !self.deduplicates_qos2() {
             return None;
         }
         self.new_publication(publish, arrival, source)
@@ -51,14 +51,15 @@ impl Connection {
     ) -> Option<Publication> {
         let binding = self.binding.filter(|binding| binding.has_queue)?;
         let id = PublicationId { session: (binding.shard, binding.session), number: publish.packet_id.into() };
-        // The session knows its open exchanges. Only a failed process can have forwarded a message that the session
-        // lacks.
+        // Mark the message if it may be a duplicate. The session records its open exchanges, so an unrecorded message
+        // can have been forwarded before only by a process that has failed.
         let again =
             arrival == Arrival::Repeat || (publish.dup && !self.broker.cluster.recent_publications.is_released(id));
         if !has_new_stamp(source.message()) {
             return Some(Publication::new(id.session, id.number, source.message(), again));
         }
-        // A retransmission gets a new stamp, so compute the digest from the message as the client sent it.
+        // A retransmission gets a new loop-detection stamp, so compute the digest from the message as the client sent
+        // it.
         let mut scratch = Vec::new();
         let mut sent =
             Message::new(source.message().topic(), publish.properties.forwarded(&mut scratch), publish.payload);
@@ -78,7 +79,7 @@ impl Connection {
                     _ => false,
                 }
         };
-        if self.has_publications() && !results.ops.iter().rev().any(is_record) {
+        if self.deduplicates_qos2() && !results.ops.iter().rev().any(is_record) {
             let message = Arc::new(Message::new("", &[], &[]));
             let targets = Vec::new();
             let variants = Box::default();
@@ -90,11 +91,12 @@ impl Connection {
 
     /// Forgets a completed QoS 2 message, so that its packet identifier can be reused.
     pub(super) fn forget_publication(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) {
-        let Some(binding) = self.binding.filter(|binding| binding.has_queue && self.has_publications()) else {
+        let Some(binding) = self.binding.filter(|binding| binding.has_queue && self.deduplicates_qos2()) else {
             return;
         };
-        // If this connection received the message, this node's store has all its publication records.
-        let may_be_elsewhere = self.repeats_publication(packet_id) || !known;
+        // If this connection received the message, this node's store shows which shards have recorded it. Otherwise any
+        // shard may have.
+        let may_be_elsewhere = self.take_unconfirmed_packet_id(packet_id) || !known;
         let session = (binding.shard, binding.session);
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {
             if may_be_elsewhere || self.broker.store.lock(shard).has_publisher(session) {

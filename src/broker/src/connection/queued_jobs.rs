@@ -4,7 +4,7 @@
 //! messages also go through the store, even if their route uses the queue in memory. If the message is queued without a
 //! member, the later ones are too, even if a member has room again.
 
-use crate::message::QueuedJob;
+use crate::message::PendingGroupQueue;
 use nightjar_base::Position;
 use nightjar_mqtt::QoS;
 use nightjar_shard::GroupTarget;
@@ -14,11 +14,11 @@ use std::sync::Arc;
 /// The shared-subscription queues for which one connection has messages that are not applied yet.
 #[derive(Default)]
 #[allow(clippy::box_collection, reason = "most clients have none")]
-pub(crate) struct QueuedJobs(Option<Box<Vec<QueuedJob>>>);
+pub(crate) struct PendingGroupQueues(Option<Box<Vec<PendingGroupQueue>>>);
 
-impl QueuedJobs {
-    /// The queues, sorted by name.
-    pub(super) fn all(&self) -> &[QueuedJob] {
+impl PendingGroupQueues {
+    /// The pending messages of each shared subscription, sorted by its name.
+    pub(super) fn all(&self) -> &[PendingGroupQueue] {
         self.0.as_ref().map_or(&[], |jobs| jobs)
     }
 
@@ -27,11 +27,11 @@ impl QueuedJobs {
     pub(super) fn remove_applied(&mut self, applied: impl FnOnce() -> Position) {
         let Some(jobs) = &mut self.0 else { return };
         let applied = applied();
-        jobs.retain(|job| job.submitted.is_none_or(|at| at > applied));
+        jobs.retain(|job| job.submitted_at.is_none_or(|at| at > applied));
         self.0.take_if(|jobs| jobs.is_empty());
     }
 
-    /// Records the queues of an operation that is about to be submitted.
+    /// Records the shared subscriptions for which `op` queues a message. Call it before submitting `op`.
     #[inline]
     pub(super) fn record(&mut self, op: &Op) {
         if let Op::Publish { details, .. } = op {
@@ -43,16 +43,20 @@ impl QueuedJobs {
         let jobs = self.0.get_or_insert_default();
         let has_unassigned = holder.is_none();
         match jobs.binary_search_by(|job| job.share.cmp(share)) {
-            Ok(at) => (jobs[at].has_unassigned, jobs[at].submitted) = (jobs[at].has_unassigned || has_unassigned, None),
-            Err(at) => jobs.insert(at, QueuedJob { share: Arc::clone(share), has_unassigned, submitted: None }),
+            Ok(at) => {
+                (jobs[at].has_unassigned, jobs[at].submitted_at) = (jobs[at].has_unassigned || has_unassigned, None)
+            }
+            Err(at) => {
+                jobs.insert(at, PendingGroupQueue { share: Arc::clone(share), has_unassigned, submitted_at: None })
+            }
         }
     }
 
     /// Records that all messages so far were submitted at or before `position`.
     #[inline]
-    pub(super) fn submitted(&mut self, position: Position) {
+    pub(super) fn record_submitted(&mut self, position: Position) {
         for job in self.0.iter_mut().flat_map(|jobs| jobs.iter_mut()) {
-            job.submitted.get_or_insert(position);
+            job.submitted_at.get_or_insert(position);
         }
     }
 }
@@ -68,21 +72,21 @@ mod tests {
         GroupTarget { share: share.into(), qos, limits, holder: None, incarnation: 0 }
     }
 
-    fn remaining_after(jobs: &mut QueuedJobs, applied: u64) -> Vec<&str> {
+    fn remaining_after(jobs: &mut PendingGroupQueues, applied: u64) -> Vec<&str> {
         jobs.remove_applied(|| Position(applied));
         jobs.all().iter().map(|job| &*job.share).collect()
     }
 
     #[test]
     fn a_queue_is_remembered_until_its_last_message_is_applied() {
-        let mut jobs = QueuedJobs::default();
+        let mut jobs = PendingGroupQueues::default();
         ["b", "a"].into_iter().for_each(|share| jobs.add(&target(share)));
         assert_eq!(remaining_after(&mut jobs, 9), ["a", "b"], "nothing was submitted");
-        jobs.submitted(Position(10));
+        jobs.record_submitted(Position(10));
         jobs.add(&target("a"));
         assert_eq!(remaining_after(&mut jobs, 10), ["a"]);
-        jobs.submitted(Position(12));
-        jobs.submitted(Position(13));
+        jobs.record_submitted(Position(12));
+        jobs.record_submitted(Position(13));
         assert_eq!(remaining_after(&mut jobs, 11), ["a"]);
         assert!(remaining_after(&mut jobs, 12).is_empty());
     }

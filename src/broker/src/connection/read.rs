@@ -29,8 +29,8 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 const READS_PER_PASS: usize = 4;
 /// The number of packets in one read above which the task yields. A read can contain very many small packets.
 const PACKETS_PER_PASS: u64 = 1000;
-/// The size of operations above which they are submitted in the middle of a read. A short message can fan out to
-/// thousands of queues.
+/// When the pending operations of one read exceed this size, they are submitted before the read is finished. A short
+/// message can fan out to thousands of queues.
 const OP_BYTES_PER_PASS: usize = 1 << 20;
 /// How long a publisher of durable messages is held back while the store is congested.
 const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
@@ -43,7 +43,7 @@ const REMAINING_INPUT_TIMEOUT_MS: u64 = 500;
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 thread_local! {
-    pub(super) static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BUFFER_BYTES]);
+    pub(super) static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BUFFER_BYTES]);
 }
 
 impl Connection {
@@ -96,7 +96,7 @@ impl Connection {
         &mut self,
         receive: impl FnOnce(&Self, &mut [u8]) -> io::Result<usize>,
     ) -> Result<usize, DisconnectCause> {
-        BUFFER.with(|buffer| {
+        READ_BUFFER.with(|buffer| {
             let buffer = &mut *buffer.borrow_mut();
             let count = match receive(self, buffer) {
                 Ok(0) => return Err(DisconnectCause::Closed),
@@ -121,7 +121,7 @@ impl Connection {
     /// Charges the unhandled input against the memory limit for the partial packets of all clients.
     fn charge_partial_input(&mut self) {
         // Bridges have no memory watermark, and are exempt.
-        if self.limits.memory_mark != u64::MAX {
+        if self.limits.memory_watermark != u64::MAX {
             let bytes = self.input_buffer.len() + self.client.stream.unfinished();
             unfinished::record(&self.broker, &mut self.unfinished, &self.client, bytes);
         }
@@ -179,7 +179,7 @@ impl Connection {
 
     /// Handles the held-back packets of a lost connection, and returns the final cause. A DISCONNECT among them
     /// replaces `end`.
-    pub(super) fn finish_held(&mut self, end: DisconnectCause) -> DisconnectCause {
+    pub(super) fn handle_held_at_close(&mut self, end: DisconnectCause) -> DisconnectCause {
         use DisconnectCause::{Closed, Disconnected, Io, KeepAlive, PacketTimeout, WithWill, WriteTimeout};
         if self.held_bytes == 0 || !matches!(end, Closed | Io(_) | KeepAlive | PacketTimeout | WriteTimeout) {
             return end;
@@ -194,7 +194,7 @@ impl Connection {
     /// Holds back the packets that arrive while the client is paused. Packets that depend on no earlier packet are
     /// handled immediately.
     fn hold_back(&mut self) -> Result<(), DisconnectCause> {
-        if !self.with_results(Self::handle_overtaking)? {
+        if !self.with_results(Self::handle_acks_and_pings_while_paused)? {
             return Ok(());
         }
         // After a DISCONNECT, the earlier packets are handled at once, and any later ones are ignored.
@@ -204,11 +204,11 @@ impl Connection {
 
     /// Handles the new acknowledgements and pings, and holds back the other packets. Returns whether it found a
     /// DISCONNECT.
-    fn handle_overtaking(&mut self, results: &mut ReadResults) -> Result<bool, DisconnectCause> {
+    fn handle_acks_and_pings_while_paused(&mut self, results: &mut ReadResults) -> Result<bool, DisconnectCause> {
         let version = self.client.version;
         let new = self.input_buffer.split_off(self.held_bytes);
         let mut offset = 0;
-        while let Ok(Some(header)) = frame::peek(&new[offset..], self.limits.max_packet, version) {
+        while let Ok(Some(header)) = frame::peek(&new[offset..], self.limits.max_packet_bytes, version) {
             let packet = &new[offset..offset + header.size];
             offset += header.size;
             if matches!(
@@ -233,7 +233,7 @@ impl Connection {
     /// Runs `handle` to handle packets, and submits the results.
     #[inline]
     fn with_results<T>(&mut self, handle: impl FnOnce(&mut Self, &mut ReadResults) -> T) -> T {
-        ReadResults::lend(self.broker.clock.now(), |results| {
+        ReadResults::with_pooled(self.broker.clock.now(), |results| {
             let result = handle(self, results);
             self.finish_read(results);
             result
@@ -250,9 +250,9 @@ impl Connection {
 
     fn handle_all(&mut self, results: &mut ReadResults, input: &[u8]) -> (usize, Result<(), DisconnectCause>) {
         self.refresh_routes();
-        self.queued_jobs.remove_applied(|| self.broker.store.applied());
+        self.pending_group_queues.remove_applied(|| self.broker.store.applied());
         let version = self.client.version;
-        let max_packet = self.limits.max_packet;
+        let max_packet = self.limits.max_packet_bytes;
         let is_resuming = self.broker.cluster.is_resuming();
         let (mut consumed, mut packets, mut op_bytes) = (0, 0, 0);
         let mut is_store_full = self.broker.store.is_full();
@@ -260,11 +260,11 @@ impl Connection {
             match frame::peek(&input[consumed..], max_packet, version) {
                 Ok(None) => break Ok(()),
                 Ok(Some(frame)) => {
-                    if self.waits_for_quorum(&frame, is_resuming) {
+                    if self.pause_if_no_quorum(&frame, is_resuming) {
                         break Ok(());
                     }
                     if is_store_full && self.adds_to_store(&frame) {
-                        if self.waits_for_store() {
+                        if self.pause_for_store() {
                             break Ok(());
                         }
                         is_store_full = false;
@@ -345,9 +345,9 @@ impl Connection {
     fn refresh_rates(&mut self, limits: &Limits) {
         match &self.user_quota {
             Some(quota) => quota.set_rate(limits.user_rate),
-            // Users were not counted when this client connected. Count it now, even if there are too many.
+            // User quotas were off when this client connected. Count it now, even if its user has too many connections.
             None => {
-                let quota = self.broker.counts.count_existing_connection(
+                let quota = self.broker.connection_counts.count_existing_connection(
                     &self.client.info.identity,
                     limits,
                     &self.broker.clock,
@@ -382,7 +382,7 @@ impl Connection {
     /// must wait. A closing connection cannot wait: if disk space or memory is short, its remaining unacknowledged
     /// messages are dropped.
     #[cold]
-    fn waits_for_store(&mut self) -> bool {
+    fn pause_for_store(&mut self) -> bool {
         if self.ending {
             overload::check_memory(&self.broker);
             self.is_shedding |= self.broker.store.lacks_space()
@@ -397,10 +397,11 @@ impl Connection {
     /// Holds back a client while this node may not acknowledge, usually until the cluster has a new leader. A refusal
     /// would make the client discard its message. Returns true if `frame` must wait.
     #[inline]
-    fn waits_for_quorum(&mut self, frame: &Frame<'_>, is_resuming: bool) -> bool {
+    fn pause_if_no_quorum(&mut self, frame: &Frame<'_>, is_resuming: bool) -> bool {
         let needs_lease =
             frame.kind == PacketType::Subscribe || (frame.kind == PacketType::Publish && frame.flags & 6 != 0);
-        // After the process was suspended, even a QoS 0 message could reach clients that have moved to other nodes.
+        // After this process was suspended, even a QoS 0 message must wait, because it could be sent to the old
+        // connections of clients that have moved to other nodes.
         let waits = (is_resuming && frame.kind == PacketType::Publish)
             || (needs_lease && self.broker.cluster.is_lease_suspended());
         if !waits || self.ending {

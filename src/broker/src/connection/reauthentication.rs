@@ -21,7 +21,7 @@ impl Reauthentication {
 
 impl Connection {
     /// Handles AUTH, which is valid only if the connection used enhanced authentication [MQTT-4.12.1-1].
-    pub(crate) fn auth(&mut self, auth: &Auth) -> Result<(), DisconnectCause> {
+    pub(crate) fn handle_auth(&mut self, auth: &Auth) -> Result<(), DisconnectCause> {
         let violation = |message| DisconnectCause::Violation(ReasonCode::ProtocolError, message);
         let Some(reauthentication) = &mut self.reauthentication else {
             return Err(violation("AUTH without enhanced authentication"));
@@ -57,21 +57,21 @@ impl Connection {
             }
             Step::Done(identity, data) if identity.user == self.client.info.identity.user => {
                 reauthentication.exchange = None;
-                self.credentials_expire = self.client.info.auth_expiry(identity.expires);
+                self.credentials_expire_at = self.client.info.auth_expiry(identity.expires);
                 auth_packet(ReasonCode::Success, &reauthentication.method, data)
             }
             // A client that fails, or authenticates as another user, is disconnected [MQTT-4.12.1-2].
             _ => return Err(DisconnectCause::Violation(ReasonCode::NotAuthorized, "re-authentication failed")),
         };
         let mut state = self.client.lock();
-        state.packet(&packet);
+        state.append_packet(&packet);
         self.client.schedule(&mut state);
         Ok(())
     }
 
     /// Whether the client's credentials have expired at `now`.
     pub(crate) fn credentials_expired(&self, now: Wall) -> bool {
-        self.credentials_expire.is_some_and(|at| at <= now)
+        self.credentials_expire_at.is_some_and(|at| at <= now)
     }
 }
 

@@ -17,8 +17,8 @@ use nightjar_mqtt::{PublishRef, ReasonCode, disallowed, topic};
 use nightjar_policy::internal::Resolver;
 use std::sync::Arc;
 
-/// The memory watermark does not apply to the alias of a topic up to this length.
-const SHORT_TOPIC_BYTES: usize = 256;
+/// An alias may be set for a topic up to this length even while memory use is above its watermark.
+const MAX_UNCHECKED_ALIAS_TOPIC_BYTES: usize = 256;
 
 impl Connection {
     pub(super) fn resolver(&self) -> Resolver<'_> {
@@ -28,7 +28,7 @@ impl Connection {
 
     /// The route of the message's topic, by name or by alias.
     #[inline(always)]
-    pub(super) fn resolve(&mut self, publish: &PublishRef<'_>) -> Result<Arc<Route>, DisconnectCause> {
+    pub(super) fn resolve_route(&mut self, publish: &PublishRef<'_>) -> Result<Arc<Route>, DisconnectCause> {
         match publish.properties.topic_alias {
             None => self.route_for_topic(publish.topic),
             Some(alias) => self.route_for_alias(publish, alias),
@@ -42,7 +42,9 @@ impl Connection {
         }
         let route = self.route_for_topic(publish.topic)?;
         let bytes = publish.topic.len();
-        if bytes > SHORT_TOPIC_BYTES && !overload::has_memory_for(&self.broker, AllocationKind::Subscription, bytes) {
+        if bytes > MAX_UNCHECKED_ALIAS_TOPIC_BYTES
+            && !overload::has_memory_for(&self.broker, AllocationKind::Subscription, bytes)
+        {
             return Err(DisconnectCause::LimitReached(LimitReached::Memory));
         }
         self.inbound.set_alias(alias, &route.sent_topic)?;
@@ -83,9 +85,9 @@ impl Connection {
         (route.delay, route.has_control_characters) = (delay, has_control_characters);
         route.foreign_prefix = prefixes::find(broker, &self.limits, Usage::Publish, sent).map(Box::new);
         route.is_reserved_topic |=
-            broker.events.reserves(name) || (delay.is_some() && delayed::is_reserved(broker, name));
+            broker.events.reserves_topic(name) || (delay.is_some() && delayed::is_reserved(broker, name));
         route.may_publish = MayPublish::for_topic(&self.subscriber.rights(), &resolved);
-        route.source = broker.topics.publisher(&route.topic, client_id);
+        route.publisher_hashes = broker.topics.publisher(&route.topic, client_id);
         Ok(route)
     }
 
@@ -93,7 +95,7 @@ impl Connection {
     #[cold]
     pub(super) fn report_control_character(&self, topic: &str) {
         if self.limits.control_characters != ControlCharacters::Allow {
-            notices::control_character_used(&self.broker, &self.client, topic);
+            notices::record_control_character_use(&self.broker, &self.client, topic);
         }
     }
 }

@@ -29,10 +29,10 @@ pub(super) struct ReadResults {
     pub(super) now: Wall,
     pub(super) ops: Vec<(ShardId, Op)>,
     acks: Vec<Ack>,
-    /// Replays that this read's SUBSCRIBE packets asked for.
+    /// The replays of retained messages that this read's SUBSCRIBE packets have requested.
     pub(super) new_replays: Vec<RetainedReplay>,
-    /// This read contained a SUBSCRIBE. Hold the SUBACK back until all nodes route to the new subscription.
-    pub(super) needs_barrier: bool,
+    /// Whether this read contained a SUBSCRIBE, whose SUBACK must wait until all nodes route to the new subscription.
+    pub(super) needs_subscription_barrier: bool,
     /// Whether the in-flight window may have room for more messages.
     pub(super) window_opened: bool,
     /// A buffer for the properties of one message.
@@ -48,13 +48,13 @@ impl ReadResults {
     /// Lends empty results to `read`, which must submit them. If `read` panics, its results are dropped instead of
     /// reused.
     #[inline]
-    pub(super) fn lend<T>(now: Wall, read: impl FnOnce(&mut Self) -> T) -> T {
+    pub(super) fn with_pooled<T>(now: Wall, read: impl FnOnce(&mut Self) -> T) -> T {
         let mut results = SPARE_RESULTS.take().unwrap_or_default();
         results.now = now;
         let result = read(&mut results);
         debug_assert!(results.is_empty(), "a read submits its results");
         // Reset these here, because a read without operations or responses skips `submit`.
-        results.needs_barrier = false;
+        results.needs_subscription_barrier = false;
         results.new_replays.clear();
         SPARE_RESULTS.set(Some(results));
         result
@@ -79,15 +79,21 @@ impl ReadResults {
     }
 
     /// The number of PUBACKs that wait for the store.
-    pub(super) fn durable_pubacks(&self) -> usize {
+    pub(super) fn pubacks_waiting_for_store(&self) -> usize {
         let is_durable_puback =
             |ack: &&Ack| ack.durable && matches!(ack.pending, PendingAck::Ack { kind: PacketType::PubAck, .. });
         self.acks.iter().filter(is_durable_puback).count()
     }
 
-    /// Records an acknowledged sequence. Consecutive acknowledgements of the same kind share one operation.
+    /// Appends the operation for the client's acknowledgement of the queue entry `sequence`. Consecutive
+    /// acknowledgements of the same kind share one operation.
     #[inline]
-    pub(super) fn record_sequence(&mut self, (shard, session): (ShardId, SessionId), sequence: u64, received: bool) {
+    pub(super) fn record_acknowledged_sequence(
+        &mut self,
+        (shard, session): (ShardId, SessionId),
+        sequence: u64,
+        received: bool,
+    ) {
         match self.ops.last_mut() {
             Some((op_shard, Op::RemoveEntries { sequences, session: op_session }))
                 if !received && (*op_shard, *op_session) == (shard, session) =>
@@ -119,21 +125,25 @@ impl ReadResults {
         binding: Option<&SessionBinding>,
     ) -> Option<Position> {
         let store = &broker.store;
-        let needs_barrier = std::mem::take(&mut self.needs_barrier);
+        let needs_barrier = std::mem::take(&mut self.needs_subscription_barrier);
         let waits = needs_barrier || self.acks.iter().any(|ack| ack.durable) || !self.new_replays.is_empty();
         let waiter = waits.then(|| Arc::clone(client) as Arc<dyn Waiter>);
-        // Hold the lock across the submission, so that it cannot complete before its acknowledgements are queued.
+        // Keep the client locked while submitting, so that the operations cannot become durable before their
+        // acknowledgements are queued.
         let mut state = client.lock();
         let position = match waiter {
-            // No response depends on these operations: after a power cut, the client gets its messages again, and a stream
-            // lacks the last QoS 0 messages. A lagging client needs the sync, because it must not run far ahead of the
-            // stored in-flight window.
-            None if !state.lagging && may_defer(&self.ops) => Some(if broker.limits.load().may_refuse() {
-                // A publisher could be refused until the removal is applied.
-                store.submit_ops_unsynced(&mut self.ops)
-            } else {
-                store.submit_ops_deferred(&mut self.ops)
-            }),
+            // These operations need no immediate sync, because no response depends on them. If a power cut loses them,
+            // the client gets its messages again, and a stream lacks the last QoS 0 messages. A client with a backlog
+            // needs the sync, because it must not run far ahead of the stored in-flight window.
+            None if !state.lagging && may_defer_sync(&self.ops) => {
+                Some(if broker.limits.load().may_refuse_messages() {
+                    // Apply the operations soon, because the acknowledged messages take up queue space until then, and a
+                    // full queue refuses publishers.
+                    store.submit_ops_unsynced(&mut self.ops)
+                } else {
+                    store.submit_ops_deferred(&mut self.ops)
+                })
+            }
             waiter if !self.ops.is_empty() => Some(store.submit_ops(&mut self.ops, waiter)),
             Some(waiter) => Some(store.barrier(waiter)),
             None => None,
@@ -142,7 +152,8 @@ impl ReadResults {
             let awaits_barrier = needs_barrier && matches!(ack.pending, PendingAck::Packet(_));
             let position = position.filter(|_| ack.durable || awaits_barrier);
             state.queue_ack(
-                position.map(|position| if awaits_barrier { send_state::before_barrier(position) } else { position }),
+                position
+                    .map(|position| if awaits_barrier { send_state::blocked_by_barrier(position) } else { position }),
                 ack.pending,
             );
         }
@@ -153,7 +164,7 @@ impl ReadResults {
             task::spawn_isolated(wait_for_barrier(Arc::clone(broker), Arc::clone(client), session, position, replays));
         }
         for mut replay in self.new_replays.drain(..) {
-            replay.wait_for(position.unwrap_or_default());
+            replay.set_start_position(position.unwrap_or_default());
             state.replays.push_back(replay);
             self.window_opened = true;
         }
@@ -168,7 +179,7 @@ impl ReadResults {
 }
 
 /// Whether there are operations, and each removes acknowledged messages or records a QoS 0 message.
-fn may_defer(ops: &[(ShardId, Op)]) -> bool {
+fn may_defer_sync(ops: &[(ShardId, Op)]) -> bool {
     !ops.is_empty()
         && ops.iter().all(|(_, op)| matches!(op, Op::RemoveEntries { .. } | Op::RecordUnacknowledged { .. }))
 }
@@ -186,7 +197,7 @@ mod tests {
         for (op_session, sequence, received) in
             [(session, 1, false), (session, 2, false), (session, 3, true), (other, 1, true)]
         {
-            results.record_sequence((shard, op_session), sequence, received);
+            results.record_acknowledged_sequence((shard, op_session), sequence, received);
         }
         let expected = [
             Op::RemoveEntries { session, sequences: vec![1, 2] },

@@ -2,7 +2,7 @@
 
 use crate::Broker;
 use crate::connection::Connection;
-use crate::connection::queued_jobs::QueuedJobs;
+use crate::connection::queued_jobs::PendingGroupQueues;
 use crate::connection::reauthentication::Reauthentication;
 use crate::connection::unfinished::UnfinishedPacket;
 use crate::limits::Limits;
@@ -25,17 +25,17 @@ pub(crate) struct Start {
     pub(crate) subscriber: Arc<Subscriber>,
     pub(crate) binding: Option<SessionBinding>,
     /// The packet identifiers and digests of the client's QoS 2 messages that await PUBREL.
-    pub(crate) inbound: Vec<(u16, u64)>,
-    /// The identifiers in `inbound` whose messages some shards may lack.
-    pub(crate) unconfirmed_ids: Vec<u16>,
+    pub(crate) inbound_qos2: Vec<(u16, u64)>,
+    /// The packet identifiers in `inbound` whose messages may not have reached every shard.
+    pub(crate) unconfirmed_packet_ids: Vec<u16>,
     pub(crate) will: Option<Will>,
     pub(crate) limits: Arc<Limits>,
     pub(crate) user_quota: UserQuota,
-    pub(crate) credentials_expire: Option<Wall>,
+    pub(crate) credentials_expire_at: Option<Wall>,
     /// The method of an enhanced authentication.
-    pub(crate) method: Option<String>,
+    pub(crate) auth_method: Option<String>,
     /// The bytes that were received after CONNECT.
-    pub(crate) rest: Vec<u8>,
+    pub(crate) bytes_after_connect: Vec<u8>,
 }
 
 impl Connection {
@@ -45,14 +45,14 @@ impl Connection {
             client,
             subscriber,
             binding,
-            inbound,
-            unconfirmed_ids,
+            inbound_qos2: inbound,
+            unconfirmed_packet_ids,
             will,
             limits,
             user_quota,
-            credentials_expire,
-            method,
-            rest,
+            credentials_expire_at,
+            auth_method: method,
+            bytes_after_connect: rest,
         } = start;
         let now = broker.clock.tick();
         let is_v5 = connect.version == Version::V5;
@@ -62,7 +62,7 @@ impl Connection {
         let is_own_bridge = client.info.ingress.listener.settings().bridge;
         let is_bridge_connection = is_own_bridge || connects_as_bridge(connect);
         if is_bridge_connection {
-            broker.loops.bridge_connected(&client.client_id, subscriber.id, is_own_bridge);
+            broker.loops.record_bridge_connected(&client.client_id, subscriber.id, is_own_bridge);
         }
         if subscriber.set_bridge_connection(is_bridge_connection) {
             broker.routes.invalidate();
@@ -70,17 +70,18 @@ impl Connection {
         Self {
             broker: Arc::clone(broker),
             is_bridge_connection,
-            drops_refused: is_own_bridge || (is_bridge_connection && !crate::loops::is_nightjar(connect)),
+            drops_refused: is_own_bridge || (is_bridge_connection && !crate::loops::is_nightjar_bridge(connect)),
             has_bridge_flag: connect.bridge,
             readers: Readers::resume(broker, &client, &subscriber),
             subscriber,
             binding,
             expiry: client.info.expiry,
             connect_expiry: if is_v5 { connect.properties.session_expiry } else { 0 },
-            unconfirmed_ids: (!unconfirmed_ids.is_empty()).then(|| Box::new(unconfirmed_ids.into_iter().collect())),
+            unconfirmed_packet_ids: (!unconfirmed_packet_ids.is_empty())
+                .then(|| Box::new(unconfirmed_packet_ids.into_iter().collect())),
             inbound: Inbound::new(announced, alias_maximum, inbound),
             routes: RouteCache::default(),
-            queued_jobs: QueuedJobs::default(),
+            pending_group_queues: PendingGroupQueues::default(),
             store_backpressure: false,
             waits_for_earlier_ops: false,
             may_have_forwarded: false,
@@ -103,7 +104,7 @@ impl Connection {
             control_requests: None,
             throttle,
             user_quota: user_quota.map(Box::new),
-            credentials_expire,
+            credentials_expire_at,
             reauthentication: method.map(|method| Box::new(Reauthentication::new(method))),
         }
     }

@@ -11,12 +11,13 @@ use nightjar_policy::internal::{Name, STREAM_PREFIX};
 use nightjar_shard::internal::{Op, StreamPosition};
 use std::sync::Arc;
 
-/// A client may name an offset that it has seen on another node, and that this one has yet to apply.
-const MAX_REPLICA_LAG: u64 = 65_536;
+/// How far a requested start offset may lie beyond the end of this node's copy of a stream. The client may have seen
+/// the offset on a node that is further ahead.
+const MAX_REPLICA_LAG_MESSAGES: u64 = 65_536;
 
 impl Connection {
-    /// The start of a subscription, if it needs a new reader. An existing reader keeps its position, because
-    /// client libraries repeat their SUBSCRIBE after a reconnect.
+    /// The start position of a stream subscription, if it needs a new reader. An existing reader keeps its position,
+    /// because client libraries repeat their SUBSCRIBE after a reconnect.
     pub(super) fn stream_start(
         &self,
         name: &Name<'_>,
@@ -53,7 +54,7 @@ impl Connection {
         let property = subscribe.properties.user_properties.iter().find(|(name, _)| name == OFFSET_PROPERTY);
         let start = start.or(property.map(|(_, value)| value.as_str())).unwrap_or("earliest");
         let (shard, id) = stream_catalog::id_of(broker, stream);
-        let lag = if broker.cluster.is_standalone() { 0 } else { MAX_REPLICA_LAG };
+        let lag = if broker.cluster.is_standalone() { 0 } else { MAX_REPLICA_LAG_MESSAGES };
         let offsets = broker.store.lock(shard).stream_offsets(id);
         start::parse_start(start, offsets, lag, broker.clock.now()).map(Some)
     }
@@ -63,8 +64,8 @@ impl Connection {
         readers.add(Arc::clone(filter), start);
     }
 
-    /// Stores the start positions after their subscriptions, so that the SUBACK covers both.
-    pub(super) fn store_starts(&self, results: &mut ReadResults, starts: Vec<(Arc<str>, StreamPosition)>) {
+    /// Appends the operations that store the start positions of stream subscriptions. The SUBACK waits for them too.
+    pub(super) fn store_stream_starts(&self, results: &mut ReadResults, starts: Vec<(Arc<str>, StreamPosition)>) {
         let Some(binding) = self.binding.filter(|binding| binding.has_queue) else { return };
         let op = |(filter, to)| Op::QueueFromStream {
             session: binding.session,

@@ -30,7 +30,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 /// The approximate memory of a subscription, excluding its filter.
-const SUBSCRIPTION_BYTES: usize = 512;
+const SUBSCRIPTION_MEMORY_BYTES: usize = 512;
 
 /// Waits until all nodes route to the subscriptions at `position`, then sends SUBACK and the retained messages.
 /// `session` is the shard that stores the subscriptions, if any.
@@ -44,8 +44,9 @@ pub(super) async fn wait_for_barrier(
     broker.store.wait(position).await;
     let retained = replays.iter().flat_map(|replay| replay.shards(&broker)).collect();
     broker.cluster.subscription_barrier_for(SubscriptionScope { session, retained }).await;
-    // This node now has every message that was retained before all nodes knew the subscription. Newer ones arrive live.
-    let ceilings = RetainedReplay::ceilings(&broker);
+    // This node now has every message that was retained before all nodes knew the subscription. Newer messages reach
+    // the client live.
+    let ceilings = RetainedReplay::applied_log_indexes(&broker);
     if let Some(subscriber) = client.subscriber.upgrade() {
         let filters = subscriber.filters();
         replays.retain(|replay| filters.contains_key(replay.filter()));
@@ -57,8 +58,8 @@ pub(super) async fn wait_for_barrier(
         }
         state.pass_barrier(position);
         for mut replay in replays {
-            replay.end_at(&ceilings);
-            replay.wait_for(position);
+            replay.set_last_log_indexes(&ceilings);
+            replay.set_start_position(position);
             state.replays.push_back(replay);
         }
         state.replays_at_barrier -= 1;
@@ -75,7 +76,7 @@ struct GrantedSubscription {
     filter: Arc<str>,
     options: SubscriptionOptions,
     replay: bool,
-    /// Whether the session already had this subscription, so that a replay may be in progress.
+    /// Whether the session already had this subscription, so that its retained messages may still be being sent.
     existed: bool,
 }
 
@@ -102,12 +103,12 @@ impl Connection {
         // reaches the client once: live, or in the replay.
         let between_deliveries = broker.routes.retained_deliveries.write();
         self.client.lock().awaits_replays = true;
-        let retained_until = RetainedReplay::ceilings(&broker);
+        let retained_until = RetainedReplay::applied_log_indexes(&broker);
         for (result, name) in checked {
             let filter = name.stored();
             let grant = result.map_err(AckReason::from).and_then(|options| {
                 let start = self.stream_start(&name, subscribe)?;
-                Ok((self.grant(results, filter, options)?, start))
+                Ok((self.grant_subscription(results, filter, options)?, start))
             });
             match grant {
                 Ok((mut grant, start)) => {
@@ -129,8 +130,8 @@ impl Connection {
             }
         }
         drop(between_deliveries);
-        self.record_subscriptions(results, granted, self.retained_since(subscribe), &retained_until);
-        self.store_starts(results, starts);
+        self.record_subscriptions(results, granted, self.requested_retained_since(subscribe), &retained_until);
+        self.store_stream_starts(results, starts);
         // Later messages in the same read must see the new subscriptions.
         self.refresh_routes();
         refusals.into_iter().try_for_each(|reason| self.close_if_other_node_has_room(reason))?;
@@ -138,13 +139,14 @@ impl Connection {
         self.queue_response(results, &Packet::SubAck(packet))
     }
 
-    /// Reports a prefix of another broker. A bridge may only forward such topics.
+    /// Reports a filter with a prefix that only other brokers interpret. Bridges are exempt, because they may merely be
+    /// forwarding such topics.
     fn report_foreign_prefix(&self, name: &Name<'_>) {
         if !matches!(name.prefix(), Prefix::Queue | Prefix::Stream)
             && let Some(prefix) = prefixes::find(&self.broker, &self.limits, Usage::Subscribe, name.sent())
             && !self.is_bridge_connection
         {
-            notices::prefix_used(&self.broker, &self.client, prefix, name.sent(), Some(name.stored()));
+            notices::record_prefix_use(&self.broker, &self.client, prefix, name.sent(), Some(name.stored()));
         }
     }
 
@@ -168,7 +170,7 @@ impl Connection {
             return Ok(Err(ReasonCode::TopicFilterInvalid));
         }
         if self.has_bridge_flag && !name.is_shared() {
-            // The options that the bridge flag implies, since SUBSCRIBE has none before v5.
+            // The bridge flag in CONNECT implies these options, because SUBSCRIBE cannot set them before v5.
             (options.no_local, options.retain_as_published) = (true, true);
         }
         options.qos = options.qos.min(limits.max_qos);
@@ -187,7 +189,7 @@ impl Connection {
     }
 
     /// Adds the route for one filter, unless a limit is reached.
-    fn grant(
+    fn grant_subscription(
         &mut self,
         results: &mut ReadResults,
         filter: &str,
@@ -209,13 +211,13 @@ impl Connection {
             };
         let existed = existing.is_some();
         let filter: Arc<str> = existing.unwrap_or_else(|| filter.into());
-        self.client.lock().observe_filter(&filter);
+        self.client.lock().stop_escaping_if_filter_has_controls(&filter);
         routes::add(&self.broker, &self.subscriber, &filter, options);
-        results.needs_barrier |= !self.broker.cluster.is_standalone();
+        results.needs_subscription_barrier |= !self.broker.cluster.is_standalone();
         self.subscriber.filters().insert(Arc::clone(&filter), options);
         if topic::is_shared(&filter) {
             groups::join(&self.broker, &filter, &self.client);
-            // The new member may be able to take messages from the group's queue.
+            // As a new member of the shared subscription, the client may be able to take messages from its queue.
             results.window_opened = true;
         }
         Ok(GrantedSubscription { filter, options, replay, existed })
@@ -232,12 +234,17 @@ impl Connection {
         if total != usize::MAX && self.broker.routes.router().len() >= total {
             return Some(LimitReached::SubscriptionsTotal);
         }
-        (!overload::has_memory_for(&self.broker, AllocationKind::Subscription, filter.len() + SUBSCRIPTION_BYTES))
-            .then_some(LimitReached::Memory)
+        (!overload::has_memory_for(
+            &self.broker,
+            AllocationKind::Subscription,
+            filter.len() + SUBSCRIPTION_MEMORY_BYTES,
+        ))
+        .then_some(LimitReached::Memory)
     }
 
-    /// The earliest time of the retained messages that a bridge requests. It already has the older ones.
-    fn retained_since(&self, subscribe: &Subscribe) -> Wall {
+    /// If a bridge requests only recently retained messages, the earliest time of those. The bridge already has the
+    /// older ones.
+    fn requested_retained_since(&self, subscribe: &Subscribe) -> Wall {
         let properties = subscribe.properties.user_properties.iter().filter(|_| self.is_bridge_connection);
         let within =
             properties.filter(|(name, _)| name == RETAINED_WITHIN_PROPERTY).find_map(|(_, value)| value.parse().ok());
@@ -256,10 +263,10 @@ impl Connection {
         retained_until: &[u64],
     ) {
         let binding = self.binding.filter(|binding| binding.has_queue);
-        // In a cluster, other nodes may have acknowledged messages that are not here yet.
+        // In a cluster, other nodes may have acknowledged retained messages that this node has not applied yet.
         if self.broker.cluster.is_standalone() {
             for grant in granted.iter_mut().filter(|grant| grant.replay) {
-                grant.replay = !retained::is_empty_for(&self.broker, &grant.filter);
+                grant.replay = !retained::certainly_has_no_match(&self.broker, &grant.filter);
             }
         }
         // A new replay replaces any earlier one for the same filter, even one from this packet.
@@ -272,7 +279,7 @@ impl Connection {
             replays().rev().filter(|grant| !resubscribed.contains(&*grant.filter) || seen.insert(&*grant.filter))
         {
             let mut replay = RetainedReplay::new(Arc::clone(&grant.filter), grant.options, binding.is_some());
-            replay.begin_at(since);
+            replay.skip_retained_before(since);
             replay.set_request_indexes(retained_until);
             results.new_replays.push(replay);
         }
@@ -310,7 +317,7 @@ impl Connection {
         let rights = self.subscriber.rights();
         for sent in &unsubscribe.filters {
             let resolved = self.resolver().filter(sent).ok();
-            // The session may have subscribed before `mqtt.queue_prefix` was set.
+            // A `$queue/` filter is stored literally if the session subscribed before `mqtt.queue_prefix` was set.
             let is_literal = self.client.info.mount_point.is_none() && {
                 let filters = self.subscriber.filters();
                 resolved.as_ref().is_none_or(|name| !filters.contains_key(name.stored()))

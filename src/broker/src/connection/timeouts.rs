@@ -8,7 +8,7 @@ use nightjar_flow::Overdue;
 
 impl Connection {
     fn deadline(&self) -> Option<Tick> {
-        let credentials = self.credentials_expire.map(|at| {
+        let credentials = self.credentials_expire_at.map(|at| {
             let remaining_ms = at.0.saturating_sub(self.broker.clock.now().0);
             self.broker.clock.tick().plus_millis(remaining_ms)
         });
@@ -16,7 +16,7 @@ impl Connection {
     }
 
     pub(crate) fn schedule_deadline(&mut self) {
-        // A blocked socket must be checked even without another deadline.
+        // Schedule a check even if there is no other deadline, so that a socket that stays full is detected.
         let latest = self.broker.clock.tick().plus_millis(self.limits.transfer.write_millis);
         self.schedule_at(self.deadline().map_or(latest, |deadline| deadline.min(latest)));
     }
@@ -58,7 +58,7 @@ impl Connection {
                 self.liveness.excuse(now);
             }
         }
-        let written = self.client.write_blocked();
+        let written = self.client.retry_blocked_write();
         self.liveness.waits_for_reader(written, now);
         let received = self.received_bytes.wrapping_add(self.client.stream.unfinished() as u32);
         self.liveness.overdue(received, written.unwrap_or(0), now, &self.limits.transfer)

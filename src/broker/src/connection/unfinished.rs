@@ -14,29 +14,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 /// A packet that has not grown for this many milliseconds is stalled.
-const STALL_MS: u64 = 1_000;
-/// Smaller packets are not charged.
-const SMALL_PACKET: usize = 4 * 1024;
+const STALL_TIMEOUT_MS: u64 = 1_000;
+/// Partial packets below this size do not count against the memory budget.
+const MIN_CHARGED_PACKET_BYTES: usize = 4 * 1024;
 
 /// The connections that have had a large partial packet, by connection ID.
 #[derive(Debug, Default)]
-pub(crate) struct UnfinishedPackets(Mutex<HashMap<u64, Arc<Upload>>>);
+pub(crate) struct UnfinishedPackets(Mutex<HashMap<u64, Arc<PartialPacket>>>);
 
 /// The current partial packet of one connection.
 #[derive(Debug)]
-struct Upload {
+struct PartialPacket {
     connection: u64,
     client: Weak<ClientHandle>,
     charge: Charge,
     started_at: AtomicU64,
     last_growth_at: AtomicU64,
-    /// A reference cycle, which [`UnfinishedPacket`] breaks when it is dropped.
+    /// The registry that contains this entry. [`UnfinishedPacket`] breaks the reference cycle when it is dropped.
     registry: Arc<UnfinishedPackets>,
 }
 
 /// A connection's entry in [`UnfinishedPackets`]. Most connections never need one.
 #[derive(Default)]
-pub(crate) struct UnfinishedPacket(Option<Arc<Upload>>);
+pub(crate) struct UnfinishedPacket(Option<Arc<PartialPacket>>);
 
 impl Drop for UnfinishedPacket {
     fn drop(&mut self) {
@@ -50,21 +50,21 @@ impl Drop for UnfinishedPacket {
 /// including this one.
 #[inline]
 pub(super) fn record(broker: &Broker, packet: &mut UnfinishedPacket, client: &Arc<ClientHandle>, bytes: usize) {
-    let bytes = if bytes < SMALL_PACKET { 0 } else { bytes as u64 };
+    let bytes = if bytes < MIN_CHARGED_PACKET_BYTES { 0 } else { bytes as u64 };
     let previous = packet.0.as_ref().map_or(0, |upload| upload.charge.bytes());
     if bytes == previous {
         return;
     }
     let upload = packet.0.get_or_insert_with(|| {
-        let upload = Arc::new(Upload {
+        let upload = Arc::new(PartialPacket {
             connection: client.id,
             client: Arc::downgrade(client),
             charge: broker.memory.charge(Pool::PartialPackets),
             started_at: AtomicU64::new(0),
             last_growth_at: AtomicU64::new(0),
-            registry: Arc::clone(&broker.unfinished),
+            registry: Arc::clone(&broker.unfinished_packets),
         });
-        broker.unfinished.0.lock().insert(client.id, Arc::clone(&upload));
+        broker.unfinished_packets.0.lock().insert(client.id, Arc::clone(&upload));
         upload
     });
     let now = broker.clock.tick();
@@ -72,27 +72,28 @@ pub(super) fn record(broker: &Broker, packet: &mut UnfinishedPacket, client: &Ar
     if bytes > 0 && (previous == 0 || bytes < previous) {
         upload.started_at.store(now.0, Ordering::Relaxed);
     }
-    if upload.charge.set(bytes) && upload.charge.is_pool_exceeded(broker.limits.load().memory_mark) {
-        evict(broker);
+    if upload.charge.set(bytes) && upload.charge.is_pool_exceeded(broker.limits.load().memory_watermark) {
+        disconnect_until_within_budget(broker);
     }
 }
 
 #[cold]
-fn evict(broker: &Broker) {
-    let limit = Pool::PartialPackets.limit(broker.limits.load().memory_mark);
+fn disconnect_until_within_budget(broker: &Broker) {
+    let limit = Pool::PartialPackets.limit(broker.limits.load().memory_watermark);
     let now = broker.clock.tick();
-    // The lock is held to the end, so that two threads do not both evict.
-    let registry = broker.unfinished.0.lock();
+    // The lock is held to the end, so that two threads do not both disconnect clients for the same excess.
+    let registry = broker.unfinished_packets.0.lock();
     let mut uploads: Vec<_> = registry.values().map(|upload| (upload.charge.bytes(), upload)).collect();
     let mut total: u64 = uploads.iter().map(|(bytes, _)| bytes).sum();
     if total <= limit {
         return;
     }
-    let is_growing = |upload: &Upload| now.since(Tick(upload.last_growth_at.load(Ordering::Relaxed))) < STALL_MS;
+    let is_growing =
+        |upload: &PartialPacket| now.since(Tick(upload.last_growth_at.load(Ordering::Relaxed))) < STALL_TIMEOUT_MS;
     let may_finish = uploads.iter().filter(|(bytes, upload)| *bytes <= limit / 2 && is_growing(upload));
     let spared = may_finish.max_by_key(|(bytes, _)| *bytes).map(|(_, upload)| upload.connection);
     uploads.retain(|(_, upload)| Some(upload.connection) != spared);
-    let age = |upload: &Upload| now.since(Tick(upload.started_at.load(Ordering::Relaxed))) + 1;
+    let age = |upload: &PartialPacket| now.since(Tick(upload.started_at.load(Ordering::Relaxed))) + 1;
     uploads.sort_by_cached_key(|(bytes, upload)| Reverse(bytes.saturating_mul(age(upload))));
     for (bytes, upload) in uploads {
         if total <= limit - eviction_headroom(limit) {

@@ -1,6 +1,6 @@
 //! Removes the messages that a bridge does not forward by design. They are counted, but not kept.
 
-use super::enable;
+use super::ensure_enabled;
 use crate::consumer::{Consumer, QueueId};
 use crate::outbound::flush;
 use crate::{Broker, Handle};
@@ -9,7 +9,7 @@ use nightjar_shard::internal::{Op, Reason};
 
 fn discard_ops(broker: &Broker, (shard, queue): QueueId, reason: Reason, sequences: Vec<u64>) -> Vec<(ShardId, Op)> {
     let mut ops = Vec::new();
-    let op = match enable(broker, shard, &mut ops) {
+    let op = match ensure_enabled(broker, shard, &mut ops) {
         true => Op::Discard { queue, reason, sequences },
         false => Op::RemoveEntries { session: queue, sequences },
     };

@@ -1,7 +1,8 @@
-//! Keeps the messages that a remote had queued for a bridge rule that no longer exists, until a rule matches them again.
+//! Keeps the messages that a remote broker had queued for a bridge rule that no longer exists. They are dead letters
+//! until a rule matches them again.
 
 use super::scan::{Cursor, Selection};
-use super::{BACKPRESSURE_INTERVAL, NO_QUORUM, commit, enable};
+use super::{BACKPRESSURE_INTERVAL, NO_QUORUM, commit, ensure_enabled};
 use crate::access::MayPublish;
 use crate::consumer::PAGE_ENTRIES;
 use crate::message::MessageView;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 
 /// The destination name for a bridge's incoming dead letters. No client may use it, and a replay of the bridge's
 /// outgoing messages does not select it.
-fn destination(client_id: &str) -> String {
+fn incoming_destination(client_id: &str) -> String {
     format!("{client_id}/in")
 }
 
@@ -38,10 +39,10 @@ impl Handle {
         if broker.store.lacks_space() {
             return Err("the local disk is full".to_owned());
         }
-        let destination = destination(client_id);
+        let destination = incoming_destination(client_id);
         let shard = broker.store.shard_of(&destination);
         let mut ops = Vec::new();
-        if enable(broker, shard, &mut ops) {
+        if ensure_enabled(broker, shard, &mut ops) {
             ops.push((shard, Op::KeepUnmatched { destination: destination.into(), messages, now: broker.clock.now() }));
         }
         commit(broker, ops).await
@@ -50,7 +51,7 @@ impl Handle {
     /// Selects a bridge's incoming dead letters. Returns `None` if it has none, which saves a scan of all dead letters.
     fn select_unmatched(&self, client_id: &str) -> Option<Selection> {
         let store = &self.broker.store;
-        let destination = destination(client_id);
+        let destination = incoming_destination(client_id);
         store
             .lock(store.shard_of(&destination))
             .dead_letters_for(&destination.as_str().into(), Reason::Unmatched)
@@ -92,19 +93,20 @@ impl Handle {
         while let Some((source, page)) = self.read_dead_letters(&selection, &mut cursor, PAGE_ENTRIES).await? {
             while broker.store.congested() {
                 if broker.store.lacks_space() {
-                    // The bridge must keep running, because its outgoing queue may be filling the disk.
+                    // Skip publishing without an error: the bridge must keep running, because its outgoing queue may be
+                    // filling the disk.
                     return Ok(());
                 }
                 task::sleep(BACKPRESSURE_INTERVAL).await;
             }
             // Without its lease, this node may not know all subscriptions.
-            let incarnation = broker.cluster.leased_incarnation().await.ok_or(NO_QUORUM)?;
+            let incarnation = broker.cluster.wait_for_leased_incarnation().await.ok_or(NO_QUORUM)?;
             let mut ops = Vec::new();
             let sequences: Vec<u64> = page
                 .iter()
                 .filter_map(|entry| {
                     let outcome =
-                        self.publish_as(client_id, &local_topic(&entry.message)?, &entry.message, &mut ops)?;
+                        self.publish_as_bridge(client_id, &local_topic(&entry.message)?, &entry.message, &mut ops)?;
                     (!matches!(outcome, Outcome::Refused(_))).then_some(entry.sequence)
                 })
                 .collect();
@@ -113,7 +115,8 @@ impl Handle {
             }
             let position = broker.store.submit_ops(&mut ops, None);
             flush::flush();
-            // The recipients may be in other shards, so their copies become durable first.
+            // The recipients may be in other shards, so their copies must be durable before the dead letters are
+            // removed.
             broker.store.wait(position).await;
             if incarnation != broker.cluster.incarnation() {
                 return Err(NO_QUORUM.to_owned());
@@ -125,7 +128,7 @@ impl Handle {
     }
 
     /// Publishes a message as the bridge. Returns `None` if the message has expired, or the bridge may not publish it.
-    fn publish_as(
+    fn publish_as_bridge(
         &self,
         client_id: &str,
         sent: &str,
@@ -138,7 +141,7 @@ impl Handle {
         let limits = broker.limits.load();
         let now = broker.clock.now();
         let name = limits.resolver(client.info.mount_point.as_deref()).topic(sent);
-        // Topics with `$` are reserved or are commands, which only a connection handles.
+        // Topics that start with `$` are reserved or are commands, which only a client's connection handles.
         let is_valid = !sent.starts_with('$')
             && topic::validate_name(name.topic().as_bytes()).is_ok()
             && name.topic().len() <= topic::MAX_LENGTH
@@ -153,7 +156,8 @@ impl Handle {
         let mut message = Message::new(name.topic(), original.properties(), original.payload());
         (message.qos, message.expires) = (original.qos, original.expires);
         let message = Arc::new(message);
-        let message = if loops::stamp_of(&message).is_some() { message } else { loops::stamped(broker, &message) };
+        let message =
+            if loops::stamp_of(&message).is_some() { message } else { loops::stamp_if_needed(broker, &message) };
         let route = publish::route_for(broker, name.topic(), bridge.id, Some(fnv1a(client_id.as_bytes())));
         Some(publish::deliver(broker, &MessageView::from_message(&message, now), &route, ops, now))
     }

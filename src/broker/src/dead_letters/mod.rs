@@ -35,11 +35,11 @@ const NO_QUORUM: &str = "this node has lost contact with its cluster: repeat the
 pub(crate) fn spawn_tasks(broker: &Arc<Broker>) {
     task::spawn(set_aside::run(Arc::clone(broker)));
     task::spawn(retention::run(Arc::clone(broker)));
-    task::spawn(replay::return_unmatched(Arc::clone(broker)));
+    task::spawn(replay::replay_unmatched_on_rule_change(Arc::clone(broker)));
 }
 
-/// Returns whether the shard can keep dead letters. If it needs an operation for that, appends it to `ops`.
-pub(crate) fn enable(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) -> bool {
+/// Returns whether the shard can keep dead letters. If an operation must enable that first, appends it to `ops`.
+pub(crate) fn ensure_enabled(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) -> bool {
     if broker.store.lock(shard).has_ledger() {
         return true;
     }
@@ -48,10 +48,10 @@ pub(crate) fn enable(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op
     is_supported
 }
 
-/// Appends the operations that end a session and keep its messages.
+/// Appends the operations that end a session and keep its queued messages as dead letters.
 pub(crate) fn end_session(broker: &Broker, queue: QueueId, reason: Reason, ops: &mut Vec<(ShardId, Op)>) {
     let (shard, session) = queue;
-    let op = match enable(broker, shard, ops) {
+    let op = match ensure_enabled(broker, shard, ops) {
         true => Op::Retire { session, epoch: None, reason, now: broker.clock.now() },
         false => Op::End { session },
     };
@@ -67,8 +67,8 @@ pub(crate) async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Resu
     if ops.is_empty() {
         return Ok(());
     }
-    // Moved messages stay in memory until a checkpoint, so they get a publisher's backpressure. A full disk is exempt,
-    // because a bridge must pass its dead letters to free any space.
+    // Moved messages stay in memory until a checkpoint, so wait while the store is congested, as a publisher would. Do
+    // not wait on a full disk, because a bridge must get past its undeliverable messages to free any space.
     let copies_messages = ops.iter().any(|(_, op)| {
         matches!(
             op,
@@ -84,7 +84,7 @@ pub(crate) async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Resu
     while copies_messages && broker.store.congested() && !broker.store.lacks_space() {
         task::sleep(BACKPRESSURE_INTERVAL).await;
     }
-    let incarnation = broker.cluster.leased_incarnation().await.ok_or(NO_QUORUM)?;
+    let incarnation = broker.cluster.wait_for_leased_incarnation().await.ok_or(NO_QUORUM)?;
     let position = broker.store.submit_ops(&mut ops, None);
     flush::flush();
     broker.store.wait(position).await;

@@ -1,7 +1,7 @@
 //! Returns dead letters to the queue of one destination. They are never published again.
 
 use super::scan::{Cursor, Selection};
-use super::{CHECK_INTERVAL, commit, enable};
+use super::{CHECK_INTERVAL, commit, ensure_enabled};
 use crate::consumer::{PAGE_ENTRIES, QueueId, read_page};
 use crate::outbound::bridge_queue::without_queue_age;
 use crate::outbound::subscriber::Subscriber;
@@ -37,19 +37,20 @@ pub struct ReplayOutcome {
     pub replayed: u64,
     /// The number of messages that remain dead letters, by cause.
     pub kept: BTreeMap<&'static str, u64>,
-    /// These destinations get no further messages, which preserves the order.
+    /// The destinations whose queues were full. They get no further messages from this replay, which preserves the
+    /// order.
     full: BTreeSet<String>,
 }
 
-/// The queue that a page comes from.
-struct Source {
+/// The queue from which a page of messages is moved.
+struct SourceQueue {
     queue: QueueId,
     has_dead_letters: bool,
-    /// The user that the destination must have.
+    /// The user that must own the destination's session, if any.
     owner: Option<Arc<str>>,
 }
 
-/// The queue that a page of dead letters, or of a stream, goes to.
+/// The destination queue for a page of dead letters or of stream messages.
 pub(crate) struct Target {
     shard: ShardId,
     key: QueueKey,
@@ -70,7 +71,8 @@ fn size_of_entry(entry: &StoredEntry) -> u64 {
 }
 
 impl Target {
-    /// `owner` is the user that the session must have, if any.
+    /// Looks up the queue of the client or shared subscription `name`. `owner` is the user that must own the session,
+    /// if any.
     pub(crate) fn find(broker: &Broker, name: &str, owner: Option<&Arc<str>>) -> Result<Self, &'static str> {
         if super::incoming::is_incoming(name) {
             return Err("incoming");
@@ -80,7 +82,7 @@ impl Target {
             let members = broker.routes.members_of(name).ok_or(NO_DESTINATION)?;
             let used = broker.store.lock(shard).group(name).map_or((0, 0), Session::waiting);
             let receivers = members.members.iter().map(|member| Arc::clone(&member.handle)).collect();
-            let limits = groups::room_in_store(broker, Some(&members));
+            let limits = groups::stored_queue_limits(broker, Some(&members));
             return Ok(Self {
                 shard,
                 key: QueueKey::Group(name.into()),
@@ -122,9 +124,9 @@ impl Target {
             entry.identifiers = None;
             return Ok(None);
         }
-        matching.retain(|(filter, _)| !receiver.mutes(filter));
+        matching.retain(|(filter, _)| !receiver.is_subscription_suspended(filter));
         let granted = matching.iter().map(|(_, state)| state.options.qos).max().ok_or("denied")?;
-        entry.qos = receiver.copy_qos(entry.qos.min(granted), true);
+        entry.qos = receiver.delivery_qos(entry.qos.min(granted), true);
         let identifiers: Arc<[u32]> = matching.iter().filter_map(|(_, state)| state.options.identifier).collect();
         entry.identifiers = (!identifiers.is_empty()).then_some(identifiers);
         Ok(matching.iter().map(|(_, state)| state.replay_requested_at).min())
@@ -149,7 +151,7 @@ impl Target {
     }
 
     /// Whether the entry fits into the empty queue.
-    pub(crate) fn fits_when_empty(&self, entry: &StoredEntry) -> bool {
+    pub(crate) fn fits_in_empty_queue(&self, entry: &StoredEntry) -> bool {
         self.limits.reached(0, 0, size_of_entry(entry)).is_none()
     }
 
@@ -161,12 +163,17 @@ impl Target {
     }
 
     /// Moves the entries into this queue. Returns false if the session has ended meanwhile.
-    async fn move_entries(self, broker: &Broker, from: &Source, entries: Vec<StoredEntry>) -> Result<bool, String> {
+    async fn move_entries(
+        self,
+        broker: &Broker,
+        from: &SourceQueue,
+        entries: Vec<StoredEntry>,
+    ) -> Result<bool, String> {
         let (shard, queue) = from.queue;
         let sequences = entries.iter().map(|entry| entry.sequence).collect();
         let source = (self.shard == shard && from.has_dead_letters).then_some(queue);
         let mut ops = Vec::new();
-        if !enable(broker, self.shard, &mut ops) {
+        if !ensure_enabled(broker, self.shard, &mut ops) {
             return Err("a node runs an older release: finish the upgrade first".to_owned());
         }
         ops.push((self.shard, Op::Requeue { source, target: self.key.clone(), entries }));
@@ -205,7 +212,8 @@ impl Handle {
             cursor.finish_queue();
             return Ok(true);
         }
-        // The user name may have been reassigned, so these messages are replayed only when explicitly selected.
+        // The removed user's name may belong to someone else now, so these messages are replayed only when explicitly
+        // selected.
         let is_selected = replay.selection.id.is_some() || replay.selection.reason.is_some() || replay.to.is_some();
         if source.info.reason == Reason::UserRemoved && !is_selected {
             *outcome.kept.entry("user_removed").or_default() += page.len() as u64;
@@ -215,7 +223,7 @@ impl Handle {
             super::reschedule::reschedule(&self.broker, &source, &mut page, outcome).await?;
         }
         let name = replay.to.as_deref().unwrap_or(&source.destination);
-        let from = Source {
+        let from = SourceQueue {
             queue: (source.id.shard, source.id.queue),
             has_dead_letters: true,
             owner: source.user.filter(|_| replay.to.is_none()),
@@ -239,7 +247,7 @@ impl Handle {
         let (page, next) = read_page(&self.broker, queue, *sequence, PAGE_ENTRIES).await?;
         let has_more = !page.is_empty();
         *sequence = next;
-        let source = Source { queue, has_dead_letters: false, owner: None };
+        let source = SourceQueue { queue, has_dead_letters: false, owner: None };
         self.move_page(&source, page, to, outcome).await.map(|()| has_more)
     }
 
@@ -250,7 +258,7 @@ impl Handle {
 
     async fn move_page(
         &self,
-        source: &Source,
+        source: &SourceQueue,
         page: Vec<StoredEntry>,
         name: &str,
         outcome: &mut ReplayOutcome,
@@ -261,7 +269,7 @@ impl Handle {
             let target = target.as_mut().map_err(|cause| *cause)?;
             let mut stored = stored.leaving(source.queue.1, "");
             let times = target.authorize(&mut stored)?.zip(stored.arrived);
-            // A renamed bridge has queued such messages under both names.
+            // A message that arrived after the renamed bridge had subscribed is in both its old and its new queue.
             if !source.has_dead_letters
                 && times.is_some_and(|(subscribed, arrived)| arrived.wall().0 > subscribed.0 + delay)
             {
@@ -271,7 +279,8 @@ impl Handle {
                 outcome.full.insert(name.to_owned());
                 return Err(QUEUE_FULL);
             }
-            // With the retain flag, an old value would replace the current one at a bridge's remote.
+            // Keep the retain flag only on the topic's current value. An old value would replace the current one at a
+            // bridge's remote broker.
             stored.entry.retain = stored.retain && self.is_current_value(&stored);
             stored.entry.message = without_queue_age(&stored.message).unwrap_or(stored.entry.message);
             Ok(stored)
@@ -288,7 +297,8 @@ impl Handle {
             }
         }
         if !duplicates.is_empty() {
-            // Duplicates become dead letters, because a clock may have been wrong.
+            // Keep the presumed duplicates as dead letters, because they were identified by time, and a clock may have
+            // been wrong.
             let mut ops = Vec::new();
             super::set_aside::remove(&self.broker, source.queue, duplicates, Reason::Duplicate, "", &mut ops);
             commit(&self.broker, ops).await?;
@@ -306,13 +316,14 @@ impl Handle {
     }
 }
 
-/// Replays the unmatched messages of a bridge whenever its subscriptions have changed. The shard's leader does this.
-pub(super) async fn return_unmatched(broker: Arc<Broker>) {
+/// The task that replays a bridge's dead letters that matched no rule, whenever the bridge's subscriptions have
+/// changed. Only the shard's leader does this.
+pub(super) async fn replay_unmatched_on_rule_change(broker: Arc<Broker>) {
     let handle = Handle::new(Arc::clone(&broker));
     let mut tried = BTreeMap::new();
     loop {
         task::sleep(CHECK_INTERVAL).await;
-        for client_id in broker.expected_bridges.with_sessions() {
+        for client_id in broker.expected_bridges.client_ids_with_sessions() {
             let Some(rules) = rules_with_unmatched(&broker, &client_id) else {
                 tried.remove(&client_id);
                 continue;
@@ -333,7 +344,7 @@ fn rules_with_unmatched(broker: &Broker, client_id: &Arc<str>) -> Option<Vec<(Ar
     Some(subscriptions.map(|(filter, state)| (Arc::clone(filter), state.replay_requested_at)).collect())
 }
 
-/// Returns false if the replay must be repeated.
+/// Replays a bridge's dead letters that matched no rule. Returns false if the replay must be repeated.
 async fn replay_unmatched(handle: &Handle, client_id: &str) -> bool {
     let selection =
         Selection { destination: Some(client_id.to_owned()), reason: Some(Reason::Unmatched), ..Selection::default() };

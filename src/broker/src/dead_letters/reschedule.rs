@@ -52,7 +52,9 @@ fn schedule(
     let access = broker.access.load();
     let name = user.map(|user| &**user);
     let exists = |user| {
-        access.auth.is_empty() || access.manages(user) || access.possible_logins(&client_id, name).next().is_some()
+        access.auth.is_empty()
+            || access.is_dynsec_user(user)
+            || access.possible_login_methods(&client_id, name).next().is_some()
     };
     // The original login is unknown. It may have allowed topics without a rule, but is not assumed to override a deny
     // rule.

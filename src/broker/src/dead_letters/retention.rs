@@ -1,7 +1,7 @@
 //! Deletes dead letters: by age, by the disk budget, before the disk fills, and on request.
 
 use super::scan::{Cursor, DeadLetterQueue, Selection};
-use super::{CHECK_INTERVAL, commit, enable, shards};
+use super::{CHECK_INTERVAL, commit, ensure_enabled, shards};
 use crate::consumer::PAGE_ENTRIES;
 use crate::{Broker, Handle};
 use nightjar_base::{ShardId, Tick};
@@ -9,19 +9,20 @@ use nightjar_platform::task;
 use nightjar_shard::internal::{DeadLetterTotals, Op, Reason};
 use std::sync::Arc;
 
-/// Each queue counts this much towards the budget, because it also needs rows and memory.
-const QUEUE_BYTES: u64 = 16 << 10;
-/// The eviction limits of one commit: queues per shard and class, and messages in total.
+/// Each dead-letter queue counts this much towards the disk budget, in addition to its messages, because it also needs
+/// rows and memory.
+const QUEUE_OVERHEAD_BYTES: u64 = 16 << 10;
+/// The most that one commit evicts: this many dead-letter queues, and the following number of messages.
 const QUEUES_PER_STEP: usize = 256;
 const MESSAGES_PER_STEP: u64 = 65_536;
 
 /// A lowered age limit applies to existing dead letters after this time, so that a wrong unit can be corrected.
-const GRACE_MS: u64 = 3_600_000;
+const LOWERED_LIMIT_GRACE_MS: u64 = 3_600_000;
 
 /// The state that is kept between checks of the limits.
 #[derive(Default)]
 struct RetentionState {
-    /// The size after the last check. A lowered budget only stops growth beyond it.
+    /// The size of all dead letters after the last check. A lowered budget only stops growth beyond this size.
     bytes: u64,
     /// The disk space shortfall that earlier evictions already account for.
     shortfall: u64,
@@ -31,21 +32,25 @@ struct RetentionState {
 }
 
 impl RetentionState {
-    fn age_limit(&mut self, configured: u64, now: Tick) -> u64 {
-        if configured >= self.age_ms || self.bytes == 0 || now.since(*self.lowered_at.get_or_insert(now)) >= GRACE_MS {
+    fn update_age_limit(&mut self, configured: u64, now: Tick) -> u64 {
+        if configured >= self.age_ms
+            || self.bytes == 0
+            || now.since(*self.lowered_at.get_or_insert(now)) >= LOWERED_LIMIT_GRACE_MS
+        {
             (self.age_ms, self.lowered_at) = (configured, None);
         }
         self.age_ms
     }
 
     /// How many of the `used` bytes to evict so that `free` stays `margin` above the `watermark`.
-    fn excess_on_disk(&mut self, used: u64, free: u64, watermark: u64, margin: u64) -> u64 {
+    fn take_bytes_to_evict(&mut self, used: u64, free: u64, watermark: u64, margin: u64) -> u64 {
         // Evicting everything would not end the refusals, for example if the watermark has the wrong unit.
         if free.saturating_add(used) < watermark {
             return 0;
         }
         let shortfall = watermark.saturating_add(margin).saturating_sub(free);
-        // The tables reuse freed space instead of returning it, so a shortfall counts only once, until half the margin is gone.
+        // The store reuses freed space instead of returning it to the file system, so evicting does not end a
+        // shortfall. Evict for each missing byte only once, unless half of the margin is gone.
         let excess = if shortfall > margin / 2 { shortfall } else { shortfall.saturating_sub(self.shortfall) };
         self.shortfall = if shortfall == 0 { 0 } else { shortfall.max(self.shortfall) };
         excess
@@ -63,7 +68,7 @@ pub(super) async fn run(broker: Arc<Broker>) {
         }
         let mut ops = Vec::new();
         for shard in shards(&broker).filter(|shard| broker.cluster.leads(*shard)) {
-            enable(&broker, shard, &mut ops);
+            ensure_enabled(&broker, shard, &mut ops);
         }
         // After a failure, the next check tries again.
         let _ = commit(&broker, ops).await;
@@ -73,14 +78,14 @@ pub(super) async fn run(broker: Arc<Broker>) {
 
 fn used_bytes(broker: &Broker) -> u64 {
     let totals: DeadLetterTotals = shards(broker).flat_map(|shard| broker.store.lock(shard).dead_letter_totals()).sum();
-    totals.bytes + totals.queues * QUEUE_BYTES
+    totals.bytes + totals.queues * QUEUE_OVERHEAD_BYTES
 }
 
 /// Evicts dead letters that exceed a limit, and returns the remaining size. One node applies the budget and the age
 /// limit, but each node guards its own disk.
 async fn enforce_limits(broker: &Broker, retention: &mut RetentionState) -> u64 {
     let limits = broker.limits.load().dead_letters;
-    let age_ms = retention.age_limit(limits.age_ms.unwrap_or(u64::MAX), broker.clock.tick());
+    let age_ms = retention.update_age_limit(limits.age_ms.unwrap_or(u64::MAX), broker.clock.tick());
     let used = used_bytes(broker);
     if used == 0 {
         return 0;
@@ -88,11 +93,12 @@ async fn enforce_limits(broker: &Broker, retention: &mut RetentionState) -> u64 
     let is_responsible = broker.cluster.leads(ShardId(0));
     let mut allowed = if is_responsible { limits.bytes.max(retention.bytes) } else { u64::MAX };
     let free = broker.store.free_space().unwrap_or(u64::MAX);
-    let excess = retention.excess_on_disk(used, free, broker.limits.load().disk_mark, limits.disk_margin);
+    let excess = retention.take_bytes_to_evict(used, free, broker.limits.load().disk_watermark, limits.disk_margin);
     if excess > 0 {
         allowed = allowed.min(used.saturating_sub(excess));
     }
-    let oldest_kept = if is_responsible { broker.time.steps().expired_before().0.saturating_sub(age_ms) } else { 0 };
+    let oldest_kept =
+        if is_responsible { broker.time.observe_clocks().expired_before().0.saturating_sub(age_ms) } else { 0 };
     loop {
         let used = used_bytes(broker);
         let ops = plan_eviction(broker, used.saturating_sub(allowed), oldest_kept);
@@ -102,7 +108,8 @@ async fn enforce_limits(broker: &Broker, retention: &mut RetentionState) -> u64 
     }
 }
 
-/// Evicts `excess` bytes, and the queues from before `oldest_kept`. Routine dead letters go first, then the oldest.
+/// Builds the operations that evict `excess` bytes, and all queues from before `oldest_kept`. Dead letters that need no
+/// attention are evicted first, and otherwise the oldest.
 fn plan_eviction(broker: &Broker, mut excess: u64, oldest_kept: u64) -> Vec<(ShardId, Op)> {
     let mut candidates = Vec::new();
     for shard in shards(broker) {
@@ -133,7 +140,8 @@ fn plan_eviction(broker: &Broker, mut excess: u64, oldest_kept: u64) -> Vec<(Sha
             Op::RemoveDeadLetters { queue: queue.id.queue, sequences, reason: Some(Reason::Evicted) },
         ));
         messages += count;
-        excess = excess.saturating_sub(count * average + if count == queue.messages { QUEUE_BYTES } else { 0 });
+        excess =
+            excess.saturating_sub(count * average + if count == queue.messages { QUEUE_OVERHEAD_BYTES } else { 0 });
     }
     if messages > 0 {
         tracing::warn!(
@@ -170,14 +178,15 @@ mod tests {
     #[test]
     fn eviction_precedes_the_watermark_unless_it_cannot_help() {
         let mut retention = RetentionState::default();
-        let excess = [1_100, 1_090, 1_090, 1_040, 900, 400].map(|free| retention.excess_on_disk(500, free, 1_000, 100));
+        let excess =
+            [1_100, 1_090, 1_090, 1_040, 900, 400].map(|free| retention.take_bytes_to_evict(500, free, 1_000, 100));
         assert_eq!(excess, [0, 10, 0, 60, 200, 0]);
     }
 
     #[test]
     fn a_lowered_age_limit_can_be_corrected_for_an_hour() {
         let mut retention = RetentionState { bytes: 1, age_ms: 70, ..RetentionState::default() };
-        let checks = [(7, 0), (70, 1), (7, GRACE_MS), (7, 2 * GRACE_MS)];
-        assert_eq!(checks.map(|(age, now)| retention.age_limit(age, Tick(now))), [70, 70, 70, 7]);
+        let checks = [(7, 0), (70, 1), (7, LOWERED_LIMIT_GRACE_MS), (7, 2 * LOWERED_LIMIT_GRACE_MS)];
+        assert_eq!(checks.map(|(age, now)| retention.update_age_limit(age, Tick(now))), [70, 70, 70, 7]);
     }
 }

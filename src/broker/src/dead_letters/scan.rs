@@ -60,15 +60,15 @@ pub struct Selection {
 }
 
 impl Selection {
-    fn has_queue(&self, queue: &DeadLetterQueue) -> bool {
+    fn selects_queue(&self, queue: &DeadLetterQueue) -> bool {
         self.id.is_none_or(|id| DeadLetterId { sequence: None, ..id } == queue.id)
             && self.destination.as_deref().is_none_or(|destination| *destination == *queue.destination)
             && self.reason.is_none_or(|reason| reason == queue.info.reason)
     }
 }
 
-/// The position of a scan. It fixes the end of each shard and queue on entering it, because a replay would otherwise never
-/// finish if its messages keep failing.
+/// The position of a scan over dead letters. The scan ignores dead letters that are added to a shard or queue after it
+/// has got there. Otherwise a replay whose messages keep failing would never finish.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Cursor {
     shard: u16,
@@ -142,7 +142,7 @@ impl Handle {
             let found = queues()
                 .take_while(|queue| queue.id().0 <= last)
                 .filter_map(|queue| DeadLetterQueue::new(shard.id(), queue))
-                .find(|queue| selection.has_queue(queue));
+                .find(|queue| selection.selects_queue(queue));
             if let Some(queue) = found {
                 if std::mem::replace(&mut cursor.queue, queue.id.queue.0) != queue.id.queue.0 {
                     cursor.sequences = None;

@@ -3,7 +3,7 @@
 //! The send path only reports a sequence. One task reads the entries and submits them a page at a time, so a long denied
 //! backlog is never in memory at once. If the process dies first, the messages are still in their queue.
 
-use super::{commit, enable};
+use super::{commit, ensure_enabled};
 use crate::consumer::{PAGE_ENTRIES, QueueId, read_page};
 use crate::outbound::bridge_queue::without_queue_age;
 use crate::outbound::share_label;
@@ -19,22 +19,22 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// How many queues share one sync.
+/// The maximum number of queues whose undeliverable messages are removed in one commit.
 const QUEUES_PER_COMMIT: usize = 16;
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
-const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-type Reports = BTreeMap<u64, Reason>;
+type ReasonsBySequence = BTreeMap<u64, Reason>;
 
-/// The undeliverable entries that await removal from their queues. There is at most one report per queued message.
+/// The undeliverable entries that await removal from their queues. Each queued message is listed at most once.
 #[derive(Default)]
 pub(crate) struct Undelivered {
-    queues: Mutex<BTreeMap<QueueId, Reports>>,
+    queues: Mutex<BTreeMap<QueueId, ReasonsBySequence>>,
     wake: Notify,
 }
 
 impl Undelivered {
-    /// Reports an entry. Returns false if it was already reported.
+    /// Reports a queue entry as undeliverable. Returns false if it was already reported.
     pub(crate) fn add(&self, queue: QueueId, sequence: u64, reason: Reason) -> bool {
         let is_new = self.queues.lock().entry(queue).or_default().insert(sequence, reason).is_none();
         self.wake.notify_one();
@@ -47,20 +47,20 @@ impl Undelivered {
 
     /// Waits until a queue's reported entries are removed, so that a new connection does not get them. After a timeout,
     /// discards the remaining reports, and the new connection checks those entries again.
-    pub(crate) async fn settle(&self, queue: QueueId) {
+    pub(crate) async fn wait_until_removed(&self, queue: QueueId) {
         let is_pending = || self.queues.lock().contains_key(&queue);
         if is_pending() {
             let wait = async {
                 while is_pending() {
-                    task::sleep(SETTLE_POLL_INTERVAL).await;
+                    task::sleep(REMOVAL_POLL_INTERVAL).await;
                 }
             };
-            let _ = Box::pin(task::timeout(SETTLE_TIMEOUT, wait)).await;
+            let _ = Box::pin(task::timeout(REMOVAL_TIMEOUT, wait)).await;
             self.queues.lock().remove(&queue);
         }
     }
 
-    fn oldest(&self, queue: QueueId) -> Reports {
+    fn oldest_page(&self, queue: QueueId) -> ReasonsBySequence {
         self.queues
             .lock()
             .get(&queue)
@@ -71,7 +71,7 @@ impl Undelivered {
             .collect()
     }
 
-    fn remove(&self, queue: QueueId, handled: &Reports) {
+    fn remove(&self, queue: QueueId, handled: &ReasonsBySequence) {
         let mut queues = self.queues.lock();
         let Some(reports) = queues.get_mut(&queue) else { return };
         for sequence in handled.keys() {
@@ -94,7 +94,8 @@ pub(super) async fn run(broker: Arc<Broker>) {
             for &queue in queues {
                 plan.add_page(&broker, queue).await;
             }
-            // A group's queue may be in another shard, so it gets its messages first.
+            // A shared subscription's queue may be in another shard, so commit its copies before removing the
+            // originals.
             if commit(&broker, plan.copies).await.is_err() || commit(&broker, plan.removals).await.is_err() {
                 task::sleep(super::CHECK_INTERVAL).await;
                 continue;
@@ -109,12 +110,12 @@ pub(super) async fn run(broker: Arc<Broker>) {
 struct RemovalPlan {
     copies: Vec<(ShardId, Op)>,
     removals: Vec<(ShardId, Op)>,
-    handled: Vec<(QueueId, Reports)>,
+    handled: Vec<(QueueId, ReasonsBySequence)>,
 }
 
 impl RemovalPlan {
     async fn add_page(&mut self, broker: &Broker, queue: QueueId) {
-        let mut reports = broker.undelivered.oldest(queue);
+        let mut reports = broker.undelivered.oldest_page(queue);
         let (Some(&first), Some(&last)) = (reports.keys().next(), reports.keys().next_back()) else { return };
         let read = read_page(broker, queue, first, usize::try_from(last - first + 1).unwrap_or(usize::MAX)).await;
         let (page, end) =
@@ -138,8 +139,9 @@ impl RemovalPlan {
         self.handled.push((queue, reports));
     }
 
-    /// Moves a message of a hash strategy to the queue of its group, from which any suitable member takes it. Choosing
-    /// another member here could loop, because only a member's own node knows its permissions.
+    /// Moves a message that a hash strategy assigned to this session into the shared subscription's queue, from which
+    /// any suitable member takes it. Choosing another member here could loop, because only a member's own node knows
+    /// its permissions.
     fn pass_to_group(&mut self, broker: &Broker, queue: QueueId, entry: &StoredEntry) -> bool {
         let Some((share, _)) = entry.share.as_ref().and_then(|label| share_label::parse(label)) else { return false };
         let first_unsent = broker.store.lock(queue.0).session(queue.1).map_or(0, Session::first_unsent);
@@ -148,8 +150,9 @@ impl RemovalPlan {
             entry.qos == QoS::AtLeastOnce || (entry.qos == QoS::ExactlyOnce && entry.sequence >= first_unsent);
         let shard = broker.store.shard_of(share);
         let (messages, bytes) = broker.store.lock(shard).group(share).map_or((0, 0), Session::waiting);
-        let limits = groups::room_in_store(broker, broker.routes.members_of(share).as_ref());
-        if !may_move || limits.reached(messages, bytes, 0).is_some() || !enable(broker, shard, &mut self.copies) {
+        let limits = groups::stored_queue_limits(broker, broker.routes.members_of(share).as_ref());
+        if !may_move || limits.reached(messages, bytes, 0).is_some() || !ensure_enabled(broker, shard, &mut self.copies)
+        {
             return false;
         }
         let entries = vec![entry.clone().leaving(queue.1, "")];
@@ -170,7 +173,7 @@ pub(super) fn remove(
 ) {
     let (shard, queue) = queue;
     let sequences = entries.iter().map(|entry| entry.sequence).collect();
-    let op = if !enable(broker, shard, ops) {
+    let op = if !ensure_enabled(broker, shard, ops) {
         Op::RemoveEntries { session: queue, sequences }
     } else if reason.keeps_message() {
         let entries = entries.into_iter().map(|entry| entry.leaving(queue, detail)).collect();

@@ -5,7 +5,7 @@
 use crate::Broker;
 use crate::deliver::held;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::lanes::{BacklogTask, Lane, request, request_dispatch};
+use crate::outbound::lanes::{BacklogTask, Lane, request_backlog_read, request_dispatch};
 use crate::outbound::send_state::{OfferResult, PendingResend, Readiness, Reading, SendState, queue_entries};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
@@ -33,8 +33,8 @@ pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
             continue;
         }
         let Some((shard, session)) = state.session.filter(|_| state.lagging && state.may_read_queue()) else {
-            if state.needs_backlog() {
-                request(client, &mut state);
+            if state.needs_backlog_reader() {
+                request_backlog_read(client, &mut state);
             }
             return;
         };
@@ -49,21 +49,22 @@ pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
         let Some((end, next)) = read else {
             let mut state = client.lock();
             (state.lagging, state.reading) = (true, Reading::Idle);
-            request(client, &mut state);
+            request_backlog_read(client, &mut state);
             return;
         };
         send_page(broker, client, (shard, session), &page, end, next);
     }
 }
 
-/// Starts reading a page. Until it is sent, other threads only mark the connection as lagging. Returns the first
-/// sequence number and the number of entries to read.
+/// Starts reading a page of the session's queue. Until the page is sent, other threads send no newer entries, and only
+/// set `lagging`. Returns the first sequence number and the number of entries to read.
 pub(crate) fn begin_page(state: &mut SendState) -> (u64, usize) {
     (state.lagging, state.reading) = (false, Reading::Page);
-    (state.out.next(), state.entries_wanted(PAGE_ENTRIES))
+    (state.outbound.next(), state.entries_wanted(PAGE_ENTRIES))
 }
 
-/// Ends a read, and wakes the client's groups, which may have found it busy meanwhile.
+/// Ends a read of the session's queue. Resumes dispatch for the client's shared subscriptions, which may have skipped
+/// it meanwhile.
 fn end_reading(broker: &Broker, state: &mut SendState) {
     state.reading = Reading::Idle;
     if state.is_member() && state.readiness_for(QoS::AtLeastOnce) == Readiness::Ready {
@@ -86,7 +87,7 @@ fn send_page(
     let mut state = client.lock();
     let mut is_page_sent = true;
     for entry in page {
-        match state.offer_entry(entry, broker.time.now_for(entry.message.expires, now)) {
+        match state.offer_entry(entry, broker.time.now_for_expiry(entry.message.expires, now)) {
             OfferResult::Sent => {}
             OfferResult::Done => done.push(entry.sequence),
             OfferResult::Undeliverable(reason) => {
@@ -104,7 +105,7 @@ fn send_page(
         }
     }
     if is_page_sent {
-        state.out.skip_to(end);
+        state.outbound.skip_to(end);
     }
     state.lagging |= !is_page_sent || end < next;
     end_reading(broker, &mut state);
@@ -117,8 +118,8 @@ fn send_page(
     }
 }
 
-/// Resends a shared message that was sent to an earlier connection. Returns false, and stays [`Reading::Busy`], if that
-/// needs a disk read that `lane` must not wait for.
+/// Resends a shared-subscription message that was sent to an earlier connection. Returns false, and leaves the client
+/// [`Reading::Busy`], if that needs a disk read that `lane` must not wait for.
 pub(crate) fn resend_shared(broker: &Broker, client: &Arc<ClientHandle>, resend: &PendingResend, lane: Lane) -> bool {
     if !held::resend(broker, resend, lane != Lane::Memory) {
         return false;

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 /// Counts a message that was dropped because another node is too slow.
 pub fn count_dropped() {
-    stats::dropped(DropReason::Slow);
+    stats::count_dropped(DropReason::Slow);
 }
 
 /// Adds the target processes for all non-shared subscriptions, and for shared ones without a local member. Returns
@@ -27,10 +27,10 @@ pub(crate) fn add_targets(
     own: &[SharedRecipients<Arc<Subscriber>>],
     forward_targets: &mut ForwardTargets,
 ) -> bool {
-    routes.plain.iter().for_each(|incarnation| forward_targets.add(*incarnation, None));
+    routes.non_shared.iter().for_each(|incarnation| forward_targets.add(*incarnation, None));
     let elsewhere = routes.groups.iter().filter(|(share, _)| !own.iter().any(|group| group.share == *share));
     for (share, members) in elsewhere {
-        if let Some(incarnation) = broker.cluster.next_round_robin(members.candidates()) {
+        if let Some(incarnation) = broker.cluster.pick_node_round_robin(members.candidates()) {
             forward_targets.add(incarnation, Some(share));
         }
     }
@@ -38,7 +38,12 @@ pub(crate) fn add_targets(
 }
 
 /// Forwards a message to the target processes.
-pub(crate) fn to_other_nodes(broker: &Broker, source: &MessageView<'_>, forward_targets: ForwardTargets, hops: u8) {
+pub(crate) fn forward_to_other_nodes(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    forward_targets: ForwardTargets,
+    hops: u8,
+) {
     // Check this before allocating the message, which a standalone node usually does not need.
     if broker.cluster.is_standalone() {
         return;

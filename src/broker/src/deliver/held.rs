@@ -1,4 +1,4 @@
-//! Sends a shared message to the member that holds it, or returns it to the group's queue.
+//! Sends a shared-subscription message to the member that holds it, or returns it to the group's queue.
 //!
 //! A returned message is in [transit](crate::outbound::local_group::transits) until the operation is applied.
 
@@ -7,7 +7,7 @@ use crate::outbound::client::CloseReason;
 use crate::outbound::lanes;
 use crate::outbound::lanes::BacklogReader;
 use crate::outbound::local_group::transits::Transit;
-use crate::outbound::local_group::{BacklogLocation, LocalGroup, Round};
+use crate::outbound::local_group::{BacklogLocation, DispatchRound, LocalGroup};
 use crate::outbound::send_state::{HeldMessage, HeldOutcome, PendingResend};
 use nightjar_base::{Position, SessionId, ShardId};
 use nightjar_flow::SharedMessage;
@@ -26,10 +26,10 @@ pub(crate) fn send(
 ) {
     let (shard, session) = queue;
     let sequence = message.entry.sequence;
-    let now = broker.time.now_for(message.entry.message.expires, broker.clock.now());
+    let now = broker.time.now_for_expiry(message.entry.message.expires, broker.clock.now());
     let client = broker.groups.member(message.holder.connection);
     let options = client.as_ref().and_then(|client| client.subscriber.upgrade()?.filters().get(&**share).copied());
-    // A message that was sent is completed, even if the client has unsubscribed since.
+    // The exchange of a message that was already sent must be completed, even if the client has unsubscribed since.
     let options = options.or_else(|| message.is_resend.then(SubscriptionOptions::default));
     let outcome = match (client, options) {
         (Some(client), Some(options)) => {
@@ -39,7 +39,7 @@ pub(crate) fn send(
             outcome
         }
         (Some(client), None) => {
-            client.cancel_shared(message.holder.packet_id);
+            client.cancel_shared_reservation(message.holder.packet_id);
             HeldOutcome::Returned
         }
         (None, _) => HeldOutcome::Returned,
@@ -53,7 +53,7 @@ pub(crate) fn send(
         }
         HeldOutcome::Done => ops.push((shard, Op::RemoveEntries { session, sequences: vec![sequence] })),
         HeldOutcome::Returned if message.holder.session.is_some() => {
-            let group = broker.groups.open(share, shard);
+            let group = broker.groups.get_or_create(share, shard);
             return_unsent(broker, &group, &mut group.round.lock(), SharedMessage { queue, sequence }, &message.holder);
         }
         HeldOutcome::Returned | HeldOutcome::TooLarge => {
@@ -89,9 +89,11 @@ pub(super) fn resend(broker: &Broker, pending: &PendingResend, may_read_disk: bo
             send(broker, (*shard, *queue), &group.share, message, &mut ops);
         }
         // The message was removed meanwhile.
-        None => {
-            broker.groups.member(holder.connection).iter().for_each(|client| client.cancel_shared(holder.packet_id))
-        }
+        None => broker
+            .groups
+            .member(holder.connection)
+            .iter()
+            .for_each(|client| client.cancel_shared_reservation(holder.packet_id)),
     }
     if !ops.is_empty() {
         broker.store.submit_ops(&mut ops, None);
@@ -118,7 +120,7 @@ pub(crate) fn return_to_queue(
     }
 }
 
-/// Queues a group for the backlog reader when a transit is applied.
+/// Queues a shared subscription for the backlog reader when the operations that move its messages are applied.
 struct TransitWaiter {
     group: Arc<LocalGroup>,
     backlog_reader: Arc<BacklogReader>,
@@ -130,11 +132,12 @@ impl Waiter for TransitWaiter {
     }
 }
 
-/// Submits the operations of a transit. `round` must be the locked round of `group`.
+/// Submits `ops`, which move messages of a shared subscription, and tracks them as `transit` until they are applied.
+/// `round` must be the locked `group.round`.
 pub(crate) fn begin_transit(
     broker: &Broker,
     group: &Arc<LocalGroup>,
-    round: &mut Round,
+    round: &mut DispatchRound,
     mut ops: Vec<(ShardId, Op)>,
     transit: Transit,
 ) {
@@ -143,15 +146,16 @@ pub(crate) fn begin_transit(
         round.transits.sessions.entry(session).or_default().transits += 1;
     }
     let waiter = TransitWaiter { group: Arc::clone(group), backlog_reader: Arc::clone(&broker.backlog_reader) };
-    round.transits.open.push_back((broker.store.submit_ops(&mut ops, Some(Arc::new(waiter))), transit));
+    round.transits.pending.push_back((broker.store.submit_ops(&mut ops, Some(Arc::new(waiter))), transit));
 }
 
-/// Returns a message that was never sent to its persistent session. This cancels the session's other reservations, so
-/// the messages assigned to it later are returned too.
+/// Returns a message to the shared subscription's queue, after it was assigned to a persistent session but never sent.
+/// The messages that were assigned to that session later are returned too, because their reserved window slots are
+/// cancelled.
 pub(crate) fn return_unsent(
     broker: &Broker,
     group: &Arc<LocalGroup>,
-    round: &mut Round,
+    round: &mut DispatchRound,
     SharedMessage { queue: (shard, queue), sequence }: SharedMessage,
     holder: &Holder,
 ) {
@@ -165,7 +169,7 @@ pub(crate) fn return_unsent(
         broker.routes.subscriber(session.0, session.1).and_then(|subscriber| subscriber.client().clone())
     {
         let mut state = client.lock();
-        state.out.cancel_reserved(group.number);
+        state.outbound.cancel_reserved(group.number);
         // Another message may have been waiting for a window slot.
         client.schedule(&mut state);
     }

@@ -31,7 +31,7 @@ use nightjar_store::{Durability, Store};
 use std::sync::Arc;
 
 /// The approximate size of a queue entry that stays in memory.
-pub(crate) const ENTRY_BYTES: usize = 64;
+pub(crate) const QUEUE_ENTRY_MEMORY_BYTES: usize = 64;
 
 /// Delivers to one subscriber. Returns false if the subscriber is offline and the message is not queued for it.
 pub(crate) fn to_subscriber(
@@ -45,7 +45,7 @@ pub(crate) fn to_subscriber(
     let subscriber = &receiver.handle;
     // The flag is passed on as published [MQTT-3.3.1-13], but a bridge mirrors this broker's retained messages.
     let has_retain_flag = source.retain || (source.is_retained_by_policy && subscriber.is_bridge_connection());
-    let qos = subscriber.copy_qos(source.qos.min(receiver.qos), has_retain_flag);
+    let qos = subscriber.delivery_qos(source.qos.min(receiver.qos), has_retain_flag);
     let identifiers = receiver.identifiers.as_slice();
     let retain = has_retain_flag && receiver.retain_as_published;
     if qos > QoS::AtMostOnce
@@ -56,24 +56,31 @@ pub(crate) fn to_subscriber(
         {
             let mut state = client.lock();
             state.record_live_retained(source.message(), &broker.store);
-            if state.close.is_some() {
+            if state.close_reason.is_some() {
                 drop(state);
-                client.close_now();
+                client.wake_to_close();
             }
         }
-        queue_for(broker, source, receiver, session, DeliveryOptions { qos, retain, identifiers, share }, queued);
+        queue_for_session(
+            broker,
+            source,
+            receiver,
+            session,
+            DeliveryOptions { qos, retain, identifiers, share },
+            queued,
+        );
         return true;
     }
     if queued.queue_qos0 && queued.reservation_token != 0 && has_older_qos0(broker, subscriber) {
         if let Some(session) = subscriber.session {
             let options = DeliveryOptions { qos, retain, identifiers, share };
-            queue_for(broker, source, receiver, session, options, queued);
+            queue_for_session(broker, source, receiver, session, options, queued);
         }
         return true;
     }
     let current = subscriber.client();
     let Some(client) = &*current else {
-        // Release the lock, because `queue_for` locks the connection again.
+        // Release the lock, because `queue_for_session` locks the connection again.
         drop(current);
         if let Some(incarnation) = subscriber.remote_incarnation() {
             queued.forward_targets.add(incarnation, share);
@@ -86,11 +93,11 @@ pub(crate) fn to_subscriber(
             || subscriber.bridge_queue_policy().is_some_and(BridgeQueuePolicy::keeps_qos0);
         if let (Some(session), true) = (subscriber.session, should_queue) {
             let options = DeliveryOptions { qos, retain, identifiers, share };
-            queue_for(broker, source, receiver, session, options, queued);
+            queue_for_session(broker, source, receiver, session, options, queued);
             return true;
         }
         if let Some(policy) = subscriber.bridge_queue_policy() {
-            policy.missed_qos0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            policy.missed_qos0_count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         }
         return false;
     };
@@ -106,7 +113,7 @@ pub(crate) fn to_subscriber(
 
 /// Adds a message to a session's queue if there is room. If the publisher can be refused, admission has already checked
 /// that.
-fn queue_for(
+fn queue_for_session(
     broker: &Broker,
     source: &MessageView<'_>,
     receiver: &Recipient<Arc<Subscriber>>,
@@ -119,7 +126,7 @@ fn queue_for(
     if queued.reservation_token == 0 || is_reserved || {
         let queue_key = QueueKey::Session(session.1);
         let identifiers = options.identifiers.len();
-        reserve_one(broker, source, session.0, &queue_key, subscriber.as_queue_owner(), identifiers)
+        reserve_queue_space(broker, source, session.0, &queue_key, subscriber.as_queue_owner(), identifiers)
     } {
         if options.qos == QoS::AtMostOnce {
             subscriber.mark_qos0_queued();
@@ -133,15 +140,15 @@ fn queue_for(
 /// Whether older messages of QoS 0 wait for a connected session, so that a new one must not overtake them [MQTT-4.6.0-5].
 fn has_older_qos0(broker: &Broker, subscriber: &Subscriber) -> bool {
     let Some((shard, session)) = subscriber.session else { return false };
-    let Some(reached) = subscriber.client().as_ref().map(|client| client.lock().out.next()) else { return false };
+    let Some(reached) = subscriber.client().as_ref().map(|client| client.lock().outbound.next()) else { return false };
     let shard = broker.store.lock(shard);
-    subscriber.expects_qos0(shard.reserved_for(session) > 0)
+    subscriber.may_have_pending_qos0(shard.reserved_for(session) > 0)
         || shard.session(session).is_some_and(|stored| stored.may_have_qos0_from(reached))
 }
 
 /// Reserves queue space for one copy of a will or QoS 0 message, whose recipients are handled independently. Returns
 /// false and counts a drop if there is no room.
-pub(crate) fn reserve_one(
+pub(crate) fn reserve_queue_space(
     broker: &Broker,
     source: &MessageView<'_>,
     shard: ShardId,
@@ -150,19 +157,25 @@ pub(crate) fn reserve_one(
     identifiers: usize,
 ) -> bool {
     let bytes = size_in_queue(source, identifiers);
-    // Above QoS 0, admission has already checked memory, or the message is a will, which is never held back.
+    // Above QoS 0, either memory was already checked when the message was admitted, or the message is a will, which is
+    // never held back.
     let lacks_memory = source.qos == QoS::AtMostOnce
         && stays_in_memory(broker, source)
-        && !overload::has_memory_for(broker, AllocationKind::Subscription, source.parts().payload.len() + ENTRY_BYTES);
-    let is_reserved =
-        !lacks_memory && broker.store.reserve(shard, queue_key, receiver, bytes, &broker.limits.load().total()).is_ok();
+        && !overload::has_memory_for(
+            broker,
+            AllocationKind::Subscription,
+            source.parts().payload.len() + QUEUE_ENTRY_MEMORY_BYTES,
+        );
+    let is_reserved = !lacks_memory
+        && broker.store.reserve(shard, queue_key, receiver, bytes, &broker.limits.load().total_limits()).is_ok();
     if !is_reserved {
-        stats::dropped(DropReason::QueueFull);
+        stats::count_dropped(DropReason::QueueFull);
     }
     is_reserved
 }
 
-/// Whether a queued message needs more than two bytes of memory per queue after a checkpoint.
+/// Whether a queued message keeps using significant memory after a checkpoint. Other messages need only two bytes per
+/// queue.
 #[inline]
 pub(crate) fn stays_in_memory(broker: &Broker, source: &MessageView<'_>) -> bool {
     source.expires().is_some() || broker.store.durability() == Durability::Memory
@@ -186,16 +199,17 @@ fn deliver_live(
         return false;
     }
     let sent = state.deliver(source, options, by_reference);
-    // A message that was neither sent nor queued is left for the replay to find.
+    // Record a retained message only if it was sent or queued. Otherwise a running replay of retained messages must
+    // still send it.
     if source.updates_retained() && (sent || options.qos > QoS::AtMostOnce) {
         state.record_live_retained(source.message(), store);
     }
     if sent {
         client.schedule(&mut state);
     }
-    if state.close.is_some() {
+    if state.close_reason.is_some() {
         drop(state);
-        client.close_now();
+        client.wake_to_close();
     }
     true
 }
@@ -206,7 +220,8 @@ pub(crate) fn remove_unauthorized(broker: &Broker, plan: &mut Recipients<Arc<Sub
     let is_allowed_elsewhere =
         |subscriber: &Subscriber| crate::rights::may_receive_on_other_node(broker, subscriber, topic);
     plan.receivers.retain(|receiver| receiver.handle.should_route(topic) || is_allowed_elsewhere(&receiver.handle));
-    // A group has other members to choose from, so one that this node would deny is not kept.
+    // A shared subscription has other members to choose from, so it drops a connected member that this node's rules
+    // deny.
     let permitted = |member: &Recipient<Arc<Subscriber>>| {
         member.handle.should_route(topic) || (is_allowed_elsewhere(&member.handle) && member.handle.client().is_none())
     };

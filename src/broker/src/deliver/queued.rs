@@ -1,4 +1,4 @@
-//! The queued deliveries of one message, by shard, and their operations.
+//! Collects the stored queues that get one message, and builds the store operations for them.
 
 use crate::cluster::forward_targets::ForwardTargets;
 use crate::message::MessageView;
@@ -26,7 +26,7 @@ pub(crate) struct QueuedDeliveries {
     pub(crate) reservation_token: u64,
     /// Whether admission has reserved queue space for the recipients that subscribed with QoS 1 or 2.
     pub(crate) was_admitted: bool,
-    /// Most messages enter no queue, and then there is nothing to initialise or drop.
+    /// `None` until a queue is added. Most messages enter no queue, and then there is nothing to initialise or drop.
     queues: Option<Queues>,
     now: Wall,
 }
@@ -50,7 +50,7 @@ impl Queues {
 }
 
 impl QueuedDeliveries {
-    pub(crate) fn at(now: Wall) -> Self {
+    pub(crate) fn new(now: Wall) -> Self {
         Self { now, ..Self::default() }
     }
 
@@ -91,8 +91,8 @@ impl QueuedDeliveries {
             .add(shard, Target { session, qos, retain, identifiers: Vec::new(), share: None });
     }
 
-    /// Appends the store operations. A publication must use one operation per shard, because a second would count as a
-    /// duplicate.
+    /// Appends the store operations. A message that shards deduplicate must use one operation per shard, because a
+    /// second would count as a duplicate.
     pub(crate) fn into_ops(self, source: &MessageView<'_>, now: Wall, ops: &mut Vec<(ShardId, Op)>) {
         let Self { queues, reservation_token, .. } = self;
         let Some(Queues { mut shards, groups, age_limited }) = queues else { return };

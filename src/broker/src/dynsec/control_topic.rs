@@ -44,7 +44,8 @@ pub(crate) async fn serve(
         if !may_control(&broker, &client, endpoint) {
             return audit::log_denied(&origin, broker.clock.tick());
         }
-        // Look up the subscription first, because the request may revoke the requester's own rights.
+        // Look up the requester's subscription to responses first, because the request may revoke the requester's own
+        // rights.
         let own_subscription =
             response_subscribers(&broker, endpoint).into_iter().find(|receiver| is_same_connection(receiver, &client));
         let response = match endpoint {
@@ -119,9 +120,13 @@ fn may_control(broker: &Broker, client: &ClientHandle, endpoint: Endpoint) -> bo
 }
 
 /// Identifies the client in the replicated request, so that the shard can check its authorization when applying it.
-pub(super) fn asking_client(broker: &Broker, client: &ClientHandle, origin: &Origin) -> Result<AskingClient, Refusal> {
+pub(super) fn identify_requester(
+    broker: &Broker,
+    client: &ClientHandle,
+    origin: &Origin,
+) -> Result<AskingClient, Refusal> {
     let user = client.info.identity.owner().cloned();
-    // Read the login before the check, so that a successful check refers to this login.
+    // Read the user's login record before checking the rights, so that a successful check refers to that record.
     let login = user.as_ref().and_then(|user| broker.dynsec.directory.read().login(user));
     if !may_control(broker, client, Endpoint::Users) {
         audit::log_denied(origin, broker.clock.tick());
@@ -149,7 +154,7 @@ fn send_response(
     endpoint: Endpoint,
     response: Response,
 ) {
-    // Other subscribers would mistake the response for their own.
+    // Send this response only to the requester, because other subscribers would mistake it for their own.
     let is_private = own_subscription.is_some() || response.is_denied();
     let mut receivers = own_subscription
         .map_or_else(|| response_subscribers(broker, endpoint), |own_subscription| vec![own_subscription]);
@@ -169,9 +174,9 @@ fn send_response(
         if state.deliver_response(&MessageView::from_message(message, broker.clock.now()), &options) {
             client.schedule(&mut state);
         }
-        if state.close.is_some() {
+        if state.close_reason.is_some() {
             drop(state);
-            client.close_now();
+            client.wake_to_close();
         }
     }
 }

@@ -48,7 +48,7 @@ fn warnings(broker: &Broker, command: &Command) -> Vec<String> {
     };
     match command {
         Command::DeleteUser(user) => {
-            remaining_logins(broker, user).into_iter().chain(dead_letter_note(broker, user)).collect()
+            describe_remaining_logins(broker, user).into_iter().chain(dead_letter_note(broker, user)).collect()
         }
         Command::DeleteGroup(group) => {
             let lost = |method: LoginMethod| format!("{} no longer have unrestricted access", method.clients());
@@ -79,7 +79,8 @@ fn warnings(broker: &Broker, command: &Command) -> Vec<String> {
     }
 }
 
-/// The ACLs of a command that cannot match, and the denies of the rules file that its subjects now override.
+/// Warnings about the command's ACLs that can never match, and about deny rules in the rules file that the affected
+/// users now override.
 fn permission_warnings(broker: &Broker, command: &Command) -> Vec<String> {
     use Command::{
         AddAcl, AddGroupRole, AddGroupUser, AddUserRole, CreateRole, CreateUser, ModifyRole, PutRole, PutUser,
@@ -94,31 +95,30 @@ fn permission_warnings(broker: &Broker, command: &Command) -> Vec<String> {
         | PutRole(name, _) => {
             let Some(role) = state.roles().find(|role| role.name == *name) else { return warnings };
             match command {
-                // The directory has already reported a typo.
-                AddAcl(_, Ok(acl)) => {
-                    warnings.extend(broker.limits.load().reach.acl_warning(acl).filter(|_| acl.typo().is_none()))
-                }
+                // Skip an ACL with a typo, because the explanation from the user directory already mentions it.
+                AddAcl(_, Ok(acl)) => warnings
+                    .extend(broker.limits.load().reachable_topics.acl_warning(acl).filter(|_| acl.typo().is_none())),
                 AddGroupRole { .. } => {}
                 _ => warnings.extend(rule_warnings::role_warnings(broker, role)),
             }
-            rule_warnings::representatives(state.users_with_role(role))
+            rule_warnings::one_user_per_role_set(state.users_with_role(role))
         }
         AddGroupUser { user, .. }
         | AddUserRole { user, .. }
         | CreateUser(user, _)
         | PutUser(user, _)
         | Command::ModifyUser(user, _) => {
-            rule_warnings::representatives(state.user(user).map(|user| &**user).into_iter())
+            rule_warnings::one_user_per_role_set(state.user(user).map(|user| &**user).into_iter())
         }
-        Command::SetDefaults(_) => rule_warnings::representatives(state.users().map(|user| &**user)),
+        Command::SetDefaults(_) => rule_warnings::one_user_per_role_set(state.users().map(|user| &**user)),
         _ => Vec::new(),
     };
     drop(state);
-    [warnings, rule_warnings::overridden_for(broker, &users)].concat()
+    [warnings, rule_warnings::overridden_deny_warnings(broker, &users)].concat()
 }
 
 /// Describes how a removed user can still log in.
-pub(super) fn remaining_logins(broker: &Broker, user: &str) -> Vec<String> {
+pub(super) fn describe_remaining_logins(broker: &Broker, user: &str) -> Vec<String> {
     const DISABLE: &str = "add the user again and disable it";
     let access = broker.access.load();
     let describe = |method| {
@@ -132,7 +132,7 @@ pub(super) fn remaining_logins(broker: &Broker, user: &str) -> Vec<String> {
         let extent = if is_kept { ", with unrestricted access" } else { "" };
         format!("{user} can still log in {how}{extent}; to prevent that, {fix}")
     };
-    access.possible_logins("", Some(user)).map(describe).collect()
+    access.possible_login_methods("", Some(user)).map(describe).collect()
 }
 
 /// Describes how many messages of a removed user are dead letters.

@@ -1,7 +1,7 @@
 //! Enables dynamic security, and works out which existing clients keep or lose their access.
 
 use crate::access::Access;
-use crate::dynsec::requests::{Origin, with_hash};
+use crate::dynsec::requests::{Origin, with_password_hash};
 use crate::rule_warnings;
 use crate::{Broker, Handle, routes};
 use nightjar_auth::check_hashes;
@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 /// The maximum number of users or clients that one message lists.
 const MAX_LISTED_NAMES: usize = 10;
-/// The methods whose clients cannot be listed in advance.
-const OPEN_ENDED_METHODS: [LoginMethod; 3] = [LoginMethod::Jwt, LoginMethod::Http, LoginMethod::Certificate];
+/// The login methods whose users are not known until they connect.
+const METHODS_WITH_UNKNOWN_USERS: [LoginMethod; 3] = [LoginMethod::Jwt, LoginMethod::Http, LoginMethod::Certificate];
 
 /// A change that enables dynamic security.
 #[non_exhaustive]
@@ -42,7 +42,7 @@ impl Handle {
     /// # Errors
     /// When the change would be refused.
     pub async fn preview_users(&self, how: Enabling, keep: Option<&[LoginMethod]>) -> Result<Impact, Refusal> {
-        plan(&self.broker, how, keep).await.map(|(_, impact)| impact)
+        plan_commands(&self.broker, how, keep).await.map(|(_, impact)| impact)
     }
 
     /// Enables dynamic security. Clients of the methods in `keep` keep their access. Without `keep`, the first activation
@@ -56,16 +56,17 @@ impl Handle {
         keep: Option<&[LoginMethod]>,
         origin: Origin,
     ) -> Result<Impact, Refusal> {
-        // Hashing is slow, so it comes first and the plan is still current when it is committed.
+        // Hash the password before planning, because hashing is slow and the plan must still be current when it is
+        // committed.
         let how = match how {
             Enabling::Change(change) => {
-                Enabling::Change(Change { command: with_hash(&self.broker, change).await?, password: None })
+                Enabling::Change(Change { command: with_password_hash(&self.broker, change).await?, password: None })
             }
             import => import,
         };
         let single_command = if let Enabling::Change(change) = &how { Some(change.command.clone()) } else { None };
         let is_import = single_command.is_none();
-        let (commands, mut impact) = match (plan(&self.broker, how, keep).await, single_command) {
+        let (commands, mut impact) = match (plan_commands(&self.broker, how, keep).await, single_command) {
             // Submit the command anyway: the shard makes the final decision, and audits the refusal.
             (Err(_), Some(command)) => (vec![command], Impact::default()),
             (planned, _) => planned?,
@@ -84,8 +85,13 @@ impl Handle {
     }
 }
 
-/// The commands to commit, as one log entry so that no message is dropped in between.
-async fn plan(broker: &Broker, how: Enabling, keep: Option<&[LoginMethod]>) -> Result<(Vec<Command>, Impact), Refusal> {
+/// Builds the commands that enable dynamic security, and describes their impact. They must be committed as one log
+/// entry, so that no message is dropped between them.
+async fn plan_commands(
+    broker: &Broker,
+    how: Enabling,
+    keep: Option<&[LoginMethod]>,
+) -> Result<(Vec<Command>, Impact), Refusal> {
     let remote = remote_users(broker).await;
     let directory = &broker.dynsec.directory;
     let access = broker.access.load();
@@ -128,7 +134,7 @@ async fn plan(broker: &Broker, how: Enabling, keep: Option<&[LoginMethod]>) -> R
             impact.loses_access.push(format!("{who} lose access to all topics{except}; {fix}"));
         }
     }
-    impact.loses_access.extend(lost_logins(broker, &access, &after));
+    impact.loses_access.extend(describe_lost_logins(broker, &access, &after));
     commands.extend(LoginMethod::all().filter_map(|method| match (after.kept.contains(&method), is_kept(method)) {
         (false, true) => Some(method.keep_access()),
         (true, false) => Some(Command::DeleteGroup(method.group().into())),
@@ -137,7 +143,7 @@ async fn plan(broker: &Broker, how: Enabling, keep: Option<&[LoginMethod]>) -> R
     Ok((commands, impact))
 }
 
-/// The users and reserved groups that exist once the commands are applied.
+/// The users that will exist, and the login methods that will keep their access, once the planned commands are applied.
 #[derive(Default)]
 struct PlannedState {
     users: HashSet<Arc<str>>,
@@ -177,10 +183,12 @@ fn unrestricted_clients(
         return clients;
     }
     let anonymous = (!anonymous_listeners(broker).is_empty()).then_some(LoginMethod::Anonymous);
-    for method in OPEN_ENDED_METHODS.into_iter().filter(|method| access.offers(*method)).chain(anonymous) {
+    for method in
+        METHODS_WITH_UNKNOWN_USERS.into_iter().filter(|method| access.offers_login_method(*method)).chain(anonymous)
+    {
         clients.entry(method).or_default();
     }
-    if access.offers(LoginMethod::Password) {
+    if access.offers_login_method(LoginMethod::Password) {
         for user in access.auth.password_users().filter(|user| !after.users.contains(*user)) {
             clients.entry(LoginMethod::Password).or_default().insert(user.to_owned());
         }
@@ -192,14 +200,14 @@ fn unrestricted_clients(
             _ if user.as_ref().is_some_and(|user| after.users.contains(user)) => continue,
             Some(_) if !session.rights().has_no_rules() => continue,
             Some(client) => LoginMethod::from_name(client.info.identity.method).into_iter().collect(),
-            None => likely_logins(access, &session.client_id, user.as_deref()),
+            None => likely_login_methods(access, &session.client_id, user.as_deref()),
         };
         for method in methods {
             clients.entry(method).or_default().insert(user.as_deref().unwrap_or(&session.client_id).to_owned());
         }
     }
     for user in remote.iter().filter(|user| !after.users.contains(user.as_str())) {
-        for method in likely_logins(access, "", Some(user)) {
+        for method in likely_login_methods(access, "", Some(user)) {
             clients.entry(method).or_default().insert(user.clone());
         }
     }
@@ -207,17 +215,18 @@ fn unrestricted_clients(
 }
 
 /// The methods by which a client that is not connected to this node may have logged in.
-fn likely_logins(access: &Access, client_id: &str, user: Option<&str>) -> Vec<LoginMethod> {
-    let methods: Vec<_> = access.possible_logins(client_id, user).collect();
-    // A password-file user is no evidence that another method is in use.
+fn likely_login_methods(access: &Access, client_id: &str, user: Option<&str>) -> Vec<LoginMethod> {
+    let methods: Vec<_> = access.possible_login_methods(client_id, user).collect();
+    // Assume that a password-file user logs in with its password. It is no evidence that another method is in use.
     if methods.contains(&LoginMethod::Password) { vec![LoginMethod::Password] } else { methods }
 }
 
-/// The users connected to other nodes, whose clean sessions this node does not see. Only the first activation needs them.
+/// The users connected to other nodes, whose clean sessions this node does not see. They are fetched only when dynamic
+/// security is first enabled.
 async fn remote_users(broker: &Broker) -> Vec<String> {
     let access = broker.access.load_full();
-    let may_lose_access =
-        access.has_listener_without_rules() && OPEN_ENDED_METHODS.into_iter().any(|method| access.offers(method));
+    let may_lose_access = access.has_listener_without_rules()
+        && METHODS_WITH_UNKNOWN_USERS.into_iter().any(|method| access.offers_login_method(method));
     if broker.dynsec.directory.has_been_on() || !may_lose_access {
         return Vec::new();
     }
@@ -233,7 +242,7 @@ fn anonymous_listeners(broker: &Broker) -> Vec<Arc<str>> {
 }
 
 /// Describes the clients that can log in now, but not with the same credentials afterwards.
-fn lost_logins(broker: &Broker, access: &Access, after: &PlannedState) -> Vec<String> {
+fn describe_lost_logins(broker: &Broker, access: &Access, after: &PlannedState) -> Vec<String> {
     let directory = &broker.dynsec.directory;
     let mut lost = Vec::new();
     if access.auth.is_empty() {

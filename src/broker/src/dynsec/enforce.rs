@@ -26,10 +26,10 @@ const BATCH_SIZE: usize = 64;
 /// How often to check for expired users.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The task that enforces large changes and time-based changes.
+/// The task that enforces changes that affect many sessions, and the expiry of users.
 pub(crate) async fn run(broker: Arc<Broker>) {
     let (backlog, directory) = (&broker.dynsec.backlog, &broker.dynsec.directory);
-    let mut last_check = backlog.since;
+    let mut last_check = backlog.started_at;
     let mut removal = None;
     let mut has_warned = false;
     loop {
@@ -61,19 +61,19 @@ pub(super) fn enforce_change(broker: &Broker, affected: Concerned) {
     match affected_sessions_if_few(broker, &affected) {
         Some(sessions) => {
             if sessions.iter().filter(|subscriber| enforce_on_session(broker, subscriber, &affected)).count() > 0 {
-                rights::invalidate_decisions(broker);
+                rights::invalidate_routes_and_scans(broker);
             }
         }
         None => broker.dynsec.backlog.add(affected),
     }
-    // The cached routes of unaffected publishers may have been built without an authorization check.
+    // The cached routes of unaffected publishers may have been built without checking the subscribers' rights.
     broker.routes.invalidate();
     broker.dynsec.backlog.changed.notify_one();
 }
 
 /// Updates rights after a snapshot has replaced a shard, whose sessions may then have other owners and logins.
-pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId) {
-    let all: Vec<_> = broker.routes.in_shard(shard).values().cloned().collect();
+pub(crate) fn on_shard_replaced(broker: &Broker, shard: ShardId) {
+    let all: Vec<_> = broker.routes.lock_shard_subscribers(shard).values().cloned().collect();
     all.iter().for_each(|subscriber| rights::on_login(broker, subscriber, false));
     if shard == SHARD && broker.dynsec.directory.has_been_on() {
         enforce_change(broker, Concerned::everyone());
@@ -85,7 +85,8 @@ fn affected_sessions_if_few(broker: &Broker, affected: &Concerned) -> Option<Vec
     let users = affected.users(&broker.dynsec.directory.read(), MAX_INLINE_SESSIONS);
     let Some(users) = users else {
         let stored = broker.routes.persistent_count();
-        return (stored + broker.registry.connected() <= MAX_INLINE_SESSIONS).then(|| routes::all_subscribers(broker));
+        return (stored + broker.registry.connection_count() <= MAX_INLINE_SESSIONS)
+            .then(|| routes::all_subscribers(broker));
     };
     let sessions = broker.dynsec.owners.sessions_of(&users, MAX_INLINE_SESSIONS + 1);
     (sessions.len() <= MAX_INLINE_SESSIONS).then_some(sessions)
@@ -103,7 +104,7 @@ async fn enforce_in_batches(broker: &Broker, affected: &Concerned) {
         }
         task::yield_now().await;
     }
-    rights::invalidate_decisions(broker);
+    rights::invalidate_routes_and_scans(broker);
 }
 
 /// Updates a session's rights, and closes its connection if necessary. Returns whether the change affects the session.

@@ -25,12 +25,12 @@ use crate::Broker;
 use nightjar_dynsec::Applied;
 
 /// Handles an applied request from any node. Runs on the journal's thread.
-pub(crate) fn users_changed(broker: &Broker, mut applied: Applied) {
+pub(crate) fn on_users_changed(broker: &Broker, mut applied: Applied) {
     audit::log(&applied);
     let waiter = {
         let mut requests = broker.dynsec.requests.lock();
         let (client, waiter) = requests.pending.remove(&applied.request).unzip();
-        requests.answering.extend(client.flatten().map(|client| (client, None)));
+        requests.awaiting_response.extend(client.flatten().map(|client| (client, None)));
         waiter
     };
     enforce::enforce_change(broker, std::mem::take(&mut applied.concerned));

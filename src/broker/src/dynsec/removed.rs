@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// The time after which an attempt is abandoned and the next one begins.
+/// The time after which an attempt to end the sessions of removed users is abandoned, and the next one begins.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a request that has removed users checks whether their sessions have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -23,9 +23,10 @@ const TIMEOUT_PER_COMMAND: Duration = Duration::from_micros(500);
 const NOT_COMMITTED: Refusal = Refusal::invalid(
     "the change could not be committed in time (no quorum, or the disk is full); it may still be applied",
 );
-const OLD_NODES: Refusal =
+const OLD_NODES_REFUSAL: Refusal =
     Refusal::invalid("a cluster node's version does not support this change; upgrade all nodes and try again");
-const BUSY: Refusal = Refusal::invalid("cannot hash the new password: too many logins are in progress; try again");
+const PASSWORD_HASHING_BUSY: Refusal =
+    Refusal::invalid("cannot hash the new password: too many logins are in progress; try again");
 const INTERNAL_ERROR: Refusal = Refusal::invalid("internal error; see the broker's log");
 
 /// The delay between attempts to commit while a node starts.
@@ -34,7 +35,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const ENFORCEMENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The maximum number of explained changes per request. Each explanation may examine thousands of users.
-const MAX_EXPLAINED: usize = 16;
+const MAX_EXPLAINED_CHANGES: usize = 16;
 
 /// The source of a request, for the audit log.
 #[derive(Clone, Debug)]
@@ -69,11 +70,12 @@ pub(super) async fn serve(broker: &Broker, items: &mut [Asked], requester: Reque
     for item in items.iter_mut() {
         match item.task.clone() {
             Ok(Task::Query(query)) => queries.push((commands.len(), query)),
-            Ok(Task::Change(change)) => match with_hash(broker, change).await {
+            Ok(Task::Change(change)) => match with_password_hash(broker, change).await {
                 Ok(command) => {
-                    if explain && commands.len() < MAX_EXPLAINED {
+                    if explain && commands.len() < MAX_EXPLAINED_CHANGES {
                         fallbacks.push(broker.dynsec.directory.read().fallback_of(&command));
-                        // The change counter before and after the command shows whether it changed anything.
+                        // Query the change counter before and after the command, which shows whether the command
+                        // changed anything.
                         queries.extend([(commands.len(), Query::Details), (commands.len() + 1, Query::Details)]);
                     }
                     commands.push(command);
@@ -86,7 +88,7 @@ pub(super) async fn serve(broker: &Broker, items: &mut [Asked], requester: Reque
     let Outcomes { changes, mut queries } = change_users(broker, commands, queries, requester).await;
     for result in queries.iter_mut().flatten() {
         if let Some(users) = result.users() {
-            result.set_connections(user_connections::on_all_nodes(broker, users).await);
+            result.set_connections(user_connections::list_on_all_nodes(broker, users).await);
         }
     }
     let (mut changes, mut queries, mut fallbacks) = (changes.into_iter(), queries.into_iter(), fallbacks.into_iter());
@@ -107,11 +109,11 @@ pub(super) async fn serve(broker: &Broker, items: &mut [Asked], requester: Reque
 }
 
 /// Adds the password hash to the command. The receiving node computes the hash, so replicas never do.
-pub(super) async fn with_hash(broker: &Broker, change: Change) -> Result<Command, Refusal> {
+pub(super) async fn with_password_hash(broker: &Broker, change: Change) -> Result<Command, Refusal> {
     let Change { mut command, password } = change;
     if let Some(password) = password {
         let access = broker.access.load_full();
-        command.set_password(access.auth.hash_password(password).await.map_err(|_| BUSY)?);
+        command.set_password(access.auth.hash_password(password).await.map_err(|_| PASSWORD_HASHING_BUSY)?);
     }
     Ok(command)
 }
@@ -141,9 +143,10 @@ async fn change_users(broker: &Broker, commands: Vec<Command>, queries: Queries,
         }
         Err(refusal) => Outcomes { changes: vec![Err(refusal); count], queries: query_now() },
     };
-    // Removal may have widened the user's access, and a `$CONTROL` response has no place for a warning.
+    // A removed user may still log in by another method, with wider access. Log that, because a `$CONTROL` response has
+    // no place for a warning.
     for (_, user) in deleted.iter().filter(|(at, _)| outcomes.changes.get(*at).is_some_and(Result::is_ok)) {
-        for login in effects::remaining_logins(broker, user) {
+        for login in effects::describe_remaining_logins(broker, user) {
             tracing::warn!(detail = %escape_whole(&login), "a removed user can still log in");
         }
     }
@@ -159,10 +162,10 @@ async fn commit(
     queries: &Queries,
     Requester { origin, client }: Requester<'_>,
 ) -> Result<Applied, Refusal> {
-    if !broker.cluster.supports_users() {
-        return Err(OLD_NODES);
+    if !broker.cluster.supports_user_changes() {
+        return Err(OLD_NODES_REFUSAL);
     }
-    let asking_client = client.map(|client| control_topic::asking_client(broker, client, origin)).transpose()?;
+    let asking_client = client.map(|client| control_topic::identify_requester(broker, client, origin)).transpose()?;
     let Origin { who, address } = origin.clone();
     let asker = Asker { who, address, at: broker.clock.now(), client: asking_client };
     commands.insert(0, Command::AskedBy(Box::new(asker)));
@@ -194,7 +197,7 @@ async fn submit_and_wait(
     if let Ok(applied) = task::timeout(limit, &mut applied).await {
         return applied.ok();
     }
-    // If the entry is already gone, the request is being applied, and its result still arrives.
+    // If the pending entry is already gone, the request is being applied, and its result still arrives.
     broker.dynsec.requests.lock().pending.remove(&request);
     applied.await.ok()
 }
@@ -202,7 +205,7 @@ async fn submit_and_wait(
 /// Waits until this node has applied every change that any node has acknowledged. Returns false if that fails.
 async fn sync_users(broker: &Broker) -> bool {
     // Once this empty request is applied here, so is every earlier request.
-    broker.cluster.supports_users() && submit_and_wait(broker, entropy::u64(), Vec::new(), None).await.is_some()
+    broker.cluster.supports_user_changes() && submit_and_wait(broker, entropy::u64(), Vec::new(), None).await.is_some()
 }
 
 /// Waits until every node with a lease enforces the changes that this node has applied, using the same barrier as
@@ -212,7 +215,7 @@ async fn wait_until_enforced(broker: &Broker) {
     broker.dynsec.backlog.wait_applied().await;
     let cluster = &broker.cluster;
     cluster.subscription_barrier_for(SubscriptionScope { session: Some(SHARD), ..Default::default() }).await;
-    while cluster.others_follow_users().await {
+    while cluster.others_are_enforcing_user_change().await {
         task::sleep(ENFORCEMENT_POLL_INTERVAL).await;
     }
 }
@@ -299,7 +302,7 @@ impl Handle {
         if matches!(change.command, Command::Initialize { .. } | Command::Switch(true)) {
             return self.enable_users(Enabling::Change(change), None, origin).await.map(drop);
         }
-        let command = with_hash(&self.broker, change).await?;
+        let command = with_password_hash(&self.broker, change).await?;
         self.change_all_users(vec![command], origin).await
     }
 
@@ -323,7 +326,7 @@ impl Handle {
     /// while it was down. Returns false after a timeout.
     pub async fn catch_up_with_users(&self, limit: Duration) -> bool {
         let has_caught_up = async {
-            while self.broker.cluster.supports_users() && !sync_users(&self.broker).await {
+            while self.broker.cluster.supports_user_changes() && !sync_users(&self.broker).await {
                 task::sleep(RETRY_DELAY).await;
             }
             self.broker.dynsec.backlog.wait_applied().await;
@@ -351,7 +354,7 @@ impl Handle {
                     return Ok(());
                 }
                 match self.change_users(Change::initialize(name, password)?, origin.clone()).await {
-                    Err(refusal) if [NOT_COMMITTED, BUSY].contains(&refusal) => {}
+                    Err(refusal) if [NOT_COMMITTED, PASSWORD_HASHING_BUSY].contains(&refusal) => {}
                     // Another node has created the administrator first.
                     Err(_) if directory.is_on() && directory.read().counts().0 > 0 => return Ok(()),
                     done => return done,

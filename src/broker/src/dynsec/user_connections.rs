@@ -4,7 +4,7 @@ use crate::{Broker, Handle};
 use nightjar_dynsec::{UserConnections, UserRange};
 
 /// The addresses from which these users are connected to any node.
-pub(super) async fn on_all_nodes(broker: &Broker, users: UserRange) -> UserConnections {
+pub(super) async fn list_on_all_nodes(broker: &Broker, users: UserRange) -> UserConnections {
     let elsewhere = broker.cluster.user_connections(users.clone()).await;
     let mut connections = UserConnections::default();
     for (user, address) in broker.dynsec.connections_of(&broker.registry, users).into_iter().chain(elsewhere) {
@@ -16,6 +16,6 @@ pub(super) async fn on_all_nodes(broker: &Broker, users: UserRange) -> UserConne
 impl Handle {
     /// The addresses from which these users are connected, on all nodes that respond in time.
     pub async fn user_connections(&self, users: UserRange) -> UserConnections {
-        on_all_nodes(&self.broker, users).await
+        list_on_all_nodes(&self.broker, users).await
     }
 }

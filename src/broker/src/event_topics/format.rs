@@ -17,7 +17,7 @@ impl Serialize for Fields {
 
 /// The message for an event of the cluster node `node`.
 pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Message {
-    let (topic, name) = names(&event.detail);
+    let (topic, name) = topic_and_event_name(&event.detail);
     let client = &event.client;
     let mut fields = vec![
         ("event", json!(name)),
@@ -28,7 +28,7 @@ pub(super) fn message(event: &QueuedEvent, node: Option<&str>) -> Message {
         ("peername", json!(client.address.map(|address| address.to_string()))),
         ("peerhost", json!(client.address.and_then(|address| address.ip()))),
     ];
-    fields.extend(details(event));
+    fields.extend(detail_fields(event));
     json_message(topic, fields)
 }
 
@@ -45,7 +45,7 @@ pub(super) fn json_message(topic: &str, fields: Vec<(&'static str, Value)>) -> M
 }
 
 /// The topic, and the value of the field `event`.
-fn names(detail: &Detail) -> (&'static str, &'static str) {
+fn topic_and_event_name(detail: &Detail) -> (&'static str, &'static str) {
     match detail {
         Detail::Connected { .. } => ("$events/client_connected", "client.connected"),
         Detail::Disconnected { .. } => ("$events/client_disconnected", "client.disconnected"),
@@ -59,7 +59,7 @@ fn names(detail: &Detail) -> (&'static str, &'static str) {
 }
 
 /// The fields that depend on the kind of event.
-fn details(event: &QueuedEvent) -> Vec<(&'static str, Value)> {
+fn detail_fields(event: &QueuedEvent) -> Vec<(&'static str, Value)> {
     let topic = ("topic", json!(event.topic));
     let count = ("count", json!(event.count));
     let denied = json!("deny");
@@ -96,7 +96,7 @@ fn details(event: &QueuedEvent) -> Vec<(&'static str, Value)> {
             let reason = match code {
                 ReasonCode::PayloadFormatInvalid => "payload_format_invalid",
                 ReasonCode::QuotaExceeded => "quota_exceeded",
-                // Apart from authorization, nothing else rejects a message.
+                // An invalid `$delayed` topic is the only remaining reason for rejecting an authorized message.
                 _ => "delay_invalid",
             };
             vec![("reason", json!(reason)), topic, count]

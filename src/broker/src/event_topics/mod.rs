@@ -24,13 +24,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval at which counted repetitions and the drops of connections are published, in milliseconds.
-const WINDOW_MS: u64 = 1_000;
+/// The interval, in milliseconds, at which the counts of repeated events and of dropped messages are published.
+const SUMMARY_INTERVAL_MS: u64 = 1_000;
 /// The number of events that a thread publishes before it serves its connections again.
 const BATCH_SIZE: usize = 128;
-/// The number of events that may wait for the store. It keeps them far below the default of `store.pending_size`, at
-/// which publishers are held back.
-const MAX_UNAPPLIED: usize = 2_048;
+/// The maximum number of published events that the store has not applied yet. It keeps their size far below the default
+/// of `store.pending_size`, at which publishers are held back.
+const MAX_UNAPPLIED_EVENTS: usize = 2_048;
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The longest time that a closing connection waits for its events to reach the other nodes.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(500);
@@ -47,7 +47,7 @@ struct Progress {
     unapplied: VecDeque<Position>,
 }
 
-/// The state of the queue after a batch.
+/// The state of the event queue after a batch of events was published.
 enum QueueState {
     Empty,
     Ready,
@@ -60,17 +60,18 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     loop {
         let now = broker.clock.tick();
         if now >= window_end {
-            end_window(&broker);
-            window_end = now.plus_millis(WINDOW_MS);
+            queue_summaries(&broker);
+            window_end = now.plus_millis(SUMMARY_INTERVAL_MS);
         }
         match publish_batch(&broker) {
             QueueState::Ready => task::yield_now().await,
             QueueState::Blocked => task::sleep(RETRY_INTERVAL).await,
             QueueState::Empty if broker.events.is_enabled() => {
-                // A timeout means that the window has ended.
-                let _ = task::timeout(Duration::from_millis(window_end.since(now)), broker.events.changed()).await;
+                // A timeout means that the counts of repeated events are due.
+                let _ =
+                    task::timeout(Duration::from_millis(window_end.since(now)), broker.events.wait_for_change()).await;
             }
-            QueueState::Empty => broker.events.changed().await,
+            QueueState::Empty => broker.events.wait_for_change().await,
         }
     }
 }
@@ -84,22 +85,22 @@ pub(crate) fn publish_before_detach(broker: &Broker) -> Option<BoxFuture<()>> {
         return None;
     }
     publish_batch(broker);
-    let forwarded = broker.cluster.forwarded()?;
+    let forwarded = broker.cluster.wait_for_forwarded()?;
     // An unreachable subscriber must not delay the client's will or its next connection for long.
     Some(Box::pin(async { task::timeout(FORWARD_TIMEOUT, forwarded).await.unwrap_or_default() }))
 }
 
 /// Publishes all remaining events at shutdown, after the event loops have stopped.
 pub(crate) fn publish_remaining(broker: &Broker) {
-    end_window(broker);
+    queue_summaries(broker);
     let mut progress = broker.event_publisher.0.lock();
     while let Some(message) = next_message(broker, &mut progress) {
         publish(broker, &message);
     }
 }
 
-fn end_window(broker: &Broker) {
-    if broker.events.records(EventKind::Dropped) {
+fn queue_summaries(broker: &Broker) {
+    if broker.events.is_recording(EventKind::Dropped) {
         update_drop_subscribers(broker);
         reporting::report_connection_drops(broker);
     }
@@ -140,7 +141,7 @@ fn publish_batch(broker: &Broker) -> QueueState {
     while progress.unapplied.pop_front_if(|position| *position <= applied).is_some() {}
     for _ in 0..BATCH_SIZE {
         let Some(message) = next_message(broker, &mut progress) else { return QueueState::Empty };
-        if progress.unapplied.len() >= MAX_UNAPPLIED || lacks_storage_for(broker, &message) {
+        if progress.unapplied.len() >= MAX_UNAPPLIED_EVENTS || lacks_storage_for(broker, &message) {
             progress.formatted.push(message);
             return QueueState::Blocked;
         }
@@ -164,17 +165,18 @@ fn next_message(broker: &Broker, progress: &mut Progress) -> Option<Message> {
     progress.formatted.pop()
 }
 
-/// Whether the message would be stored although the node refuses to store the messages of clients.
+/// Whether an event would have to be stored while the node refuses to store clients' messages.
 fn lacks_storage_for(broker: &Broker, message: &Message) -> bool {
     let lacks_memory =
         broker.store.durability() == Durability::Memory && broker.pressure.shortage() >= Shortage::Subscriptions;
-    (lacks_memory || broker.pressure.disk() || broker.store.is_full())
+    (lacks_memory || broker.pressure.is_disk_low() || broker.store.is_full())
         && publish::find_route(broker, message.topic(), 0).has_queues()
 }
 
-/// Returns the position of the submission, if a queue receives the message.
+/// Publishes an event. Returns the store position of its operations, if a queue receives it.
 fn publish(broker: &Broker, message: &Message) -> Option<Position> {
-    // Always stamped: a bridge's queue can receive the event while no bridge runs, for example during shutdown.
+    // Always add a loop-detection stamp: a bridge's queue can receive the event while no bridge runs, for example
+    // during shutdown.
     let message = loops::with_new_stamp(broker, message);
     let options = InternalPublish { skip_full_queues: true, ..InternalPublish::default() };
     let mut ops = Vec::new();

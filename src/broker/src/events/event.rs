@@ -20,7 +20,7 @@ pub(crate) enum EventKind {
     Dropped,
 }
 
-/// A set of kinds, with one bit for each.
+/// A set of event kinds, with one bit for each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EventKinds(pub(super) u8);
 
@@ -56,7 +56,7 @@ pub(crate) struct EventClient {
 
 impl EventClient {
     pub(super) fn new(id: Option<&str>, user: Option<&str>, address: Option<ClientAddress>) -> Self {
-        Self { id: id.and_then(name), user: user.map(shown_user).and_then(name), address }
+        Self { id: id.and_then(shortened_text), user: user.map(shown_user).and_then(shortened_text), address }
     }
 
     pub(super) fn from_client(client: &ClientHandle) -> Self {
@@ -66,7 +66,7 @@ impl EventClient {
 }
 
 /// Copies text that a client chose. Long text is shortened, so that the size of an event is bounded.
-pub(super) fn name(text: &str) -> Option<Box<str>> {
+pub(super) fn shortened_text(text: &str) -> Option<Box<str>> {
     (!text.is_empty()).then(|| shorten(text).into())
 }
 
@@ -78,7 +78,7 @@ pub(crate) enum Action {
     Unsubscribe,
 }
 
-/// What happened. `port` is that of the listener, or 0 for a Unix socket.
+/// The data that is specific to one kind of event. `port` is that of the listener, or 0 for a Unix socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Detail {
     Connected {

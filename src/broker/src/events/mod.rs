@@ -8,7 +8,7 @@ mod repeats;
 
 use crate::disconnect::DisconnectCause;
 use crate::drop_reason::DropReason;
-use crate::events::event::{Action, Detail, EventClient, EventKind, EventKinds, QueuedEvent, name};
+use crate::events::event::{Action, Detail, EventClient, EventKind, EventKinds, QueuedEvent, shortened_text};
 use crate::events::repeats::Repeats;
 use crate::outbound::client::ClientHandle;
 use crate::refusal::ConnectRefused;
@@ -31,7 +31,7 @@ pub(crate) const DROPPED_TOPIC: &str = "$events/delivery_dropped";
 
 /// The capacity of the queue. The second half is reserved for connects and disconnects, because one packet can cause
 /// thousands of other events.
-const MAX_QUEUED: usize = 100_000;
+const MAX_QUEUED_EVENTS: usize = 100_000;
 
 /// The events that are not published yet.
 #[derive(Default)]
@@ -54,7 +54,7 @@ struct State {
 impl State {
     fn push(&mut self, event: QueuedEvent) {
         let has_priority = matches!(event.detail.kind(), EventKind::Connected | EventKind::Disconnected);
-        if self.queue.len() < if has_priority { MAX_QUEUED } else { MAX_QUEUED / 2 } {
+        if self.queue.len() < if has_priority { MAX_QUEUED_EVENTS } else { MAX_QUEUED_EVENTS / 2 } {
             self.queue.push_back(event);
         } else {
             self.discarded += event.count;
@@ -62,10 +62,10 @@ impl State {
     }
 }
 
-/// Configuration.
+/// The methods that configure which events are recorded.
 impl Events {
     /// Selects the kinds to record. Pending events of other kinds are discarded.
-    pub(crate) fn select(&self, kinds: EventKinds) {
+    pub(crate) fn select_kinds(&self, kinds: EventKinds) {
         if self.kinds.swap(kinds.0, Ordering::Relaxed) != kinds.0 {
             self.end_window();
             self.state.lock().queue.retain(|event| kinds.contains(event.detail.kind()));
@@ -79,21 +79,21 @@ impl Events {
     }
 
     #[inline]
-    pub(crate) fn records(&self, kind: EventKind) -> bool {
+    pub(crate) fn is_recording(&self, kind: EventKind) -> bool {
         EventKinds(self.kinds.load(Ordering::Relaxed)).contains(kind)
     }
 
     /// Whether only the broker may publish to `topic`. While events are disabled, `$events` is an ordinary topic.
     #[inline]
-    pub(crate) fn reserves(&self, topic: &str) -> bool {
+    pub(crate) fn reserves_topic(&self, topic: &str) -> bool {
         self.is_enabled() && (topic == "$events" || topic.starts_with("$events/"))
     }
 }
 
-/// Recording.
+/// The methods that record events.
 impl Events {
-    pub(crate) fn connected(&self, client: &ClientHandle) {
-        if self.records(EventKind::Connected) {
+    pub(crate) fn record_connected(&self, client: &ClientHandle) {
+        if self.is_recording(EventKind::Connected) {
             let info = &client.info;
             let detail = Detail::Connected {
                 version: client.version,
@@ -107,12 +107,12 @@ impl Events {
         }
     }
 
-    /// Records the end of a connection, after the repetitions that were counted for it.
-    pub(crate) fn disconnected(&self, client: &ClientHandle, end: &DisconnectCause, now: Wall) {
-        if !self.records(EventKind::Disconnected) {
+    /// Records the end of a connection. The client's pending counts of repeated events are queued first.
+    pub(crate) fn record_disconnected(&self, client: &ClientHandle, end: &DisconnectCause, now: Wall) {
+        if !self.is_recording(EventKind::Disconnected) {
             return;
         }
-        if let Some(source) = name(&client.client_id) {
+        if let Some(source) = shortened_text(&client.client_id) {
             let mut state = self.state.lock();
             state.repeats.take_counts(&source).into_iter().for_each(|event| state.push(event));
         }
@@ -120,39 +120,61 @@ impl Events {
         let connected_at = client.info.connected_at;
         let version = client.version;
         let port = listener_port(client);
-        let reason = end.name();
+        let reason = end.event_reason_name();
         self.record(client, "", Detail::Disconnected { version, port, reason, description, connected_at }, now);
     }
 
-    pub(crate) fn subscribed(&self, client: &ClientHandle, filter: &str, options: SubscriptionOptions, now: Wall) {
-        if self.records(EventKind::Subscribed) {
+    pub(crate) fn record_subscribed(
+        &self,
+        client: &ClientHandle,
+        filter: &str,
+        options: SubscriptionOptions,
+        now: Wall,
+    ) {
+        if self.is_recording(EventKind::Subscribed) {
             self.record(client, filter, Detail::Subscribed(options), now);
         }
     }
 
-    pub(crate) fn unsubscribed(&self, client: &ClientHandle, filter: &str, now: Wall) {
-        if self.records(EventKind::Unsubscribed) {
+    pub(crate) fn record_unsubscribed(&self, client: &ClientHandle, filter: &str, now: Wall) {
+        if self.is_recording(EventKind::Unsubscribed) {
             self.record(client, filter, Detail::Unsubscribed, now);
         }
     }
 
     /// Records a request that the broker answered with the error `code`.
-    pub(crate) fn refused(&self, client: &ClientHandle, action: Action, topic: &str, code: ReasonCode, now: Wall) {
+    pub(crate) fn record_refused(
+        &self,
+        client: &ClientHandle,
+        action: Action,
+        topic: &str,
+        code: ReasonCode,
+        now: Wall,
+    ) {
         let detail = match (code, action) {
             (ReasonCode::NotAuthorized, _) => Detail::Denied(action),
             (_, Action::Publish) => Detail::PublishRejected(code),
             _ => return,
         };
-        if self.records(detail.kind()) && is_client(client) && !(action == Action::Publish && is_report(topic)) {
+        if self.is_recording(detail.kind())
+            && is_client(client)
+            && !(action == Action::Publish && is_denial_or_drop_event_topic(topic))
+        {
             let client = EventClient::from_client(client);
-            let topic = name(topic);
-            self.record_limited(client.id.clone(), QueuedEvent { at: now, client, topic, detail, count: 1 });
+            let topic = shortened_text(topic);
+            self.record_rate_limited(client.id.clone(), QueuedEvent { at: now, client, topic, detail, count: 1 });
         }
     }
 
     /// Records a refused connection. `user` is the name in its CONNECT.
-    pub(crate) fn login_refused(&self, address: ClientAddress, refusal: &ConnectRefused, user: Option<&str>, at: Wall) {
-        if !self.records(EventKind::Denied) {
+    pub(crate) fn record_login_refused(
+        &self,
+        address: ClientAddress,
+        refusal: &ConnectRefused,
+        user: Option<&str>,
+        at: Wall,
+    ) {
+        if !self.is_recording(EventKind::Denied) {
             return;
         }
         // A peer that has not identified itself, has left, or should use another node was not denied.
@@ -161,15 +183,15 @@ impl Events {
             return;
         }
         let client = EventClient::new(Some(client_id), refusal.user().or(user), Some(address));
-        let detail = Detail::LoginDenied { cause, description: name(&refusal.stable_reason()) };
-        // The client ID is only a claim, so the limit applies to the address.
+        let detail = Detail::LoginDenied { cause, description: shortened_text(&refusal.stable_reason()) };
+        // The client ID is not authenticated, so the rate limit for events applies to the address.
         let source = address.ip().map_or_else(|| address.to_string(), |ip| ip.to_string());
-        self.record_limited(Some(source.into()), QueuedEvent { at, client, topic: None, detail, count: 1 });
+        self.record_rate_limited(Some(source.into()), QueuedEvent { at, client, topic: None, detail, count: 1 });
     }
 
     /// Records messages that were dropped for a receiver.
-    pub(crate) fn dropped(&self, receiver: Receiver<'_>, topic: &str, reason: DropReason, count: u64, at: Wall) {
-        if !self.records(EventKind::Dropped) || is_report(topic) {
+    pub(crate) fn record_dropped(&self, receiver: Receiver<'_>, topic: &str, reason: DropReason, count: u64, at: Wall) {
+        if !self.is_recording(EventKind::Dropped) || is_denial_or_drop_event_topic(topic) {
             return;
         }
         let (id, client) = match receiver {
@@ -178,25 +200,31 @@ impl Events {
             Receiver::Connected(client) => (&*client.client_id, EventClient::from_client(client)),
             Receiver::Queue { name, user } => (name, EventClient::new(Some(name), user, None)),
         };
-        // The event would enter the same full queue and cause the next drop, without end.
+        // If the receiver subscribes to drop events, this event would enter the same full queue and cause the next
+        // drop, without end.
         if self.state.lock().drop_subscribers.contains(id) {
             return;
         }
-        let topic = name(topic);
+        let topic = shortened_text(topic);
         let detail = Detail::Dropped(reason);
-        self.record_limited(client.id.clone(), QueuedEvent { at, client, topic, detail, count });
+        self.record_rate_limited(client.id.clone(), QueuedEvent { at, client, topic, detail, count });
     }
 
     fn record(&self, client: &ClientHandle, topic: &str, detail: Detail, at: Wall) {
         if is_client(client) {
-            let event =
-                QueuedEvent { at, client: EventClient::from_client(client), topic: name(topic), detail, count: 1 };
+            let event = QueuedEvent {
+                at,
+                client: EventClient::from_client(client),
+                topic: shortened_text(topic),
+                detail,
+                count: 1,
+            };
             self.state.lock().push(event);
             self.changed.notify_one();
         }
     }
 
-    fn record_limited(&self, source: Option<Box<str>>, event: QueuedEvent) {
+    fn record_rate_limited(&self, source: Option<Box<str>>, event: QueuedEvent) {
         let mut state = self.state.lock();
         if let Some(event) = state.repeats.admit(source.as_deref().unwrap_or_default(), event) {
             state.push(event);
@@ -206,10 +234,10 @@ impl Events {
     }
 }
 
-/// The interface for the publisher.
+/// The methods for the task that publishes the events.
 impl Events {
     /// Waits for a new event or a change of the setting.
-    pub(crate) async fn changed(&self) {
+    pub(crate) async fn wait_for_change(&self) {
         self.changed.notified().await;
     }
 
@@ -227,7 +255,7 @@ impl Events {
         queue.pop_front()
     }
 
-    /// Queues the repetitions that were counted since the previous call.
+    /// Ends a rate-limit window, and queues one event with a count for each event that was repeated during it.
     pub(crate) fn end_window(&self) {
         let mut state = self.state.lock();
         state.repeats.end_window().into_iter().for_each(|event| state.push(event));
@@ -268,7 +296,7 @@ fn is_client(client: &ClientHandle) -> bool {
 
 /// Whether a message is itself an event about a denied or dropped message, possibly under a bridge's prefix. Two brokers
 /// that reject each other's events would otherwise report that to each other without end.
-fn is_report(topic: &str) -> bool {
+fn is_denial_or_drop_event_topic(topic: &str) -> bool {
     [DENIED_TOPIC, REJECTED_TOPIC, DROPPED_TOPIC].iter().any(|report| topic.ends_with(report))
 }
 
@@ -283,9 +311,9 @@ mod tests {
         let end =
             Detail::Disconnected { version, port, reason: "normal", description: "".into(), connected_at: Wall(0) };
         let mut state = State::default();
-        (0..MAX_QUEUED).for_each(|_| state.push(event(Detail::Unsubscribed)));
-        assert_eq!(state.queue.len(), MAX_QUEUED / 2);
-        (0..MAX_QUEUED).for_each(|_| state.push(event(end.clone())));
-        assert_eq!((state.queue.len(), state.discarded), (MAX_QUEUED, MAX_QUEUED as u64));
+        (0..MAX_QUEUED_EVENTS).for_each(|_| state.push(event(Detail::Unsubscribed)));
+        assert_eq!(state.queue.len(), MAX_QUEUED_EVENTS / 2);
+        (0..MAX_QUEUED_EVENTS).for_each(|_| state.push(event(end.clone())));
+        assert_eq!((state.queue.len(), state.discarded), (MAX_QUEUED_EVENTS, MAX_QUEUED_EVENTS as u64));
     }
 }

@@ -6,10 +6,10 @@
 use crate::events::event::{Detail, EventClient, QueuedEvent};
 use std::collections::BTreeMap;
 
-/// The number of different events in one window, for one source and for all sources.
-const MAX_PER_SOURCE: usize = 16;
-const MAX_TOTAL: usize = 1_024;
-/// The source of the summaries beyond [`MAX_TOTAL`]. No client ID or address is empty.
+/// The maximum number of different events in one rate-limit window: for one client ID or address, and in total.
+const MAX_EVENTS_PER_SOURCE: usize = 16;
+const MAX_EVENTS_PER_WINDOW: usize = 1_024;
+/// The key under which the events beyond [`MAX_EVENTS_PER_WINDOW`] are summarized. No client ID or address is empty.
 const ANY_SOURCE: &str = "";
 
 /// The events of the current window by source, which is a client ID or an address. The count of each entry is the number
@@ -26,8 +26,8 @@ impl Repeats {
         if self.count_repetition(source, &event) {
             return None;
         }
-        let is_full = self.len >= MAX_TOTAL;
-        if !is_full && self.sources.get(source).map_or(0, Vec::len) < MAX_PER_SOURCE {
+        let is_full = self.len >= MAX_EVENTS_PER_WINDOW;
+        if !is_full && self.sources.get(source).map_or(0, Vec::len) < MAX_EVENTS_PER_SOURCE {
             self.insert(source, QueuedEvent { count: 0, ..event.clone() });
             return Some(event);
         }
@@ -70,7 +70,8 @@ impl Repeats {
     }
 }
 
-/// Ignores the port, because a client that retries uses a new port each time.
+/// Whether `event` repeats `known`. The client's port is ignored, because a client that retries uses a new port each
+/// time.
 fn is_repetition(known: &QueuedEvent, event: &QueuedEvent) -> bool {
     let ip = |event: &QueuedEvent| event.client.address.map(|address| address.ip());
     (&known.detail, &known.topic, ip(known)) == (&event.detail, &event.topic, ip(event))
@@ -101,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_flood_is_bounded_and_its_counts_add_up() {
-        for (clients, limit) in [(1, MAX_PER_SOURCE + 1), (5_000, MAX_TOTAL + 1)] {
+        for (clients, limit) in [(1, MAX_EVENTS_PER_SOURCE + 1), (5_000, MAX_EVENTS_PER_WINDOW + 1)] {
             let mut repeats = Repeats::default();
             let mut published = Vec::new();
             for number in 0..20_000 {

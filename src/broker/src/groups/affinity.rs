@@ -10,7 +10,7 @@ use crate::deliver::queued::QueuedDeliveries;
 use crate::deliver::remove_unauthorized;
 use crate::limits::Limits;
 use crate::message::MessageView;
-use crate::outbound::local_group::{GroupMembers, Member, persistent_members};
+use crate::outbound::local_group::{GroupMembers, Member, persistent_member_count};
 use crate::outbound::share_label;
 use crate::routes::route::Route;
 use crate::{Broker, deliver};
@@ -27,15 +27,15 @@ enum Owner<'a> {
 }
 
 /// The finalizer of SplitMix64. FNV alone would give similar names similar scores.
-fn mix(value: u64) -> u64 {
+fn splitmix64_finalize(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     value ^ (value >> 31)
 }
 
-/// All nodes and releases must compute the same score.
+/// The rendezvous-hashing score of a candidate for a message key. All nodes and releases must compute the same value.
 fn score(key: u64, candidate: u64) -> u64 {
-    mix(key ^ mix(candidate))
+    splitmix64_finalize(key ^ splitmix64_finalize(candidate))
 }
 
 /// The best score of a node that counts as `weight` members.
@@ -44,7 +44,7 @@ fn node_score(key: u64, node: u64, weight: u64) -> u64 {
 }
 
 /// Chooses among `members` without those in `excluded`, and the nodes in `remote`, where each occurrence counts as a member.
-fn choose<'a>(
+fn choose_owner<'a>(
     broker: &Broker,
     (share, key): (&str, u64),
     members: &'a [Member],
@@ -78,7 +78,7 @@ fn choose<'a>(
 fn own_weight(broker: &Broker, share: &str, excluded: &[u64]) -> u64 {
     let count = |all: GroupMembers| {
         let is_excluded = |member: &&Member| member.handle.session.is_none() && excluded.contains(&member.id);
-        (all.members.len() - all.members.iter().filter(is_excluded).count()) as u64 - persistent_members(&all)
+        (all.members.len() - all.members.iter().filter(is_excluded).count()) as u64 - persistent_member_count(&all)
     };
     1 << broker.routes.members_of(share).map_or(0, count).max(1).ilog2()
 }
@@ -90,8 +90,8 @@ pub(crate) fn strategy_of(limits: &Limits, share: &str) -> SharedStrategy {
     own.map_or(limits.shared_strategy, |(_, strategy)| *strategy)
 }
 
-/// The key of a route's messages for this shared subscription, unless its members take turns.
-fn key_for(limits: &Limits, share: &str, route: &Route) -> Option<u64> {
+/// The hash key that selects the member for a route's messages. `None` if the shared subscription has no hash strategy.
+fn hash_key_for(limits: &Limits, share: &str, route: &Route) -> Option<u64> {
     let topic_key = || fnv1a(route.topic.as_bytes());
     match strategy_of(limits, share) {
         SharedStrategy::HashTopic => Some(topic_key()),
@@ -101,7 +101,7 @@ fn key_for(limits: &Limits, share: &str, route: &Route) -> Option<u64> {
 }
 
 /// Replaces each group with a hash strategy by the member, or the other node, that gets the route's messages.
-pub(crate) fn assign(broker: &Broker, limits: &Limits, route: &mut Route) {
+pub(crate) fn assign_hashed_members(broker: &Broker, limits: &Limits, route: &mut Route) {
     let is_used = limits.shared_strategy != SharedStrategy::RoundRobin || !limits.group_strategies.is_empty();
     if !is_used || !broker.cluster.supports_delays_and_hashing() {
         return;
@@ -111,7 +111,7 @@ pub(crate) fn assign(broker: &Broker, limits: &Limits, route: &mut Route) {
     shares.sort_unstable();
     shares.dedup();
     for share in shares {
-        let Some(key) = key_for(limits, &share, route) else { continue };
+        let Some(key) = hash_key_for(limits, &share, route) else { continue };
         let local = route.plan.groups.iter().position(|group| group.share == share).map(|at| {
             route.group_queues.remove(at);
             route.plan.groups.remove(at)
@@ -120,7 +120,7 @@ pub(crate) fn assign(broker: &Broker, limits: &Limits, route: &mut Route) {
         let remote = remote_groups.as_mut().and_then(|groups| groups.extract_if(.., |(name, _)| *name == share).next());
         let members = local.as_ref().map_or(&[][..], |group| &group.members);
         let label = share_label::with_key(&share, key);
-        match choose(broker, (&share, key), members, &remote.map(|(_, nodes)| nodes).unwrap_or_default(), &[]) {
+        match choose_owner(broker, (&share, key), members, &remote.map(|(_, nodes)| nodes).unwrap_or_default(), &[]) {
             Some(Owner::Member(member)) => {
                 route.plan.receivers.push(member.clone());
                 route.member_labels.push(label);
@@ -134,7 +134,7 @@ pub(crate) fn assign(broker: &Broker, limits: &Limits, route: &mut Route) {
     route.remote_routes.take_if(|routes| routes.is_empty());
 }
 
-/// Delivers to the member that [`assign`] has chosen, or to the next one if that cannot take the message.
+/// Delivers to the member that [`assign_hashed_members`] has chosen, or to the next one if that cannot take the message.
 pub(crate) fn deliver(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -143,14 +143,15 @@ pub(crate) fn deliver(
     queued: &mut QueuedDeliveries,
 ) {
     if !deliver::to_subscriber(broker, source, member, Some(label), by_reference, queued) {
-        // Admission has reserved no place for another member.
+        // Admission has reserved queue space only for the chosen member, not for the next one.
         let was_admitted = std::mem::replace(&mut queued.was_admitted, false);
         reassign(broker, source, label, Some(member.id), queued);
         queued.was_admitted = was_admitted;
     }
 }
 
-/// Chooses the member for a labelled message again, without `leaver`. Returns false if no member can take it.
+/// Chooses another member than `leaver` for a message, by the hash key in its `label`. Returns false if no member can
+/// take it.
 pub(crate) fn reassign(
     broker: &Broker,
     source: &MessageView<'_>,
@@ -166,11 +167,11 @@ pub(crate) fn reassign(
     let remote_routes = broker.cluster.remote_routes(name);
     let remote = RemoteMembers::for_share(remote_routes.as_deref(), share);
     let members = group.map_or(&[][..], |group| &group.members);
-    deliver_to_first(broker, source, label, (members, remote), leaver.into_iter().collect(), queued)
+    deliver_to_best_scoring(broker, source, label, (members, remote), leaver.into_iter().collect(), queued)
 }
 
 /// Tries the members and nodes in the order of their scores. Returns false if none takes the message.
-pub(crate) fn deliver_to_first(
+pub(crate) fn deliver_to_best_scoring(
     broker: &Broker,
     source: &MessageView<'_>,
     label: &Arc<str>,
@@ -179,7 +180,8 @@ pub(crate) fn deliver_to_first(
     queued: &mut QueuedDeliveries,
 ) -> bool {
     let Some(keyed) = share_label::parse(label) else { return false };
-    // Offline sessions may be thousands, so those that would not take the message are not tried one by one.
+    // There may be thousands of offline sessions, so filter out those that would not take the message instead of trying
+    // each.
     let may_take = |member: &&Member| {
         let is_queued = queued.queue_qos0 || source.qos.min(member.qos) > QoS::AtMostOnce;
         let subscriber = &member.handle;
@@ -190,7 +192,7 @@ pub(crate) fn deliver_to_first(
     };
     let members: Vec<Member> = members.iter().filter(may_take).cloned().collect();
     loop {
-        match choose(broker, keyed, &members, remote, &excluded) {
+        match choose_owner(broker, keyed, &members, remote, &excluded) {
             Some(Owner::Member(member))
                 if deliver::to_subscriber(broker, source, member, Some(label), true, queued) =>
             {

@@ -4,13 +4,13 @@
 use crate::Broker;
 use crate::deliver::held;
 use crate::deliver::held::return_to_queue;
-use crate::outbound::local_group::{BacklogLocation, persistent_members};
+use crate::outbound::local_group::{BacklogLocation, persistent_member_count};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_shard::internal::Op;
 use nightjar_shard::{Holder, NEVER, Session};
 use std::sync::Arc;
 
-/// The queue of a shared subscription at the time of the sweep.
+/// The state of a shared subscription's stored queue at the time of a cleanup.
 struct QueueSnapshot {
     shard: ShardId,
     share: Arc<str>,
@@ -26,15 +26,20 @@ struct QueueSnapshot {
 /// Removes unused and abandoned group queues, and returns the messages that ended sessions hold. Only a shard's leader
 /// does this.
 pub(crate) async fn sweep(broker: &Broker) {
-    broker.groups.sweep();
-    broker.groups.abandoned.lock().retain(|(shard, queue), _| broker.store.lock(*shard).session(*queue).is_some());
+    broker.groups.remove_unused();
+    broker
+        .groups
+        .abandoned_queues
+        .lock()
+        .retain(|(shard, queue), _| broker.store.lock(*shard).session(*queue).is_some());
     let has_groups = |shard| broker.store.lock(shard).groups().next().is_some();
-    let led = (0..broker.store.shard_count()).map(ShardId).filter(|shard| has_groups(*shard) && leads(broker, *shard));
+    let led =
+        (0..broker.store.shard_count()).map(ShardId).filter(|shard| has_groups(*shard) && leads_shard(broker, *shard));
     let led: Vec<ShardId> = led.collect();
     if led.is_empty() || !knows_all_sessions(broker).await {
         return;
     }
-    for found in led.into_iter().flat_map(|shard| find_groups(broker, shard)) {
+    for found in led.into_iter().flat_map(|shard| snapshot_group_queues(broker, shard)) {
         let members = broker.routes.members_of(&found.share);
         let mut ops = Vec::new();
         for session in &found.holders {
@@ -48,11 +53,12 @@ pub(crate) async fn sweep(broker: &Broker) {
             }
         }
         if members.is_some() {
-            broker.groups.abandoned.lock().remove(&(found.shard, found.queue));
+            broker.groups.abandoned_queues.lock().remove(&(found.shard, found.queue));
         }
         let is_abandoned = members.is_none() && is_abandoned(broker, &found);
-        let is_unused =
-            found.messages == 0 && !found.is_held && members.is_none_or(|members| persistent_members(&members) == 0);
+        let is_unused = found.messages == 0
+            && !found.is_held
+            && members.is_none_or(|members| persistent_member_count(&members) == 0);
         if is_unused || is_abandoned {
             let QueueSnapshot { shard, queue, next, .. } = found;
             let op = match broker.store.lock(shard).has_ledger() {
@@ -71,8 +77,8 @@ pub(crate) async fn sweep(broker: &Broker) {
 /// its backlog.
 fn is_abandoned(broker: &Broker, found: &QueueSnapshot) -> bool {
     let now = broker.clock.tick();
-    let expiry = broker.limits.load().expiry_v3;
-    let mut abandoned = broker.groups.abandoned.lock();
+    let expiry = broker.limits.load().v3_session_expiry;
+    let mut abandoned = broker.groups.abandoned_queues.lock();
     let (since, messages) = abandoned.entry((found.shard, found.queue)).or_insert((now, found.messages));
     if *messages != found.messages {
         // Members on other nodes are consuming the queue.
@@ -85,7 +91,7 @@ fn is_abandoned(broker: &Broker, found: &QueueSnapshot) -> bool {
     is_expired
 }
 
-fn leads(broker: &Broker, shard: ShardId) -> bool {
+fn leads_shard(broker: &Broker, shard: ShardId) -> bool {
     broker.cluster.may_acknowledge() && broker.cluster.leads(shard)
 }
 
@@ -99,7 +105,7 @@ async fn knows_all_sessions(broker: &Broker) -> bool {
     true
 }
 
-fn find_groups(broker: &Broker, shard: ShardId) -> Vec<QueueSnapshot> {
+fn snapshot_group_queues(broker: &Broker, shard: ShardId) -> Vec<QueueSnapshot> {
     let store = broker.store.lock(shard);
     let find = |(share, queue): (&Arc<str>, &Session)| {
         let share = Arc::clone(share);
@@ -111,9 +117,10 @@ fn find_groups(broker: &Broker, shard: ShardId) -> Vec<QueueSnapshot> {
     store.groups().map(find).collect()
 }
 
-/// Restores the members' state after a snapshot replaced a shard, which produces no effects for its groups. Local
-/// members are sent the messages that they have claimed and now hold. Held messages that they do not know are returned.
-pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) {
+/// Restores the state of shared subscriptions after a snapshot replaced a shard, which produces no effects for them.
+/// Local members are sent the messages that they have claimed and now hold. A message that the store assigns to a local
+/// member that does not know it is returned to its queue.
+pub(crate) fn on_shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) {
     let own = broker.cluster.incarnation();
     let held: Vec<(Arc<str>, SessionId, u64, Holder)> = {
         let store = broker.store.lock(shard);
@@ -144,18 +151,19 @@ pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(Sha
         };
         if !is_known {
             return_to_queue((shard, queue), (own, holder.connection), sequence, false, ops);
-            client.iter().for_each(|client| client.cancel_shared(holder.packet_id));
+            client.iter().for_each(|client| client.cancel_shared_reservation(holder.packet_id));
         }
     }
     for group in broker.groups.in_shard(shard) {
         let mut round = group.round.lock();
         round.roster.reset_scans();
-        // The remaining claims are still pending, or lost to another member. Repeating them reveals which.
+        // Each remaining claim is either still pending, or another member got the message. Submitting the claims again
+        // reveals which.
         let takes =
             round.claims.values().filter_map(|messages| Some(group.claim_op(messages.front()?, messages.iter())));
         ops.extend(takes.map(|op| (shard, op)));
-        round.pending_results = round.claims.len();
-        round.is_open = round.pending_results > 0;
+        round.pending_take_results = round.claims.len();
+        round.is_open = round.pending_take_results > 0;
         group.mark_backlog(BacklogLocation::Store);
     }
 }

@@ -10,7 +10,7 @@ use crate::groups::hand_out::hand_out;
 use crate::groups::stored_queue::queue_limits;
 use crate::message::MessageView;
 use crate::outbound::drops::Drops;
-use crate::outbound::local_group::{BacklogLocation, GroupMembers, Member, persistent_members};
+use crate::outbound::local_group::{BacklogLocation, GroupMembers, Member, persistent_member_count};
 use crate::outbound::send_state::{DeliveryOptions, Readiness};
 use crate::reporting::report_group_drops;
 use crate::{Broker, deliver};
@@ -23,7 +23,7 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     Published,
-    /// Another node has chosen this one.
+    /// Another node has forwarded the message, after selecting this node for the shared subscription.
     Forwarded,
     /// The message was already queued on another node, so no limit applies.
     HandedOver,
@@ -39,7 +39,7 @@ pub(crate) struct GroupOffer {
 }
 
 /// The process of another node to which a message for this member would be forwarded.
-pub(crate) fn forwarded_to(member: &Member, qos: QoS) -> Option<IncarnationId> {
+pub(crate) fn forwarding_target(member: &Member, qos: QoS) -> Option<IncarnationId> {
     member.handle.remote_incarnation().filter(|_| qos.min(member.qos) == QoS::AtMostOnce)
 }
 
@@ -75,16 +75,17 @@ pub(crate) fn deliver_to_member(
     next_node: impl FnOnce() -> Option<IncarnationId>,
     queued: &mut QueuedDeliveries,
 ) -> bool {
-    let keeps_qos0 = source.qos == QoS::AtMostOnce && queued.queue_qos0 && persistent_members(group) > 0;
+    let keeps_qos0 = source.qos == QoS::AtMostOnce && queued.queue_qos0 && persistent_member_count(group) > 0;
     if keeps_qos0
         && has_older_qos0(broker, &group.share)
         && let Some(limits) = queue_limits(broker, &group.share)
     {
         return queue_qos0_for_group(broker, source, group, limits, queued);
     }
-    // Only `next_node` may forward a message again, so that forwarding terminates.
-    let in_turn = dispatch::rotation(group, start)
-        .filter(|member| origin == Origin::Published || forwarded_to(member, source.qos).is_none());
+    // A message that was forwarded to this node may be forwarded again only to `next_node`, so that forwarding
+    // terminates.
+    let in_turn = dispatch::members_in_turn_order(group, start)
+        .filter(|member| origin == Origin::Published || forwarding_target(member, source.qos).is_none());
     let mut busy = Vec::new();
     let mut offline = Vec::new();
     let mut too_large = Vec::new();
@@ -128,7 +129,8 @@ pub(crate) fn deliver_to_member(
     {
         let limits =
             if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { broker.limits.load().transient_queue };
-        if let Some(member) = dispatch::find_idle(broker, source, &local, group, true, |member, _, _| member)
+        if let Some(member) =
+            dispatch::find_caught_up_member(broker, source, &local, group, true, |member, _, _| member)
             && offer_to(broker, source, member, &group.share, by_reference, true, queued) == Readiness::Ready
         {
             return true;
@@ -176,13 +178,14 @@ fn are_offline_members_equivalent(broker: &Broker, source: &MessageView<'_>) -> 
 /// Whether QoS 0 messages are entering, in, or leaving a group's queue. A new QoS 0 message must not overtake them
 /// [MQTT-4.6.0-5], but it may overtake messages that wait for a send window.
 fn has_older_qos0(broker: &Broker, share: &Arc<str>) -> bool {
-    // No member is connected here, but one may be in a moment. In a cluster the message may be for another node.
+    // No member is connected to this node. On a standalone node, one may connect at any moment, so assume older
+    // messages. In a cluster, the message may be for another node.
     let Some(group) = broker.groups.get(share) else { return broker.cluster.is_standalone() };
     let mut round = group.round.lock();
     let shard = broker.store.lock(group.shard);
-    round.expects_qos0 &= shard.is_reserved(&QueueKey::Group(Arc::clone(share)));
+    round.may_have_pending_qos0 &= shard.is_reserved(&QueueKey::Group(Arc::clone(share)));
     let has_queued_qos0 = |queue: &Session| {
-        // The store still shows messages that are being returned as held.
+        // A message that is being returned to the queue still appears as held by its member in the store.
         let returning = queue
             .held()
             .next()
@@ -194,8 +197,8 @@ fn has_older_qos0(broker: &Broker, share: &Arc<str>) -> bool {
             || has_qos0(queue.unheld_from(if round.in_store { round.roster.min_scan_position() } else { 0 }));
         has_qos0(returning) || (has_qos0(queue.oldest_waiting()) && is_for_local_members())
     };
-    round.expects_qos0
-        || (round.has_claimed_qos0 && round.pending_results > 0)
+    round.may_have_pending_qos0
+        || (round.has_claimed_qos0 && round.pending_take_results > 0)
         || shard.group(share).is_some_and(has_queued_qos0)
 }
 
@@ -211,16 +214,16 @@ fn queue_qos0_for_group(
     let shard = broker.store.shard_of(&share);
     let queue_key = QueueKey::Group(Arc::clone(&share));
     let has_room = queued.reservation_token == 0
-        || deliver::reserve_one(broker, source, shard, &queue_key, QueueOwner::Group(limits), 0);
+        || deliver::reserve_queue_space(broker, source, shard, &queue_key, QueueOwner::Group(limits), 0);
     if has_room {
-        broker.groups.get(&share).iter().for_each(|group| group.round.lock().expects_qos0 = true);
+        broker.groups.get(&share).iter().for_each(|group| group.round.lock().may_have_pending_qos0 = true);
         queued.add_group(shard, GroupTarget { share, qos: source.qos, limits, holder: None, incarnation: 0 });
     }
     has_room
 }
 
-/// Delivers to a member if it is ready, and returns its readiness. `is_idle` means that it can take none of the
-/// backlog.
+/// Delivers a message to a member if it is ready, and returns the member's readiness. `is_idle` means that the member
+/// can take none of the group's backlog, so the message may overtake it.
 #[inline]
 fn offer_to(
     broker: &Broker,

@@ -2,7 +2,7 @@
 //!
 //! 1. Members and other nodes take turns ([`next_turn`]). A member that cannot take the message is skipped ([`readiness`]).
 //! 2. A new message must not overtake the group's backlog. It may still go to a member that has checked the whole backlog
-//!    and can receive none of it ([`find_idle`]).
+//!    and can receive none of it ([`find_caught_up_member`]).
 //! 3. The backlog goes to the members with room, starting with the one that has checked the least of it ([`Candidates`]).
 //!
 //! A member stays locked from the check until the caller has used its room, because other threads dispatch concurrently.
@@ -44,7 +44,7 @@ pub(super) fn next_turn(group: &GroupMembers, remote_members: &RemoteMembers) ->
 
 /// All members, starting with the one whose turn it is.
 #[inline]
-pub(super) fn rotation(group: &GroupMembers, turn: usize) -> impl Iterator<Item = &Member> {
+pub(super) fn members_in_turn_order(group: &GroupMembers, turn: usize) -> impl Iterator<Item = &Member> {
     let members = &group.members;
     (0..members.len()).map(move |offset| &members[turn.wrapping_add(offset) % members.len()])
 }
@@ -77,12 +77,13 @@ pub(super) fn readiness(state: &SendState, member: &Member, source: &MessageView
 }
 
 /// Whether a message of the backlog is within a member's Maximum Packet Size.
-pub(super) fn fits(state: &SendState, member: &Member, message: &Arc<Message>) -> bool {
+pub(super) fn fits_max_packet_size(state: &SendState, member: &Member, message: &Arc<Message>) -> bool {
     let source = MessageView::from_message(message, Wall::default());
     state.accepts_message(&source.parts(), &options_for(member, message.qos, message.retain))
 }
 
-/// Whether a member has room for a message of the backlog. If not, it is marked, so that the group resumes when it has.
+/// Whether a member has room for a message of the backlog. If not, records that on the member's connection, so that
+/// dispatch resumes when it has room again.
 pub(super) fn has_room(roster: &mut Roster, member: &Member, client: &ClientHandle, state: &mut SendState) -> bool {
     let has_room = state.readiness_for(member.qos) == Readiness::Ready;
     if !has_room {
@@ -95,7 +96,7 @@ pub(super) fn has_room(roster: &mut Roster, member: &Member, client: &ClientHand
 }
 
 /// Reserves a packet identifier in a member's window, for a stored message that was published at `qos`.
-pub(super) fn reserve(
+pub(super) fn reserve_packet_id(
     broker: &Broker,
     group_number: u64,
     member: &Member,
@@ -104,7 +105,7 @@ pub(super) fn reserve(
     qos: QoS,
 ) -> Holder {
     let qos = qos.min(member.qos);
-    let packet_id = if qos > QoS::AtMostOnce { state.out.reserve_shared(group_number) } else { 0 };
+    let packet_id = if qos > QoS::AtMostOnce { state.outbound.reserve_shared(group_number) } else { 0 };
     let incarnation = broker.cluster.incarnation();
     Holder { incarnation, connection, session: member.handle.session, packet_id, qos, left: false }
 }
@@ -143,10 +144,11 @@ impl<'a> Candidates<'a> {
     }
 }
 
-/// Finds a member that can take a new message now, and will receive nothing of the backlog.
+/// Finds a member that can take a new message now, and that cannot take any message of the group's backlog.
 ///
-/// `use_member` runs while that still holds. With `takes_turn`, the other members come first in the next search.
-pub(crate) fn find_idle<'a, T>(
+/// Calls `use_member` under the locks that keep this true. With `takes_turn`, the other members come first in the next
+/// search.
+pub(crate) fn find_caught_up_member<'a, T>(
     broker: &Broker,
     source: &MessageView<'_>,
     group: &LocalGroup,
@@ -161,21 +163,24 @@ pub(crate) fn find_idle<'a, T>(
         true => {
             broker.store.lock(group.shard).group(&group.share).is_none_or(|queue| queue.unheld_from(next).is_none())
         }
-        false => !memory_queue.has_from(next),
+        false => !memory_queue.has_messages_from(next),
     };
     let is_moving = group.has_backlog_in(BacklogLocation::Transit)
         || group.has_backlog_in(if in_store { BacklogLocation::Memory } else { BacklogLocation::Store });
-    let furthest = round.roster.last().filter(|last| !is_moving && is_empty_from(last.next))?.next;
+    let furthest =
+        round.roster.furthest_candidate().filter(|last| !is_moving && is_empty_from(last.scan_position))?.scan_position;
     let mut candidates = Candidates { remaining: MAX_MEMBERS_TRIED, ..Candidates::all(members) };
     while let Some((candidate, member, client)) = candidates.next(&round.roster) {
-        if round.claims.contains_key(&client.id) || (candidate.next < furthest && !is_empty_from(candidate.next)) {
+        if round.claims.contains_key(&client.id)
+            || (candidate.scan_position < furthest && !is_empty_from(candidate.scan_position))
+        {
             continue;
         }
         let mut state = client.lock();
         if has_room(&mut round.roster, member, &client, &mut state)
             && readiness(&state, member, source) == Readiness::Ready
         {
-            round.roster.advance(client.id, furthest.max(candidate.next), takes_turn);
+            round.roster.advance(client.id, furthest.max(candidate.scan_position), takes_turn);
             return Some(use_member(member, &client, &mut state));
         }
     }

@@ -6,13 +6,15 @@
 use crate::Broker;
 use crate::cluster::remote_routes::RemoteMembers;
 use crate::drop_reason::DropReason;
-use crate::groups::dispatch::{self, Candidates, MAX_MEMBERS_TRIED, fits, has_room, options_for};
+use crate::groups::dispatch::{self, Candidates, MAX_MEMBERS_TRIED, fits_max_packet_size, has_room, options_for};
 use crate::groups::hand_over::{hand_over, move_if_stalled, move_to_store};
 use crate::groups::transit::end_transits;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::roster::Roster;
-use crate::outbound::local_group::{BacklogLocation, GroupMembers, LocalGroup, Member, Round, persistent_members};
+use crate::outbound::local_group::{
+    BacklogLocation, DispatchRound, GroupMembers, LocalGroup, Member, persistent_member_count,
+};
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SendState};
 use crate::outbound::{flush, lanes};
 use crate::reporting::report_group_drop;
@@ -29,9 +31,9 @@ use std::sync::atomic::Ordering;
 const PAGE_ENTRIES: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
 /// After skipping this many messages, a search yields to other work, and continues later from that position.
-const MAX_SKIPPED: usize = 4096;
+const MAX_SKIPPED_MESSAGES: usize = 4096;
 
-/// A member with room, and the messages that it gets.
+/// A member of a shared subscription that has room, and the messages that this dispatch round assigns to it.
 struct ReadyMember<'a> {
     member: &'a Member,
     client: Arc<ClientHandle>,
@@ -50,7 +52,7 @@ impl ReadyMember<'_> {
 }
 
 /// The result of a search for messages.
-enum Search {
+enum SearchResult {
     /// The queue that was searched, and whether it has messages that none of the ready members can take.
     Done { queue: SessionId, has_unassignable: bool },
     /// The search is incomplete or needs the disk, so the backlog reader must continue it.
@@ -67,8 +69,8 @@ pub(crate) fn hand_out(broker: &Broker, group: &Arc<LocalGroup>) {
     move_to_store(broker, group);
     {
         let mut round = group.round.lock();
-        round.is_outdated = std::mem::replace(&mut round.is_open, true);
-        if round.is_outdated {
+        round.needs_another_round = std::mem::replace(&mut round.is_open, true);
+        if round.needs_another_round {
             return;
         }
     }
@@ -91,7 +93,7 @@ pub(crate) fn hand_out_returned(broker: &Broker, group: &Arc<LocalGroup>) {
 
 /// Continues a round, reading messages from disk if necessary. Called by the backlog reader.
 pub(crate) fn hand_out_from_disk(broker: &Broker, group: &Arc<LocalGroup>) {
-    group.round.lock().is_outdated = false;
+    group.round.lock().needs_another_round = false;
     match broker.routes.members_of(&group.share) {
         Some(members) => begin_round(broker, group, &members, true),
         None => group.round.lock().is_open = false,
@@ -101,28 +103,28 @@ pub(crate) fn hand_out_from_disk(broker: &Broker, group: &Arc<LocalGroup>) {
 
 /// Whether the group has a queue in the store.
 fn has_stored_queue(broker: &Broker, group: &LocalGroup, members: &GroupMembers) -> bool {
-    let has_queues = broker.cluster.has_group_queues();
+    let has_queues = broker.cluster.supports_group_queues();
     let mut round = group.round.lock();
     if round.members_changed(members)
-        && round.largest_skipped > 0
-        && !may_any_accept_size(group, members, round.largest_skipped)
+        && round.largest_skipped_bytes > 0
+        && !may_any_accept_size(group, members, round.largest_skipped_bytes)
     {
         // The rescan drops the messages that are now too large for every member.
-        round.largest_skipped = 0;
+        round.largest_skipped_bytes = 0;
         round.roster.reset_scans();
     }
-    let has_persistent = has_queues && persistent_members(members) > 0;
+    let has_persistent = has_queues && persistent_member_count(members) > 0;
     let in_store = has_persistent || {
         let shard = broker.store.lock(group.shard);
         let has_queue = has_queues && shard.group(&group.share).is_some();
         if !has_queue {
-            // Clear the flag under the shard's lock, so that any later message sets it again.
+            // Clear the backlog flag under the shard's lock, so that any later message sets it again.
             group.clear_backlog(BacklogLocation::Store);
         }
         has_queue
     };
     if round.set_in_store(in_store) && in_store && !has_persistent {
-        // Publishers must know of the queue, which may have come with a snapshot.
+        // Publishers must learn of the stored queue, which a snapshot may have created.
         broker.routes.invalidate();
     }
     in_store
@@ -139,7 +141,8 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         // Another thread is about to move the messages, and the roster already uses the store's sequence numbers.
         return;
     }
-    // The size of the largest message that did not fit a member, and the earliest scan start of such a member.
+    // The size of the largest message that was too large for a member, and the lowest queue position from which such a
+    // member searched.
     let largest = Cell::new(0);
     let large_from = Cell::new(u64::MAX);
     let mut candidates = Candidates::all(members);
@@ -147,24 +150,24 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         && let Some((candidate, member, client)) = candidates.next(&round.roster)
     {
         let mut state = client.lock();
-        let mut next = candidate.next;
+        let mut next = candidate.scan_position;
         let mut is_served = false;
         if !has_room(&mut round.roster, member, &client, &mut state) {
             continue;
         }
         loop {
             let has_receive_permission = |message: &Arc<Message>| {
-                let fits = fits(&state, member, message);
+                let fits = fits_max_packet_size(&state, member, message);
                 if !fits {
                     largest.set(largest.get().max(message.size()));
-                    large_from.set(large_from.get().min(candidate.next));
+                    large_from.set(large_from.get().min(candidate.scan_position));
                 }
                 fits && state.has_receive_permission(message)
             };
-            let first_unseen = |from| round.roster.first_unseen(client.id, from);
+            let first_unseen = |from| round.roster.first_unexamined_sequence(client.id, from);
             let Some(waiting) = queue.take_from(&mut next, first_unseen, has_receive_permission) else { break };
             is_served = true;
-            let now = broker.time.now_for(waiting.message.expires, broker.clock.now());
+            let now = broker.time.now_for_expiry(waiting.message.expires, broker.clock.now());
             if waiting.message.is_expired(now) {
                 state.drops.record(DropReason::Expired, waiting.message.topic_bytes());
                 continue;
@@ -176,15 +179,15 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
                 break;
             }
         }
-        if next == candidate.next {
+        if next == candidate.scan_position {
             // This member found nothing new, so neither will the members after it.
             break;
         }
         round.roster.advance(client.id, next, is_served);
-        round.progress.is_served |= is_served;
+        round.progress.has_dispatched |= is_served;
         client.schedule(&mut state);
     }
-    round.largest_skipped = round.largest_skipped.max(largest.get());
+    round.largest_skipped_bytes = round.largest_skipped_bytes.max(largest.get());
     if largest.get() > 0 && !may_any_accept_size(group, members, largest.get()) {
         let mut next = large_from.get();
         let fits_no_member = |message: &Arc<Message>| is_too_large_for_all(broker, group, members, message);
@@ -197,8 +200,8 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
     }
 }
 
-/// Lets members claim stored messages. The round stays open if any member claims one, or the backlog reader continues
-/// it.
+/// Starts a dispatch round, in which members claim messages from the stored queue. The round stays open if any member
+/// claims a message, or if the backlog reader must continue the search.
 fn begin_round(broker: &Broker, group: &Arc<LocalGroup>, members: &GroupMembers, may_read_disk: bool) {
     let mut round = group.round.lock();
     let mut ready = ready_members(members, &mut round);
@@ -213,15 +216,17 @@ fn begin_round(broker: &Broker, group: &Arc<LocalGroup>, members: &GroupMembers,
     let mut ops = Vec::new();
     let search = find_messages(broker, group, members, &mut ready, may_read_disk);
     let mut round = group.round.lock();
-    (round.pending_results, round.has_claimed_qos0) = (0, false);
+    (round.pending_take_results, round.has_claimed_qos0) = (0, false);
     let mut unclaimed = None;
-    if let Search::Done { queue, .. } = search {
-        // The search has missed messages that were returned meanwhile, which may be older messages of the same session.
+    if let SearchResult::Done { queue, .. } = search {
+        // The search has missed the messages that were returned to the queue meanwhile. A session could then get newer
+        // messages before its own older ones.
         let may_overtake = round.transits.returned_count != returned_count;
-        unclaimed = reserve_found(broker, group, queue, &mut ready, may_overtake);
+        unclaimed = reserve_window_slots(broker, group, queue, &mut ready, may_overtake);
     }
     for ReadyMember { client, next, reserved, .. } in ready {
-        // A message that was returned meanwhile may suit any member, so advance only within the same epoch.
+        // A message that was returned to the queue meanwhile may suit any member, so record the scan position only if
+        // none was.
         if round.roster.epoch() == epoch {
             round.roster.advance(client.id, next.min(unclaimed.unwrap_or(next)), !reserved.is_empty());
         }
@@ -229,29 +234,30 @@ fn begin_round(broker: &Broker, group: &Arc<LocalGroup>, members: &GroupMembers,
             ops.push((group.shard, group.claim_op(first, reserved.iter())));
             round.has_claimed_qos0 |= reserved.iter().any(|message| message.entry.qos == QoS::AtMostOnce);
             round.claims.entry(client.id).or_default().extend(reserved);
-            round.pending_results += 1;
+            round.pending_take_results += 1;
         }
     }
     let is_unfinished = match search {
-        Search::Done { has_unassignable, .. } => {
-            round.is_outdated || unclaimed.is_some() || (has_unassignable && has_more)
+        SearchResult::Done { has_unassignable, .. } => {
+            round.needs_another_round || unclaimed.is_some() || (has_unassignable && has_more)
         }
-        Search::Unfinished => true,
+        SearchResult::Unfinished => true,
     };
-    let continues = round.pending_results == 0 && is_unfinished;
-    round.is_open = round.pending_results > 0 || continues;
+    let continues = round.pending_take_results == 0 && is_unfinished;
+    round.is_open = round.pending_take_results > 0 || continues;
     drop(round);
     if !ops.is_empty() {
         broker.store.submit_ops(&mut ops, None);
     }
     if continues {
-        lanes::request_group(&broker.backlog_reader, group);
+        lanes::request_dispatch_from_disk(&broker.backlog_reader, group);
     }
 }
 
-/// Reserves window slots for the messages that were found. Returns the first sequence number whose member has no room
-/// left, or `may_overtake` its own returned messages. That message and all later ones stay in the queue.
-fn reserve_found(
+/// Reserves send-window slots for the messages that the search has assigned. Returns the first sequence number whose
+/// member has no room left or, with `may_overtake`, could get it before its own returned messages. That message and all
+/// later ones stay in the queue.
+fn reserve_window_slots(
     broker: &Broker,
     group: &LocalGroup,
     queue: SessionId,
@@ -271,7 +277,7 @@ fn reserve_found(
                 unclaimed.push(entry.sequence);
                 break;
             }
-            let holder = dispatch::reserve(broker, group.number, member, client.id, &mut state, entry.qos);
+            let holder = dispatch::reserve_packet_id(broker, group.number, member, client.id, &mut state, entry.qos);
             state.add_assigned_bytes(entry.message.payload().len());
             let maybe_sent = entry.sequence < first_unsent;
             reserved.push(HeldMessage { queue, holder, entry, is_resend: false, maybe_sent });
@@ -280,7 +286,7 @@ fn reserve_found(
     let unclaimed = unclaimed.into_iter().min()?;
     for ReadyMember { client, reserved, .. } in ready {
         let later = reserved.extract_if(.., |message| message.entry.sequence > unclaimed);
-        later.for_each(|message| client.cancel_shared(message.holder.packet_id));
+        later.for_each(|message| client.cancel_shared_reservation(message.holder.packet_id));
     }
     Some(unclaimed)
 }
@@ -293,7 +299,7 @@ fn find_messages(
     members: &GroupMembers,
     ready: &mut [ReadyMember<'_>],
     may_read_disk: bool,
-) -> Search {
+) -> SearchResult {
     let wanted = ready.iter().map(|member| member.room).sum::<usize>().min(PAGE_ENTRIES);
     let mut assigned = 0;
     let mut unassignable = 0;
@@ -303,18 +309,18 @@ fn find_messages(
     let mut from = 0;
     let mut has_skipped = false;
     loop {
-        has_skipped |= skip_examined(&group.round.lock().roster, ready, &mut from);
+        has_skipped |= skip_examined_messages(&group.round.lock().roster, ready, &mut from);
         let mut page = Vec::new();
         let read = broker.store.read(group.shard, |shard, tables| {
             page.clear();
             let Some(waiting) = shard.group(&group.share).filter(|queue| queue.oldest_waiting().is_some()) else {
-                // Clear the flag under the shard's lock, so that any later message sets it again.
+                // Clear the backlog flag under the shard's lock, so that any later message sets it again.
                 group.clear_backlog(BacklogLocation::Store);
-                return Ok(Err(Search::Done { queue, has_unassignable: false }));
+                return Ok(Err(SearchResult::Done { queue, has_unassignable: false }));
             };
             queue = waiting.id();
             let Some(from) = waiting.unheld_from(from) else {
-                return Ok(Err(Search::Done { queue, has_unassignable: unassignable > 0 || has_skipped }));
+                return Ok(Err(SearchResult::Done { queue, has_unassignable: unassignable > 0 || has_skipped }));
             };
             let most = if unassignable == 0 { wanted - assigned } else { PAGE_ENTRIES };
             let end = if may_read_disk {
@@ -323,8 +329,10 @@ fn find_messages(
                 match shard.read_queue_from_memory(queue, from, most, PAGE_BYTES, &mut page) {
                     Some(end) => end,
                     // Dispatch the messages found so far before reading the disk.
-                    None if assigned > 0 => return Ok(Err(Search::Done { queue, has_unassignable: unassignable > 0 })),
-                    None => return Ok(Err(Search::Unfinished)),
+                    None if assigned > 0 => {
+                        return Ok(Err(SearchResult::Done { queue, has_unassignable: unassignable > 0 }));
+                    }
+                    None => return Ok(Err(SearchResult::Unfinished)),
                 }
             };
             page.retain(|entry| !entry.pubrec_received && !waiting.is_held(entry.sequence));
@@ -338,7 +346,7 @@ fn find_messages(
                     %error, share = %nightjar_telemetry::escape(&group.share),
                     "cannot read queued messages"
                 );
-                return Search::Done { queue, has_unassignable: false };
+                return SearchResult::Done { queue, has_unassignable: false };
             }
         };
         for entry in page {
@@ -349,7 +357,8 @@ fn find_messages(
                 let has_receive_permission = candidate.has_room()
                     && candidate.next <= entry.sequence
                     && candidate.member.handle.may_receive(entry.message.topic());
-                let fits = has_receive_permission && fits(&candidate.client.lock(), candidate.member, &entry.message);
+                let fits = has_receive_permission
+                    && fits_max_packet_size(&candidate.client.lock(), candidate.member, &entry.message);
                 is_too_large |= has_receive_permission && !fits;
                 fits
             });
@@ -370,31 +379,31 @@ fn find_messages(
                     }
                 } else if is_too_large {
                     let mut round = group.round.lock();
-                    round.largest_skipped = round.largest_skipped.max(entry.message.size());
+                    round.largest_skipped_bytes = round.largest_skipped_bytes.max(entry.message.size());
                 }
             }
             if assigned == wanted || bytes >= PAGE_BYTES {
-                return Search::Done { queue, has_unassignable: unassignable > 0 };
+                return SearchResult::Done { queue, has_unassignable: unassignable > 0 };
             }
         }
         from = end;
-        if from >= next || (unassignable >= MAX_SKIPPED && assigned > 0) {
-            return Search::Done { queue, has_unassignable: unassignable > 0 };
+        if from >= next || (unassignable >= MAX_SKIPPED_MESSAGES && assigned > 0) {
+            return SearchResult::Done { queue, has_unassignable: unassignable > 0 };
         }
-        if unassignable >= MAX_SKIPPED {
-            return Search::Unfinished;
+        if unassignable >= MAX_SKIPPED_MESSAGES {
+            return SearchResult::Unfinished;
         }
     }
 }
 
 /// Advances the members with room past the messages that they have examined, and sets `from` to their lowest position.
 /// Returns whether any member skipped a message.
-fn skip_examined(roster: &Roster, ready: &mut [ReadyMember<'_>], from: &mut u64) -> bool {
+fn skip_examined_messages(roster: &Roster, ready: &mut [ReadyMember<'_>], from: &mut u64) -> bool {
     let mut has_skipped = false;
     let mut first = u64::MAX;
     for member in ready.iter_mut().filter(|member| member.has_room()) {
         let next = member.next.max(*from);
-        member.next = roster.first_unseen(member.client.id, next);
+        member.next = roster.first_unexamined_sequence(member.client.id, next);
         has_skipped |= member.next > next;
         first = first.min(member.next);
     }
@@ -404,47 +413,49 @@ fn skip_examined(roster: &Roster, ready: &mut [ReadyMember<'_>], from: &mut u64)
 
 /// Whether any member is offline or accepts this [message size](Message::size), which is larger than the packet size.
 fn may_any_accept_size(group: &LocalGroup, members: &GroupMembers, size: usize) -> bool {
-    is_any_offline_or(group, members, |state, _| state.accepts_size(size))
+    is_any_member_offline_or_accepting(group, members, |state, _| state.accepts_size(size))
 }
 
 /// Whether no member will ever take a message [MQTT-3.1.2-25].
 fn is_too_large_for_all(broker: &Broker, group: &LocalGroup, members: &GroupMembers, message: &Arc<Message>) -> bool {
     let routes = broker.cluster.remote_routes(message.topic());
     RemoteMembers::for_share(routes.as_deref(), &members.share).is_empty()
-        && !is_any_offline_or(group, members, |state, member| fits(state, member, message))
+        && !is_any_member_offline_or_accepting(group, members, |state, member| {
+            fits_max_packet_size(state, member, message)
+        })
 }
 
 /// Whether any member `accepts` the message, or is offline and may return with another Maximum Packet Size. The last
 /// match is checked first, because it usually matches again.
-fn is_any_offline_or(
+fn is_any_member_offline_or_accepting(
     group: &LocalGroup,
     members: &GroupMembers,
     accepts: impl Fn(&SendState, &Member) -> bool,
 ) -> bool {
     let members = &members.members;
-    let first = group.large_message_member.load(Ordering::Relaxed);
+    let first = group.large_message_member_index.load(Ordering::Relaxed);
     let may_take =
         |member: &Member| member.handle.client().as_ref().is_none_or(|client| accepts(&client.lock(), member));
     let found = (first..first + members.len()).map(|at| at % members.len()).find(|&at| may_take(&members[at]));
-    found.inspect(|&at| group.large_message_member.store(at, Ordering::Relaxed)).is_some()
+    found.inspect(|&at| group.large_message_member_index.store(at, Ordering::Relaxed)).is_some()
 }
 
 /// The first local members with room.
-fn ready_members<'a>(members: &'a GroupMembers, round: &mut Round) -> Vec<ReadyMember<'a>> {
+fn ready_members<'a>(members: &'a GroupMembers, round: &mut DispatchRound) -> Vec<ReadyMember<'a>> {
     let mut ready = Vec::new();
     let mut candidates = Candidates::all(members);
     while ready.len() < MAX_MEMBERS_TRIED
         && let Some((candidate, member, client)) = candidates.next(&round.roster)
     {
-        if member.handle.session.is_some_and(|session| round.transits.is_blocking(session)) {
+        if member.handle.session.is_some_and(|session| round.transits.blocks_session(session)) {
             continue;
         }
         let mut state = client.lock();
         if has_room(&mut round.roster, member, &client, &mut state) {
-            let room = if member.qos == QoS::AtMostOnce { PAGE_ENTRIES } else { state.out.room() };
+            let room = if member.qos == QoS::AtMostOnce { PAGE_ENTRIES } else { state.outbound.room() };
             drop(state);
             let (entries, reserved) = (Vec::new(), Vec::new());
-            ready.push(ReadyMember { member, client, room, entries, reserved, next: candidate.next });
+            ready.push(ReadyMember { member, client, room, entries, reserved, next: candidate.scan_position });
         }
     }
     ready

@@ -13,7 +13,7 @@ use crate::message::MessageView;
 use crate::outbound::lanes;
 use crate::outbound::local_group::progress::Progress;
 use crate::outbound::local_group::transits::Transit;
-use crate::outbound::local_group::{BacklogLocation, LocalGroup, persistent_members};
+use crate::outbound::local_group::{BacklogLocation, LocalGroup, persistent_member_count};
 use crate::outbound::send_state::SharedInFlight;
 use crate::outbound::share_label;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
@@ -22,7 +22,8 @@ use nightjar_base::Wall;
 use nightjar_shard::{GroupTarget, QueueLimits};
 use std::sync::Arc;
 
-/// For how many milliseconds the members of one node may leave a message waiting before those of other nodes get a chance.
+/// How many milliseconds a message may wait for this node's members of a shared subscription before it is offered to
+/// the members on other nodes.
 const MAX_STALL_MS: u64 = 1_000;
 
 fn view_of(entry: &TransientMessage, now: Wall) -> MessageView<'_> {
@@ -45,7 +46,7 @@ pub(crate) fn return_to_groups(broker: &Broker, mut messages: Vec<SharedInFlight
     messages.sort_by(|one, other| one.share.cmp(&other.share));
     for group_messages in messages.chunk_by(|one, next| one.share == next.share) {
         let share = &group_messages[0].share;
-        let group = broker.groups.open(share, broker.store.shard_of(share));
+        let group = broker.groups.get_or_create(share, broker.store.shard_of(share));
         group.requeue_returned(group_messages);
         lanes::request_dispatch(&broker.backlog_reader, &group);
     }
@@ -54,7 +55,7 @@ pub(crate) fn return_to_groups(broker: &Broker, mut messages: Vec<SharedInFlight
 /// Takes all messages out of a queue. Those that have expired are dropped.
 fn take_all(broker: &Broker, group: &LocalGroup, queue: &mut TransientQueue, now: Wall) -> Vec<TransientMessage> {
     let is_unexpired = |TransientMessage { message, .. }: &TransientMessage| {
-        let is_expired = message.is_expired(broker.time.now_for(message.expires, now));
+        let is_expired = message.is_expired(broker.time.now_for_expiry(message.expires, now));
         if is_expired {
             report_group_drop(broker, &group.share, DropReason::Expired, message.topic_bytes());
         }
@@ -72,10 +73,10 @@ pub(super) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
     let now = broker.clock.now();
     let mut ops = Vec::new();
     for entry in take_all(broker, group, &mut queue, now) {
-        // Each new message carries the queue's limits, so these do not persist.
+        // Unlimited limits do not stay in effect, because each new message sets the queue's limits again.
         let share = Arc::clone(&group.share);
         let limits = QueueLimits::UNLIMITED;
-        let mut queued = QueuedDeliveries::at(now);
+        let mut queued = QueuedDeliveries::new(now);
         queued.add_group(group.shard, GroupTarget { share, qos: entry.qos, limits, holder: None, incarnation: 0 });
         queued.into_ops(&view_of(&entry, now), now, &mut ops);
     }
@@ -93,13 +94,14 @@ pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
         return;
     }
     let members = broker.routes.members_of(&group.share);
-    // Messages in transit will create the queue. If the rest were forwarded, the two sets would interleave.
+    // Messages that are being moved to the store will create a stored queue. The remaining messages must follow them
+    // there, because forwarding would interleave the two sets.
     if group.has_backlog_in(BacklogLocation::Transit)
         || queue_limits_with(broker, &group.share, members.as_ref()).is_some()
     {
         return move_to_store(broker, group);
     }
-    if members.as_ref().is_some_and(|members| persistent_members(members) < members.members.len() as u64) {
+    if members.as_ref().is_some_and(|members| persistent_member_count(members) < members.members.len() as u64) {
         // A transient member is about to join.
         return;
     }
@@ -141,17 +143,23 @@ fn forward_accepted(broker: &Broker, group: &LocalGroup, source: &MessageView<'_
     };
     let mut targets = ForwardTargets::default();
     targets.add(*incarnation, Some(&group.share));
-    forward::to_other_nodes(broker, source, targets, if broker.cluster.supports_handover() { HANDED_OVER } else { 0 });
+    forward::forward_to_other_nodes(
+        broker,
+        source,
+        targets,
+        if broker.cluster.supports_handover() { HANDED_OVER } else { 0 },
+    );
 }
 
 /// Moves a stalled in-memory queue to the store, where the members of all nodes can consume it.
 pub(super) fn move_if_stalled(broker: &Broker, group: &Arc<LocalGroup>) {
-    // An older leader ends a queue without persistent members, with the messages that members hold.
-    if broker.cluster.is_standalone() || !broker.cluster.supports_handover() || broker.pressure.disk() {
+    // Older nodes must not lead the shard: they remove a queue without persistent members, including the messages that
+    // members hold.
+    if broker.cluster.is_standalone() || !broker.cluster.supports_handover() || broker.pressure.is_disk_low() {
         return;
     }
     let Some(oldest) = group.oldest_in_memory() else { return };
-    let stalled_for = group.round.lock().progress.stalled_for(&oldest, broker.clock.tick());
+    let stalled_for = group.round.lock().progress.update_stall_ms(&oldest, broker.clock.tick());
     let has_others = || {
         let routes = broker.cluster.remote_routes(oldest.topic());
         !RemoteMembers::for_share(routes.as_deref(), &group.share).responsive().is_empty()

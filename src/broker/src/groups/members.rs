@@ -25,7 +25,8 @@ pub(crate) fn join(broker: &Broker, share: &Arc<str>, client: &Arc<ClientHandle>
     }
 }
 
-/// Makes a member a candidate again after an acknowledgement has freed its full send window.
+/// Makes the client's shared subscriptions offer it messages again, after an acknowledgement has made room in its full
+/// send window.
 pub(crate) fn mark_available(client: &ClientHandle) {
     let groups = client.lock().groups().to_vec();
     groups.iter().for_each(|group| group.round.lock().roster.mark_available(client.id));
@@ -77,7 +78,7 @@ pub(crate) fn leave_all(
 /// Returns the messages that an ended session held to their queues. Only the leader of a queue's shard does this. QoS 2
 /// messages are skipped, because the connection may still report them as never sent.
 /// [`sweep`](crate::groups::cleanup::sweep) handles the remaining ones.
-pub(crate) fn session_ended<'a>(
+pub(crate) fn on_session_ended<'a>(
     broker: &Broker,
     session: (ShardId, SessionId),
     shares: impl Iterator<Item = &'a Arc<str>>,
@@ -106,7 +107,7 @@ fn leave_roster(broker: &Broker, group: &Arc<LocalGroup>, client: &ClientHandle)
     };
     if was_last {
         hand_over(broker, group);
-        broker.groups.close(group);
+        broker.groups.remove_if_unused(group);
     }
 }
 
@@ -141,7 +142,7 @@ pub(crate) fn on_queued(
     None
 }
 
-/// Handles the result of a member's request for messages.
+/// Handles the store's decision on which of the claimed messages a member gets.
 pub(crate) fn on_take_result(
     broker: &Broker,
     shard: ShardId,
@@ -161,10 +162,14 @@ pub(crate) fn on_take_result(
         belongs_to_round |= claim.is_some();
         match claim {
             Some(message) if is_taken => held::send(broker, (shard, *queue), share, message, ops),
-            // The session keeps the message: see `confirm_resumed`.
+            // A persistent session keeps a message that it has claimed again after a reconnect: see `confirm_resumed`.
             None if is_taken && holder.session.is_some() => {}
             None if is_taken => returned.push(sequence),
-            _ => broker.groups.member(holder.connection).iter().for_each(|client| client.cancel_shared(packet_id)),
+            _ => broker
+                .groups
+                .member(holder.connection)
+                .iter()
+                .for_each(|client| client.cancel_shared_reservation(packet_id)),
         }
     }
     if !returned.is_empty() {
@@ -174,8 +179,8 @@ pub(crate) fn on_take_result(
     let group = group?;
     {
         let mut round = group.round.lock();
-        round.pending_results = round.pending_results.saturating_sub(usize::from(belongs_to_round));
-        if !belongs_to_round || round.pending_results > 0 {
+        round.pending_take_results = round.pending_take_results.saturating_sub(usize::from(belongs_to_round));
+        if !belongs_to_round || round.pending_take_results > 0 {
             return None;
         }
         round.is_open = false;

@@ -28,12 +28,12 @@ mod resume;
 mod stored_queue;
 mod transit;
 
-pub(crate) use cleanup::{shard_replaced, sweep};
+pub(crate) use cleanup::{on_shard_replaced, sweep};
 pub(crate) use direct::{deliver, deliver_to_member};
 pub(crate) use hand_out::{hand_out, hand_out_all, hand_out_from_disk, hand_out_returned};
 pub(crate) use hand_over::return_to_groups;
-pub(crate) use members::{join, leave, leave_all, mark_available, on_queued, on_take_result, session_ended};
+pub(crate) use members::{join, leave, leave_all, mark_available, on_queued, on_session_ended, on_take_result};
 pub(crate) use redistribute::{redistribute_orphan, redistribute_queue};
 pub(crate) use resume::resume_held;
-pub(crate) use stored_queue::{offer, queue_limits, room_in_store};
-pub(crate) use transit::queue_ended;
+pub(crate) use stored_queue::{offer, queue_limits, stored_queue_limits};
+pub(crate) use transit::on_queue_ended;

@@ -19,7 +19,7 @@ use nightjar_shard::internal::Op;
 use nightjar_shard::{Entry, GroupTarget, QueueLimits, Session};
 use std::sync::Arc;
 
-/// Entries of an expired session's queue that are read together.
+/// The number of entries that are read at a time from the queue of an ending session.
 const PAGE_ENTRIES: usize = 256;
 
 const PAGE_BYTES: usize = 1 << 20;
@@ -38,13 +38,13 @@ pub(super) fn redistribute(
 ) -> bool {
     let SharedInFlight { message, qos, share } = shared;
     let keyed_share = share_label::parse(share).map(|(share, _)| share);
-    if message.is_expired(broker.time.now_for(message.expires, now)) {
+    if message.is_expired(broker.time.now_for_expiry(message.expires, now)) {
         report_group_drop(broker, keyed_share.unwrap_or(share), DropReason::Expired, message.topic_bytes());
         return true;
     }
     let mut source = MessageView::from_message(message, now);
     (source.qos, source.publication) = (*qos, publication);
-    let mut queued = QueuedDeliveries::at(now);
+    let mut queued = QueuedDeliveries::new(now);
     let taken = match keyed_share {
         None => offer_again(broker, &source, share, leaving_member, &mut queued),
         Some(_) if affinity::reassign(broker, &source, share, leaving_member, &mut queued) => true,
@@ -58,7 +58,7 @@ pub(super) fn redistribute(
         }
         Some(_) => false,
     };
-    forward::to_other_nodes(broker, &source, std::mem::take(&mut queued.forward_targets), 0);
+    forward::forward_to_other_nodes(broker, &source, std::mem::take(&mut queued.forward_targets), 0);
     queued.into_ops(&source, now, ops);
     taken
 }
@@ -77,7 +77,7 @@ fn offer_again(
     let remote_routes = broker.cluster.remote_routes(message.topic());
     let remote_members = RemoteMembers::for_share(remote_routes.as_deref(), share);
     let group = plan.groups.iter().find(|group| group.share == *share).and_then(|group| {
-        // The leaver's route is usually already removed.
+        // The route of the leaving member is usually already removed.
         let is_still_member = leaving_member.is_some_and(|leaving_member| {
             group.members.binary_search_by_key(&leaving_member, |member| member.id).is_ok()
         });
@@ -88,7 +88,7 @@ fn offer_again(
     match (group, remote_members.candidates().first()) {
         (Some(group), _) => {
             if source.qos > QoS::AtMostOnce && queue_limits(broker, share).is_some() {
-                // It was accepted, so no limit applies.
+                // The message was already accepted, so no queue limit applies.
                 let (target, _) = offer(broker, source, &group, remote_members, QueueLimits::UNLIMITED);
                 queued.add_group(broker.store.shard_of(share), target);
                 true
@@ -106,7 +106,7 @@ fn offer_again(
 }
 
 fn member_and_first_unsent(broker: &Broker, shard: ShardId, session: SessionId) -> (u64, u64) {
-    // The member may have been connected to another node.
+    // Consult the store too, because the member may have been connected to another node.
     let stored = broker.store.lock(shard).session(session).map_or(0, Session::first_unsent);
     let subscriber = broker.routes.subscriber(shard, session);
     subscriber.map_or((0, stored), |subscriber| (subscriber.id, subscriber.first_unsent().max(stored)))
@@ -152,7 +152,7 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
     let (leaving_member, sent) = member_and_first_unsent(broker, shard, session);
     let mut from = 0;
     loop {
-        let Some(incarnation) = broker.cluster.leased_incarnation().await else { continue };
+        let Some(incarnation) = broker.cluster.wait_for_leased_incarnation().await else { continue };
         let read = broker.store.read_in_task(shard, move |store, tables| {
             let mut page = Vec::new();
             let end = store.read_queue(tables, session, from, PAGE_ENTRIES, PAGE_BYTES, &mut page)?;
@@ -171,7 +171,8 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
         for entry in page.iter().filter(|entry| may_move(entry, sent)) {
             let Some(share) = &entry.share else { continue };
             if !ends && share_label::parse(share).is_some() {
-                // All later entries are from a release with group queues too.
+                // A hash strategy assigned this entry, so it and all later entries were queued after shared
+                // subscriptions got their own queues.
                 is_finished = true;
                 break;
             }

@@ -1,10 +1,10 @@
-//! Resumes the shared messages that were sent to an earlier connection of a session.
+//! Resumes the delivery of shared-subscription messages that were sent to an earlier connection of a session.
 
 use crate::Broker;
 use crate::deliver::held;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::transits::Transit;
-use crate::outbound::local_group::{LocalGroup, Round};
+use crate::outbound::local_group::{DispatchRound, LocalGroup};
 use crate::outbound::send_state::PendingResend;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_flow::SharedMessage;
@@ -26,10 +26,15 @@ pub(crate) fn resume_held(broker: &Broker, client: &Arc<ClientHandle>, session: 
             client.lock().groups_mut();
         }
     }
-    groups.iter().for_each(|group| resume_in(broker, group, client, session));
+    groups.iter().for_each(|group| resume_held_in_group(broker, group, client, session));
 }
 
-fn resume_in(broker: &Broker, group: &Arc<LocalGroup>, client: &ClientHandle, session: (ShardId, SessionId)) {
+fn resume_held_in_group(
+    broker: &Broker,
+    group: &Arc<LocalGroup>,
+    client: &ClientHandle,
+    session: (ShardId, SessionId),
+) {
     let (incarnation, connection) = (broker.cluster.incarnation(), client.id);
     let mut round = group.round.lock();
     let (queue, held) = {
@@ -56,12 +61,13 @@ fn resume_in(broker: &Broker, group: &Arc<LocalGroup>, client: &ClientHandle, se
     held::begin_transit(broker, group, &mut round, ops, Transit { session: Some(session), resumed });
 }
 
-/// Handles an applied claim of a new connection. The messages that it now holds are queued for resending, and the
-/// others were already being returned to the queue. Returns the connection.
+/// Handles the applied operation by which a new connection claims its session's unacknowledged messages. The messages
+/// that it now holds are queued for resending. The others were already being returned to the group's queue. Returns the
+/// connection.
 pub(super) fn confirm_resumed(
     broker: &Broker,
     group: &Arc<LocalGroup>,
-    round: &mut Round,
+    round: &mut DispatchRound,
     resumed: Vec<PendingResend>,
 ) -> Option<Arc<ClientHandle>> {
     let client = broker.groups.member(resumed.first()?.holder.connection);
@@ -79,7 +85,7 @@ pub(super) fn confirm_resumed(
         }
         match &client {
             Some(client) if is_held && !is_unsent => client.lock().queue_resend(resend),
-            Some(client) => client.cancel_shared(holder.packet_id),
+            Some(client) => client.cancel_shared_reservation(holder.packet_id),
             None => {}
         }
     }

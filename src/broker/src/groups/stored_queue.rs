@@ -9,13 +9,13 @@ use crate::groups::dispatch::{self, MAX_MEMBERS_TRIED, Turn};
 use crate::groups::hand_over::move_to_store;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::local_group::{GroupMembers, Member, persistent_members};
+use crate::outbound::local_group::{GroupMembers, Member, persistent_member_count};
 use crate::outbound::send_state::{Readiness, SendState};
 use nightjar_base::IncarnationId;
 use nightjar_shard::{GroupTarget, Holder, Overflow, QueueLimits};
 use std::sync::Arc;
 
-/// The receiver of a new entry.
+/// The receiver of a new entry in a shared subscription's stored queue.
 enum Assignment {
     /// A local member, whose window has a reserved packet identifier for the message.
     Member(Holder, Arc<ClientHandle>),
@@ -57,15 +57,15 @@ fn assign(
         Turn::Remote(node) => return Assignment::Node(node),
     };
     // This message must not overtake the publisher's earlier ones, which are submitted but unassigned.
-    if source.queued_job(&group.share).is_some_and(|job| job.has_unassigned) {
+    if source.pending_group_queue(&group.share).is_some_and(|job| job.has_unassigned) {
         return Assignment::Unassigned;
     }
     let hold = |group_number, member: &Member, client: &Arc<ClientHandle>, state: &mut SendState| {
-        let holder = dispatch::reserve(broker, group_number, member, client.id, state, source.qos);
+        let holder = dispatch::reserve_packet_id(broker, group_number, member, client.id, state, source.qos);
         state.add_assigned_bytes(source.parts().payload.len());
         Assignment::Member(holder, Arc::clone(client))
     };
-    for (skipped, member) in dispatch::rotation(group, turn).take(MAX_MEMBERS_TRIED).enumerate() {
+    for (skipped, member) in dispatch::members_in_turn_order(group, turn).take(MAX_MEMBERS_TRIED).enumerate() {
         let current = member.handle.client();
         let Some(client) = &*current else {
             if let Some(node) = member.handle.remote_incarnation().filter(|_| skipped == 0) {
@@ -83,7 +83,7 @@ fn assign(
     }
     let Some(local) = broker.groups.get(&group.share) else { return Assignment::Unassigned };
     let hold = |member, client: &_, state: &mut _| hold(local.number, member, client, state);
-    dispatch::find_idle(broker, source, &local, group, true, hold).unwrap_or(Assignment::Unassigned)
+    dispatch::find_caught_up_member(broker, source, &local, group, true, hold).unwrap_or(Assignment::Unassigned)
 }
 
 /// The limits of a group's stored queue, or `None` if it has none. Each persistent member adds the capacity of one
@@ -101,17 +101,19 @@ pub(crate) fn queue_limits(broker: &Broker, share: &str) -> Option<QueueLimits> 
 
 /// Like [`queue_limits`] for known members, but does not move the in-memory queue.
 pub(super) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
-    let has_persistent = members.is_some_and(|members| persistent_members(members) > 0);
+    let has_persistent = members.is_some_and(|members| persistent_member_count(members) > 0);
     let has_queue = || broker.store.lock(broker.store.shard_of(share)).group(share).is_some();
-    (broker.cluster.has_group_queues() && (has_persistent || has_queue())).then(|| room_in_store(broker, members))
+    (broker.cluster.supports_group_queues() && (has_persistent || has_queue()))
+        .then(|| stored_queue_limits(broker, members))
 }
 
 /// The limits that a stored queue has, or would have, for a group with these members.
-pub(crate) fn room_in_store(broker: &Broker, members: Option<&GroupMembers>) -> QueueLimits {
-    let persistent = members.map_or(0, persistent_members);
+pub(crate) fn stored_queue_limits(broker: &Broker, members: Option<&GroupMembers>) -> QueueLimits {
+    let persistent = members.map_or(0, persistent_member_count);
     let limits = broker.limits.load();
     let QueueLimits { messages, bytes, policy } = if persistent > 0 { limits.queue } else { limits.transient_queue };
-    // Replace one message at a time, so that losing members does not drop the accepted backlog.
+    // Drop at most one old message per new one, so that a limit that shrinks with the number of members does not drop
+    // the accepted backlog.
     let policy = if policy == Overflow::DropOldest && broker.cluster.supports_packet_ids() {
         Overflow::ReplaceOldest
     } else {

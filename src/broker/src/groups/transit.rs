@@ -1,4 +1,5 @@
-//! The end of a [transit](crate::outbound::local_group::transits), and of a group's queue in the store.
+//! Resumes dispatch when a shared subscription's messages have been [moved](crate::outbound::local_group::transits), or
+//! its stored queue has been removed.
 
 use crate::Broker;
 use crate::deliver::{backlog, held};
@@ -9,7 +10,7 @@ use std::sync::Arc;
 
 /// Handles the removal of the stored queue of `share`. New messages wait in memory again. Operations that are already
 /// submitted may create a new stored queue, so dispatch waits for them.
-pub(crate) fn queue_ended(broker: &Broker, share: &str) {
+pub(crate) fn on_queue_ended(broker: &Broker, share: &str) {
     if let Some(group) = broker.groups.get(share) {
         let mut round = group.round.lock();
         // A new queue numbers its messages from 1 again.
@@ -19,7 +20,7 @@ pub(crate) fn queue_ended(broker: &Broker, share: &str) {
     broker.routes.invalidate();
 }
 
-/// Ends the transits that are applied.
+/// Stops tracking the group's moves of messages (transits) whose operations are applied.
 pub(super) fn end_transits(broker: &Broker, group: &Arc<LocalGroup>) {
     if !group.has_backlog_in(BacklogLocation::Transit) {
         return;
@@ -27,12 +28,12 @@ pub(super) fn end_transits(broker: &Broker, group: &Arc<LocalGroup>) {
     let applied = broker.store.applied();
     let mut resumed = Vec::new();
     let mut round = group.round.lock();
-    while let Some((_, transit)) = round.transits.open.pop_front_if(|(position, _)| *position <= applied) {
+    while let Some((_, transit)) = round.transits.pending.pop_front_if(|(position, _)| *position <= applied) {
         resumed.extend(confirm_resumed(broker, group, &mut round, transit.resumed));
-        transit.session.into_iter().for_each(|session| round.transits.close(session));
+        transit.session.into_iter().for_each(|session| round.transits.finish_for_session(session));
         group.mark_backlog(BacklogLocation::Store);
     }
-    if round.transits.open.is_empty() {
+    if round.transits.pending.is_empty() {
         group.clear_backlog(BacklogLocation::Transit);
     }
     drop(round);

@@ -145,15 +145,16 @@ impl Handle {
             None => Arc::new(self.identity_for(listener, test)),
         };
         let sent_id = test.user.filter(|_| limits.uses_user_as_client_id).unwrap_or(sent_client_id(test.client_id));
-        let tenant::Placement { mount_point, client_id } = match tenant::place(&access, &limits, &identity, sent_id) {
-            Ok(placement) => placement,
-            Err(why) => {
-                return Ok((
-                    denied(format!("listener {listener_name} rejects the client: {why}")),
-                    test.topic.to_owned(),
-                ));
-            }
-        };
+        let tenant::Placement { mount_point, client_id } =
+            match tenant::determine_placement(&access, &limits, &identity, sent_id) {
+                Ok(placement) => placement,
+                Err(why) => {
+                    return Ok((
+                        denied(format!("listener {listener_name} rejects the client: {why}")),
+                        test.topic.to_owned(),
+                    ));
+                }
+            };
         if sent_client_id(test.client_id) != test.client_id && *client_id != *test.client_id {
             let why = format!(
                 "listener {listener_name} gives this client the ID {client_id}; if its credentials assign the mount point, connect it and test again"
@@ -184,7 +185,7 @@ impl Handle {
             && self.broker.dynsec.is_reserved(name.topic())
             && rights.allows_by_name(Act::Send, name.topic());
         let mut verdict = rights.verdict(test.request, &name);
-        if let Some(Err(error)) = Delay::from_name(&name).map(|delay| delay?.due(self.broker.clock.now())) {
+        if let Some(Err(error)) = Delay::from_name(&name).map(|delay| delay?.due_time(self.broker.clock.now())) {
             verdict = denied(error.text());
         } else if verdict.allowed
             && matches!(test.request, Request::Publish { .. })

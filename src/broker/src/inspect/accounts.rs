@@ -10,7 +10,7 @@ use nightjar_shard::internal::{Account, DeadLetterTotals, ReasonCounts};
 use std::sync::Arc;
 
 /// The fraction of its limit at which a queue is reported as nearly full.
-const NEARLY_FULL: f64 = 0.8;
+const NEARLY_FULL_FRACTION: f64 = 0.8;
 
 /// The dead letters of the whole broker.
 #[derive(Clone, Debug, Default)]
@@ -73,11 +73,11 @@ impl Handle {
     pub fn filling_queue(&self) -> Option<FillingQueue> {
         let mut fullest: Option<(f64, Arc<str>)> = None;
         let mut count = 0;
-        self.for_each_crowded_queue(|name, queue| {
+        self.for_each_fullest_queue(|name, queue| {
             let (messages, bytes) = queue.waiting();
             let limits = queue.limits();
             let fraction = (messages as f64 / limits.messages as f64).max(bytes as f64 / limits.bytes as f64);
-            if fraction >= NEARLY_FULL && !stored_queue(queue).is_full {
+            if fraction >= NEARLY_FULL_FRACTION && !stored_queue(queue).is_full {
                 count += 1;
                 if fullest.as_ref().is_none_or(|(largest, first)| (fraction, first) > (*largest, name)) {
                     fullest = Some((fraction, Arc::clone(name)));

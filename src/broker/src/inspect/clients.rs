@@ -3,7 +3,7 @@
 use crate::Handle;
 use crate::incidents::host;
 use crate::inspect::order::columns;
-use crate::inspect::page::Paging;
+use crate::inspect::page::PageCollector;
 use crate::inspect::{Order, Page, Search, SortValue, Sorting, SubscriptionOfClient, Time, WillSummary};
 use crate::names::version_name;
 use crate::outbound::client::{ClientHandle, CloseReason};
@@ -61,7 +61,7 @@ impl<T> WithActivity<T> {
         let activity = &handle.activity;
         Self {
             client,
-            last_message_at: activity.last_message().map(Time),
+            last_message_at: activity.last_message_time().map(Time),
             message_rate: activity.rate(now),
             last_topic: activity.last_topic().map(|topic| crate::names::shorten(&topic).into_owned()),
         }
@@ -106,7 +106,7 @@ pub struct ClientSummary {
 pub struct ClientDetail {
     /// The fields that also appear in the list of clients.
     #[serde(flatten)]
-    #[cfg_attr(feature = "openapi", schemars(with = "super::subscriptions::Uncounted<ClientSummary>"))]
+    #[cfg_attr(feature = "openapi", schemars(with = "super::subscriptions::WithoutSubscriptionCount<ClientSummary>"))]
     pub summary: ClientSummary,
     /// The authentication method, such as `password`, `certificate` or `anonymous`.
     pub method: &'static str,
@@ -236,9 +236,9 @@ impl Handle {
             }
             sorting.page()
         } else {
-            let mut paging = Paging::new(cursor, limit);
+            let mut paging = PageCollector::new(cursor, limit);
             self.broker.registry.for_each(|client| {
-                if paging.wants(&client.client_id) && search.matches(client, now) {
+                if paging.may_include(&client.client_id) && search.matches(client, now) {
                     paging.offer(&client.client_id, Arc::clone(client));
                 }
             });
@@ -269,17 +269,17 @@ impl Handle {
             Column::Version => text(version_name(client.version)),
             Column::ConnectedAt => SortValue::Number(info.connected_at.0),
             Column::Subscriptions | Column::Queued | Column::Inflight => {
-                SortValue::Number(self.column_count(client, column))
+                SortValue::Number(self.count_for_column(client, column))
             }
             Column::ClientId => text(&client.client_id),
             Column::Node => text(node.unwrap_or_default()),
-            Column::LastMessageAt => SortValue::of_time(client.activity.last_message()),
+            Column::LastMessageAt => SortValue::of_time(client.activity.last_message_time()),
             Column::MessageRate => SortValue::of_rate(client.activity.rate(now)),
         }
     }
 
     /// A client's value in a column that counts subscriptions or messages.
-    fn column_count(&self, client: &Arc<ClientHandle>, column: Column) -> u64 {
+    fn count_for_column(&self, client: &Arc<ClientHandle>, column: Column) -> u64 {
         let (session, send_stats) = {
             let state = client.lock();
             (state.session, state.send_stats())
@@ -296,7 +296,7 @@ impl Handle {
             });
         }
         match column {
-            Column::Queued => send_stats.waiting as u64,
+            Column::Queued => send_stats.waiting_messages as u64,
             _ => client.subscriber.upgrade().map_or(0, |subscriber| subscriber.filters().len() as u64),
         }
     }
@@ -329,7 +329,7 @@ impl Handle {
         let queued_bytes = if stored.persistent { stored.queued_bytes } else { send_stats.waiting_bytes };
         let (sent, drops) = {
             let state = client.lock();
-            (state.sent, state.drops.runs())
+            (state.sent_publishes, state.drops.runs())
         };
         let run = |run: crate::outbound::drops::DropRun| DroppedRun {
             at: Time(run.since),
@@ -354,7 +354,7 @@ impl Handle {
             outbox_bytes: send_stats.outbox_bytes,
             limits: ClientLimits {
                 receive_maximum: limits.receive_maximum,
-                max_packet_size: limits.max_packet,
+                max_packet_size: limits.max_packet_bytes,
                 client_max_packet_size: send_stats.maximum_packet,
                 max_subscriptions: limits.max_subscriptions,
                 queue_messages: queue.0,
@@ -409,7 +409,8 @@ impl Handle {
     }
 
     pub(crate) fn consoles(&self) -> impl Iterator<Item = Arc<ClientHandle>> {
-        // Bridges and an embedding program have the same rights, but use no token and connect through a socket pair.
+        // Bridges and an embedding program have the same rights as a console, but use no token and connect through a
+        // socket pair.
         self.broker
             .registry
             .clients()
@@ -424,7 +425,7 @@ impl Handle {
         };
         let mut stored = self.stored_state(client, session);
         if !stored.persistent {
-            stored.queued = send_stats.waiting as u64;
+            stored.queued = send_stats.waiting_messages as u64;
             stored.subscriptions = client.subscriber.upgrade().map_or(0, |subscriber| subscriber.filters().len());
         }
         // Messages in flight are in the queue too.
@@ -474,7 +475,8 @@ impl ClientSearch {
         // A bridge's connection is not a device, and publishes nothing unless it has incoming rules.
         let is_silent = |time| {
             !nightjar_policy::is_bridge(&client.client_id)
-                && client.activity.last_message().unwrap_or(info.connected_at).0.saturating_add(millis(time)) < now.0
+                && client.activity.last_message_time().unwrap_or(info.connected_at).0.saturating_add(millis(time))
+                    < now.0
         };
         let has_words = || {
             let user = info.identity.user.as_deref().map(shown_user).unwrap_or_default();

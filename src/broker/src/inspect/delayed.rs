@@ -69,7 +69,7 @@ impl Handle {
     /// The number of pending delayed messages.
     #[must_use]
     pub fn delayed_count(&self) -> u64 {
-        delayed::pending(&self.broker)
+        delayed::pending_count(&self.broker)
     }
 
     /// Pending delayed messages in the order in which they are due, optionally only those whose topics match `filter`.
@@ -106,7 +106,7 @@ impl Handle {
     fn next_positions(&self, after: Option<Position>, count: usize) -> Vec<Position> {
         let mut positions = Vec::new();
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {
-            // A later shard may have the same ID.
+            // Start just before the cursor's ID, because a later shard may have a message with the same ID.
             let before = after.map(|(id, _)| DelayedId::new(id.due, id.number.saturating_sub(1)));
             let state = self.broker.store.lock(shard);
             positions
@@ -142,7 +142,7 @@ impl Handle {
     /// `None` if this node has lost contact with its cluster.
     pub async fn cancel_delayed(&self, ids: &[&str]) -> Option<usize> {
         let (store, cluster) = (&self.broker.store, &self.broker.cluster);
-        let incarnation = cluster.leased_incarnation().await?;
+        let incarnation = cluster.wait_for_leased_incarnation().await?;
         let positions: Vec<Position> = ids.iter().filter_map(|id| parse_id(id)).collect();
         let mut ops = Vec::new();
         let mut count = 0;

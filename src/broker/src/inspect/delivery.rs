@@ -66,7 +66,7 @@ impl Handle {
             checks.push(Check::NoSubscription(all.len()));
             return None;
         };
-        if matching.iter().all(|subscription| subscriber.mutes(&subscription.filter)) {
+        if matching.iter().all(|subscription| subscriber.is_subscription_suspended(&subscription.filter)) {
             let verdict =
                 subscriber.rights().verdict(Request::Subscribe(QoS::AtMostOnce), &Name::subscribed(&first.filter));
             checks.push(Check::Suspended(
@@ -104,8 +104,11 @@ impl Handle {
         let (messages, bytes) = (session.queued(), session.queued_bytes());
         checks.push(Check::OfflineQueue { queue: stored_queue(session), messages, bytes });
         let stored = self.broker.store.stored();
-        let limit = limits.total();
-        if stored.queued >= limit.queued || stored.queued_bytes >= limit.queued_bytes || self.broker.pressure.disk() {
+        let limit = limits.total_limits();
+        if stored.queued >= limit.queued
+            || stored.queued_bytes >= limit.queued_bytes
+            || self.broker.pressure.is_disk_low()
+        {
             checks.push(Check::StorageLimit);
         }
     }
@@ -134,8 +137,8 @@ fn check_connection(client: &ClientHandle, queue: Option<Queue>, qos: QoS, check
             checks.push(Check::QueueFull(queue));
         } else if is_lagging {
             checks.push(Check::Backlog(None));
-        } else if stats.waiting > 0 {
-            checks.push(Check::Backlog(Some(stats.waiting)));
+        } else if stats.waiting_messages > 0 {
+            checks.push(Check::Backlog(Some(stats.waiting_messages)));
         }
     }
     checks.extend(stats.maximum_packet.map(Check::PacketSize));

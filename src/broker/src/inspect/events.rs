@@ -1,20 +1,20 @@
 //! Turns this node's recorded incidents into findings.
 
 use crate::Handle;
-use crate::incidents::{IncidentReason, Run, host};
+use crate::incidents::{IncidentReason, IncidentSeries, host};
 use nightjar_diagnostics::{Denial, Fact, Finding, Findings, Incident, IncidentKind, Reason};
 use nightjar_mqtt::{QoS, topic};
 use nightjar_policy::internal::{Name, Request};
 use std::collections::BTreeMap;
 
 /// How many of the newest events of each kind are reported.
-const MAX_PER_KIND: usize = 12;
+const MAX_EVENTS_PER_KIND: usize = 12;
 
 impl Handle {
-    /// Adds the newest selected events of each kind.
-    pub(super) fn add_events(&self, findings: &mut Findings, is_selected: impl Fn(&str, &Run) -> bool) {
+    /// Adds findings for the newest incidents of each kind that match `is_selected`.
+    pub(super) fn add_events(&self, findings: &mut Findings, is_selected: impl Fn(&str, &IncidentSeries) -> bool) {
         self.collect_drops();
-        let mut runs: Vec<(String, Run)> = Vec::new();
+        let mut runs: Vec<(String, IncidentSeries)> = Vec::new();
         self.broker.incidents.for_each(|name, run| {
             if is_selected(name, run) {
                 runs.push((name.to_owned(), run.clone()));
@@ -26,16 +26,16 @@ impl Handle {
         for (name, run) in &runs {
             let count = counts.entry(run.kind).or_default();
             *count += 1;
-            if *count <= MAX_PER_KIND {
+            if *count <= MAX_EVENTS_PER_KIND {
                 let is_replicated =
                     matches!(run.reason, IncidentReason::DroppedFromStore(_) | IncidentReason::NodeLost(_));
                 let list = if is_replicated { &mut findings.replicated } else { &mut findings.events };
-                list.push(self.event(name, run));
+                list.push(self.incident_finding(name, run));
             }
         }
     }
 
-    fn event(&self, name: &str, run: &Run) -> Finding {
+    fn incident_finding(&self, name: &str, run: &IncidentSeries) -> Finding {
         let reason = match &run.reason {
             IncidentReason::NodeLost(incarnation) => {
                 Reason::NodeFailed(self.broker.cluster.former_node_name(*incarnation).as_deref().map(str::to_owned))
@@ -47,14 +47,14 @@ impl Handle {
         (incident.client, incident.topic) = (non_empty(name), non_empty(&run.topic));
         (incident.user, incident.host) = (run.user.as_deref().map(str::to_owned), run.address.as_ref().map(host));
         if matches!(incident.reason, Reason::PublishDenied | Reason::SubscribeDenied) {
-            incident.denial = self.denial(name, run);
+            incident.denial = self.current_denial(name, run);
         }
         let link = non_empty(name).filter(|name| !topic::is_shared(name));
         Finding::new(Fact::Incident(incident), Some(run.streak.last.0), link)
     }
 
     /// The rule that would deny the request now.
-    fn denial(&self, client_id: &str, run: &Run) -> Option<Denial> {
+    fn current_denial(&self, client_id: &str, run: &IncidentSeries) -> Option<Denial> {
         let rights = match self.subscriber_of(client_id) {
             Some(subscriber) => subscriber.rights(),
             None => self.broker.access.load().offline_rights(client_id, run.user.as_deref()),

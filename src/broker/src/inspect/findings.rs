@@ -4,7 +4,7 @@
 //! Each node reports its own events.
 
 use crate::groups::affinity;
-use crate::incidents::Run;
+use crate::incidents::IncidentSeries;
 use crate::inspect::{ClientFilter, ClientSearch, SubscriptionOfClient};
 use crate::names::{is_shortened, shorten, version_name};
 use crate::outbound::client::ClientHandle;
@@ -21,9 +21,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 /// How many subscriptions, receivers or clients are listed. The rest are counted.
-pub(super) const MAX_LISTED: usize = 8;
+pub(super) const MAX_LISTED_ITEMS: usize = 8;
 /// How many subscriptions of one client are checked against the access rules.
-const MAX_EXAMINED: usize = 1_000;
+const MAX_EXAMINED_SUBSCRIPTIONS: usize = 1_000;
 
 /// The subject of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Handle {
                 let filter = ClientFilter { user: Some(user.to_owned()), ..ClientFilter::default() };
                 let key = shorten(user);
                 let mut findings = self.findings_of_clients(&filter, |_, run| run.user.as_deref() == Some(&*key));
-                findings.state.extend(self.login(user).map(|login| Fact::User(user.to_owned(), login).into()));
+                findings.state.extend(self.login_status(user).map(|login| Fact::User(user.to_owned(), login).into()));
                 findings.is_known |= !findings.state.is_empty();
                 findings
             }
@@ -78,10 +78,10 @@ impl Handle {
                 .push(client.as_deref().map_or_else(|| self.session_fact(subscriber), connection_fact).into());
             let subscriptions = self.subscriptions_of(subscriber);
             self.add_subscriptions(&mut findings, subscriber, &subscriptions);
-            findings.state.extend(client.as_deref().map(|client| Fact::Sent(client.lock().sent).into()));
+            findings.state.extend(client.as_deref().map(|client| Fact::Sent(client.lock().sent_publishes).into()));
             findings.state.push(self.queue_fact(subscriber, client.as_deref()).into());
             let shared = subscriptions.iter().filter(|subscription| subscription.share.is_some());
-            for SubscriptionOfClient { filter, .. } in shared.take(MAX_LISTED) {
+            for SubscriptionOfClient { filter, .. } in shared.take(MAX_LISTED_ITEMS) {
                 let queue = self.queue_of_share(filter).filter(|queue| queue.messages > 0);
                 findings.state.extend(queue.map(|queue| Fact::SharedQueue(filter.clone(), queue).into()));
                 keys.push(shorten(filter).into_owned());
@@ -91,8 +91,8 @@ impl Handle {
         } else {
             self.add_namespaced_clients(&mut findings, client_id);
         }
-        let offline = || self.broker.incidents.last_message(client_id);
-        let last_message = client.map_or_else(offline, |client| client.activity.last_message());
+        let offline = || self.broker.incidents.last_message_time(client_id);
+        let last_message = client.map_or_else(offline, |client| client.activity.last_message_time());
         findings.events.extend(last_message.map(|at| Finding::new(Fact::LastMessage, Some(at), None)));
         self.add_events(&mut findings, |name, _| keys.iter().any(|key| key == name));
         // Remove the links, which would only point back to the queried client.
@@ -103,7 +103,9 @@ impl Handle {
     /// Lists the connected clients that sent this ID within a namespace.
     fn add_namespaced_clients(&self, findings: &mut Findings, sent_id: &str) {
         let clients = self.broker.registry.clients();
-        for client in clients.iter().filter(|client| sent_client_id(&client.client_id) == sent_id).take(MAX_LISTED) {
+        for client in
+            clients.iter().filter(|client| sent_client_id(&client.client_id) == sent_id).take(MAX_LISTED_ITEMS)
+        {
             let fact = Fact::Client {
                 client_id: client.client_id.to_string(),
                 user: client.info.identity.user.as_deref().map(|user| shown_user(user).to_owned()),
@@ -133,16 +135,19 @@ impl Handle {
         }
         let denied = subscriber.rights().filters(false);
         let examine = |subscription @ SubscriptionOfClient { filter, qos, .. }: &SubscriptionOfClient| {
-            (filter.clone(), Fact::Subscription(filter.clone(), *qos, permission(subscriber, subscription, &denied)))
+            (
+                filter.clone(),
+                Fact::Subscription(filter.clone(), *qos, subscription_permission(subscriber, subscription, &denied)),
+            )
         };
-        let mut facts: Vec<_> = all.iter().take(MAX_EXAMINED).map(examine).collect();
+        let mut facts: Vec<_> = all.iter().take(MAX_EXAMINED_SUBSCRIPTIONS).map(examine).collect();
         facts.sort_by_key(|(_, fact)| fact.is_ok() != Some(false));
-        for (filter, fact) in facts.into_iter().take(MAX_LISTED) {
+        for (filter, fact) in facts.into_iter().take(MAX_LISTED_ITEMS) {
             findings.filters.push(filter);
             findings.state.push(fact.into());
         }
-        if all.len() > MAX_LISTED {
-            findings.state.push(Fact::MoreSubscriptions(all.len() - MAX_LISTED).into());
+        if all.len() > MAX_LISTED_ITEMS {
+            findings.state.push(Fact::MoreSubscriptions(all.len() - MAX_LISTED_ITEMS).into());
         }
     }
 
@@ -170,14 +175,19 @@ impl Handle {
         Fact::Queued(queued)
     }
 
-    /// The connected clients that match `filter`, and the selected events.
-    fn findings_of_clients(&self, filter: &ClientFilter, is_selected: impl Fn(&str, &Run) -> bool) -> Findings {
+    /// Findings about the connected clients that match `filter`, and about the incidents that match `is_selected`.
+    fn findings_of_clients(
+        &self,
+        filter: &ClientFilter,
+        is_selected: impl Fn(&str, &IncidentSeries) -> bool,
+    ) -> Findings {
         let search = ClientSearch { filter: filter.clone(), ..ClientSearch::default() };
-        let clients = self.search_clients(None, &search, None, MAX_LISTED + 1).map(|findings| findings.client).items;
+        let clients =
+            self.search_clients(None, &search, None, MAX_LISTED_ITEMS + 1).map(|findings| findings.client).items;
         let mut findings = Findings::default();
-        let has_more = clients.len() > MAX_LISTED;
+        let has_more = clients.len() > MAX_LISTED_ITEMS;
         (findings.is_here, findings.is_known) = (!clients.is_empty(), !clients.is_empty());
-        findings.state.extend(clients.into_iter().take(MAX_LISTED).map(|client| {
+        findings.state.extend(clients.into_iter().take(MAX_LISTED_ITEMS).map(|client| {
             let link = shorten(&client.client_id).into_owned();
             let since = client.connected_at.0;
             let fact = Fact::Client { client_id: client.client_id, user: client.user, address: client.address, since };
@@ -189,7 +199,7 @@ impl Handle {
     }
 
     /// Whether a dynamic security user can log in; `None` if there is no such user.
-    fn login(&self, name: &str) -> Option<Login> {
+    fn login_status(&self, name: &str) -> Option<Login> {
         let state = self.directory().read();
         let client_id = state.user(name)?.client_id.as_deref();
         Some(match (state.keeps_out(name, client_id.unwrap_or_default(), self.broker.clock.now()), client_id) {
@@ -234,7 +244,7 @@ impl Handle {
                 Some(Finding::new(Fact::MemberQueue(client_id.clone(), queue.messages), None, Some(client_id)))
             };
             let members = members.iter().flat_map(|group| group.members.iter());
-            findings.state.extend(members.filter_map(backlog).take(MAX_LISTED));
+            findings.state.extend(members.filter_map(backlog).take(MAX_LISTED_ITEMS));
         }
         let key = shorten(share);
         self.add_events(&mut findings, |name, _| name == key);
@@ -242,8 +252,13 @@ impl Handle {
     }
 }
 
-/// Checks a subscription against the access rules. A denied topic, if there is one, matches a filter in `denied`.
-fn permission(subscriber: &Subscriber, subscription: &SubscriptionOfClient, denied: &[Arc<str>]) -> Permission {
+/// Checks a subscription against the access rules. `denied` has the filters in which to look for an example of a denied
+/// topic.
+fn subscription_permission(
+    subscriber: &Subscriber,
+    subscription: &SubscriptionOfClient,
+    denied: &[Arc<str>],
+) -> Permission {
     let rights = subscriber.rights();
     let whole = &subscription.filter;
     if is_bridge(&subscriber.client_id) && rights.is_open() {

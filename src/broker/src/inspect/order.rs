@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// Separates the parts of a cursor. No MQTT string contains it [MQTT-1.5.4-2].
-const SEPARATOR: char = '\0';
+const CURSOR_SEPARATOR: char = '\0';
 
 /// The order of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ macro_rules! columns {
         impl Column {
             const NAMES: &[&str] = &[$($name,)+];
 
-            /// The column that an order names, or the first one.
+            /// The column that `order` names, or the first column if it names none.
             fn for_order(order: &Order) -> Self {
                 [$(Self::$variant,)+][Self::NAMES.iter().position(|name| *name == order.column).unwrap_or(0)]
             }
@@ -90,8 +90,8 @@ impl fmt::Display for SortPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let order = if self.descending { 'd' } else { 'a' };
         match &self.value {
-            SortValue::Number(number) => write!(f, "{order}n{number}{SEPARATOR}{}", self.key),
-            SortValue::Text(text) => write!(f, "{order}t{text}{SEPARATOR}{}", self.key),
+            SortValue::Number(number) => write!(f, "{order}n{number}{CURSOR_SEPARATOR}{}", self.key),
+            SortValue::Text(text) => write!(f, "{order}t{text}{CURSOR_SEPARATOR}{}", self.key),
         }
     }
 }
@@ -101,7 +101,7 @@ impl SortPosition {
     #[must_use]
     fn parse(cursor: &str, descending: bool) -> Option<Self> {
         let rest = cursor.strip_prefix(if descending { 'd' } else { 'a' })?;
-        let (value, key) = rest.split_once(SEPARATOR)?;
+        let (value, key) = rest.split_once(CURSOR_SEPARATOR)?;
         let value = match value.strip_prefix('n') {
             Some(number) => SortValue::Number(number.parse().ok()?),
             None => SortValue::Text(value.strip_prefix('t')?.to_owned()),

@@ -22,20 +22,20 @@ impl<T> Page<T> {
 }
 
 /// Collects the page after a key from unordered items, using memory for only one page.
-pub(super) struct Paging<T> {
+pub(super) struct PageCollector<T> {
     after: Option<String>,
     limit: usize,
     /// The smallest keys so far, one more than the page has room for.
     items: BTreeMap<Arc<str>, T>,
 }
 
-impl<T> Paging<T> {
+impl<T> PageCollector<T> {
     pub(super) fn new(after: Option<&str>, limit: usize) -> Self {
         Self { after: after.map(str::to_owned), limit: limit.max(1), items: BTreeMap::new() }
     }
 
     /// Whether an item with this key may be on the page.
-    pub(super) fn wants(&self, key: &str) -> bool {
+    pub(super) fn may_include(&self, key: &str) -> bool {
         let is_after_cursor = self.after.as_deref().is_none_or(|after| key > after);
         let full = self.items.len() > self.limit;
         is_after_cursor && !(full && self.items.last_key_value().is_some_and(|(last, _)| key >= &**last))
@@ -69,9 +69,9 @@ mod tests {
         let mut after: Option<String> = None;
         let mut seen = Vec::new();
         loop {
-            let mut paging = Paging::new(after.as_deref(), 2);
+            let mut paging = PageCollector::new(after.as_deref(), 2);
             for key in &keys {
-                if paging.wants(key) {
+                if paging.may_include(key) {
                     paging.offer(key, key.to_string());
                 }
             }
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_full_last_page_has_no_next() {
-        let mut paging = Paging::new(None, 1);
+        let mut paging = PageCollector::new(None, 1);
         paging.offer(&Arc::from("a"), ());
         assert_eq!(paging.page(), Page { items: vec![()], next: None });
     }

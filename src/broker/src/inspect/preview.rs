@@ -10,11 +10,12 @@ use nightjar_shard::QueueLimits;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// The oldest messages of the longest queues are read, to see whether they could still be delivered.
+/// How many of the longest queues are sampled, and how many of the oldest messages of each, to see whether they could
+/// still be delivered.
 const SAMPLED_QUEUES: usize = 1_000;
 const SAMPLED_MESSAGES: usize = 128;
 
-/// A configuration that is not in effect.
+/// A proposed configuration, whose effects are to be predicted.
 pub struct Candidate {
     /// Authentication and access rules.
     pub access: Access,
@@ -64,7 +65,7 @@ impl Handle {
                 );
             }
             let accepts = |listener: &Arc<Listener>| {
-                rights::accepts(
+                rights::listener_would_accept(
                     &candidate.access,
                     client,
                     &Ingress { listener: Arc::clone(listener), ..ingress.clone() },

@@ -76,7 +76,7 @@ impl Handle {
         }
         let client = subscriber.client().clone()?;
         let (stats, limits) = (client.lock().send_stats(), client.info.ingress.listener.limits().transient_queue);
-        let mut queue = queue((stats.waiting as u64, stats.waiting_bytes), &limits, false);
+        let mut queue = queue((stats.waiting_messages as u64, stats.waiting_bytes), &limits, false);
         if limits.policy == Overflow::Refuse {
             queue.when_full = WhenFull::Disconnect;
         }
@@ -95,7 +95,7 @@ impl Handle {
     /// The number of messages in all stored queues.
     #[must_use]
     pub fn count_queued(&self) -> u64 {
-        crate::publish::delayed::stored_without_pending(&self.broker).queued
+        crate::publish::delayed::store_totals_without_delayed(&self.broker).queued
     }
 
     /// The filters and lengths of up to `limit` stored queues of shared subscriptions, longest first. Omits empty queues.
@@ -115,7 +115,7 @@ impl Handle {
     #[must_use]
     pub fn full_queues(&self) -> Vec<FullQueue> {
         let mut found = Vec::new();
-        self.for_each_crowded_queue(|name, queue| {
+        self.for_each_fullest_queue(|name, queue| {
             if found.len() < MAX_FULL_QUEUES {
                 found.extend(to_full_queue(name, stored_queue(queue)));
             }
@@ -134,7 +134,7 @@ impl Handle {
     }
 
     /// Visits the fullest stored queues. The work does not depend on the number of sessions.
-    pub(super) fn for_each_crowded_queue(&self, mut visit: impl FnMut(&Arc<str>, &Session)) {
+    pub(super) fn for_each_fullest_queue(&self, mut visit: impl FnMut(&Arc<str>, &Session)) {
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {
             self.broker.store.lock(shard).for_each_crowded_queue(MAX_FULL_QUEUES, &mut visit);
         }
@@ -145,7 +145,7 @@ impl Handle {
         let store = &self.broker.store;
         for shard in (0..store.shard_count()).map(ShardId).filter(|shard| store.lock(*shard).queued_messages() > 0) {
             store.lock(shard).groups().for_each(|(share, queue)| visit(share, queue));
-            let all: Vec<SessionId> = self.broker.routes.in_shard(shard).keys().copied().collect();
+            let all: Vec<SessionId> = self.broker.routes.lock_shard_subscribers(shard).keys().copied().collect();
             for ids in all.chunks(SESSIONS_PER_LOCK) {
                 let state = store.lock(shard);
                 ids.iter().filter_map(|id| state.session(*id)).for_each(|session| visit(session.client_id(), session));
@@ -159,14 +159,14 @@ impl Handle {
         let broker = &*self.broker;
         let limits = self.broker.limits.load();
         let stored = broker.store.stored();
-        let total_limits = broker.presence_topics.extend_limits(limits.total());
+        let total_limits = broker.presence_topics.extend_limits(limits.total_limits());
         let queued = (stored.queued, stored.queued_bytes);
         let retained = (stored.retained, stored.retained_bytes);
         let refuses_queued = "QoS 1 and 2 messages for persistent sessions are refused";
         let refuses_retained = "new retained topics are refused";
         let subscriptions = broker.routes.router().len();
         [
-            (LimitReached::Disk, broker.pressure.disk(), "messages that would be stored are refused", false),
+            (LimitReached::Disk, broker.pressure.is_disk_low(), "messages that would be stored are refused", false),
             (LimitReached::QueuedMessagesTotal, is_full(queued, (total_limits.queued, u64::MAX)), refuses_queued, true),
             (
                 LimitReached::QueuedBytesTotal,
@@ -188,7 +188,7 @@ impl Handle {
             ),
             (
                 LimitReached::DelayedMessages,
-                self.delayed_count() >= limits.delayed_messages,
+                self.delayed_count() >= limits.max_delayed_messages,
                 "new delayed messages are refused",
                 true,
             ),

@@ -3,23 +3,23 @@
 //! Each node reports the clients that are connected to it. All nodes know the offline sessions, so only one reports them.
 
 use crate::Handle;
-use crate::inspect::findings::MAX_LISTED;
+use crate::inspect::findings::MAX_LISTED_ITEMS;
 use crate::names::{is_shortened, shorten};
 use crate::outbound::subscriber::Subscriber;
-use crate::topics::{BY_API, BY_WILL};
+use crate::topics::{API_CLIENT_ID, WILL_CLIENT_ID};
 use nightjar_base::Wall;
 use nightjar_diagnostics::{Fact, Finding, Findings, IncidentKind, Publisher};
 use nightjar_mqtt::topic;
 use std::sync::Arc;
 
 /// How many subscribers get the full delivery check in one query.
-const MAX_EXAMINED: usize = 10_000;
+const MAX_EXAMINED_SUBSCRIBERS: usize = 10_000;
 /// How many subscribers are counted in one query, over all of its topics.
-const MAX_COUNTED: usize = 200_000;
+const MAX_COUNTED_SUBSCRIBERS: usize = 200_000;
 
 impl Handle {
-    /// The subscribers of a topic that this node reports, and the number of all subscribers.
-    fn own_subscribers(&self, name: &str, include_offline: bool) -> (Vec<Arc<Subscriber>>, usize) {
+    /// The subscribers of a topic that this node is responsible for reporting, and the number of all its subscribers.
+    fn subscribers_to_report(&self, name: &str, include_offline: bool) -> (Vec<Arc<Subscriber>>, usize) {
         let mut all = self.subscribers(None, Some(name));
         let known = all.len();
         all.retain(|subscriber| {
@@ -30,18 +30,18 @@ impl Handle {
 
     /// Lists a few subscribers with a delivery problem and a few without, and counts the rest.
     pub(super) fn add_receivers(&self, findings: &mut Findings, name: &str, include_offline: bool) {
-        let (mut all, _) = self.own_subscribers(name, include_offline);
+        let (mut all, _) = self.subscribers_to_report(name, include_offline);
         all.sort_by(|one, other| one.client_id.cmp(&other.client_id));
         let others = &mut findings.other_receivers;
         let mut listed = [0, 0];
         for (number, subscriber) in all.iter().enumerate() {
-            if number >= MAX_EXAMINED && subscriber.may_receive(name) {
+            if number >= MAX_EXAMINED_SUBSCRIBERS && subscriber.may_receive(name) {
                 others.unexamined += 1;
                 continue;
             }
             let fact = Fact::Receiver(subscriber.client_id.to_string(), self.delivery_to(subscriber, name));
             let has_problem = fact.is_ok() == Some(false);
-            if listed[usize::from(has_problem)] < MAX_LISTED {
+            if listed[usize::from(has_problem)] < MAX_LISTED_ITEMS {
                 listed[usize::from(has_problem)] += 1;
                 findings.state.push(Finding::new(fact, None, Some(shorten(&subscriber.client_id).into_owned())));
             } else if has_problem {
@@ -57,10 +57,11 @@ impl Handle {
     pub fn count_receivers(&self, names: &[String], include_offline: bool) -> Vec<Option<usize>> {
         let mut counted = 0;
         let count = |name: &String| {
-            if counted > MAX_COUNTED || is_shortened(name) || topic::validate_name(name.as_bytes()).is_err() {
+            if counted > MAX_COUNTED_SUBSCRIBERS || is_shortened(name) || topic::validate_name(name.as_bytes()).is_err()
+            {
                 return None;
             }
-            let (own, known) = self.own_subscribers(name, include_offline);
+            let (own, known) = self.subscribers_to_report(name, include_offline);
             counted += known;
             Some(own.iter().filter(|subscriber| subscriber.may_receive(name)).count())
         };
@@ -69,10 +70,10 @@ impl Handle {
 
     /// The last publisher on a topic at this node, if it is still known.
     pub(super) fn last_published(&self, name: &str) -> Option<Finding> {
-        let (client, at) = self.broker.topics.last(name)?;
+        let (client, at) = self.broker.topics.last_publisher(name)?;
         let client_id = self.client_by_hash(client);
         let fact = Fact::Published(publisher(client_id.as_deref()));
-        Some(Finding::new(fact, Some(at), client_id.filter(|id| id != BY_API && id != BY_WILL)))
+        Some(Finding::new(fact, Some(at), client_id.filter(|id| id != API_CLIENT_ID && id != WILL_CLIENT_ID)))
     }
 
     /// The last message at this node that matched a filter. A wildcard matches only topics with current traffic.
@@ -86,7 +87,7 @@ impl Handle {
                     last = Some((live.at, name.to_owned(), Some(live.client.to_string())));
                 }
             });
-        } else if let Some((client, at)) = self.broker.topics.last(inner) {
+        } else if let Some((client, at)) = self.broker.topics.last_publisher(inner) {
             last = Some((at, inner.to_owned(), self.client_by_hash(client)));
         }
         let (at, name, client_id) = last?;
@@ -96,14 +97,19 @@ impl Handle {
     /// The client ID with this hash, if that client is connected, has a session or disconnected recently.
     fn client_by_hash(&self, hash: u64) -> Option<String> {
         let topics = &self.broker.topics;
-        let mut found = [BY_API, BY_WILL].into_iter().find(|name| topics.hash(name) == hash).map(str::to_owned);
+        let mut found =
+            [API_CLIENT_ID, WILL_CLIENT_ID].into_iter().find(|name| topics.hash(name) == hash).map(str::to_owned);
         self.broker.registry.for_each(|client| {
             if found.is_none() && topics.hash(&client.client_id) == hash {
                 found = Some(client.client_id.to_string());
             }
         });
         let offline = || {
-            let session = self.broker.routes.persistent().find(|subscriber| topics.hash(&subscriber.client_id) == hash);
+            let session = self
+                .broker
+                .routes
+                .persistent_subscribers()
+                .find(|subscriber| topics.hash(&subscriber.client_id) == hash);
             session.map(|subscriber| subscriber.client_id.to_string())
         };
         found.or_else(offline).or_else(|| {
@@ -120,8 +126,8 @@ impl Handle {
 
 fn publisher(client_id: Option<&str>) -> Publisher {
     match client_id {
-        Some(BY_API) => Publisher::AdminApi,
-        Some(BY_WILL) => Publisher::Will,
+        Some(API_CLIENT_ID) => Publisher::AdminApi,
+        Some(WILL_CLIENT_ID) => Publisher::Will,
         Some(client_id) => Publisher::Client(client_id.to_owned()),
         None => Publisher::Unknown,
     }

@@ -20,7 +20,7 @@ const TOPICS_PER_LOCK: usize = 1024;
 /// The maximum number of topics examined for one page. A page can therefore be short without being the last.
 const MAX_TOPICS_PER_PAGE: usize = 64 * TOPICS_PER_LOCK;
 /// The maximum number of messages that are sorted for one page.
-const MAX_SORTED: usize = MAX_TOPICS_PER_PAGE;
+const MAX_SORTED_MESSAGES: usize = MAX_TOPICS_PER_PAGE;
 /// The number of payload bytes that a list shows.
 const PREVIEW_BYTES: usize = 120;
 
@@ -119,7 +119,7 @@ impl Handle {
             })?;
             let is_unexpired = |found: &&RetainedMessage| {
                 let message = &found.message;
-                !message.is_expired(self.broker.time.now_for(message.expires, now))
+                !message.is_expired(self.broker.time.now_for_expiry(message.expires, now))
             };
             items.extend(page.iter().filter(is_unexpired).map(RetainedSummary::new));
             match resume_after {
@@ -149,7 +149,7 @@ impl Handle {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
         let is_current = |retained: &&RetainedTopic| {
-            retained.expires.is_none_or(|expires| expires > self.broker.time.now_for(retained.expires, now))
+            retained.expires.is_none_or(|expires| expires > self.broker.time.now_for_expiry(retained.expires, now))
         };
         for shard in (0..store.shard_count()).map(ShardId) {
             let mut batch: Vec<RetainedTopic> = Vec::new();
@@ -185,7 +185,7 @@ impl Handle {
         let mut sorting = Sorting::new(order, cursor, limit);
         let mut from = None;
         let mut seen = 0;
-        for _ in 0..MAX_SORTED / TOPICS_PER_LOCK {
+        for _ in 0..MAX_SORTED_MESSAGES / TOPICS_PER_LOCK {
             let page = self.retained(filter, from.as_deref(), TOPICS_PER_LOCK)?;
             seen += page.items.len();
             for summary in page.items {
@@ -203,7 +203,7 @@ impl Handle {
             if from.is_none() {
                 return Ok(Some(sorting.page()));
             }
-            if seen > MAX_SORTED {
+            if seen > MAX_SORTED_MESSAGES {
                 break;
             }
         }
@@ -220,7 +220,7 @@ impl Handle {
         let now = self.broker.clock.now();
         let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
         let Some((previous, _)) =
-            found.filter(|(message, _)| !message.is_expired(self.broker.time.now_for(message.expires, now)))
+            found.filter(|(message, _)| !message.is_expired(self.broker.time.now_for_expiry(message.expires, now)))
         else {
             return Ok(None);
         };
@@ -237,7 +237,8 @@ impl Handle {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
         let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
-        let found = found.filter(|(message, _)| !message.is_expired(self.broker.time.now_for(message.expires, now)));
+        let found =
+            found.filter(|(message, _)| !message.is_expired(self.broker.time.now_for_expiry(message.expires, now)));
         Ok(found.map(|(message, _)| {
             let mut detail = RetainedDetail {
                 topic: topic.to_owned(),

@@ -2,7 +2,7 @@
 
 use crate::Handle;
 use crate::inspect::order::columns;
-use crate::inspect::page::Paging;
+use crate::inspect::page::PageCollector;
 use crate::inspect::{Order, Page, Search, SortValue, Sorting, SubscriptionOfClient, Time};
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::Subscriber;
@@ -44,7 +44,7 @@ pub struct SessionSummary {
 pub struct SessionDetail {
     /// The fields that also appear in the list of sessions.
     #[serde(flatten)]
-    #[cfg_attr(feature = "openapi", schemars(with = "super::subscriptions::Uncounted<SessionSummary>"))]
+    #[cfg_attr(feature = "openapi", schemars(with = "super::subscriptions::WithoutSubscriptionCount<SessionSummary>"))]
     pub summary: SessionSummary,
     /// How long the session is kept after the client disconnects, in seconds. `null` if it never expires.
     pub expiry_seconds: Option<u32>,
@@ -106,9 +106,9 @@ impl Handle {
     /// Persistent sessions, sorted by client identifier.
     #[must_use]
     pub fn sessions(&self, cursor: Option<&str>, limit: usize) -> Page<SessionSummary> {
-        let mut paging = Paging::new(cursor, limit);
-        for subscriber in self.broker.routes.persistent() {
-            if paging.wants(&subscriber.client_id) {
+        let mut paging = PageCollector::new(cursor, limit);
+        for subscriber in self.broker.routes.persistent_subscribers() {
+            if paging.may_include(&subscriber.client_id) {
                 paging.offer(&Arc::clone(&subscriber.client_id), subscriber);
             }
         }
@@ -155,7 +155,7 @@ impl Handle {
     }
 
     fn matching_sessions(&self, part: Option<&str>, words: &Search) -> impl Iterator<Item = Arc<Subscriber>> {
-        self.broker.routes.persistent().filter(move |subscriber| {
+        self.broker.routes.persistent_subscribers().filter(move |subscriber| {
             let client_id = &*subscriber.client_id;
             let has_words = || words.matches(&[client_id, subscriber.user().as_deref().map_or("", shown_user)]);
             part.is_none_or(|part| client_id.contains(part)) && (words.is_empty() || has_words())

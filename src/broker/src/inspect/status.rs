@@ -128,7 +128,7 @@ impl Handle {
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         let broker = &*self.broker;
-        let stored = sys::stored(broker);
+        let stored = sys::store_totals(broker);
         let (subscriptions, shared_subscriptions) = {
             let router = broker.routes.router();
             (router.len(), router.shared_len())
@@ -138,11 +138,11 @@ impl Handle {
             now: broker.clock.now(),
             tick: broker.clock.tick(),
             clients: Clients {
-                connected: broker.registry.connected(),
-                maximum: broker.registry.maximum(),
+                connected: broker.registry.connection_count(),
+                maximum: broker.registry.peak_connection_count(),
                 sessions: stored.sessions,
                 disconnected: stored.sessions.saturating_sub(stored.attached),
-                half_open: broker.counts.half_open.load(Ordering::Relaxed),
+                half_open: broker.connection_counts.half_open.load(Ordering::Relaxed),
             },
             subscriptions,
             shared_subscriptions,
@@ -151,7 +151,7 @@ impl Handle {
             store: broker.store.stats(),
             health: broker.store.health(),
             disk_free: broker.store.free_space(),
-            memory: Memory { resident_bytes, maximum_bytes, mark_bytes: broker.limits.load().memory_mark },
+            memory: Memory { resident_bytes, maximum_bytes, mark_bytes: broker.limits.load().memory_watermark },
             totals: broker.counters.totals(),
         }
     }

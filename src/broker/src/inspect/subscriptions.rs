@@ -1,7 +1,7 @@
 //! Subscriptions and their clients.
 
 use crate::inspect::order::columns;
-use crate::inspect::page::Paging;
+use crate::inspect::page::PageCollector;
 use crate::inspect::{Order, Page, SortValue, Sorting};
 use crate::outbound::subscriber::Subscriber;
 use crate::{Handle, routes};
@@ -11,7 +11,7 @@ use serde::Serialize;
 use std::sync::Arc;
 
 /// The separator of client identifier and filter in a cursor. No client identifier contains it [MQTT-1.5.4-2].
-const SEPARATOR: char = '\0';
+const CURSOR_SEPARATOR: char = '\0';
 
 /// One subscription of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -37,10 +37,10 @@ pub struct SubscriptionOfClient {
 /// The schema of a summary that is flattened into its details. There, `subscriptions` is serialized twice, as a count
 /// and then as a list, and JSON parsers keep the last value.
 #[cfg(feature = "openapi")]
-pub(super) struct Uncounted<T>(std::marker::PhantomData<T>);
+pub(super) struct WithoutSubscriptionCount<T>(std::marker::PhantomData<T>);
 
 #[cfg(feature = "openapi")]
-impl<T: schemars::JsonSchema> schemars::JsonSchema for Uncounted<T> {
+impl<T: schemars::JsonSchema> schemars::JsonSchema for WithoutSubscriptionCount<T> {
     fn schema_name() -> std::borrow::Cow<'static, str> {
         T::schema_name()
     }
@@ -115,9 +115,9 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Page<SubscriptionSummary> {
-        let mut paging = Paging::new(cursor, limit);
+        let mut paging = PageCollector::new(cursor, limit);
         // Skip the clients that sort before the cursor.
-        let cursor_client = cursor.and_then(|cursor| cursor.split(SEPARATOR).next()).unwrap_or_default();
+        let cursor_client = cursor.and_then(|cursor| cursor.split(CURSOR_SEPARATOR).next()).unwrap_or_default();
         for subscriber in self.subscribers(client, topic) {
             let client_id = &subscriber.client_id;
             if **client_id < *cursor_client {
@@ -127,8 +127,8 @@ impl Handle {
                 if !subscription.matches(topic) {
                     continue;
                 }
-                let key = format!("{client_id}{SEPARATOR}{}", subscription.filter);
-                if paging.wants(&key) {
+                let key = format!("{client_id}{CURSOR_SEPARATOR}{}", subscription.filter);
+                if paging.may_include(&key) {
                     let node = self.node_of_subscriber(&subscriber);
                     let summary = SubscriptionSummary { client_id: client_id.to_string(), subscription, node };
                     paging.offer(&key.into(), summary);

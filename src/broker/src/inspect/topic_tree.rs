@@ -2,8 +2,8 @@
 
 use crate::Handle;
 use crate::inspect::{Search, SeenLevels, Time};
-use crate::topic_history::{MAX_PAYLOAD, RecordedMessage};
-use crate::topics::{BY_API, BY_WILL, level_below};
+use crate::topic_history::{MAX_PAYLOAD_BYTES, RecordedMessage};
+use crate::topics::{API_CLIENT_ID, WILL_CLIENT_ID, level_below};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_base::Wall;
@@ -12,8 +12,8 @@ use nightjar_shard::TablesError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The tree does not read a larger retained message from disk for its preview.
-const MAX_PREVIEWED: usize = 64 << 10;
+/// The size of the largest retained message that is read from disk for a preview in the topic tree.
+const MAX_PREVIEWED_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Selects a page of the topic tree.
 #[derive(Clone, Debug)]
@@ -87,8 +87,9 @@ impl TopicMessage {
     fn new(message: &RecordedMessage, node: Option<String>) -> Self {
         Self {
             at: Time(message.at),
-            client_id: Some(message.client.to_string()).filter(|client| client != BY_API && client != BY_WILL),
-            is_will: *message.client == *BY_WILL,
+            client_id: Some(message.client.to_string())
+                .filter(|client| client != API_CLIENT_ID && client != WILL_CLIENT_ID),
+            is_will: *message.client == *WILL_CLIENT_ID,
             qos: message.qos as u8,
             retain: message.retain,
             bytes: message.bytes,
@@ -138,7 +139,7 @@ impl Handle {
             }
         });
         for (name, level) in &mut levels {
-            if sizes.get(name).is_some_and(|bytes| *bytes <= MAX_PREVIEWED) {
+            if sizes.get(name).is_some_and(|bytes| *bytes <= MAX_PREVIEWED_MESSAGE_BYTES) {
                 let found = self.retained(name, None, 1)?.items.pop();
                 level.preview = found.map(|message| (message.bytes, message.payload_preview));
             }
@@ -161,7 +162,7 @@ impl Handle {
     #[must_use]
     pub fn end_of_gap(&self, name: &str, after: u64, since: Wall) -> Option<Wall> {
         let now = self.broker.clock.now();
-        let (recorded_ms, last_evicted) = self.broker.topics.coverage(name, self.broker.clock.tick())?;
+        let (recorded_ms, last_evicted) = self.broker.topics.history_coverage(name, self.broker.clock.tick())?;
         let started = Some(Wall(now.0.saturating_sub(recorded_ms))).filter(|started| *started > since);
         started.max(last_evicted.filter(|(sequence, _)| *sequence > after).map(|(_, at)| at))
     }
@@ -187,9 +188,9 @@ impl Handle {
         let payload = message.payload();
         let qos = message.qos;
         let bytes = payload.len();
-        let payload = payload[..payload.len().min(MAX_PAYLOAD)].into();
-        let recorded = RecordedMessage { client: BY_API.into(), at, qos, retain: true, bytes, payload };
-        let is_expired = message.is_expired(self.broker.time.now_for(message.expires, now));
+        let payload = payload[..payload.len().min(MAX_PAYLOAD_BYTES)].into();
+        let recorded = RecordedMessage { client: API_CLIENT_ID.into(), at, qos, retain: true, bytes, payload };
+        let is_expired = message.is_expired(self.broker.time.now_for_expiry(message.expires, now));
         Ok((!is_expired).then(|| TopicMessage::new(&recorded, None)))
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Time, TreeSelection};
 use crate::Handle;
-use crate::topics::{BY_WILL, LiveTopic, preview};
+use crate::topics::{LiveTopic, WILL_CLIENT_ID, preview};
 use nightjar_flow::digest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -135,7 +135,8 @@ impl Handle {
             };
             found.push((topic.to_owned(), level));
         });
-        // Publishers wait for the locks of the live topics, and `is_counted` may wait for a shard.
+        // Call `is_counted` only now: it may wait for a shard, and publishers would meanwhile wait for the locks of the
+        // live topics.
         for (topic, level) in found {
             seen.add(level, is_counted(&topic).then(|| digest(&[topic.as_bytes()])), selection.limit);
         }
@@ -151,8 +152,8 @@ impl Handle {
 impl MovingTopic {
     fn new(live: &LiveTopic) -> Self {
         Self {
-            client_id: live.client.replace(BY_WILL, ""),
-            is_will: *live.client == *BY_WILL,
+            client_id: live.client.replace(WILL_CLIENT_ID, ""),
+            is_will: *live.client == *WILL_CLIENT_ID,
             qos: live.qos as u8,
             retain: live.retain,
             bytes: live.bytes,

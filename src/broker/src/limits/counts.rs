@@ -22,7 +22,7 @@ pub(crate) struct ConnectionCounts {
 impl ConnectionCounts {
     /// Counts a connection against its user's quota, if there is one. With `replaces`, it takes over another connection
     /// and may exceed the limit.
-    pub(crate) fn count_user(
+    pub(crate) fn acquire_user_quota(
         &self,
         identity: &Identity,
         limits: &Limits,
@@ -30,13 +30,13 @@ impl ConnectionCounts {
         replaces: bool,
         clock: &Clock,
     ) -> Result<UserQuota, QuotaExceeded> {
-        let quota_limits = QuotaLimits { connections, arrivals: 0, rate: limits.user_rate };
+        let quota_limits = QuotaLimits { connections, connection_rate: 0, rate: limits.user_rate };
         let Some(user) = identity.owner().filter(|_| !quota_limits.is_unlimited()) else { return Ok(None) };
         self.users.add_connection(Arc::clone(user), &quota_limits, replaces, clock.tick()).map(Some)
     }
 
     /// Counts a client that connected before user quotas were enabled. It is never rejected.
     pub(crate) fn count_existing_connection(&self, identity: &Identity, limits: &Limits, clock: &Clock) -> UserQuota {
-        self.count_user(identity, limits, usize::MAX, false, clock).ok().flatten()
+        self.acquire_user_quota(identity, limits, usize::MAX, false, clock).ok().flatten()
     }
 }

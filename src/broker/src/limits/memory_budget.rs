@@ -15,13 +15,15 @@ pub(crate) enum Pool {
     PartialPackets,
     /// QoS 0 bursts beyond the usual size of an outbox. When it is full, QoS 0 messages are dropped.
     Bursts,
-    /// Large unacknowledged messages of shared subscriptions. When it is full, their holders get no further message.
+    /// Large unacknowledged messages of shared subscriptions. When it is full, a member with such a message gets no
+    /// further one.
     SharedInFlight,
     /// The route caches of publishers. When it is full, a cache that grows is cleared.
     RouteCaches,
     /// Outboxes and transient queues. They share messages, so a scan measures them instead of a [`Charge`].
     Backlogs,
-    /// Pinned retained messages, which a scan measures too. When it is full, no further message is pinned.
+    /// Large retained messages that are pinned in a shard, also measured by a scan. When it is full, no further message
+    /// is pinned.
     Pins,
 }
 
@@ -56,7 +58,7 @@ impl MemoryBudget {
     }
 }
 
-/// The size of one buffer. It counts towards its pool until it is dropped.
+/// The size of one buffer, which counts towards its memory pool until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Charge {
     budget: Arc<MemoryBudget>,
@@ -77,7 +79,7 @@ impl Charge {
             return false;
         }
         let previous = self.bytes.swap(bytes, Ordering::Relaxed);
-        // The wrapping difference also subtracts.
+        // If the buffer has shrunk, adding the wrapped difference subtracts from the total.
         self.pool_total().fetch_add(bytes.wrapping_sub(previous), Ordering::Relaxed);
         bytes > previous
     }

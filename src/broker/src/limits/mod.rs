@@ -19,7 +19,7 @@ use nightjar_shard::{NEVER, Overflow, QueueLimits, Stored};
 use std::sync::Arc;
 use std::time::Duration;
 
-const RESERVED_FILES: usize = 512;
+const MAX_RESERVED_FILE_DESCRIPTORS: usize = 512;
 
 /// The protocol settings and limits, converted to the units that connections use.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,12 +31,12 @@ pub struct Limits {
     /// Above this outbox size, the connection is closed.
     pub(crate) outbox_max: usize,
     pub(crate) max_connections: usize,
-    pub(crate) half_open: usize,
+    pub(crate) max_half_open: usize,
     /// The number of connections that the limit on open files allows.
     pub(crate) max_sockets: usize,
     pub(crate) receive_maximum: u16,
-    pub(crate) max_packet: usize,
-    pub(crate) max_connect: usize,
+    pub(crate) max_packet_bytes: usize,
+    pub(crate) max_connect_bytes: usize,
     pub(crate) topic_alias_maximum: u16,
     pub(crate) topic_alias_maximum_out: u16,
     pub(crate) server_keep_alive: Option<u16>,
@@ -47,10 +47,10 @@ pub struct Limits {
     pub(crate) max_topic_length: usize,
     pub(crate) max_user_properties: usize,
     pub(crate) max_subscriptions: usize,
-    pub(crate) max_client_id: usize,
+    pub(crate) max_client_id_bytes: usize,
     pub(crate) allow_empty_client_id: bool,
     pub(crate) allow_v31: bool,
-    /// Whether clients get the reason codes of temporary conditions.
+    /// Whether a client that is refused for a temporary condition gets a CONNACK with the reason code.
     pub(crate) sends_temporary_reasons: bool,
     /// The template for Response Information, in which `%c` is replaced by the client ID.
     pub(crate) response_information: Option<String>,
@@ -70,12 +70,12 @@ pub struct Limits {
     pub(crate) client_id_namespace: ClientIdNamespace,
     pub(crate) escape_properties: EscapeProperties,
     /// The topic names that access rules can match, given the mount points and prefixes.
-    pub(crate) reach: Reach,
+    pub(crate) reachable_topics: Reach,
     pub(crate) uses_user_as_client_id: bool,
     /// The session expiry interval for MQTT 3.1 and 3.1.1, in seconds.
-    pub(crate) expiry_v3: u32,
+    pub(crate) v3_session_expiry: u32,
     /// The longest session expiry interval in seconds.
-    pub(crate) max_expiry: u32,
+    pub(crate) max_session_expiry: u32,
     pub(crate) queue: QueueLimits,
     pub(crate) overflow: Overflow,
     pub(crate) queue_qos0: bool,
@@ -91,17 +91,18 @@ pub struct Limits {
     pub(crate) rate_policy: nightjar_config::RatePolicy,
     pub(crate) max_will_size: usize,
     pub(crate) max_subscriptions_total: usize,
-    pub(crate) retained_messages: u64,
-    pub(crate) retained_bytes: u64,
-    pub(crate) delayed_messages: u64,
-    pub(crate) queued_messages: u64,
-    pub(crate) queued_bytes: u64,
+    pub(crate) max_retained_messages: u64,
+    pub(crate) max_retained_bytes: u64,
+    pub(crate) max_delayed_messages: u64,
+    pub(crate) max_queued_messages: u64,
+    pub(crate) max_queued_bytes: u64,
     /// The resident memory in bytes above which new work is refused.
-    pub(crate) memory_mark: u64,
+    pub(crate) memory_watermark: u64,
     /// The free disk space in bytes below which no more messages are stored.
-    pub(crate) disk_mark: u64,
+    pub(crate) disk_watermark: u64,
     pub(crate) dead_letters: storage::DeadLetterLimits,
-    /// A `Consumer` reads the queue, so the connection gets only messages that bypass it.
+    /// Whether a `Consumer` reads the session's queue, so that the connection gets only the messages that bypass the
+    /// queue.
     pub(crate) has_consumer: bool,
     pub(crate) takeovers_per_minute: u64,
 }
@@ -128,8 +129,8 @@ impl Limits {
     /// Sets the memory and disk watermarks.
     #[cfg(feature = "simulation")]
     #[must_use]
-    pub fn with_marks(self, memory_mark: u64, disk_mark: u64) -> Self {
-        Self { memory_mark, disk_mark, ..self }
+    pub fn with_marks(self, memory_watermark: u64, disk_watermark: u64) -> Self {
+        Self { memory_watermark, disk_watermark, ..self }
     }
 
     /// The limits that `config` sets, for connections of `listener` if one is given.
@@ -139,7 +140,7 @@ impl Limits {
         let node = Self::for_node(config);
         let Some(listener) = listener else { return node };
         Self {
-            max_packet: listener.max_packet_size.map_or(node.max_packet, packet_size),
+            max_packet_bytes: listener.max_packet_size.map_or(node.max_packet_bytes, packet_size),
             max_inflight: listener.max_inflight.unwrap_or(node.max_inflight),
             max_subscriptions: listener.max_subscriptions.unwrap_or(node.max_subscriptions),
             max_topic_levels: listener.max_topic_levels.unwrap_or(node.max_topic_levels),
@@ -162,10 +163,11 @@ impl Limits {
     #[doc(hidden)]
     pub fn for_bridge(config: &Config, bridge: &nightjar_config::internal::Bridge) -> Self {
         let node = Self::for_node(config);
-        // A sink quotes topics itself. A remote broker may disconnect for a control character, as mosquitto does.
+        // A sink quotes topics itself. A remote broker may close the connection if it receives a control character, as
+        // mosquitto does.
         let escapes = bridge.sink.is_none() && node.control_characters != ControlCharacters::Allow;
         Self {
-            queue: storage::bridge_queue(config, bridge),
+            queue: storage::bridge_queue_limits(config, bridge),
             has_consumer: bridge.sink.is_some(),
             control_characters: if escapes { ControlCharacters::Escape } else { ControlCharacters::Allow },
             receive_maximum: u16::MAX,
@@ -177,12 +179,12 @@ impl Limits {
             max_topic_length: usize::MAX,
             max_user_properties: usize::MAX,
             max_subscriptions: usize::MAX,
-            max_expiry: NEVER,
+            max_session_expiry: NEVER,
             max_connections: usize::MAX,
-            half_open: usize::MAX,
+            max_half_open: usize::MAX,
             max_sockets: usize::MAX,
-            max_client_id: usize::MAX,
-            memory_mark: u64::MAX,
+            max_client_id_bytes: usize::MAX,
+            memory_watermark: u64::MAX,
             rate: RateLimit::default(),
             user_rate: RateLimit::default(),
             connections_per_user: usize::MAX,
@@ -190,7 +192,7 @@ impl Limits {
         }
     }
 
-    /// Resolves the names of a client with this mount point.
+    /// Creates the resolver for the topic names and filters of a client with this mount point.
     pub(crate) fn resolver<'m>(&self, mount_point: Option<&'m str>) -> Resolver<'m> {
         Resolver {
             mount_point,
@@ -215,13 +217,13 @@ impl Limits {
     /// The largest accepted packet, in bytes.
     #[must_use]
     pub fn largest_packet(&self) -> usize {
-        self.max_packet
+        self.max_packet_bytes
     }
 
     /// Adapts these limits to a connection that started with `old`, keeping the values that its CONNACK announced.
     pub(crate) fn for_existing_connection(self: &Arc<Self>, old: &Self) -> Arc<Self> {
         let promised = |limits: &Self| {
-            let announced = (limits.receive_maximum, limits.max_packet, limits.topic_alias_maximum);
+            let announced = (limits.receive_maximum, limits.max_packet_bytes, limits.topic_alias_maximum);
             (announced, limits.max_qos, limits.retain_available)
         };
         if promised(self) == promised(old) {
@@ -229,7 +231,7 @@ impl Limits {
         }
         Arc::new(Self {
             receive_maximum: old.receive_maximum,
-            max_packet: old.max_packet,
+            max_packet_bytes: old.max_packet_bytes,
             topic_alias_maximum: old.topic_alias_maximum,
             max_qos: old.max_qos,
             retain_available: old.retain_available,
@@ -246,7 +248,7 @@ impl Limits {
     /// The maximum size of a connection's first packet, in bytes.
     #[must_use]
     pub fn first_packet(&self) -> usize {
-        self.max_connect
+        self.max_connect_bytes
     }
 
     /// Whether a topic name or filter is neither too long nor too deep.
@@ -283,18 +285,18 @@ impl Limits {
     }
 
     /// The limits for all queues together, and for all retained messages.
-    pub(crate) fn total(&self) -> Stored {
+    pub(crate) fn total_limits(&self) -> Stored {
         Stored {
-            queued: self.queued_messages,
-            queued_bytes: self.queued_bytes,
-            retained: self.retained_messages,
-            retained_bytes: self.retained_bytes,
+            queued: self.max_queued_messages,
+            queued_bytes: self.max_queued_bytes,
+            retained: self.max_retained_messages,
+            retained_bytes: self.max_retained_bytes,
         }
     }
 
     /// Whether a full queue can cause a message to be refused.
-    pub(crate) fn may_refuse(&self) -> bool {
-        self.overflow == Overflow::Refuse || self.queued_messages != u64::MAX || self.queued_bytes != u64::MAX
+    pub(crate) fn may_refuse_messages(&self) -> bool {
+        self.overflow == Overflow::Refuse || self.max_queued_messages != u64::MAX || self.max_queued_bytes != u64::MAX
     }
 
     fn for_node(config: &Config) -> Self {
@@ -310,11 +312,11 @@ impl Limits {
             outbox_high: limits.outbox_high,
             outbox_max: limits.outbox_max,
             max_connections: limits.max_connections,
-            half_open: limits.half_open,
+            max_half_open: limits.half_open,
             max_sockets: max_sockets(open_files::limit()),
             receive_maximum: mqtt.receive_maximum,
-            max_packet: packet_size(mqtt.max_packet_size),
-            max_connect: packet_size(mqtt.max_connect_size),
+            max_packet_bytes: packet_size(mqtt.max_packet_size),
+            max_connect_bytes: packet_size(mqtt.max_connect_size),
             topic_alias_maximum: mqtt.topic_alias_maximum,
             topic_alias_maximum_out: mqtt.topic_alias_maximum_out,
             server_keep_alive: mqtt.server_keep_alive,
@@ -325,7 +327,7 @@ impl Limits {
             max_topic_length: mqtt.max_topic_length,
             max_user_properties: mqtt.max_user_properties,
             max_subscriptions: mqtt.max_subscriptions,
-            max_client_id: mqtt.max_client_id_length,
+            max_client_id_bytes: mqtt.max_client_id_length,
             allow_empty_client_id: mqtt.allow_empty_client_id,
             allow_v31: mqtt.allow_v31,
             sends_temporary_reasons: mqtt.temporary_refusal == nightjar_config::TemporaryRefusal::ReasonCode,
@@ -343,14 +345,14 @@ impl Limits {
             mount_point: None,
             client_id_namespace: ClientIdNamespace::Global,
             escape_properties: mqtt.escape_properties,
-            reach: Reach {
+            reachable_topics: Reach {
                 mount_points: config.mount_points(|_| true),
                 queue_prefix: mqtt.queue_prefix,
                 delayed_publish: mqtt.delayed_publish,
             },
             uses_user_as_client_id: false,
-            expiry_v3: session.expiry_v3.map_or(NEVER, seconds),
-            max_expiry: session.max_expiry.map_or(NEVER, seconds),
+            v3_session_expiry: session.expiry_v3.map_or(NEVER, seconds),
+            max_session_expiry: session.max_expiry.map_or(NEVER, seconds),
             queue: QueueLimits { messages: session.queue_messages, bytes: session.queue_bytes, policy: overflow },
             overflow,
             queue_qos0: session.queue_qos0,
@@ -369,15 +371,15 @@ impl Limits {
             rate_policy: limits.rate_policy,
             max_will_size: limits.max_will_size,
             max_subscriptions_total: limits.max_subscriptions_total,
-            retained_messages: limits.retained_messages,
-            retained_bytes: limits.retained_bytes,
-            delayed_messages: limits.delayed_messages,
-            queued_messages: limits.queued_messages_total,
-            queued_bytes: limits.queued_bytes_total,
-            memory_mark: limits
+            max_retained_messages: limits.retained_messages,
+            max_retained_bytes: limits.retained_bytes,
+            max_delayed_messages: limits.delayed_messages,
+            max_queued_messages: limits.queued_messages_total,
+            max_queued_bytes: limits.queued_bytes_total,
+            memory_watermark: limits
                 .memory_mark
                 .map_or_else(|| memory::available_bytes() / 5 * 4, |mark| mark.min(memory::ADDRESSABLE_BYTES)),
-            disk_mark: limits.disk_mark,
+            disk_watermark: limits.disk_mark,
             dead_letters: storage::DeadLetterLimits::new(config),
             has_consumer: false,
             takeovers_per_minute: limits.takeovers_per_minute,
@@ -388,7 +390,7 @@ impl Limits {
 /// The maximum number of connections for a limit of `files` open files. Some descriptors are reserved for the store,
 /// the cluster, bridges, health checks and the admin API.
 fn max_sockets(files: usize) -> usize {
-    files - (files / 4).min(RESERVED_FILES)
+    files - (files / 4).min(MAX_RESERVED_FILE_DESCRIPTORS)
 }
 
 fn seconds(duration: Duration) -> u32 {

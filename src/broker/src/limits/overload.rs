@@ -13,9 +13,9 @@ const MAX_BACKPRESSURE_MS: u64 = 2_000;
 const MEASURE_INTERVAL_BYTES: u64 = 1 << 20;
 /// Freed memory that the allocator keeps counts as available, up to the watermark divided by this value. Only some
 /// threads can reuse such memory, and the system still counts it as resident.
-const FREED_DIVISOR: u64 = 8;
+const MAX_FREED_MEMORY_DIVISOR: u64 = 8;
 /// Measuring freed memory blocks other threads, so each measurement is followed by a pause this many times as long.
-const FREED_PAUSE_FACTOR: u64 = 100;
+const FREED_MEASUREMENT_PAUSE_FACTOR: u64 = 100;
 
 /// A kind of long-lived allocation. Stored data is refused first, so that clients can still connect and delete it.
 #[derive(Clone, Copy, Debug)]
@@ -26,9 +26,9 @@ pub(crate) enum AllocationKind {
 }
 
 impl AllocationKind {
-    /// The memory use above which this kind is refused. Recently stored data needs more memory when a checkpoint writes
-    /// it.
-    fn mark(self, mark: u64) -> u64 {
+    /// The memory use above which this kind of allocation is refused. The threshold is lower for stored data, because a
+    /// checkpoint needs more memory to write it.
+    fn memory_threshold(self, mark: u64) -> u64 {
         match self {
             Self::RetainedTopic => mark - mark / 4,
             Self::Subscription => mark - mark / 8,
@@ -66,20 +66,20 @@ pub(crate) struct Pressure {
     /// The freed bytes that the allocator keeps, and when they may be measured again.
     freed: AtomicU64,
     next_freed_check: AtomicU64,
-    /// The number of clients when memory was last at or below the mark. See [`has_lost_clients`].
+    /// The number of clients when memory use was last at or below the watermark. See [`has_lost_clients`].
     clients_below_mark: AtomicUsize,
 }
 
 impl Pressure {
     /// Whether memory use is above its watermark.
     #[inline]
-    pub(crate) fn memory(&self) -> bool {
+    pub(crate) fn is_memory_low(&self) -> bool {
         self.memory[AllocationKind::Connection as usize].load(Ordering::Relaxed)
     }
 
     /// Whether free disk space is below its watermark.
     #[inline]
-    pub(crate) fn disk(&self) -> bool {
+    pub(crate) fn is_disk_low(&self) -> bool {
         self.disk.load(Ordering::Relaxed)
     }
 
@@ -88,7 +88,7 @@ impl Pressure {
         let lacks_memory = |kind: AllocationKind| self.memory[kind as usize].load(Ordering::Relaxed);
         if lacks_memory(AllocationKind::Connection) {
             Shortage::Connections
-        } else if self.disk() {
+        } else if self.is_disk_low() {
             Shortage::Messages
         } else if lacks_memory(AllocationKind::Subscription) {
             Shortage::Subscriptions
@@ -107,7 +107,7 @@ impl Pressure {
         if due.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
             self.freed.store(memory::freed_bytes(), Ordering::Relaxed);
             let ended = clock.micros();
-            due.store(ended + FREED_PAUSE_FACTOR * ended.saturating_sub(started), Ordering::Relaxed);
+            due.store(ended + FREED_MEASUREMENT_PAUSE_FACTOR * ended.saturating_sub(started), Ordering::Relaxed);
         }
         self.freed.load(Ordering::Relaxed)
     }
@@ -142,7 +142,7 @@ pub(crate) fn has_memory_for(broker: &Broker, kind: AllocationKind, bytes: usize
 /// An allocator keeps part of what closed connections have freed. If it does not report how much, the node could stay
 /// above the mark and refuse the same clients indefinitely, although they would fit into the memory that they left.
 fn has_lost_clients(broker: &Broker, is_above_mark: bool) -> bool {
-    let clients = broker.registry.connected();
+    let clients = broker.registry.connection_count();
     let before = &broker.pressure.clients_below_mark;
     if !is_above_mark {
         before.store(clients, Ordering::Relaxed);
@@ -152,22 +152,23 @@ fn has_lost_clients(broker: &Broker, is_above_mark: bool) -> bool {
 
 pub(crate) fn check_memory(broker: &Broker) {
     broker.pressure.requested_bytes.store(0, Ordering::Relaxed);
-    let mark = broker.limits.load().memory_mark;
+    let mark = broker.limits.load().memory_watermark;
     let (resident, _) = memory::resident_bytes();
     // Freed memory affects the result only near the watermark.
-    let is_near = resident > AllocationKind::RetainedTopic.mark(mark);
+    let is_near = resident > AllocationKind::RetainedTopic.memory_threshold(mark);
     let is_reused = is_near && memory::has_one_pool();
-    let needs_freed_bytes = is_reused || (is_near && resident <= mark.saturating_add(mark / FREED_DIVISOR));
+    let needs_freed_bytes = is_reused || (is_near && resident <= mark.saturating_add(mark / MAX_FREED_MEMORY_DIVISOR));
     let freed = if needs_freed_bytes { broker.pressure.freed_bytes(&broker.clock) } else { 0 };
     let can_replace_clients = !memory::has_glibc_allocator() && has_lost_clients(broker, resident > mark);
     for kind in [AllocationKind::RetainedTopic, AllocationKind::Subscription, AllocationKind::Connection] {
         let reusable = match kind {
-            // A connection fits into any gap. Otherwise large messages would keep clients out long after they are gone.
+            // A connection is small enough to reuse any freed memory. Without this, the memory of large messages would
+            // keep clients out long after it was freed.
             AllocationKind::Connection if is_reused => freed,
-            AllocationKind::Connection if can_replace_clients => mark / FREED_DIVISOR,
-            _ => freed.min(mark / FREED_DIVISOR),
+            AllocationKind::Connection if can_replace_clients => mark / MAX_FREED_MEMORY_DIVISOR,
+            _ => freed.min(mark / MAX_FREED_MEMORY_DIVISOR),
         };
-        let is_above = resident.saturating_sub(reusable) > kind.mark(mark);
+        let is_above = resident.saturating_sub(reusable) > kind.memory_threshold(mark);
         if broker.pressure.memory[kind as usize].swap(is_above, Ordering::Relaxed) == is_above {
             continue;
         }
@@ -198,11 +199,11 @@ pub(crate) fn check_memory(broker: &Broker) {
 
 pub(crate) fn check_disk(broker: &Broker) {
     let limits = broker.limits.load();
-    let disk = limits.disk_mark > 0 && broker.store.free_space().is_some_and(|free| free < limits.disk_mark);
+    let disk = limits.disk_watermark > 0 && broker.store.free_space().is_some_and(|free| free < limits.disk_watermark);
     if broker.pressure.disk.swap(disk, Ordering::Relaxed) != disk {
         if disk {
             tracing::warn!(
-                mark = limits.disk_mark,
+                mark = limits.disk_watermark,
                 "free space is below limits.disk_low_watermark: rejecting messages that would be stored"
             );
         } else {

@@ -53,14 +53,14 @@ pub(crate) struct QuotaLimits {
     /// The maximum number of concurrent connections.
     pub(crate) connections: usize,
     /// New connections per second, or 0 for unlimited.
-    pub(crate) arrivals: u64,
+    pub(crate) connection_rate: u64,
     pub(crate) rate: RateLimit,
 }
 
 impl QuotaLimits {
     /// Whether no limit is set, so that counting is unnecessary.
     pub(crate) fn is_unlimited(&self) -> bool {
-        self.connections == usize::MAX && self.arrivals == 0 && self.rate.is_unlimited()
+        self.connections == usize::MAX && self.connection_rate == 0 && self.rate.is_unlimited()
     }
 }
 
@@ -72,7 +72,7 @@ impl<K: Eq + Hash + Clone> QuotaTable<K> {
         limits: &QuotaLimits,
         now: Tick,
     ) -> Result<QuotaGuard<K>, QuotaExceeded> {
-        self.count(key, limits, now, |entry| {
+        self.acquire_guard(key, limits, now, |entry| {
             if entry.half_open >= limits.connections {
                 return Err(QuotaExceeded::Connections);
             }
@@ -93,10 +93,10 @@ impl<K: Eq + Hash + Clone> QuotaTable<K> {
         replaces: bool,
         now: Tick,
     ) -> Result<QuotaGuard<K>, QuotaExceeded> {
-        self.count(key, limits, now, |entry| entry.connect(replaces).map(|()| true))
+        self.acquire_guard(key, limits, now, |entry| entry.connect(replaces).map(|()| true))
     }
 
-    fn count(
+    fn acquire_guard(
         self: &Arc<Self>,
         key: K,
         limits: &QuotaLimits,
@@ -111,7 +111,7 @@ impl<K: Eq + Hash + Clone> QuotaTable<K> {
             connections: 0,
             half_open: 0,
             limits: *limits,
-            arrivals: bucket(limits.arrivals, 1),
+            arrivals: bucket(limits.connection_rate, 1),
             last_arrival: now,
             rates: Arc::new(Mutex::new(Rates::new(limits.rate))),
         });
@@ -122,7 +122,7 @@ impl<K: Eq + Hash + Clone> QuotaTable<K> {
         Ok(QuotaGuard { table: Arc::clone(self), key, connected, rates })
     }
 
-    fn leave(&self, key: &K, connected: bool) {
+    fn release(&self, key: &K, connected: bool) {
         let mut table = self.0.lock();
         let Some(entry) = table.get_mut(key) else { return };
         *(if connected { &mut entry.connections } else { &mut entry.half_open }) -= 1;
@@ -147,8 +147,8 @@ impl Entry {
 
     /// Updates the entry's limits, which a reload may have changed.
     fn apply_limits(&mut self, limits: &QuotaLimits) {
-        if self.limits.arrivals != limits.arrivals {
-            self.arrivals = bucket(limits.arrivals, 1);
+        if self.limits.connection_rate != limits.connection_rate {
+            self.arrivals = bucket(limits.connection_rate, 1);
         }
         if self.limits.rate != limits.rate {
             *self.rates.lock() = Rates::new(limits.rate);
@@ -192,7 +192,7 @@ impl<K: Eq + Hash + Clone> QuotaGuard<K> {
 
 impl<K: Eq + Hash + Clone> Drop for QuotaGuard<K> {
     fn drop(&mut self) {
-        self.table.leave(&self.key, self.connected);
+        self.table.release(&self.key, self.connected);
     }
 }
 
@@ -292,7 +292,8 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    const LIMITS: QuotaLimits = QuotaLimits { connections: 2, arrivals: 3, rate: RateLimit { messages: 0, bytes: 0 } };
+    const LIMITS: QuotaLimits =
+        QuotaLimits { connections: 2, connection_rate: 3, rate: RateLimit { messages: 0, bytes: 0 } };
 
     #[test]
     fn connections_are_counted_until_their_guards_drop() {
@@ -312,7 +313,7 @@ mod tests {
     #[test]
     fn a_takeover_may_exceed_the_connection_limit() {
         let table = Arc::<QuotaTable<u32>>::default();
-        let limits = QuotaLimits { arrivals: 0, ..LIMITS };
+        let limits = QuotaLimits { connection_rate: 0, ..LIMITS };
         let old = table.add_connection(1, &limits, false, Tick(0)).ok();
         let _other = table.add_connection(1, &limits, false, Tick(0)).ok();
         assert_eq!(table.add_connection(1, &limits, false, Tick(0)).err(), Some(QuotaExceeded::Connections));
@@ -325,12 +326,12 @@ mod tests {
     #[test]
     fn reloaded_limits_apply_to_existing_entries() {
         let table = Arc::<QuotaTable<u32>>::default();
-        let free = QuotaLimits { connections: usize::MAX, arrivals: 0, ..LIMITS };
+        let free = QuotaLimits { connections: usize::MAX, connection_rate: 0, ..LIMITS };
         let guard = table.add_half_open(1, &free, Tick(0)).unwrap_or_else(|_| panic!("nothing is limited"));
         guard.set_rate(RateLimit { messages: 1, bytes: 0 });
         assert_eq!(guard.rates.lock().take(1, 0, Tick(0)), 0);
         assert!(guard.rates.lock().take(1, 0, Tick(0)) > 0);
-        let one = QuotaLimits { connections: usize::MAX, arrivals: 1, ..LIMITS };
+        let one = QuotaLimits { connections: usize::MAX, connection_rate: 1, ..LIMITS };
         assert!(table.add_half_open(1, &one, Tick(0)).is_ok());
         assert_eq!(table.add_half_open(1, &one, Tick(0)).err(), Some(QuotaExceeded::Arrivals));
         assert_eq!(guard.rates.lock().take(9, 0, Tick(0)), 0, "the rate limit is removed");
@@ -339,7 +340,7 @@ mod tests {
     #[test]
     fn unused_entries_are_removed() {
         let table = Arc::<QuotaTable<usize>>::default();
-        let limits = QuotaLimits { arrivals: 0, ..LIMITS };
+        let limits = QuotaLimits { connection_rate: 0, ..LIMITS };
         drop(table.add_half_open(1, &limits, Tick(0)).ok());
         assert!(table.0.lock().is_empty());
         for number in 0..100_000 {

@@ -69,7 +69,7 @@ impl LimitReached {
     /// Counts a message that was refused.
     pub(crate) fn count_message(self) {
         if self.is_per_queue() {
-            stats::dropped(DropReason::QueueFull);
+            stats::count_dropped(DropReason::QueueFull);
         } else {
             stats::add(|s| &s.refused_quota, 1);
         }

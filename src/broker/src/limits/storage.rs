@@ -6,10 +6,11 @@ use nightjar_platform::{disk, memory};
 use nightjar_shard::QueueLimits;
 
 /// A bridge's queue gets a tenth of the disk. Dead letters get twice that, so that a full queue fits.
-const BRIDGE_DIVISOR: u64 = 10;
-const DEAD_LETTER_DIVISOR: u64 = 5;
+const BRIDGE_QUEUE_DISK_DIVISOR: u64 = 10;
+const DEAD_LETTER_DISK_DIVISOR: u64 = 5;
 const DEAD_LETTER_BYTES_IN_MEMORY: u64 = 64 << 20;
-/// The host's memory per queued message. An entry needs up to 4 bytes, and about 40 more if it expires.
+/// How much host memory is required for each message that a queue may hold. An entry needs up to 4 bytes, and about 40
+/// more if it expires.
 const MEMORY_PER_MESSAGE: u64 = 32;
 const MEMORY_PER_EXPIRING_MESSAGE: u64 = 512;
 const MAX_EVICTION_MARGIN: u64 = 512 << 20;
@@ -18,7 +19,7 @@ fn disk_bytes(config: &Config) -> Option<u64> {
     disk::capacity(&config.node.data).filter(|_| config.store.durability != Durability::Memory)
 }
 
-pub(super) fn bridge_queue(config: &Config, bridge: &Bridge) -> QueueLimits {
+pub(super) fn bridge_queue_limits(config: &Config, bridge: &Bridge) -> QueueLimits {
     let session = &config.session;
     let defaults = Session::default();
     let (mut messages, mut bytes) = (session.queue_messages, session.queue_bytes);
@@ -28,7 +29,7 @@ pub(super) fn bridge_queue(config: &Config, bridge: &Bridge) -> QueueLimits {
             messages = messages.max(memory::available_bytes() / each);
         }
         if bytes == defaults.queue_bytes {
-            bytes = bytes.max(disk / BRIDGE_DIVISOR);
+            bytes = bytes.max(disk / BRIDGE_QUEUE_DISK_DIVISOR);
         }
     }
     QueueLimits {
@@ -38,7 +39,7 @@ pub(super) fn bridge_queue(config: &Config, bridge: &Bridge) -> QueueLimits {
     }
 }
 
-/// When dead letters are evicted.
+/// The limits at which dead letters are evicted.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct DeadLetterLimits {
     pub(crate) age_ms: Option<u64>,
@@ -52,7 +53,7 @@ pub(crate) struct DeadLetterLimits {
 impl DeadLetterLimits {
     pub(super) fn new(config: &Config) -> Self {
         let disk = disk_bytes(config);
-        let default_bytes = disk.map_or(DEAD_LETTER_BYTES_IN_MEMORY, |disk| disk / DEAD_LETTER_DIVISOR);
+        let default_bytes = disk.map_or(DEAD_LETTER_BYTES_IN_MEMORY, |disk| disk / DEAD_LETTER_DISK_DIVISOR);
         Self {
             age_ms: config.limits.dead_letter_age.map(nightjar_base::millis),
             bytes: config.limits.dead_letter_bytes.unwrap_or(default_bytes),

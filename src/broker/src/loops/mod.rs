@@ -26,13 +26,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 pub use nightjar_shard::STAMP_PROPERTY;
 
-/// The CONNACK user property that carries the remote's highest stamp number. The bridge's broker stamps later messages
-/// with higher numbers, even if its clock is behind.
+/// The CONNACK user property that carries the accepting broker's highest loop-detection stamp number. The connecting
+/// broker stamps later messages with higher numbers, even if its clock is behind.
 pub const CLOCK_PROPERTY: &str = "nightjar-clock";
 
 /// The defaults for how many milliseconds a message is recognized by its content, and how many bridges it may cross.
 /// This broker's own bridges can override them.
-const DEFAULT_WINDOW_MS: u64 = 10_000;
+const DEFAULT_DUPLICATE_WINDOW_MS: u64 = 10_000;
 const DEFAULT_MAX_HOPS: u8 = 8;
 
 /// The minimum time between log lines about duplicates from one bridge, in milliseconds.
@@ -40,7 +40,7 @@ const REPORT_INTERVAL_MS: u64 = 3_600_000;
 /// The maximum number of bridges with drop counters.
 const MAX_TRACKED_BRIDGES: usize = 1_024;
 /// The bits of a stamp number that distinguish the processes of a cluster.
-const PROCESS_BITS: u64 = 0x3f_f000;
+const STAMP_PROCESS_MASK: u64 = 0x3f_f000;
 
 /// The messages from one bridge that were dropped because they had already arrived by another path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -95,24 +95,24 @@ impl LoopDetection {
             reverse_bridges: ReverseBridges::default(),
             own: AtomicUsize::new(0),
             incoming: AtomicUsize::new(0),
-            window: AtomicU64::new(DEFAULT_WINDOW_MS),
+            window: AtomicU64::new(DEFAULT_DUPLICATE_WINDOW_MS),
             hops: AtomicU64::new(DEFAULT_MAX_HOPS.into()),
             last_number: AtomicU64::new(0),
-            process: process & PROCESS_BITS,
+            process: process & STAMP_PROCESS_MASK,
             drops: Mutex::default(),
             bridge_connections: Mutex::default(),
         }
     }
 
     /// Sets the number of our bridges, how long content is remembered (ms, 0 = off), and the maximum number of hops.
-    pub(crate) fn set(&self, bridges: usize, window: u64, hops: u8) {
+    pub(crate) fn configure(&self, bridges: usize, window: u64, hops: u8) {
         self.own.store(bridges, Ordering::Relaxed);
-        self.window.store(if bridges == 0 { DEFAULT_WINDOW_MS } else { window }, Ordering::Relaxed);
+        self.window.store(if bridges == 0 { DEFAULT_DUPLICATE_WINDOW_MS } else { window }, Ordering::Relaxed);
         self.hops.store(if bridges == 0 { DEFAULT_MAX_HOPS } else { hops }.into(), Ordering::Relaxed);
     }
 
     /// Records that a bridge has connected: `own` for one of ours.
-    pub(crate) fn bridge_connected(&self, client_id: &ClientId, subscriber: u64, own: bool) {
+    pub(crate) fn record_bridge_connected(&self, client_id: &ClientId, subscriber: u64, own: bool) {
         self.bridge_connections.lock().insert(Arc::clone(client_id), subscriber);
         if !own {
             self.incoming.fetch_add(1, Ordering::Relaxed);
@@ -120,15 +120,15 @@ impl LoopDetection {
     }
 
     /// The number of our own connected bridges, which do not count as clients.
-    pub(crate) fn own_connected(&self) -> usize {
+    pub(crate) fn own_connected_bridge_count(&self) -> usize {
         self.bridge_connections.lock().keys().filter(|client_id| is_bridge(client_id)).count()
     }
 
-    pub(crate) fn bridge_disconnected(&self, client_id: &ClientId, subscriber: u64, own: bool) {
+    pub(crate) fn record_bridge_disconnected(&self, client_id: &ClientId, subscriber: u64, own: bool) {
         let mut ids = self.bridge_connections.lock();
         if ids.get(client_id) == Some(&subscriber) {
             ids.remove(client_id);
-            // The remaining connection of a pair must carry all messages again.
+            // If two opposite bridges shared the messages, the remaining one must carry all of them again.
             self.reverse_bridges.forget(client_id);
         }
         if !own {
@@ -140,11 +140,11 @@ impl LoopDetection {
         self.own.load(Ordering::Relaxed) + self.incoming.load(Ordering::Relaxed)
     }
 
-    fn window(&self) -> u64 {
+    fn duplicate_window_ms(&self) -> u64 {
         self.window.load(Ordering::Relaxed)
     }
 
-    fn stamp(&self, node: u64, payload: &[u8], qos: QoS, now: Wall) -> Stamp {
+    fn new_stamp(&self, node: u64, payload: &[u8], qos: QoS, now: Wall) -> Stamp {
         let first = Stamp::first_number(now) | self.process;
         let next = |last: u64| first.max((last | 1).saturating_add(1)) | u64::from(qos > QoS::AtMostOnce);
         let last = self.last_number.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
@@ -153,12 +153,12 @@ impl LoopDetection {
     }
 
     /// Advances the logical clock, so that later stamps are newer than `number`.
-    fn observe(&self, number: u64) {
+    fn advance_clock_past(&self, number: u64) {
         self.last_number.fetch_max(number, Ordering::Relaxed);
     }
 
-    /// The highest number so far, for [`CLOCK_PROPERTY`].
-    pub(crate) fn clock(&self, now: Wall) -> String {
+    /// The highest stamp number so far, as the value of [`CLOCK_PROPERTY`].
+    pub(crate) fn clock_property_value(&self, now: Wall) -> String {
         format!("{:x}", self.last_number.load(Ordering::Relaxed).max(Stamp::first_number(now)))
     }
 
@@ -181,8 +181,8 @@ impl LoopDetection {
         }
     }
 
-    /// Returns whether the content shows that the message has arrived by another path, and whether to clear its retain flag.
-    /// With one bridge connection there is no other path.
+    /// Compares a message's topic and payload with recent messages. Returns whether it has already arrived by another
+    /// path, and whether to clear its retain flag. With one bridge connection there is no other path.
     fn compare_content(
         &self,
         content: (&str, &[u8]),
@@ -190,7 +190,7 @@ impl LoopDetection {
         (quality, is_repeated): (Quality, bool),
         now: Tick,
     ) -> (bool, bool) {
-        let window = self.window();
+        let window = self.duplicate_window_ms();
         if window == 0 || self.bridge_count() <= 1 {
             return (false, false);
         }
@@ -212,11 +212,11 @@ impl LoopDetection {
     }
 }
 
-/// Whether a CONNECT is that of another broker's bridge. In MQTT 5, mosquitto's bridges are recognized only by their
-/// will on the topic of their state.
+/// Whether a CONNECT is that of another broker's bridge. In MQTT 5, a mosquitto bridge is recognized only by its will,
+/// whose topic is that of the bridge's connection state.
 pub(crate) fn connects_as_bridge(connect: &Connect) -> bool {
     let has_state_will = connect.will.as_ref().is_some_and(|will| bridge_of(&will.topic).is_some());
-    connect.bridge || has_state_will || is_nightjar(connect)
+    connect.bridge || has_state_will || is_nightjar_bridge(connect)
 }
 
 impl Handle {
@@ -245,17 +245,17 @@ impl Handle {
         let number = u64::from_str_radix(value, 16).unwrap_or_default();
         let stamp = Stamp { node, number, hops: 0, payload_hash: 0, is_timed: true };
         if stamp.published(now).is_some() {
-            self.broker.loops.observe(number);
+            self.broker.loops.advance_clock_past(number);
         }
     }
 
-    /// Records a remote's response time, in milliseconds.
+    /// Records a remote broker's response time, in milliseconds.
     pub fn record_round_trip(&self, time: u64) {
         self.broker.loops.guard.lock().record_round_trip(time, self.broker.clock.tick());
     }
 }
 
-/// The stamp of a stored message.
+/// The loop-detection stamp of a stored message.
 pub(crate) fn stamp_of(message: &Message) -> Option<Stamp> {
     nightjar_shard::stamp_of(message)?.parse().ok()
 }
@@ -266,7 +266,7 @@ fn retained_stamp(broker: &Broker, topic: &str, now: Wall) -> Option<(Option<Sta
     let RetainedAge { at, expires, stamp } = shard.retained_age(topic)?;
     let stamp = stamp.and_then(|stamp| stamp.parse().ok());
     drop(shard);
-    expires.is_none_or(|end| broker.time.now_for(expires, now) < end).then_some((stamp, at))
+    expires.is_none_or(|end| broker.time.now_for_expiry(expires, now) < end).then_some((stamp, at))
 }
 
 /// Whether this broker stamped the message, so that it has crossed no bridge yet.
@@ -276,27 +276,33 @@ pub(crate) fn has_new_stamp(message: &Message) -> bool {
 
 /// Advances the logical clock past the retained message of `topic`, which a fast clock may have stamped before this
 /// process started.
-fn observe_retained(broker: &Broker, topic: &str, now: Wall) {
+fn advance_clock_past_retained(broker: &Broker, topic: &str, now: Wall) {
     let stamp = retained_stamp(broker, topic, now).and_then(|(stamp, _)| stamp);
     if let Some(stamp) = stamp.filter(|stamp| stamp.published(now).is_some()) {
-        broker.loops.observe(stamp.number);
+        broker.loops.advance_clock_past(stamp.number);
     }
 }
 
 /// The publication time of the retained message of `topic`.
-fn retained_since(broker: &Broker, topic: &str, now: Wall) -> Option<Published> {
+fn retained_publication_time(broker: &Broker, topic: &str, now: Wall) -> Option<Published> {
     let (stamp, at) = retained_stamp(broker, topic, now)?;
-    published(broker, topic, stamp, at, now)
+    publication_time(broker, topic, stamp, at, now)
 }
 
 /// The publication time of a message that was retained at the time `at`. An unstamped message came from a local client.
-pub(crate) fn published(broker: &Broker, topic: &str, stamp: Option<Stamp>, at: Wall, now: Wall) -> Option<Published> {
-    // The payload does not affect the time.
+pub(crate) fn publication_time(
+    broker: &Broker,
+    topic: &str,
+    stamp: Option<Stamp>,
+    at: Wall,
+    now: Wall,
+) -> Option<Published> {
+    // The publication time does not depend on the payload, so pass an empty one.
     stamp.unwrap_or_else(|| Stamp::of_retained(ids::broker_id(broker), at, topic, &[])).published(now)
 }
 
 /// Stamps a message that was retained at the time `at`, so that a bridge can tell the remote its age.
-pub(crate) fn retained_for_bridge(broker: &Broker, message: &Arc<Message>, at: Wall) -> Arc<Message> {
+pub(crate) fn stamp_retained_for_bridge(broker: &Broker, message: &Arc<Message>, at: Wall) -> Arc<Message> {
     if stamp_of(message).is_some() || is_reserved_topic(message.topic()) {
         return Arc::clone(message);
     }
@@ -305,8 +311,9 @@ pub(crate) fn retained_for_bridge(broker: &Broker, message: &Arc<Message>, at: W
 }
 
 /// Stamps an internal message, such as a will or an operator's message, if bridges may forward it.
-pub(crate) fn stamped(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
-    // Sinks take their times from stamps until all nodes record arrival times.
+pub(crate) fn stamp_if_needed(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
+    // Until all nodes record arrival times, sinks take a message's time from its stamp, so it needs one even without
+    // bridges.
     let is_for_sink = || !broker.cluster.supports_dead_letters() && !broker.expected_bridges.is_empty();
     if (broker.loops.bridge_count() == 0 && !is_for_sink()) || is_reserved_topic(message.topic()) {
         return Arc::clone(message);
@@ -316,7 +323,10 @@ pub(crate) fn stamped(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
 
 /// Stamps a message as published by this broker now.
 pub(crate) fn with_new_stamp(broker: &Broker, message: &Message) -> Arc<Message> {
-    with_stamp(message, &broker.loops.stamp(ids::broker_id(broker), message.payload(), message.qos, broker.clock.now()))
+    with_stamp(
+        message,
+        &broker.loops.new_stamp(ids::broker_id(broker), message.payload(), message.qos, broker.clock.now()),
+    )
 }
 
 pub(crate) fn with_stamp(message: &Message, stamp: &Stamp) -> Arc<Message> {
@@ -333,7 +343,7 @@ pub(crate) fn with_stamp(message: &Message, stamp: &Stamp) -> Arc<Message> {
 pub const BRIDGE_PROPERTY: &str = "nightjar-bridge";
 
 /// Whether the client identifies itself as a bridge of another Nightjar broker.
-pub(crate) fn is_nightjar(connect: &Connect) -> bool {
+pub(crate) fn is_nightjar_bridge(connect: &Connect) -> bool {
     connect.properties.user_properties.iter().any(|(name, _)| name == BRIDGE_PROPERTY)
 }
 
@@ -342,7 +352,7 @@ pub(crate) struct Sender<'a> {
     pub(crate) subscriber: &'a Subscriber,
     pub(crate) is_bridge_connection: bool,
     /// When the connection was established.
-    pub(crate) since: Wall,
+    pub(crate) connected_at: Wall,
     /// When the message was read.
     pub(crate) now: Wall,
 }
@@ -368,19 +378,19 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
         Some(stamp) => {
             // A stamp with this broker's ID means that the message has looped back.
             stamp.node == ids::broker_id(broker) || u64::from(stamp.hops) >= loops.hops.load(Ordering::Relaxed) || {
-                let way = Way { bridge: from.subscriber.id, connection: from.since.0 };
+                let way = Way { bridge: from.subscriber.id, connection: from.connected_at.0 };
                 loops.guard.lock().is_duplicate(stamp, topic, way, quality)
             }
         }
         None => false,
     };
-    let can_loop = from.is_bridge_connection || route.is_forwarded;
+    let can_loop = from.is_bridge_connection || route.may_be_bridged;
     let is_one_way = || !from.subscriber.filters().keys().any(|filter| nightjar_mqtt::topic::matches(filter, topic));
     let quality = match loops.has_parallel_bridges.load(Ordering::Relaxed) {
         true => quality,
         false => quality
-            .forwarded(route.is_forwarded)
-            .one_way(route.is_forwarded && from.is_bridge_connection && is_one_way()),
+            .forwarded(route.may_be_bridged)
+            .one_way(route.may_be_bridged && from.is_bridge_connection && is_one_way()),
     };
     let (is_duplicate, is_marked) = match can_loop && !known {
         true => loops.compare_content(content, (publisher, stamp.as_ref()), (quality, publish.dup), now),
@@ -388,7 +398,7 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
     };
     publish.retain &= !is_marked;
     if is_duplicate {
-        stats::dropped(DropReason::Loop);
+        stats::count_dropped(DropReason::Loop);
         loops.count_drop(&from.subscriber.client_id, topic, now);
         return LoopVerdict::Duplicate;
     }
@@ -396,25 +406,25 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
     let stamp = match stamp {
         Some(stamp) => Stamp { hops: stamp.hops.saturating_add(1), ..stamp },
         None if route.has_bridge_receiver || (publish.retain && from.is_bridge_connection) => {
-            // The publication time of an unstamped message from a remote is unknown, because it may have been queued
-            // there.
+            // The publication time of an unstamped message from a remote broker is unknown, because it may have been
+            // queued there.
             let is_timed = !from.is_bridge_connection;
             if is_timed && publish.retain && !loops.guard.lock().knows_value(topic) {
-                observe_retained(broker, topic, from.now);
+                advance_clock_past_retained(broker, topic, from.now);
             }
-            Stamp { is_timed, ..loops.stamp(ids::broker_id(broker), publish.payload, publish.qos, from.now) }
+            Stamp { is_timed, ..loops.new_stamp(ids::broker_id(broker), publish.payload, publish.qos, from.now) }
         }
         None => return LoopVerdict::Unchanged,
     };
     let mut properties = Vec::new();
     publish.properties.forwarded_with(STAMP_PROPERTY, &stamp.text(), &mut properties);
     let Some(published) = stamp.published(from.now) else { return LoopVerdict::Stamped(properties) };
-    loops.observe(stamp.number);
+    loops.advance_clock_past(stamp.number);
     if !publish.retain {
         return LoopVerdict::Stamped(properties);
     }
     // A message from a local client is always the newest value.
-    let stored = if carried.is_some() { retained_since(broker, topic, from.now) } else { None };
+    let stored = if carried.is_some() { retained_publication_time(broker, topic, from.now) } else { None };
     let is_outdated = loops.guard.lock().is_outdated(topic, published, stored);
     if is_outdated && carried.is_some() { LoopVerdict::Outdated(properties) } else { LoopVerdict::Stamped(properties) }
 }

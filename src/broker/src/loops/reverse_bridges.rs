@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The maximum number of tracked messages. At the limit, all are forgotten, and both bridges forward them.
-const MAX_TRACKED: usize = 16_384;
+const MAX_TRACKED_MESSAGES: usize = 16_384;
 
 /// Whether the remote's own bridge also carries a message that our bridge is about to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub enum OtherWay {
 /// The messages with one topic and payload that were routed to both bridges.
 #[derive(Debug)]
 struct TrackedMessage {
-    /// The matching filter of the remote's bridge.
+    /// The filter of the remote broker's bridge that matched the messages.
     filter: Arc<str>,
     at: Tick,
     /// The number of copies that our bridge has yet to send or skip.
@@ -43,7 +43,7 @@ struct TrackedMessage {
 }
 
 #[derive(Debug)]
-struct Pair {
+struct BridgePair {
     /// The local client ID and subscriber ID of our bridge, and of the remote's.
     ours: (ClientId, u64),
     theirs: (ClientId, u64),
@@ -55,7 +55,7 @@ struct Pair {
 /// The connected pairs of opposite bridges.
 #[derive(Debug, Default)]
 pub(crate) struct ReverseBridges {
-    pairs: Mutex<Vec<Pair>>,
+    pairs: Mutex<Vec<BridgePair>>,
     /// The number of pairs, readable without the lock.
     count: AtomicUsize,
 }
@@ -64,7 +64,7 @@ fn hash((topic, payload): (&str, &[u8])) -> u64 {
     fnv1a(topic.as_bytes().iter().chain(b"\0").chain(payload))
 }
 
-fn find(plan: &Recipients<Arc<Subscriber>>, subscriber: u64) -> Option<&Recipient<Arc<Subscriber>>> {
+fn find_recipient(plan: &Recipients<Arc<Subscriber>>, subscriber: u64) -> Option<&Recipient<Arc<Subscriber>>> {
     plan.receivers.iter().find(|receiver| receiver.handle.id == subscriber)
 }
 
@@ -74,7 +74,7 @@ impl ReverseBridges {
         self.count.load(Ordering::Relaxed) == 0
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Vec<Pair>) -> T) -> T {
+    fn update_pairs<T>(&self, change: impl FnOnce(&mut Vec<BridgePair>) -> T) -> T {
         let mut pairs = self.pairs.lock();
         let changed = change(&mut pairs);
         self.count.store(pairs.len(), Ordering::Relaxed);
@@ -83,7 +83,7 @@ impl ReverseBridges {
 
     /// Removes the pairs of a bridge that has disconnected.
     pub(super) fn forget(&self, client_id: &ClientId) {
-        self.change(|pairs| pairs.retain(|pair| pair.ours.0 != *client_id && pair.theirs.0 != *client_id));
+        self.update_pairs(|pairs| pairs.retain(|pair| pair.ours.0 != *client_id && pair.theirs.0 != *client_id));
     }
 
     /// If both bridges of a pair lead to the same remote topic, keeps the one with the higher QoS, or ours on a tie. A
@@ -92,9 +92,9 @@ impl ReverseBridges {
         if self.is_empty() {
             return;
         }
-        for Pair { ours: (_, ours), theirs: (_, theirs), preserves_topics, .. } in &*self.pairs.lock() {
+        for BridgePair { ours: (_, ours), theirs: (_, theirs), preserves_topics, .. } in &*self.pairs.lock() {
             let is_same = || preserves_topics.iter().any(|(filter, keeps)| *keeps && topic::matches(filter, name));
-            let redundant = match (find(plan, *ours), find(plan, *theirs)) {
+            let redundant = match (find_recipient(plan, *ours), find_recipient(plan, *theirs)) {
                 _ if publisher == *theirs => *ours,
                 _ if publisher == *ours => *theirs,
                 (Some(by_ours), Some(by_theirs)) if is_same() && by_theirs.qos > by_ours.qos => *ours,
@@ -112,7 +112,8 @@ impl ReverseBridges {
             return;
         }
         for pair in &mut *self.pairs.lock() {
-            let (Some(ours), Some(theirs)) = (find(route.plan(), pair.ours.1), find(route.plan(), pair.theirs.1))
+            let (Some(ours), Some(theirs)) =
+                (find_recipient(route.plan(), pair.ours.1), find_recipient(route.plan(), pair.theirs.1))
             else {
                 continue;
             };
@@ -120,12 +121,12 @@ impl ReverseBridges {
             let Some(filter) = filter.filter(|filter| pair.preserves_topics.get(filter) != Some(&false)) else {
                 continue;
             };
-            if pair.tracked.len() >= MAX_TRACKED {
+            if pair.tracked.len() >= MAX_TRACKED_MESSAGES {
                 pair.tracked.clear();
             }
             let new = TrackedMessage { filter, at: now, held: 0 };
             let tracked = pair.tracked.entry(hash((&route.topic, publish.payload))).or_insert(new);
-            // A QoS 0 copy on their bridge cannot replace an acknowledged copy on ours.
+            // A QoS 0 copy on the remote broker's bridge cannot replace an acknowledged copy on this broker's bridge.
             tracked.held += u32::from(theirs.qos >= publish.qos.min(ours.qos).min(QoS::AtLeastOnce));
         }
     }
@@ -188,12 +189,12 @@ impl Handle {
         // Hold the lock during the change, so that neither bridge disconnects unnoticed.
         let connections = loops.bridge_connections.lock();
         let connected = |client_id: &str| Some((ClientId::from(client_id), *connections.get(client_id)?));
-        let is_this_pair = |pair: &Pair| (&*pair.ours.0, &*pair.theirs.0) == (ours, theirs);
-        let has_changed = loops.reverse_bridges.change(|pairs| {
+        let is_this_pair = |pair: &BridgePair| (&*pair.ours.0, &*pair.theirs.0) == (ours, theirs);
+        let has_changed = loops.reverse_bridges.update_pairs(|pairs| {
             match (pairs.iter().position(is_this_pair), connected(ours).zip(connected(theirs))) {
                 (Some(known), _) if !is_connected => drop(pairs.remove(known)),
                 (None, Some((ours, theirs))) if is_connected && is_same_address => {
-                    pairs.push(Pair { ours, theirs, preserves_topics: HashMap::new(), tracked: HashMap::new() });
+                    pairs.push(BridgePair { ours, theirs, preserves_topics: HashMap::new(), tracked: HashMap::new() });
                 }
                 _ => return false,
             }

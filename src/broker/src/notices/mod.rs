@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The number of clients that are remembered for their control characters.
-const MAX_CLIENTS: usize = 32;
+/// The maximum number of clients that are remembered for having published control characters.
+const MAX_CONTROL_CHARACTER_CLIENTS: usize = 32;
 
 static CONTROL_CHARACTER_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(10));
 
@@ -70,7 +70,7 @@ impl Notice {
     }
 
     /// Counts a repetition by the same client. Returns false if it is not one.
-    fn repeat(&mut self, client: &ClientHandle, now: Wall) -> bool {
+    fn count_repetition(&mut self, client: &ClientHandle, now: Wall) -> bool {
         let is_repeated = self.streak.reaches(now) && self.client_id == shorten(&client.client_id);
         if is_repeated {
             self.streak.add(Streak::new(1, now));
@@ -81,7 +81,7 @@ impl Notice {
 
 /// Records that a client has used a prefix of another broker. `routed` is the filter of its subscription, if it has one.
 #[cold]
-pub(crate) fn prefix_used(
+pub(crate) fn record_prefix_use(
     broker: &Broker,
     client: &ClientHandle,
     prefix: ForeignPrefix,
@@ -91,7 +91,7 @@ pub(crate) fn prefix_used(
     let mut uses = broker.notices.prefixes.lock();
     let now = broker.clock.now();
     let known = uses.iter().position(|known| known.prefix == prefix);
-    if routed.is_none() && known.is_some_and(|at| uses[at].notice.repeat(client, now)) {
+    if routed.is_none() && known.is_some_and(|at| uses[at].notice.count_repetition(client, now)) {
         return;
     }
     let is_new = known.is_none_or(|at| !uses.swap_remove(at).notice.streak.reaches(now));
@@ -109,14 +109,14 @@ pub(crate) fn prefix_used(
 
 /// Records that a client has published a control character.
 #[cold]
-pub(crate) fn control_character_used(broker: &Broker, client: &ClientHandle, topic: &str) {
+pub(crate) fn record_control_character_use(broker: &Broker, client: &ClientHandle, topic: &str) {
     let mut notices = broker.notices.control_characters.lock();
     let now = broker.clock.now();
-    if notices.iter_mut().any(|notice| notice.repeat(client, now)) {
+    if notices.iter_mut().any(|notice| notice.count_repetition(client, now)) {
         return;
     }
     notices.retain(|notice| notice.streak.reaches(now));
-    if notices.len() < MAX_CLIENTS {
+    if notices.len() < MAX_CONTROL_CHARACTER_CLIENTS {
         notices.push(Notice::new(client, topic, now));
     }
     drop(notices);
@@ -141,7 +141,8 @@ pub(crate) fn prefixes_in_use(broker: &Broker) -> Vec<PrefixNotice> {
                 let has = |filter: &str| {
                     subscriber.as_ref().is_some_and(|subscriber| subscriber.filters().contains_key(filter))
                 };
-                // If the prefix works now, only a subscription that has not been renewed is a problem.
+                // If the prefix has been enabled since, the subscription is a problem only until the client subscribes
+                // again.
                 let is_in_use = match name.stored() == name.sent() {
                     true => has(filter) || notice.streak.goes_on(now),
                     false => has(filter) && !has(name.stored()),

@@ -22,32 +22,34 @@ pub(crate) enum Usage {
     Subscribe,
 }
 
-const STATISTICS: &str = "Subscribe to $SYS/broker/# instead, or use the Prometheus metrics.";
-const DROP_EVENTS: &str = "Add \"dropped\" to mqtt.client_events, and subscribe to $events/delivery_dropped instead.";
-const QUEUES: &str = "Use a shared subscription, $share/GROUP/FILTER, with a persistent session instead.";
-const FILES: &str = "Nightjar does not assemble files. Upload them over HTTP, or subscribe to these topics and reply.";
-const HASH: &str =
+const STATISTICS_ADVICE: &str = "Subscribe to $SYS/broker/# instead, or use the Prometheus metrics.";
+const DROP_EVENTS_ADVICE: &str =
+    "Add \"dropped\" to mqtt.client_events, and subscribe to $events/delivery_dropped instead.";
+const QUEUES_ADVICE: &str = "Use a shared subscription, $share/GROUP/FILTER, with a persistent session instead.";
+const FILES_ADVICE: &str =
+    "Nightjar does not assemble files. Upload them over HTTP, or subscribe to these topics and reply.";
+const HASH_STRATEGY_ADVICE: &str =
     "Subscribe to $share/GROUP/FILTER with the strategy hash_topic, which gives each topic to one member.";
-const SHARE: &str = "Subscribe to $share/GROUP/FILTER instead.";
+const SHARED_SUBSCRIPTION_ADVICE: &str = "Subscribe to $share/GROUP/FILTER instead.";
 
 /// The prefixes that no setting enables: the first topic level, its meaning, and the alternative.
-const UNSUPPORTED: &[(&str, &str, &str)] = &[
-    ("$exclusive", "an exclusive subscription in EMQX", HASH),
+const UNSUPPORTED_PREFIXES: &[(&str, &str, &str)] = &[
+    ("$exclusive", "an exclusive subscription in EMQX", HASH_STRATEGY_ADVICE),
     ("$local", "a node-local subscription in older EMQX versions", "Subscribe without the prefix."),
     ("$fastlane", "a QoS 0 subscription in older EMQX versions", "Subscribe without the prefix."),
-    ("$q", "a message queue in EMQX 6", QUEUES),
+    ("$q", "a message queue in EMQX 6", QUEUES_ADVICE),
     ("$s", "a message stream in EMQX 6", "Create a stream, and subscribe to $stream/NAME instead."),
-    ("$file", "a file transfer in EMQX", FILES),
-    ("$file-async", "a file transfer in EMQX", FILES),
-    ("$file-response", "a file transfer in EMQX", FILES),
+    ("$file", "a file transfer in EMQX", FILES_ADVICE),
+    ("$file-async", "a file transfer in EMQX", FILES_ADVICE),
+    ("$file-response", "a file transfer in EMQX", FILES_ADVICE),
     ("$SETOPTS", "a change of connection options in EMQX 6", "Set the keep alive in CONNECT instead."),
     ("$LINK", "a cluster link in EMQX", "Connect the clusters with a bridge instead."),
-    ("$limit", "a limited subscription in RMQTT", SHARE),
-    ("$oshare", "an ordered shared subscription in BifroMQ", HASH),
-    ("$SharedSubscription", "a shared subscription in Eclipse Amlen", SHARE),
+    ("$limit", "a limited subscription in RMQTT", SHARED_SUBSCRIPTION_ADVICE),
+    ("$oshare", "an ordered shared subscription in BifroMQ", HASH_STRATEGY_ADVICE),
+    ("$SharedSubscription", "a shared subscription in Eclipse Amlen", SHARED_SUBSCRIPTION_ADVICE),
     ("$dead", "a copy of messages without subscribers in HiveMQ", "Check for the reason code 0x10 in PUBACK instead."),
-    ("$dropped", "a copy of dropped messages in HiveMQ", DROP_EVENTS),
-    ("$expired", "a copy of expired messages in HiveMQ", DROP_EVENTS),
+    ("$dropped", "a copy of dropped messages in HiveMQ", DROP_EVENTS_ADVICE),
+    ("$expired", "a copy of expired messages in HiveMQ", DROP_EVENTS_ADVICE),
 ];
 
 /// The convention that a topic name or filter appears to rely on, unless it works with the current settings.
@@ -93,12 +95,12 @@ pub(crate) fn find(broker: &Broker, limits: &Limits, usage: Usage, text: &str) -
             ("$SYS/brokers", "a source of client events in EMQX", advice)
         }
         ("$SYS", Usage::Subscribe) if second == "brokers" => {
-            ("$SYS/brokers/NODE", "a source of statistics in EMQX", STATISTICS)
+            ("$SYS/brokers/NODE", "a source of statistics in EMQX", STATISTICS_ADVICE)
         }
         ("$SYS", Usage::Subscribe) if second.contains('@') => {
-            ("$SYS/NODE", "a source of statistics in VerneMQ", STATISTICS)
+            ("$SYS/NODE", "a source of statistics in VerneMQ", STATISTICS_ADVICE)
         }
-        _ => *UNSUPPORTED.iter().find(|(name, ..)| *name == level)?,
+        _ => *UNSUPPORTED_PREFIXES.iter().find(|(name, ..)| *name == level)?,
     };
     Some(ForeignPrefix { name, meaning, advice })
 }

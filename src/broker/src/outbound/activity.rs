@@ -1,6 +1,7 @@
 //! When a client last published, and at what rate.
 //!
-//! The rate comes from two checkpoints that the client's own messages advance. An idle client therefore costs nothing.
+//! The rate is computed from two checkpoints, each a time and a message count. Only the client's own messages advance
+//! them, so an idle client costs nothing.
 
 use nightjar_base::Wall;
 use parking_lot::Mutex;
@@ -8,9 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// The minimum time between two checkpoints, in milliseconds.
-const WINDOW_MS: u32 = 60_000;
+const CHECKPOINT_INTERVAL_MS: u32 = 60_000;
 
-/// Only the connection's task writes these values, so the counters need no locked instruction.
+/// A client's publishing activity. Only the connection's task writes these values, so the counters need no atomic
+/// read-modify-write instruction.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     count: AtomicU64,
@@ -49,16 +51,16 @@ impl Activity {
     pub(crate) fn record(&self, now: Wall) {
         self.count.store(self.count().wrapping_add(1), Relaxed);
         if self.last.load(Relaxed) != now.0 {
-            self.advance(now);
+            self.update_checkpoints(now);
         }
     }
 
     #[inline(never)]
-    fn advance(&self, now: Wall) {
+    fn update_checkpoints(&self, now: Wall) {
         let [older, newer] = &self.checkpoints;
         let current = Checkpoint::new(now, self.count());
         let previous = if self.count() == 1 { current } else { Checkpoint::load(newer) };
-        if self.count() == 1 || current.at.wrapping_sub(previous.at) >= WINDOW_MS {
+        if self.count() == 1 || current.at.wrapping_sub(previous.at) >= CHECKPOINT_INTERVAL_MS {
             previous.store(older);
             current.store(newer);
         }
@@ -78,7 +80,7 @@ impl Activity {
     }
 
     /// Takes over the time of the last message from the client's previous connection.
-    pub(crate) fn inherit(&self, last: Option<Wall>) {
+    pub(crate) fn inherit_last_message_time(&self, last: Option<Wall>) {
         self.last.store(last.map_or(0, |at| at.0), Relaxed);
     }
 
@@ -88,20 +90,21 @@ impl Activity {
         self.count.load(Relaxed)
     }
 
-    pub(crate) fn last_message(&self) -> Option<Wall> {
+    pub(crate) fn last_message_time(&self) -> Option<Wall> {
         Some(Wall(self.last.load(Relaxed))).filter(|at| at.0 != 0)
     }
 
-    /// Messages per second. It is 0 before the second message, and after a minute of silence that exceeds three intervals.
+    /// The client's messages per second. It is 0 before the second message, and once the client has been silent for a
+    /// minute and for three times its usual interval.
     pub(crate) fn rate(&self, now: Wall) -> f64 {
         let first = Checkpoint::load(&self.checkpoints[0]);
-        let last = self.last_message().unwrap_or(now);
+        let last = self.last_message_time().unwrap_or(now);
         let current = Checkpoint::new(last, self.count());
         let messages = current.count.wrapping_sub(first.count);
         let span = current.at.wrapping_sub(first.at);
         let Some(interval) = span.checked_div(messages) else { return 0.0 };
         let silence = u32::try_from(now.0.saturating_sub(last.0)).unwrap_or(u32::MAX);
-        if silence > interval.saturating_mul(3).max(WINDOW_MS) {
+        if silence > interval.saturating_mul(3).max(CHECKPOINT_INTERVAL_MS) {
             return 0.0;
         }
         // The time until the next message is due does not lower the rate.
@@ -114,10 +117,10 @@ impl Activity {
 mod tests {
     use super::*;
 
-    /// Shortly before the low 32 bits of the time wrap around.
+    /// A start time shortly before the low 32 bits of the time wrap around.
     const START: u64 = (400 << 32) - 100_000;
 
-    fn publishing(interval_ms: u64, count: u64) -> (Activity, u64) {
+    fn simulate_publisher(interval_ms: u64, count: u64) -> (Activity, u64) {
         let activity = Activity::default();
         (0..count).for_each(|number| activity.record(Wall(START + number * interval_ms)));
         (activity, START + (count - 1) * interval_ms)
@@ -127,8 +130,8 @@ mod tests {
     fn a_regular_publisher_has_a_steady_rate() {
         for (interval_ms, rate) in [(10, 100.0), (3_000, 0.333_333), (600_000, 0.001_667)] {
             for count in [200, 201, 30_000] {
-                let (activity, last) = publishing(interval_ms, count);
-                assert_eq!(activity.last_message(), Some(Wall(last)));
+                let (activity, last) = simulate_publisher(interval_ms, count);
+                assert_eq!(activity.last_message_time(), Some(Wall(last)));
                 assert_eq!([last, last + interval_ms].map(|now| activity.rate(Wall(now))), [rate; 2], "{interval_ms}");
             }
         }
@@ -136,25 +139,25 @@ mod tests {
 
     #[test]
     fn the_rate_of_a_silent_publisher_falls_to_zero() {
-        let (activity, last) = publishing(1_000, 100);
+        let (activity, last) = simulate_publisher(1_000, 100);
         assert!((0.5..0.9).contains(&activity.rate(Wall(last + 30_000))));
         assert_eq!(activity.rate(Wall(last + 60_001)), 0.0);
     }
 
     #[test]
     fn the_rate_follows_a_change_within_two_minutes() {
-        let (activity, last) = publishing(10, 100_000);
+        let (activity, last) = simulate_publisher(10, 100_000);
         (1..=60).for_each(|number| activity.record(Wall(last + number * 2_000)));
         assert_eq!(activity.rate(Wall(last + 120_000)), 0.5);
     }
 
     #[test]
     fn a_single_or_inherited_message_gives_no_rate() {
-        let (activity, last) = publishing(1, 1);
+        let (activity, last) = simulate_publisher(1, 1);
         assert_eq!(activity.rate(Wall(last)), 0.0);
         let activity = Activity::default();
-        assert_eq!((activity.last_message(), activity.rate(Wall(START))), (None, 0.0));
-        activity.inherit(Some(Wall(START)));
-        assert_eq!((activity.last_message(), activity.rate(Wall(START + 5))), (Some(Wall(START)), 0.0));
+        assert_eq!((activity.last_message_time(), activity.rate(Wall(START))), (None, 0.0));
+        activity.inherit_last_message_time(Some(Wall(START)));
+        assert_eq!((activity.last_message_time(), activity.rate(Wall(START + 5))), (Some(Wall(START)), 0.0));
     }
 }

@@ -23,13 +23,14 @@ pub(crate) struct BridgeQueuePolicy {
     /// The number of messages that were dropped because the queue was full.
     overflowed: AtomicU64,
     /// The QoS 0 messages that were dropped for the disconnected bridge, and that its session does not count yet.
-    pub(crate) missed_qos0: AtomicU64,
+    pub(crate) missed_qos0_count: AtomicU64,
     /// Wakes the consumer of a sink.
-    pub(crate) queued: Notify,
+    pub(crate) on_queued: Notify,
 }
 
 impl BridgeQueuePolicy {
-    /// Whether QoS 0 messages are queued. They get QoS 1, or they would leave the queue before the remote has them.
+    /// Whether QoS 0 messages are queued. They are upgraded to QoS 1, because they would otherwise leave the queue
+    /// before the remote broker has them.
     pub(crate) fn keeps_qos0(&self) -> bool {
         self.qos0.load(Ordering::Relaxed)
     }
@@ -48,7 +49,7 @@ impl BridgeQueuePolicy {
         self.overflowed.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn overflowed(&self) -> u64 {
+    pub(crate) fn overflow_count(&self) -> u64 {
         self.overflowed.load(Ordering::Relaxed)
     }
 }
@@ -65,7 +66,8 @@ pub const OVERLAPPING_IDENTIFIER: u32 = 2;
 pub(crate) struct OverlappingRules(Option<Vec<(Arc<str>, QoS)>>);
 
 impl OverlappingRules {
-    /// The options of a retained message on `name`. Each copy has the highest QoS, since the bridge sends only the first.
+    /// The options for sending a retained message on the topic `name`. If several filters match, each copy gets the
+    /// highest QoS among them, because the bridge forwards only the first copy.
     pub(crate) fn options(&self, options: SubscriptionOptions, name: &str) -> SubscriptionOptions {
         let Some(others) = &self.0 else { return options };
         let best = others.iter().filter(|(filter, _)| topic::matches(filter, name)).map(|(_, qos)| *qos).max();
@@ -128,7 +130,8 @@ pub(crate) fn without_queue_age(message: &Message) -> Option<Arc<Message>> {
 #[derive(Default)]
 pub(crate) struct ExpectedBridges {
     options: Mutex<HashMap<ClientId, BridgeOptions>>,
-    /// The stored options that were last seen. A change replaces the options from this node's configuration.
+    /// The options that each bridge's stored session had when it was last read. When they change, they replace the
+    /// options from this node's configuration.
     stored: Mutex<HashMap<ClientId, BridgeOptions>>,
     /// The bridges that have had a session, even if they are not configured.
     sessions: Mutex<BTreeSet<ClientId>>,
@@ -150,7 +153,7 @@ impl ExpectedBridges {
         true
     }
 
-    pub(crate) fn with_sessions(&self) -> Vec<ClientId> {
+    pub(crate) fn client_ids_with_sessions(&self) -> Vec<ClientId> {
         self.sessions.lock().iter().cloned().collect()
     }
 

@@ -26,11 +26,11 @@ use std::task::{Context, Poll, Waker};
 use tokio::sync::Semaphore;
 
 /// Signal: the connection must close, and the task must check why.
-const CLOSED: u8 = 1;
+const SIGNAL_CLOSED: u8 = 1;
 /// Signal: the socket is full, and the task must wait until it is writable.
-const BLOCKED: u8 = 2;
+const SIGNAL_BLOCKED: u8 = 2;
 /// Signal: a deadline may have passed.
-const TIMER: u8 = 4;
+const SIGNAL_TIMER: u8 = 4;
 
 /// The maximum number of writes in one flush. Remaining bytes wait for the next pass.
 const WRITES_PER_FLUSH: usize = 3;
@@ -171,35 +171,37 @@ impl ClientHandle {
     }
 
     /// The bytes written on this connection. The counter wraps around.
-    pub(crate) fn written(&self) -> u32 {
+    pub(crate) fn written_bytes(&self) -> u32 {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// Schedules the client, so that what was appended under `state` is written at the end of this event-loop pass.
+    /// Schedules a flush of the client's outbox at the end of this event-loop pass.
     #[inline]
     pub(crate) fn schedule(self: &Arc<Self>, state: &mut SendState) {
-        if !state.scheduled {
-            state.scheduled = true;
+        if !state.is_flush_scheduled {
+            state.is_flush_scheduled = true;
             flush::schedule_flush(self);
         }
     }
 
     /// Releases the window slot that was reserved for a shared message. Another message may be waiting for it.
-    pub(crate) fn cancel_shared(self: &Arc<Self>, packet_id: u16) {
+    pub(crate) fn cancel_shared_reservation(self: &Arc<Self>, packet_id: u16) {
         let mut state = self.lock();
-        state.out.cancel_shared(packet_id);
-        // The message's size is unknown here, so reset the total. Underestimating it only allows one burst.
+        state.outbound.cancel_shared(packet_id);
+        // The message's size is unknown here, so reset the client's total of assigned bytes. Underestimating it only
+        // allows one burst.
         state.release_assigned_bytes(usize::MAX);
         self.schedule(&mut state);
     }
 
     /// Asks the connection's task to close, once.
     pub(crate) fn close(&self, close: CloseReason) {
-        self.state.lock().close.get_or_insert(close);
-        self.signal(CLOSED);
+        self.state.lock().close_reason.get_or_insert(close);
+        self.signal(SIGNAL_CLOSED);
     }
 
-    /// Closes a connection whose session may be at another node. It gets no more messages or acknowledgements.
+    /// Closes a connection whose session another node may have taken over. It gets no more messages or
+    /// acknowledgements.
     pub(crate) fn fence(&self) {
         self.state.lock().abandon();
         self.close(CloseReason::NoQuorum);
@@ -213,14 +215,14 @@ impl ClientHandle {
         self.subscriber.upgrade().is_some_and(is_reliable)
     }
 
-    /// Wakes the task to end the connection, after `close` was set in the state.
-    pub(crate) fn close_now(&self) {
-        self.signal(CLOSED);
+    /// Wakes the connection's task to end the connection. The caller must have set `SendState::close_reason`.
+    pub(crate) fn wake_to_close(&self) {
+        self.signal(SIGNAL_CLOSED);
     }
 
     /// Wakes the task to check its deadlines.
     pub(crate) fn timer(&self) {
-        self.signal(TIMER);
+        self.signal(SIGNAL_TIMER);
     }
 
     fn signal(&self, signal: u8) {
@@ -238,7 +240,7 @@ impl ClientHandle {
                 *waker = Some(context.waker().clone());
             }
         }
-        Signals(self.signals.fetch_and(BLOCKED, Ordering::AcqRel))
+        Signals(self.signals.fetch_and(SIGNAL_BLOCKED, Ordering::AcqRel))
     }
 
     /// Waits until a full socket is writable, then flushes the outbox. Only the connection's task calls this.
@@ -247,7 +249,7 @@ impl ClientHandle {
             match self.stream.poll_write_ready(context) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(ready) => {
-                    self.signals.fetch_and(!BLOCKED, Ordering::AcqRel);
+                    self.signals.fetch_and(!SIGNAL_BLOCKED, Ordering::AcqRel);
                     let mut state = self.state.lock();
                     if ready.is_err() {
                         state.socket = SocketState::Broken;
@@ -270,9 +272,9 @@ impl ClientHandle {
     /// Retries writing to a full socket. Returns the total bytes written on the connection, or `None` if nothing is
     /// pending. The system reports a socket as writable only when much of its buffer is free, which takes long for a
     /// slow reader.
-    pub(crate) fn write_blocked(&self) -> Option<u32> {
+    pub(crate) fn retry_blocked_write(&self) -> Option<u32> {
         let mut state = self.state.lock();
-        if state.socket != SocketState::Blocked || self.event_loop.closed_gate().is_some() {
+        if state.socket != SocketState::Blocked || self.event_loop.write_gate_if_closed().is_some() {
             return None;
         }
         let mut batch = std::mem::take(&mut state.outbox);
@@ -299,7 +301,7 @@ impl ClientHandle {
     /// Writes as much of the outbox as the socket accepts.
     pub(crate) fn flush(self: &Arc<Self>) {
         let mut state = self.state.lock();
-        state.scheduled = false;
+        state.is_flush_scheduled = false;
         if state.socket != SocketState::Ready {
             if state.socket.is_full() {
                 self.backlog_reader.record_backlog_growth(state.outbox.take_new_memory());
@@ -311,8 +313,8 @@ impl ClientHandle {
             if state.outbox.is_empty() && !self.stream.holds_back() {
                 break;
             }
-            if let Some(gate) = self.event_loop.closed_gate().filter(|_| !state.closed) {
-                state.scheduled = true;
+            if let Some(gate) = self.event_loop.write_gate_if_closed().filter(|_| !state.closed) {
+                state.is_flush_scheduled = true;
                 return gate.hold(self);
             }
             let mut batch = std::mem::take(&mut state.outbox);
@@ -331,10 +333,10 @@ impl ClientHandle {
                     state.outbox.append(later);
                     self.backlog_reader.record_backlog_growth(state.outbox.take_new_memory());
                     let signals = if state.is_overfull() {
-                        state.close.get_or_insert(CloseReason::TooSlow);
-                        BLOCKED | CLOSED
+                        state.close_reason.get_or_insert(CloseReason::TooSlow);
+                        SIGNAL_BLOCKED | SIGNAL_CLOSED
                     } else {
-                        BLOCKED
+                        SIGNAL_BLOCKED
                     };
                     let is_full = error.kind() == io::ErrorKind::WouldBlock;
                     state.socket.set(if is_full { SocketState::Blocked } else { SocketState::Broken });
@@ -353,8 +355,8 @@ impl ClientHandle {
         }
         if !state.outbox.is_empty() {
             self.schedule(&mut state);
-        } else if state.needs_backlog() {
-            crate::outbound::lanes::request(self, &mut state);
+        } else if state.needs_backlog_reader() {
+            crate::outbound::lanes::request_backlog_read(self, &mut state);
         }
     }
 
@@ -414,15 +416,15 @@ pub(crate) struct Signals(u8);
 
 impl Signals {
     pub(crate) fn closed(self) -> bool {
-        self.0 & CLOSED != 0
+        self.0 & SIGNAL_CLOSED != 0
     }
 
     pub(crate) fn blocked(self) -> bool {
-        self.0 & BLOCKED != 0
+        self.0 & SIGNAL_BLOCKED != 0
     }
 
     pub(crate) fn timer(self) -> bool {
-        self.0 & TIMER != 0
+        self.0 & SIGNAL_TIMER != 0
     }
 }
 
@@ -434,8 +436,8 @@ impl nightjar_store::Waiter for ClientHandle {
         if state.release_acks(position) {
             self.schedule(&mut state);
         }
-        if state.needs_backlog() {
-            crate::outbound::lanes::request(&self, &mut state);
+        if state.needs_backlog_reader() {
+            crate::outbound::lanes::request_backlog_read(&self, &mut state);
         }
     }
 }

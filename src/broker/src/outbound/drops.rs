@@ -7,8 +7,8 @@ use nightjar_base::Wall;
 use nightjar_platform::clock;
 use std::collections::VecDeque;
 
-/// The number of runs that are remembered per connection.
-const MAX_RUNS: usize = 8;
+/// The maximum number of [`DropRun`]s that are remembered per connection.
+const MAX_DROP_RUNS: usize = 8;
 
 /// Consecutive drops with the same topic and reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,14 +23,14 @@ pub(crate) struct DropRun {
     pub(crate) unreported: Option<Streak>,
 }
 
-/// The recent runs of one connection. Nothing is allocated until the first drop.
+/// The recently dropped messages of one connection. Nothing is allocated until the first drop.
 #[derive(Debug, Default)]
-pub(crate) struct Drops(Option<Box<Runs>>);
+pub(crate) struct Drops(Option<Box<DropRuns>>);
 
 #[derive(Debug, Default)]
-struct Runs {
+struct DropRuns {
     last: VecDeque<DropRun>,
-    /// The unreported drops of evicted runs: one run per reason, without a topic.
+    /// The unreported drops that were evicted from `last`: one entry per reason, without a topic.
     older: Vec<DropRun>,
 }
 
@@ -47,7 +47,7 @@ impl Drops {
     /// Counts and records one drop. A slow client loses many messages in a row, so each costs only a comparison and
     /// takes no shared lock.
     pub(crate) fn record(&mut self, reason: DropReason, topic: &[u8]) {
-        stats::dropped(reason);
+        stats::count_dropped(reason);
         let runs = self.0.get_or_insert_default();
         let now = clock::wall();
         if !runs.last.back().is_some_and(|last| last.reason == reason && last.topic.as_bytes() == topic) {
@@ -69,12 +69,12 @@ impl Drops {
         self.0.is_none()
     }
 
-    /// The runs, oldest first.
+    /// The recent series of drops, oldest first.
     pub(crate) fn runs(&self) -> Vec<DropRun> {
         self.0.as_ref().map(|runs| runs.last.iter().cloned().collect()).unwrap_or_default()
     }
 
-    /// Returns the runs with unreported drops, and marks them as reported.
+    /// Returns the series that contain unreported drops, and marks them as reported.
     pub(crate) fn take_unreported(&mut self) -> Vec<DropRun> {
         let Some(runs) = &mut self.0 else { return Vec::new() };
         let mut found = std::mem::take(&mut runs.older);
@@ -86,10 +86,10 @@ impl Drops {
     }
 }
 
-impl Runs {
-    /// Evicts the oldest run if the list is full. Returns its topic buffer for reuse.
+impl DropRuns {
+    /// Evicts the oldest series of drops if the list is full. Returns its topic buffer for reuse.
     fn make_room(&mut self) -> String {
-        let is_full = self.last.len() >= MAX_RUNS;
+        let is_full = self.last.len() >= MAX_DROP_RUNS;
         let Some(mut oldest) = self.last.pop_front_if(|_| is_full) else { return String::new() };
         let mut text = std::mem::take(&mut oldest.topic);
         text.clear();
@@ -116,7 +116,7 @@ mod tests {
         }
         drops.record(DropReason::Expired, b"t/9");
         let runs = drops.runs();
-        assert_eq!(runs.len(), MAX_RUNS);
+        assert_eq!(runs.len(), MAX_DROP_RUNS);
         assert_eq!((runs[0].topic.as_str(), runs[0].count), ("t/3", 2));
         assert_eq!((runs[7].reason, runs[7].topic.as_str(), runs[7].count), (DropReason::Expired, "t/9", 1));
         let unreported = |drops: &mut Drops| {

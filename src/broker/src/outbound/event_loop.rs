@@ -14,9 +14,9 @@ pub(crate) struct EventLoop {
 }
 
 impl EventLoop {
-    /// The write gate, if it is closed.
+    /// The write gate, if it currently delays writes to clients.
     #[inline]
-    pub(crate) fn closed_gate(&self) -> Option<&WriteGate> {
+    pub(crate) fn write_gate_if_closed(&self) -> Option<&WriteGate> {
         self.write_gate.as_ref().filter(|gate| gate.is_closed())
     }
 }

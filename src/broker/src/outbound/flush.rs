@@ -12,7 +12,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-/// Above this number of scheduled clients, the clients of other threads are transferred.
+/// If a thread has more clients than this to flush, it transfers the clients of other threads to those threads.
 const TRANSFER_THRESHOLD: usize = 32;
 /// The maximum number of pooled buffers, and the maximum capacity of each.
 const POOL_SIZE: usize = 64;
@@ -26,7 +26,7 @@ pub(crate) struct FlushInbox {
 }
 
 impl FlushInbox {
-    fn take_over(&self, clients: Vec<Arc<ClientHandle>>) {
+    fn add_clients(&self, clients: Vec<Arc<ClientHandle>>) {
         self.handed_over.lock().extend(clients);
         if let Some(waker) = &*self.flusher.lock() {
             waker.wake_by_ref();
@@ -46,7 +46,7 @@ thread_local! {
 }
 
 /// A buffer from this thread's pool.
-pub(super) fn buffer() -> Vec<u8> {
+pub(super) fn take_buffer() -> Vec<u8> {
     QUEUE.with(|queue| queue.borrow_mut().pool.pop()).unwrap_or_else(|| Vec::with_capacity(512))
 }
 
@@ -112,7 +112,7 @@ fn transfer_to_owners(scheduled: Vec<Arc<ClientHandle>>) -> Vec<Arc<ClientHandle
     while let Some(owner) = others.first().map(|client| Arc::clone(&client.event_loop)) {
         let (theirs, rest) =
             others.into_iter().partition(|client: &Arc<ClientHandle>| Arc::ptr_eq(&owner, &client.event_loop));
-        owner.inbox.take_over(theirs);
+        owner.inbox.add_clients(theirs);
         others = rest;
     }
     mine
@@ -120,7 +120,7 @@ fn transfer_to_owners(scheduled: Vec<Arc<ClientHandle>>) -> Vec<Arc<ClientHandle
 
 /// The task that ends each event-loop pass. Scheduling the first client wakes it, so it runs after all tasks that are
 /// already ready.
-pub(crate) async fn flusher(event_loop: Arc<EventLoop>) {
+pub(crate) async fn run_flusher(event_loop: Arc<EventLoop>) {
     QUEUE.with(|queue| queue.borrow_mut().event_loop = Some(Arc::clone(&event_loop)));
     let inbox = &event_loop.inbox;
     poll_fn(|context| {

@@ -16,16 +16,18 @@ use std::time::Duration;
 /// The length and maximum number of pauses before a step while the store is congested. The wait is bounded, because
 /// reading this client's queue may be the only way to free a full disk.
 const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
-const CONGESTION_PAUSES: u32 = 1000;
+const MAX_CONGESTION_PAUSES: u32 = 1000;
 
-/// Classifies a step by what it may block on. Each step starts in the first lane, and moves on if it would block there.
+/// One of the backlog reader's threads, defined by what it may block on. Each read for a client starts in `Memory`, and
+/// moves to a later lane if it would block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
-    /// Never blocks.
+    /// The thread for work that never blocks.
     Memory,
-    /// May block on disk reads.
+    /// The thread for work that may block on disk reads.
     Disk,
-    /// May also wait for a congested store, like a publisher, because the step writes a lot.
+    /// The thread for work that writes much data to the store. It may block on disk reads, and waits while the store is
+    /// congested, as publishers do.
     Store,
 }
 
@@ -45,7 +47,7 @@ impl Lane {
 pub(crate) enum BacklogTask {
     Client(Arc<ClientHandle>),
     Group(Arc<LocalGroup>),
-    /// A group to which messages were returned.
+    /// A shared subscription whose backlog must be dispatched again, for example because messages were returned to it.
     Returned(Arc<LocalGroup>),
     /// Measures the memory of all clients' backlogs.
     MeasureMemory,
@@ -63,7 +65,7 @@ struct LaneQueue {
 pub(crate) struct BacklogReader {
     /// Indexed by [`Lane`].
     lanes: [LaneQueue; 3],
-    /// The store position of the last page, which throttles the store lane.
+    /// The store position of the last large page of retained messages. [`Lane::Store`] waits until it is applied.
     paced_page: AtomicU64,
     pub(crate) waiting_memory: BacklogMemory,
 }
@@ -72,7 +74,7 @@ impl BacklogReader {
     pub(crate) fn push(&self, lane: Lane, task: BacklogTask) {
         let LaneQueue { queue, wake } = &self.lanes[lane as usize];
         match task {
-            // Measuring goes first, because memory could run out while it waits.
+            // Measure the backlogs before any other task, because memory could run out in the meantime.
             BacklogTask::MeasureMemory => queue.lock().0.push_front(task),
             _ => queue.lock().0.push_back(task),
         }
@@ -93,13 +95,14 @@ impl BacklogReader {
         }
     }
 
-    /// Makes the store lane wait until `position` is applied, and then as long again, so that publishers get their turn.
-    pub(crate) fn pace_by(&self, position: Position) {
+    /// Makes [`Lane::Store`] wait until `position` is applied, and then as long again, so that publishers can use the
+    /// store too.
+    pub(crate) fn delay_store_lane_until(&self, position: Position) {
         self.paced_page.store(position.0, Ordering::Relaxed);
     }
 
-    /// The next client or group; `None` when the broker stops.
-    pub(crate) fn next(&self, lane: Lane, store: &Store) -> Option<BacklogTask> {
+    /// Waits for the next task of `lane`. Returns `None` when the broker stops.
+    pub(crate) fn wait_for_task(&self, lane: Lane, store: &Store) -> Option<BacklogTask> {
         let LaneQueue { queue, wake } = &self.lanes[lane as usize];
         let mut queue = queue.lock();
         let mut pauses = 0;
@@ -110,7 +113,9 @@ impl BacklogReader {
             }
             if queue.0.is_empty() {
                 wake.wait(&mut queue);
-            } else if lane == Lane::Store && pauses < CONGESTION_PAUSES && (pauses < paced_pauses || store.congested())
+            } else if lane == Lane::Store
+                && pauses < MAX_CONGESTION_PAUSES
+                && (pauses < paced_pauses || store.congested())
             {
                 pauses += u32::from(wake.wait_for(&mut queue, CONGESTION_PAUSE).timed_out());
             } else {
@@ -142,21 +147,21 @@ impl BacklogReader {
 }
 
 /// Queues `client` for the backlog reader, unless its backlog is being read already.
-pub(crate) fn request(client: &Arc<ClientHandle>, state: &mut SendState) {
+pub(crate) fn request_backlog_read(client: &Arc<ClientHandle>, state: &mut SendState) {
     if state.reading == Reading::Idle {
         state.reading = Reading::Busy;
         client.backlog_reader.push(Lane::Memory, BacklogTask::Client(Arc::clone(client)));
     }
 }
 
-/// Queues a group, so that the backlog reader hands out its messages on disk.
-pub(crate) fn request_group(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
+/// Queues a shared subscription for the backlog reader, which reads its waiting messages from disk and dispatches them.
+pub(crate) fn request_dispatch_from_disk(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
     backlog_reader.push(Lane::Disk, BacklogTask::Group(Arc::clone(group)));
 }
 
 /// Queues a group for dispatch after messages were returned or a member has caught up. Repeated requests are merged.
 pub(crate) fn request_dispatch(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
-    if group.set_requested(true) {
+    if group.set_dispatch_requested(true) {
         backlog_reader.push(Lane::Memory, BacklogTask::Returned(Arc::clone(group)));
     }
 }

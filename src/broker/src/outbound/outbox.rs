@@ -10,22 +10,23 @@ use std::sync::Arc;
 
 /// A message of this many bytes or more is shared between its receivers instead of copied, if there are several:
 /// sharing halves the cost at 16 KiB and gains nothing at 4 KiB.
-pub(crate) const MIN_REFERENCED: usize = 8 * 1024;
-/// The lower threshold for a lagging receiver, for which a copy would stay in memory for long.
-const MIN_REFERENCED_WHILE_LAGGING: usize = 1024;
+pub(crate) const MIN_REFERENCED_BYTES: usize = 8 * 1024;
+/// The size from which a message is shared instead of copied if the receiver is lagging. A copy would stay in memory
+/// for long.
+const MIN_REFERENCED_BYTES_WHILE_LAGGING: usize = 1024;
 /// The unsent bytes above which a receiver is behind even if no write has failed yet: the thread that writes to it may be
 /// busy. This is as much as one publisher can send in one pass of the event loop.
-const LAG_THRESHOLD: usize = 256 * 1024;
+const LAG_THRESHOLD_BYTES: usize = 256 * 1024;
 
 /// At most this many slices go into one write.
-const MAX_SLICES: usize = 64;
+const MAX_SLICES_PER_WRITE: usize = 64;
 
 /// Saturates a byte count to 32 bits, to keep idle connections small.
 fn saturating_u32(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-/// The tail of a packet, which is referenced instead of copied.
+/// The payload of a packet, optionally with its properties, which the outbox references instead of copying.
 #[derive(Debug)]
 struct Reference {
     /// The buffer offset at which the referenced bytes are inserted.
@@ -76,7 +77,7 @@ impl Outbox {
 
     /// Bytes still to be written besides the largest message: one large message alone does not make a client slow.
     #[inline]
-    pub(crate) fn backlog(&self) -> usize {
+    pub(crate) fn backlog_bytes(&self) -> usize {
         self.len().saturating_sub(self.largest as usize)
     }
 
@@ -103,7 +104,7 @@ impl Outbox {
     #[inline]
     pub(crate) fn buffer(&mut self) -> &mut Vec<u8> {
         if self.buffer.capacity() == 0 {
-            self.buffer = crate::outbound::flush::buffer();
+            self.buffer = crate::outbound::flush::take_buffer();
         }
         &mut self.buffer
     }
@@ -111,12 +112,12 @@ impl Outbox {
     /// Whether to append a shared message of this size by reference instead of copying it.
     #[inline]
     pub(crate) fn should_reference(&self, bytes: usize, is_socket_full: bool) -> bool {
-        bytes >= MIN_REFERENCED_WHILE_LAGGING
-            && (bytes >= MIN_REFERENCED || is_socket_full || self.len() > LAG_THRESHOLD)
+        bytes >= MIN_REFERENCED_BYTES_WHILE_LAGGING
+            && (bytes >= MIN_REFERENCED_BYTES || is_socket_full || self.len() > LAG_THRESHOLD_BYTES)
     }
 
     /// Appends the payload of `message` by reference, optionally with its properties.
-    pub(crate) fn reference(&mut self, message: Arc<Message>, with_properties: bool) {
+    pub(crate) fn append_by_reference(&mut self, message: Arc<Message>, with_properties: bool) {
         let reference = Reference { offset: self.buffer.len(), message, with_properties };
         self.shared_bytes += reference.bytes().len();
         self.referenced.push(reference);
@@ -160,7 +161,7 @@ impl Outbox {
         for reference in &self.referenced {
             let offset = reference.offset;
             let payload = reference.bytes().len();
-            // A payload that was written in part stays, with the bytes before it.
+            // Keep a partly written payload, and the buffered bytes before it.
             if left < offset - start + payload {
                 break;
             }
@@ -203,7 +204,7 @@ impl Outbox {
 
     /// The next bytes to write, as slices in order.
     pub(crate) fn slices(&self) -> Vec<IoSlice<'_>> {
-        let mut slices = Vec::with_capacity(MAX_SLICES.min(self.referenced.len() * 2 + 1));
+        let mut slices = Vec::with_capacity(MAX_SLICES_PER_WRITE.min(self.referenced.len() * 2 + 1));
         let mut skip = self.sent;
         let mut start = 0;
         let referenced = self.referenced.iter().map(|reference| (reference.offset, reference.bytes()));
@@ -211,11 +212,11 @@ impl Outbox {
             for part in [&self.buffer[start..end], payload] {
                 let skipped = skip.min(part.len());
                 skip -= skipped;
-                if skipped < part.len() && slices.len() < MAX_SLICES {
+                if skipped < part.len() && slices.len() < MAX_SLICES_PER_WRITE {
                     slices.push(IoSlice::new(&part[skipped..]));
                 }
             }
-            if slices.len() == MAX_SLICES {
+            if slices.len() == MAX_SLICES_PER_WRITE {
                 break;
             }
             start = end;
@@ -250,7 +251,7 @@ mod tests {
     fn a_backlog_stops_copying_before_the_socket_is_known_to_be_full() {
         let mut outbox = Outbox::default();
         assert!(!outbox.should_reference(7_000, false) && outbox.should_reference(7_000, true));
-        outbox.buffer().resize(LAG_THRESHOLD + 1, 0);
+        outbox.buffer().resize(LAG_THRESHOLD_BYTES + 1, 0);
         assert!(outbox.should_reference(7_000, false) && !outbox.should_reference(100, false));
     }
 
@@ -258,7 +259,7 @@ mod tests {
     fn a_shared_message_is_counted_once_in_total() {
         let message = Arc::new(Message::new("t", &[], &[0; 100_000]));
         let mut outboxes: Vec<Outbox> = (0..10).map(|_| Outbox::default()).collect();
-        outboxes.iter_mut().for_each(|outbox| outbox.reference(Arc::clone(&message), false));
+        outboxes.iter_mut().for_each(|outbox| outbox.append_by_reference(Arc::clone(&message), false));
         drop(message);
         let once = 100_000..101_000;
         assert!(once.contains(&outboxes.iter().map(Outbox::memory).sum::<usize>()));
@@ -272,11 +273,11 @@ mod tests {
         for step in 1..30 {
             let mut outbox = Outbox::default();
             outbox.buffer().extend_from_slice(b"head1");
-            outbox.reference(Arc::new(Message::new("t", b"PAY", b"LOAD1")), true);
+            outbox.append_by_reference(Arc::new(Message::new("t", b"PAY", b"LOAD1")), true);
             outbox.buffer().extend_from_slice(b"head2");
             let mut later = Outbox::default();
             later.buffer().extend_from_slice(b"x");
-            later.reference(Arc::new(Message::new("t", b"left out", b"PAYLOAD2")), false);
+            later.append_by_reference(Arc::new(Message::new("t", b"left out", b"PAYLOAD2")), false);
             later.buffer().extend_from_slice(b"end");
             outbox.append(later);
             assert_eq!(outbox.len(), 30);

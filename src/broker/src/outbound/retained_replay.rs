@@ -29,16 +29,16 @@ pub(crate) struct RetainedReplay {
     pub(crate) filter: Arc<str>,
     pub(crate) options: SubscriptionOptions,
     /// The cursor: the replay continues after this topic in `shard`.
-    pub(crate) after: Option<Arc<str>>,
+    pub(crate) after_topic: Option<Arc<str>>,
     pub(crate) shard: u16,
     /// The replay starts when the store has applied this position.
-    pub(crate) position: Position,
+    pub(crate) start_position: Position,
     pub(crate) has_started: bool,
     /// For each shard, the last log index that the replay covers: the index at its start, or an earlier one. Newer
     /// messages were delivered live.
-    pub(crate) ceilings: Vec<u64>,
-    /// The log index of each shard when the replay was requested. Newer messages were delivered live, or were in flight
-    /// then.
+    pub(crate) last_log_indexes: Vec<u64>,
+    /// The log index of each shard when the replay was requested. A newer message was delivered live, unless it was
+    /// already being routed at that time.
     pub(crate) request_indexes: Vec<u64>,
     pub(crate) durable: bool,
     /// The time of an earlier connection's SUBSCRIBE, if this continues its replay. Messages that were retained after
@@ -65,11 +65,11 @@ impl RetainedReplay {
         Self {
             filter,
             options,
-            after,
+            after_topic: after,
             shard,
-            position,
+            start_position: position,
             has_started,
-            ceilings,
+            last_log_indexes: ceilings,
             request_indexes,
             durable,
             subscribed_at,
@@ -86,7 +86,7 @@ impl RetainedReplay {
         after: Option<Arc<str>>,
         subscribed_at: Wall,
     ) -> Self {
-        Self { subscribed_at: Some(subscribed_at), after, ..Self::new(filter, options, true) }
+        Self { subscribed_at: Some(subscribed_at), after_topic: after, ..Self::new(filter, options, true) }
     }
 
     pub(crate) fn filter(&self) -> &Arc<str> {
@@ -101,14 +101,14 @@ impl RetainedReplay {
         }
     }
 
-    /// The replay may begin when `position` is applied.
-    pub(crate) fn wait_for(&mut self, position: Position) {
-        self.position = position;
+    /// Delays the start of the replay until the store has applied `position`.
+    pub(crate) fn set_start_position(&mut self, position: Position) {
+        self.start_position = position;
     }
 
     /// Whether the store has applied the position that the replay waits for.
     pub(crate) fn is_ready(&self, applied: Position) -> bool {
-        self.position <= applied
+        self.start_position <= applied
     }
 
     /// Whether the replay is blocked by a full send window.
@@ -117,7 +117,7 @@ impl RetainedReplay {
     }
 
     /// The applied log index of each shard.
-    pub(crate) fn ceilings(broker: &Broker) -> Vec<u64> {
+    pub(crate) fn applied_log_indexes(broker: &Broker) -> Vec<u64> {
         (0..broker.store.shard_count()).map(|shard| broker.store.lock(ShardId(shard)).applied()).collect()
     }
 
@@ -127,12 +127,13 @@ impl RetainedReplay {
     }
 
     /// Leaves out messages that were retained before `time`.
-    pub(crate) fn begin_at(&mut self, time: Wall) {
+    pub(crate) fn skip_retained_before(&mut self, time: Wall) {
         self.not_before = time;
     }
 
-    /// Sets where the replay ends: newer messages arrive live, from any node.
-    pub(crate) fn end_at(&mut self, ceilings: &[u64]) {
-        (self.ceilings, self.request_indexes) = (ceilings.to_vec(), Vec::new());
+    /// Sets the last log index of each shard that the replay covers. Newer messages reach the client live, from any
+    /// node.
+    pub(crate) fn set_last_log_indexes(&mut self, ceilings: &[u64]) {
+        (self.last_log_indexes, self.request_indexes) = (ceilings.to_vec(), Vec::new());
     }
 }

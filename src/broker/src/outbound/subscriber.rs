@@ -68,7 +68,7 @@ pub(crate) struct Subscriber {
     bridge_queue: OnceLock<Box<BridgeQueuePolicy>>,
     /// Whether the session belongs to a bridge of this or another broker.
     is_bridge_connection: AtomicBool,
-    /// Whether a QoS 0 message may be pending for the session's queue.
+    /// Whether a QoS 0 message may have been submitted to the session's queue, and not be applied yet.
     has_queued_qos0: AtomicBool,
 }
 
@@ -206,7 +206,7 @@ impl Subscriber {
     /// The QoS for a delivery that would normally use `qos`. This broker's bridges get at least QoS 1 for retained
     /// messages, which are not published again, and for all messages if they queue QoS 0.
     #[inline]
-    pub(crate) fn copy_qos(&self, qos: QoS, retain: bool) -> QoS {
+    pub(crate) fn delivery_qos(&self, qos: QoS, retain: bool) -> QoS {
         let is_upgraded = self.bridge_queue_policy().is_some_and(|policy| retain || policy.keeps_qos0());
         if is_upgraded { qos.max(QoS::AtLeastOnce) } else { qos }
     }
@@ -216,25 +216,25 @@ impl Subscriber {
         self.has_queued_qos0.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a QoS 0 message may be pending for the queue. Call it under the shard's lock, and pass whether the queue
-    /// has any reservation.
-    pub(crate) fn expects_qos0(&self, is_reserved: bool) -> bool {
+    /// Whether a QoS 0 message may have been submitted to the session's queue, and not be applied yet. Call it under
+    /// the shard's lock. `is_reserved` says whether any space is reserved in the queue.
+    pub(crate) fn may_have_pending_qos0(&self, is_reserved: bool) -> bool {
         self.has_queued_qos0.fetch_and(is_reserved, Ordering::Relaxed) && is_reserved
     }
 
-    /// The kind of queue owner, for reservations.
+    /// Whether the session is connected or absent, in the form that queue reservations need.
     pub(crate) fn as_queue_owner(&self) -> QueueOwner {
         let is_connected = self.client().is_some() || self.remote_incarnation().is_some();
         if is_connected { QueueOwner::Connected } else { QueueOwner::Absent }
     }
 
-    pub(crate) fn connected(&self, client: Arc<ClientHandle>) {
+    pub(crate) fn set_client(&self, client: Arc<ClientHandle>) {
         *self.client.lock() = Some(client);
     }
 
-    /// The connection `client` has ended. `first_unsent` is the first sequence of the queue that was never sent.
-    /// Returns its subscriptions.
-    pub(crate) fn disconnected(&self, client: &Arc<ClientHandle>, first_unsent: u64) -> Filters {
+    /// Records that the connection `client` has ended, and returns its subscriptions. `first_unsent` is the first
+    /// sequence number of the queue that was never sent.
+    pub(crate) fn detach_client(&self, client: &Arc<ClientHandle>, first_unsent: u64) -> Filters {
         self.record_first_unsent(first_unsent);
         let mut current = self.client.lock();
         if current.as_ref().is_none_or(|current| !Arc::ptr_eq(current, client)) {
@@ -244,7 +244,8 @@ impl Subscriber {
         std::mem::take(&mut *self.filters.lock())
     }
 
-    /// Messages before this sequence may have been sent before: sent again, they carry DUP [MQTT-3.3.1-1].
+    /// The first sequence number of the queue that was never sent. Earlier messages carry DUP when they are sent again
+    /// [MQTT-3.3.1-1].
     pub(crate) fn first_unsent(&self) -> u64 {
         self.first_unsent.load(Ordering::Relaxed)
     }
@@ -254,7 +255,7 @@ impl Subscriber {
     }
 
     /// Whether a subscription is suspended, because no login of the owner would be allowed to create it now.
-    pub(crate) fn mutes(&self, filter: &str) -> bool {
+    pub(crate) fn is_subscription_suspended(&self, filter: &str) -> bool {
         self.owner.lock().widest().mutes(filter)
     }
 

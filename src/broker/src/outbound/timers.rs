@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 const RESOLUTION_MS: u64 = 100;
 
 /// A delay above this many milliseconds means that the thread was suspended rather than busy.
-const PAUSE_MS: u64 = 500;
+const SUSPENSION_THRESHOLD_MS: u64 = 500;
 
 /// The scheduled checks of one event loop. Only its thread takes the lock.
 #[derive(Default)]
@@ -66,7 +66,8 @@ impl Timers {
                 state.next = state.checks.keys().next().map(|(slot, _)| *slot);
                 state.next
             };
-            // At least a millisecond, so that a check that is scheduled again at once cannot occupy the thread.
+            // Sleep for at least a millisecond, so that a check that is scheduled again at once cannot occupy the
+            // thread.
             let now = clock.tick();
             let until = Tick(next.unwrap_or(0) * RESOLUTION_MS).max(now.plus_millis(1));
             tokio::select! {
@@ -76,7 +77,7 @@ impl Timers {
             let now = clock.tick();
             let due = {
                 let mut state = self.state.lock();
-                if now.since(until) > PAUSE_MS {
+                if now.since(until) > SUSPENSION_THRESHOLD_MS {
                     state.resumed_at = now;
                 }
                 let later = state.checks.split_off(&(now.0 / RESOLUTION_MS + 1, 0));

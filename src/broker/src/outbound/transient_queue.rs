@@ -11,10 +11,10 @@ use nightjar_shard::{Overflow, Quantity, QueueLimits};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The first sequence number. Lower numbers are left for returned messages.
-const FIRST_NUMBER: u64 = 1 << 62;
+/// The first sequence number. Lower numbers are left for messages that are returned to the front of the queue.
+const FIRST_SEQUENCE: u64 = 1 << 62;
 /// Memory growth is reported in steps of this size, so that a short burst touches no shared state.
-const MEMORY_STEP: usize = 16 * 1024;
+const MEMORY_REPORT_STEP_BYTES: usize = 16 * 1024;
 const ENTRY_BYTES: usize = size_of::<(u64, TransientMessage)>();
 
 /// One queued message.
@@ -69,9 +69,9 @@ impl TransientQueue {
                 return limits.policy != Overflow::Refuse;
             }
         }
-        let entry = self.add(message, options);
+        let entry = self.new_counted_entry(message, options);
         self.new_memory = self.new_memory.saturating_add(entry.memory());
-        let next = self.next_number.max(FIRST_NUMBER);
+        let next = self.next_number.max(FIRST_SEQUENCE);
         self.messages.push_back((next, entry));
         self.next_number = next + 1;
         true
@@ -80,13 +80,13 @@ impl TransientQueue {
     /// Returns a message to the front of the queue, and returns its number. It was already accepted, so no limit
     /// applies.
     pub(crate) fn push_front(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) -> u64 {
-        let entry = self.add(message, options);
-        let number = self.messages.front().map_or(self.next_number.max(FIRST_NUMBER), |(first, _)| *first) - 1;
+        let entry = self.new_counted_entry(message, options);
+        let number = self.messages.front().map_or(self.next_number.max(FIRST_SEQUENCE), |(first, _)| *first) - 1;
         self.messages.push_front((number, entry));
         number
     }
 
-    fn add(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) -> TransientMessage {
+    fn new_counted_entry(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) -> TransientMessage {
         self.bytes += message.size() as u64;
         self.next_expiry = self.next_expiry.into_iter().chain(message.expires).min();
         TransientMessage {
@@ -140,7 +140,7 @@ impl TransientQueue {
     }
 
     /// Whether any message has the number `next` or a higher one.
-    pub(crate) fn has_from(&self, next: u64) -> bool {
+    pub(crate) fn has_messages_from(&self, next: u64) -> bool {
         self.messages.back().is_some_and(|(number, _)| *number >= next)
     }
 
@@ -151,8 +151,8 @@ impl TransientQueue {
         Some(entry)
     }
 
-    /// Removes the oldest `wanted` message from number `next` on, and advances `next` past it. `first_unseen` maps a
-    /// number to the first one from there on that needs examining.
+    /// Removes the oldest `wanted` message whose sequence number is at least `next`, and advances `next` past it.
+    /// `first_unseen` returns the first sequence number, from a given one on, that the caller has not examined yet.
     pub(crate) fn take_from(
         &mut self,
         next: &mut u64,
@@ -184,15 +184,15 @@ impl TransientQueue {
         self.messages.iter().map(|(_, entry)| entry.memory()).sum()
     }
 
-    /// The memory added since the last report, once it reaches [`MEMORY_STEP`].
+    /// The memory added since the last report, once it reaches [`MEMORY_REPORT_STEP_BYTES`].
     #[inline]
     pub(crate) fn take_new_memory(&mut self) -> Option<usize> {
-        (self.new_memory >= MEMORY_STEP).then(|| std::mem::take(&mut self.new_memory))
+        (self.new_memory >= MEMORY_REPORT_STEP_BYTES).then(|| std::mem::take(&mut self.new_memory))
     }
 
     /// Shrinks the queue to the fraction `part / whole`, dropping the oldest or newest messages according to the
-    /// policy. Queues with the same messages drop the same ones, which frees them. Shared messages stay, because
-    /// another member may need them.
+    /// policy. Queues with the same messages drop the same ones, which frees them. Shared-subscription messages stay,
+    /// because another member may need them.
     pub(crate) fn shrink(&mut self, (part, whole): (usize, usize), policy: Overflow, drops: &mut Drops) {
         let weight = |queue: &Self| u128::from(queue.bytes) + (queue.messages.len() * ENTRY_BYTES) as u128;
         let goal = weight(self) * part as u128 / whole.max(1) as u128;
@@ -232,7 +232,7 @@ impl TransientQueue {
 mod tests {
     use super::*;
 
-    fn queued(policy: Overflow, sizes: &[usize]) -> (Vec<usize>, bool) {
+    fn sizes_after_pushing(policy: Overflow, sizes: &[usize]) -> (Vec<usize>, bool) {
         let limits = QueueLimits { messages: 3, bytes: 1_000, policy };
         let mut queue = TransientQueue::default();
         let mut stays_connected = true;
@@ -248,10 +248,10 @@ mod tests {
 
     #[test]
     fn a_full_queue_follows_its_policy() {
-        assert_eq!(queued(Overflow::DropOldest, &[2, 4, 6, 8]), (vec![4, 6, 8], true));
-        assert_eq!(queued(Overflow::DropNewest, &[2, 4, 6, 8]), (vec![2, 4, 6], true));
-        assert_eq!(queued(Overflow::Refuse, &[2, 4, 6, 8]), (vec![2, 4, 6], false));
-        assert_eq!(queued(Overflow::DropOldest, &[100, 500, 300]), (vec![500, 300], true));
+        assert_eq!(sizes_after_pushing(Overflow::DropOldest, &[2, 4, 6, 8]), (vec![4, 6, 8], true));
+        assert_eq!(sizes_after_pushing(Overflow::DropNewest, &[2, 4, 6, 8]), (vec![2, 4, 6], true));
+        assert_eq!(sizes_after_pushing(Overflow::Refuse, &[2, 4, 6, 8]), (vec![2, 4, 6], false));
+        assert_eq!(sizes_after_pushing(Overflow::DropOldest, &[100, 500, 300]), (vec![500, 300], true));
     }
 
     #[test]
@@ -292,13 +292,13 @@ mod tests {
 
     #[test]
     fn an_oversized_message_evicts_nothing() {
-        assert_eq!(queued(Overflow::DropOldest, &[2, 4, 5_000]), (vec![2, 4], true));
-        assert_eq!(queued(Overflow::Refuse, &[2, 5_000]), (vec![2], false));
+        assert_eq!(sizes_after_pushing(Overflow::DropOldest, &[2, 4, 5_000]), (vec![2, 4], true));
+        assert_eq!(sizes_after_pushing(Overflow::Refuse, &[2, 5_000]), (vec![2], false));
     }
 
     #[test]
     fn expired_messages_go_first() {
-        assert_eq!(queued(Overflow::DropNewest, &[2, 1, 3, 4, 6]), (vec![2, 4, 6], true));
-        assert_eq!(queued(Overflow::DropOldest, &[2, 1, 4, 6]), (vec![2, 4, 6], true));
+        assert_eq!(sizes_after_pushing(Overflow::DropNewest, &[2, 1, 3, 4, 6]), (vec![2, 4, 6], true));
+        assert_eq!(sizes_after_pushing(Overflow::DropOldest, &[2, 1, 4, 6]), (vec![2, 4, 6], true));
     }
 }

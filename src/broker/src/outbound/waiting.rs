@@ -8,7 +8,7 @@ use nightjar_mqtt::Message;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// One holder's share of a message's memory.
+/// A message's memory divided by the number of references to it.
 pub(super) fn memory_share(message: &Arc<Message>) -> usize {
     message.size() / Arc::strong_count(message)
 }
@@ -29,7 +29,7 @@ impl HeldMemory {
 /// Decides when the backlogs must be measured again.
 #[derive(Debug, Default)]
 pub(crate) struct BacklogMemory {
-    /// The bytes added since the last measurement, and the room that it found.
+    /// The bytes that were added to backlogs since the last measurement, and how many more that measurement allowed.
     added: AtomicUsize,
     room: AtomicUsize,
     is_due: AtomicBool,

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The gate of one event loop of a cluster node.
+/// Delays the socket writes of one event loop while this cluster node catches up after a pause.
 pub(crate) struct WriteGate {
     is_closed: Box<dyn Fn() -> bool + Send + Sync>,
     held: Mutex<Vec<Arc<ClientHandle>>>,

@@ -4,7 +4,7 @@
 //! arrive concurrently ([`nightjar_shard::Shard::reserve`]).
 
 use crate::cluster::remote_routes::RemoteMembers;
-use crate::deliver::{ENTRY_BYTES, size_in_queue, stays_in_memory};
+use crate::deliver::{QUEUE_ENTRY_MEMORY_BYTES, size_in_queue, stays_in_memory};
 use crate::groups::dispatch;
 use crate::limits::overload;
 use crate::limits::overload::AllocationKind;
@@ -23,7 +23,7 @@ use nightjar_shard::{GroupTarget, Overflow, QueueKey, QueueLimits, QueueOwner};
 use nightjar_store::{Durability, Full};
 use std::sync::Arc;
 
-/// The reservations of an admitted message.
+/// The queue space and send-window slots that are reserved for a message that has passed the limits.
 #[derive(Default)]
 pub(crate) struct Admitted {
     /// The shared subscriptions with a queue, each with the member that has room for the message.
@@ -49,9 +49,9 @@ pub(crate) fn admit(broker: &Broker, source: &MessageView<'_>, route: &Route) ->
     // Most messages need neither a reservation nor a group member.
     let needs_no_admission = || {
         route.group_queues.iter().all(Option::is_none)
-            && source.queued_jobs.is_empty()
+            && source.pending_group_queues.is_empty()
             && !route.may_refuse
-            && !broker.pressure.disk()
+            && !broker.pressure.is_disk_low()
             && !stays_in_memory(broker, source)
     };
     if source.qos == QoS::AtMostOnce || needs_no_admission() {
@@ -73,12 +73,12 @@ fn try_admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result
     if was_accepted(broker, source) {
         return Ok(find_members(broker, source, route));
     }
-    if broker.pressure.disk() && source.qos > QoS::AtMostOnce && route.has_queues() && !source.skip_full_queues {
+    if broker.pressure.is_disk_low() && source.qos > QoS::AtMostOnce && route.has_queues() && !source.skip_full_queues {
         return Err(LimitReached::Disk);
     }
     let is_queued = || source.qos > QoS::AtMostOnce && !source.skip_full_queues && route.has_queues();
     if stays_in_memory(broker, source) && is_queued() {
-        let bytes = source.parts().payload.len() + route.receivers() * ENTRY_BYTES;
+        let bytes = source.parts().payload.len() + route.receiver_count() * QUEUE_ENTRY_MEMORY_BYTES;
         if !overload::has_memory_for(broker, AllocationKind::Subscription, bytes) {
             return Err(LimitReached::Memory);
         }
@@ -89,7 +89,7 @@ fn try_admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result
         && !source.skip_full_queues
         && let Err(limit) = reserve_all(broker, source, route, &mut admitted)
     {
-        withdraw(broker, admitted);
+        release_reservations(broker, admitted);
         return Err(limit);
     }
     Ok(admitted)
@@ -121,8 +121,9 @@ fn groups_with_limits<'a>(
     route: &'a Route,
 ) -> impl Iterator<Item = (&'a GroupMembers, Option<QueueLimits>)> {
     let groups = route.plan().groups.iter().zip(&route.group_queues);
-    let room = |share| groups::room_in_store(broker, broker.routes.members_of(share).as_ref());
-    let limits_if_pending = move |group: &'a GroupMembers| source.queued_job(&group.share).map(|_| room(&group.share));
+    let room = |share| groups::stored_queue_limits(broker, broker.routes.members_of(share).as_ref());
+    let limits_if_pending =
+        move |group: &'a GroupMembers| source.pending_group_queue(&group.share).map(|_| room(&group.share));
     groups.map(move |(group, limits)| (group, limits.or_else(|| limits_if_pending(group))))
 }
 
@@ -133,7 +134,7 @@ fn reserve_all(
     admitted: &mut Admitted,
 ) -> Result<(), LimitReached> {
     let limits = broker.limits.load();
-    let total_limits = limits.total();
+    let total_limits = limits.total_limits();
     if limits.transient_queue.policy == Overflow::Refuse {
         let in_memory = groups_with_limits(broker, source, route).filter(|(_, queue)| queue.is_none());
         for (group, members) in in_memory.filter_map(|(members, _)| Some((broker.groups.get(&members.share)?, members)))
@@ -143,7 +144,7 @@ fn reserve_all(
             let room = group.check_room(source, &limits.transient_queue, now, &mut drops);
             report_group_drops(broker, &group.share, drops);
             if let Err(quantity) = room
-                && dispatch::find_idle(broker, source, &group, members, false, |_, _, _| ()).is_none()
+                && dispatch::find_caught_up_member(broker, source, &group, members, false, |_, _, _| ()).is_none()
             {
                 report(broker, ClientEvent::QueueRefusedPublisher { queue: &group.share });
                 return Err(LimitReached::for_transient_queue(quantity));
@@ -182,12 +183,12 @@ fn report_full_queue(broker: &Broker, name: &str, full: Full) -> LimitReached {
 }
 
 /// Releases the reservations of a message that will not be published.
-pub(crate) fn withdraw(broker: &Broker, admitted: Admitted) {
+pub(crate) fn release_reservations(broker: &Broker, admitted: Admitted) {
     for (shard, queue_key, bytes) in admitted.reservations {
         broker.store.cancel(shard, &queue_key, bytes);
     }
     for (member, packet_id) in admitted.members {
-        member.cancel_shared(packet_id);
+        member.cancel_shared_reservation(packet_id);
     }
 }
 
@@ -203,9 +204,9 @@ pub(crate) fn admit_retained(broker: &Broker, source: &MessageView<'_>) -> Resul
 }
 
 fn try_admit_retained(broker: &Broker, message: &Message) -> Result<(), LimitReached> {
-    let total_limits = broker.limits.load().total();
+    let total_limits = broker.limits.load().total_limits();
     let lacks_memory = !overload::has_memory_for(broker, AllocationKind::RetainedTopic, message.size());
-    let lacks_disk = broker.pressure.disk();
+    let lacks_disk = broker.pressure.is_disk_low();
     if (lacks_memory || lacks_disk) && !message.payload().is_empty() {
         let shard = broker.store.lock(broker.store.shard_of(message.topic()));
         // With memory durability, the table rows use memory too.

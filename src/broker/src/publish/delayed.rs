@@ -15,7 +15,7 @@ use crate::publish::admission;
 use crate::publish::internal::{self, InternalPublish};
 use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
-use crate::topics::BY_API;
+use crate::topics::API_CLIENT_ID;
 use crate::{Broker, rights, stats};
 use nightjar_base::{ShardId, Wall, fnv1a};
 use nightjar_dynsec::LoginMethod;
@@ -32,10 +32,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The number of due messages that share a sync.
+/// The maximum number of due messages that are published with one disk sync.
 const BATCH_SIZE: usize = 256;
 /// The approximate memory that a pending message uses.
-const INDEX_BYTES: usize = 64;
+const PENDING_MESSAGE_MEMORY_BYTES: usize = 64;
 
 static READ_ERROR_LOG: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 
@@ -46,7 +46,8 @@ pub(crate) struct DelayedMessages {
     publishing: Mutex<BTreeSet<ShardId>>,
 }
 
-/// Accepted messages that no shard counts yet. An entry becomes stale when its operation is applied or dropped.
+/// The accepted delayed messages that no shard counts yet. An entry becomes stale when its operation is applied or
+/// dropped.
 #[derive(Default)]
 struct InTransit {
     /// The messages and their sizes.
@@ -63,7 +64,7 @@ pub(crate) struct Author<'a> {
 }
 
 /// The store's totals without the delayed messages.
-pub(crate) fn stored_without_pending(broker: &Broker) -> Stored {
+pub(crate) fn store_totals_without_delayed(broker: &Broker) -> Stored {
     let mut stored = broker.store.stored();
     for shard in (0..broker.store.shard_count()).map(|shard| broker.store.lock(ShardId(shard))) {
         stored.queued = stored.queued.saturating_sub(shard.delayed_count() as u64);
@@ -72,14 +73,15 @@ pub(crate) fn stored_without_pending(broker: &Broker) -> Stored {
     stored
 }
 
-/// The number of pending messages in all shards.
-pub(crate) fn pending(broker: &Broker) -> u64 {
+/// The number of pending delayed messages in all shards.
+pub(crate) fn pending_count(broker: &Broker) -> u64 {
     (0..broker.store.shard_count()).map(|shard| broker.store.lock(ShardId(shard)).delayed_count() as u64).sum()
 }
 
-/// Whether only the broker may publish to this target topic, or would interpret a message there.
+/// Whether a delayed message must not have this target topic, because only the broker may publish there, or because a
+/// message there would be a control request.
 pub(crate) fn is_reserved(broker: &Broker, target: &str) -> bool {
-    is_reserved_topic(target) || broker.events.reserves(target) || broker.dynsec.is_reserved(target)
+    is_reserved_topic(target) || broker.events.reserves_topic(target) || broker.dynsec.is_reserved(target)
 }
 
 /// Appends the operation that stores a message until `due`, unless the message is refused. `route` is the route of the
@@ -101,7 +103,7 @@ pub(crate) fn accept(
     // A due message is never refused. A full queue must therefore stop the publisher now, or it could grow without bound.
     if route.may_refuse {
         match admission::admit(broker, source, route) {
-            Ok(admitted) => admission::withdraw(broker, admitted),
+            Ok(admitted) => admission::release_reservations(broker, admitted),
             Err(limit) => return limit.into(),
         }
     }
@@ -129,11 +131,11 @@ pub(crate) fn accept(
 }
 
 fn reserve(broker: &Broker, delayed: &Arc<DelayedMessage>) -> Result<(), LimitReached> {
-    if broker.pressure.disk() {
+    if broker.pressure.is_disk_low() {
         return Err(LimitReached::Disk);
     }
     let in_memory = if broker.store.durability() == Durability::Memory { delayed.message.size() } else { 0 };
-    if !overload::has_memory_for(broker, AllocationKind::RetainedTopic, INDEX_BYTES + in_memory) {
+    if !overload::has_memory_for(broker, AllocationKind::RetainedTopic, PENDING_MESSAGE_MEMORY_BYTES + in_memory) {
         return Err(LimitReached::Memory);
     }
     let mut in_transit = broker.delayed.in_transit.lock();
@@ -143,14 +145,14 @@ fn reserve(broker: &Broker, delayed: &Arc<DelayedMessage>) -> Result<(), LimitRe
     let limits = broker.limits.load();
     let count = in_transit.messages.len() as u64;
     let bytes = delayed.message.size() as u64;
-    if count + pending(broker) >= limits.delayed_messages {
+    if count + pending_count(broker) >= limits.max_delayed_messages {
         return Err(LimitReached::DelayedMessages);
     }
     let stored = broker.store.stored();
-    if stored.queued + count >= limits.queued_messages {
+    if stored.queued + count >= limits.max_queued_messages {
         return Err(LimitReached::QueuedMessagesTotal);
     }
-    if stored.queued_bytes + in_transit.bytes + bytes > limits.queued_bytes {
+    if stored.queued_bytes + in_transit.bytes + bytes > limits.max_queued_bytes {
         return Err(LimitReached::QueuedBytesTotal);
     }
     in_transit.messages.push_back((Arc::downgrade(delayed), bytes));
@@ -174,8 +176,9 @@ pub(crate) fn publish_due(broker: &Arc<Broker>, shard: ShardId) {
 /// Publishes the oldest due messages and removes them. Returns whether more may be due.
 async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
     let cluster = &broker.cluster;
-    let Some(incarnation) = cluster.leased_incarnation().await else { return false };
-    // The barrier shows which messages an earlier leader has removed. Subscribers are disconnected during a shutdown.
+    let Some(incarnation) = cluster.wait_for_leased_incarnation().await else { return false };
+    // After the read barrier, this node knows which messages an earlier leader has removed. Nothing is published during
+    // a shutdown, because subscribers are being disconnected.
     if !cluster.leads(shard)
         || cluster.is_forwarding_congested()
         || broker.drain.is_stopping()
@@ -199,7 +202,7 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
     flush::flush();
     if !cluster.is_standalone() {
         let position = broker.store.submit_ops(&mut ops, None);
-        let forwarded = cluster.forwarded();
+        let forwarded = cluster.wait_for_forwarded();
         broker.store.wait(position).await;
         if let Some(forwarded) = forwarded {
             forwarded.await;
@@ -214,14 +217,14 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
     true
 }
 
-/// Leaves messages pending while the queues exceed a total limit. A pending message counts once, but it may have many
-/// recipients.
+/// Leaves due messages pending while the queues exceed a total limit. Publishing them could exceed it further, because
+/// a pending message counts only once, but may be queued for many recipients.
 fn postpone_while_over_limit(broker: &Broker, due: &mut Vec<(DelayedId, DelayedMessage)>) {
-    let limit = broker.limits.load().total();
+    let limit = broker.limits.load().total_limits();
     if (limit.queued, limit.queued_bytes) == (u64::MAX, u64::MAX) {
         return;
     }
-    let mut stored = stored_without_pending(broker);
+    let mut stored = store_totals_without_delayed(broker);
     due.retain(|(_, DelayedMessage { message, .. })| {
         let route = crate::publish::find_route(broker, message.topic(), 0);
         if message.qos == QoS::AtMostOnce || !route.has_queues() {
@@ -229,7 +232,7 @@ fn postpone_while_over_limit(broker: &Broker, due: &mut Vec<(DelayedId, DelayedM
         }
         let has_room = stored.queued <= limit.queued && stored.queued_bytes <= limit.queued_bytes;
         // All shards may be doing this at once, so a batch takes only its share of the room.
-        let copies = route.receivers() as u64 * u64::from(broker.store.shard_count());
+        let copies = route.receiver_count() as u64 * u64::from(broker.store.shard_count());
         stored.queued += copies;
         stored.queued_bytes += copies * message.size() as u64;
         has_room
@@ -237,7 +240,7 @@ fn postpone_while_over_limit(broker: &Broker, due: &mut Vec<(DelayedId, DelayedM
 }
 
 /// The operation that makes a dead letter of a pending message.
-pub(crate) fn set_aside(id: DelayedId, delayed: &DelayedMessage, reason: Reason, now: Wall) -> Op {
+pub(crate) fn dead_letter_op(id: DelayedId, delayed: &DelayedMessage, reason: Reason, now: Wall) -> Op {
     Op::SetDelayedAside { id, user: delayed.user().cloned(), reason, delayed: Arc::new(delayed.clone()), now }
 }
 
@@ -245,11 +248,12 @@ pub(crate) fn set_aside(id: DelayedId, delayed: &DelayedMessage, reason: Reason,
 fn reason_to_withhold(broker: &Broker, delayed: &DelayedMessage) -> Option<Reason> {
     let publisher = delayed.publisher.as_deref()?;
     let access = broker.access.load();
-    // `former_users` misses a message that was in transit, and a user that was removed while the broker was stopped.
+    // Check for a removed user here too. `former_users` misses a message that was not applied yet, and a user that was
+    // removed while the broker was stopped.
     let is_removed = |user: &Arc<str>| match LoginMethod::from_name(&publisher.method) {
-        // In a cluster, this node may have an older file than the node that accepted the message.
+        // In a cluster, this node may have an older password file than the node that accepted the message.
         Some(LoginMethod::Password) => broker.cluster.is_standalone() && access.lacks_password_user(user),
-        _ => &*publisher.method == "dynsec" && access.auth.directory().is_some() && !access.manages(user),
+        _ => &*publisher.method == "dynsec" && access.auth.directory().is_some() && !access.is_dynsec_user(user),
     };
     if delayed.user().is_some_and(is_removed) {
         return Some(Reason::UserRemoved);
@@ -283,15 +287,15 @@ fn publish(
     now: Wall,
 ) {
     if let Some(reason) = reason_to_withhold(broker, delayed) {
-        return ops.push((shard, set_aside(id, delayed, reason, now)));
+        return ops.push((shard, dead_letter_op(id, delayed, reason, now)));
     }
     let DelayedMessage { message, client_id, .. } = delayed;
     // The topic may have become reserved since the message was accepted.
     if is_reserved(broker, message.topic()) {
-        return stats::dropped(DropReason::Denied);
+        return stats::count_dropped(DropReason::Denied);
     }
-    if message.is_expired(broker.time.now_for(message.expires, now)) {
-        return stats::dropped(DropReason::Expired);
+    if message.is_expired(broker.time.now_for_expiry(message.expires, now)) {
+        return stats::count_dropped(DropReason::Expired);
     }
     let is_repeatable = !broker.cluster.is_standalone();
     let options = InternalPublish {
@@ -300,6 +304,6 @@ fn publish(
         is_accepted: true,
         skip_full_queues: false,
     };
-    broker.topics.record_internal(message, client_id.as_deref().unwrap_or(BY_API), now);
+    broker.topics.record_internal(message, client_id.as_deref().unwrap_or(API_CLIENT_ID), now);
     internal::publish(broker, message, options, ops, now);
 }

@@ -6,7 +6,7 @@ use crate::deliver::forward;
 use crate::deliver::queued::QueuedDeliveries;
 use crate::drop_reason::DropReason;
 use crate::groups::affinity;
-use crate::groups::direct::{GroupOffer, Origin, forwarded_to};
+use crate::groups::direct::{GroupOffer, Origin, forwarding_target};
 use crate::message::MessageView;
 use crate::outbound::local_group::Member;
 use crate::outbound::share_label;
@@ -24,14 +24,15 @@ use std::sync::atomic::Ordering;
 
 /// The minimum hop limit for a message of a shared subscription. It applies even with few nodes, because members join
 /// and leave.
-const MIN_HOPS: usize = 3;
+const MIN_HOP_LIMIT: usize = 3;
 
 /// Delivers a message that another node has forwarded to this node's connections.
 pub(crate) fn deliver(broker: &Broker, forwarded: &Forwarded, now: Wall) {
     let Forwarded { message, plain, groups, hops, publication } = forwarded;
-    // After the first hop, an earlier node has already checked for duplicates.
-    if message.is_expired(broker.time.now_for(message.expires, now))
-        || (*hops == 0 && !broker.cluster.recent_publications.admit(*publication))
+    // Check for duplicates only on the first hop, because an earlier node has checked a message that is forwarded
+    // again.
+    if message.is_expired(broker.time.now_for_expiry(message.expires, now))
+        || (*hops == 0 && !broker.cluster.recent_publications.record_unless_duplicate(*publication))
     {
         return;
     }
@@ -43,7 +44,7 @@ pub(crate) fn deliver(broker: &Broker, forwarded: &Forwarded, now: Wall) {
         for receiver in &plan.receivers {
             let live = receiver.handle.session.is_none() || source.qos.min(receiver.qos) == QoS::AtMostOnce;
             if live && receiver.handle.client().is_some() {
-                deliver::to_subscriber(broker, &source, receiver, None, true, &mut QueuedDeliveries::at(now));
+                deliver::to_subscriber(broker, &source, receiver, None, true, &mut QueuedDeliveries::new(now));
             }
         }
     }
@@ -71,17 +72,17 @@ fn deliver_to_local_group(
     let remote_members = RemoteMembers::for_share(route.remote_routes.as_deref(), share);
     let next_node = || {
         let members = local_group.iter().flat_map(|(group, _)| group.members.iter());
-        let persistent = members.filter_map(|member| forwarded_to(member, source.qos));
+        let persistent = members.filter_map(|member| forwarding_target(member, source.qos));
         let preferred = persistent.chain(remote_members.responsive().iter().copied()).map(|node| node.0).collect();
         let suspected = remote_members.suspected().iter().map(|node| node.0).collect();
         next_in_ring(&preferred, &suspected, broker.cluster.incarnation(), hops & !HANDED_OVER).map(IncarnationId)
     };
-    let mut queued = QueuedDeliveries::at(now);
+    let mut queued = QueuedDeliveries::new(now);
     let is_delivered = keyed_share.is_some()
         && local_group.is_some_and(|(group, _)| {
             let mut deliver_without = |is_excluded: &dyn Fn(&&Member) -> bool| {
                 let excluded = group.members.iter().filter(is_excluded).map(|member| member.id).collect();
-                affinity::deliver_to_first(
+                affinity::deliver_to_best_scoring(
                     broker,
                     source,
                     label,
@@ -90,10 +91,10 @@ fn deliver_to_local_group(
                     &mut queued,
                 )
             };
-            // The sender chose a connection on this node. Other sessions get the message only if that connection has
-            // closed. Only `next_node` forwards the message, which bounds the number of hops.
+            // The sending node selected this node for its connected members. Other sessions get the message only if
+            // those have disconnected. Only `next_node` forwards the message, which bounds the number of hops.
             deliver_without(&|member| member.handle.client().is_none())
-                || deliver_without(&|member| forwarded_to(member, source.qos).is_some())
+                || deliver_without(&|member| forwarding_target(member, source.qos).is_some())
         });
     match local_group.filter(|_| keyed_share.is_none()) {
         _ if is_delivered => {}
@@ -123,7 +124,12 @@ fn deliver_to_local_group(
             None => report_group_drop(broker, share, DropReason::Denied, source.parts().topic),
         },
     }
-    forward::to_other_nodes(broker, source, std::mem::take(&mut queued.forward_targets), hops.saturating_add(1));
+    forward::forward_to_other_nodes(
+        broker,
+        source,
+        std::mem::take(&mut queued.forward_targets),
+        hops.saturating_add(1),
+    );
     queued.into_ops(source, now, ops);
 }
 
@@ -134,7 +140,7 @@ fn deliver_to_local_group(
 fn next_in_ring(preferred: &BTreeSet<u64>, suspected: &BTreeSet<u64>, current: u64, hops: u8) -> Option<u64> {
     let all = preferred | suspected;
     let hops = usize::from(hops);
-    if hops >= (2 * all.len()).clamp(MIN_HOPS, usize::from(HANDED_OVER) - 1) {
+    if hops >= (2 * all.len()).clamp(MIN_HOP_LIMIT, usize::from(HANDED_OVER) - 1) {
         return None;
     }
     let ring = if hops < all.len() && !preferred.is_empty() { preferred } else { &all };
@@ -146,7 +152,7 @@ mod tests {
     use super::*;
 
     /// The nodes of `0..count` that a message visits if no member takes it.
-    fn path(count: u64, first: u64, suspects: impl Fn(u64, u64) -> bool) -> Vec<u64> {
+    fn visited_nodes(count: u64, first: u64, suspects: impl Fn(u64, u64) -> bool) -> Vec<u64> {
         let next = |&(current, hops): &(u64, u8)| {
             let others = (0..count).filter(|other| *other != current);
             let (suspected, preferred) = others.partition(|other| suspects(current, *other));
@@ -159,7 +165,7 @@ mod tests {
     fn an_undeliverable_message_visits_every_node_and_stops() {
         for first in 0..6 {
             let expected: Vec<u64> = (first..=first + 10).map(|node| node % 6).collect();
-            assert_eq!(path(6, first, |_, _| false), expected);
+            assert_eq!(visited_nodes(6, first, |_, _| false), expected);
         }
     }
 
@@ -167,7 +173,7 @@ mod tests {
     fn a_message_reaches_every_node_whichever_nodes_suspect_each_other() {
         for count in 2..=4 {
             for pairs in 0..1_u64 << (count * count) {
-                let path = path(count, 0, |own, other| (pairs >> (own * count + other)) & 1 == 1);
+                let path = visited_nodes(count, 0, |own, other| (pairs >> (own * count + other)) & 1 == 1);
                 assert!((0..count).all(|node| path.contains(&node)), "{pairs:b}: {path:?}");
             }
         }
@@ -176,7 +182,7 @@ mod tests {
     #[test]
     fn a_suspected_node_is_tried_after_all_others() {
         for suspected in 1..5 {
-            let path = path(5, 0, |_, other| other == suspected);
+            let path = visited_nodes(5, 0, |_, other| other == suspected);
             let before: BTreeSet<_> = path.iter().take_while(|node| **node != suspected).collect();
             assert_eq!(before.len(), 4, "{path:?}");
         }

@@ -4,7 +4,7 @@ use crate::delays::Delay;
 use crate::message::MessageView;
 use crate::outbound::send_state::AckReason;
 use crate::publish::{Outcome, admission, delayed};
-use crate::topics::BY_API;
+use crate::topics::API_CLIENT_ID;
 use crate::{Broker, Handle, loops, publish};
 use nightjar_base::{ShardId, Wall, fnv1a};
 use nightjar_mqtt::{Message, QoS, ReasonCode};
@@ -33,10 +33,10 @@ pub(crate) fn publish(
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
 ) -> Outcome {
-    publish_stamped(broker, &loops::stamped(broker, message), options, ops, now)
+    publish_stamped(broker, &loops::stamp_if_needed(broker, message), options, ops, now)
 }
 
-/// Like [`publish`], for a message that already has its stamp or needs none.
+/// Like [`publish`], for a message that already has its loop-detection stamp or needs none.
 pub(crate) fn publish_stamped(
     broker: &Broker,
     message: &Arc<Message>,
@@ -65,7 +65,7 @@ pub(crate) fn publish_stamped(
             publish::deliver_on_newest_route(broker, &source, &route, admitted, ops, now)
         }
         Err(limit) => {
-            admission::withdraw(broker, admitted);
+            admission::release_reservations(broker, admitted);
             Outcome::Refused(limit)
         }
     }
@@ -95,7 +95,7 @@ pub(crate) fn publish_or_delay(
     let delayed = Arc::new(delayed);
     let mut source = MessageView::from_message(&delayed, now);
     (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
-    match delay.and_then(|delay| delay.due(now)) {
+    match delay.and_then(|delay| delay.due_time(now)) {
         Ok(due) => delayed::accept(broker, &source, &publish::find_route(broker, target, 0), due, author, ops),
         Err(error) => error.into(),
     }
@@ -117,13 +117,13 @@ impl Handle {
     }
 
     pub(crate) async fn publish_with(&self, message: Message, options: InternalPublish) -> ReasonCode {
-        if self.broker.events.reserves(message.topic()) {
+        if self.broker.events.reserves_topic(message.topic()) {
             return ReasonCode::NotAuthorized;
         }
         let cluster = &self.broker.cluster;
         // Without its lease this node may not know all subscriptions.
         let incarnation = if message.qos > QoS::AtMostOnce {
-            cluster.leased_incarnation().await
+            cluster.wait_for_leased_incarnation().await
         } else {
             Some(cluster.incarnation())
         };
@@ -133,7 +133,7 @@ impl Handle {
         let mut ops = Vec::new();
         let code = publish_or_delay(&self.broker, &message, None, options, &mut ops, now).code;
         if !code.is_error() {
-            self.broker.topics.record_internal(&message, BY_API, now);
+            self.broker.topics.record_internal(&message, API_CLIENT_ID, now);
         }
         crate::outbound::flush::flush();
         let position =

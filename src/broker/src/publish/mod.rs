@@ -62,13 +62,13 @@ impl Outcome {
 pub(crate) fn route_for(broker: &Broker, topic: &str, publisher: u64, publisher_key: Option<u64>) -> Route {
     let mut route = find_route(broker, topic, publisher);
     route.publisher_key = publisher_key;
-    affinity::assign(broker, &broker.limits.load(), &mut route);
+    affinity::assign_hashed_members(broker, &broker.limits.load(), &mut route);
     route
 }
 
 /// Like [`route_for`], but does not yet assign members to shared subscriptions with a hash strategy.
 pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route {
-    // Read the version first: the plan may be newer than the version, but never older.
+    // Read the routes' version first: the list of recipients may be newer than the version, but never older.
     let version = broker.routes.version();
     let mut plan = broker.routes.router().plan(topic, publisher);
     if !matches!(broker.access.load().policy, Policy::Open)
@@ -82,10 +82,11 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
     let has_bridge_receiver = plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection());
     let is_forwarded =
         plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection() && !receiver.handle.is_sink());
-    let has_queues = broker.cluster.has_group_queues();
+    let has_queues = broker.cluster.supports_group_queues();
     let group_queues = plan.groups.iter().map(|group| groups::queue_limits(broker, &group.share)).collect();
     let may_refuse = has_queues
-        && (limits.may_refuse() || plan.receivers.iter().any(|receiver| is_refusing_bridge(broker, &receiver.handle)));
+        && (limits.may_refuse_messages()
+            || plan.receivers.iter().any(|receiver| is_refusing_bridge(broker, &receiver.handle)));
     let name: Arc<str> = topic.into();
     Route {
         version,
@@ -98,20 +99,21 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         has_control_characters: false,
         foreign_prefix: None,
         member_labels: Vec::new(),
-        source: crate::topics::Publisher::default(),
+        publisher_hashes: crate::topics::Publisher::default(),
         plan,
-        streams: stream_catalog::recording(broker, topic),
-        // Stream subscriptions have ordinary routes, which must not receive publications.
+        streams: stream_catalog::streams_recording(broker, topic),
+        // Clients must not publish on `$stream/…`, because stream subscriptions have ordinary routes and would receive
+        // the message.
         is_reserved_topic: is_reserved_topic(topic) || (topic.starts_with(STREAM_PREFIX) && !broker.streams.is_empty()),
         is_birth: crate::births::is_birth(topic),
         may_publish: MayPublish::ALL,
         group_queues,
         queue_qos0: limits.queue_qos0,
-        may_reserve: has_queues,
-        has_digests: broker.cluster.supports_packet_ids(),
+        supports_reservations: has_queues,
+        supports_digests: broker.cluster.supports_packet_ids(),
         may_refuse,
         has_bridge_receiver,
-        is_forwarded,
+        may_be_bridged: is_forwarded,
         remote_routes: broker.cluster.remote_routes(topic),
     }
 }
@@ -150,12 +152,12 @@ pub(crate) fn deliver_admitted(
     if route.is_empty() {
         return Outcome::NoSubscribers;
     }
-    let mut queued = QueuedDeliveries::at(now);
+    let mut queued = QueuedDeliveries::new(now);
     (queued.queue_qos0, queued.skip_live) = (route.queue_qos0, !should_deliver_live(broker, source));
     queued.was_admitted = route.may_refuse && source.qos > QoS::AtMostOnce && !source.skip_full_queues;
     // A QoS 0 copy is never refused. If it is queued, it still needs a reservation, and later messages must not
     // overtake it.
-    let may_queue_qos0 = route.may_reserve
+    let may_queue_qos0 = route.supports_reservations
         && (route.queue_qos0 || route.may_refuse)
         && (source.qos == QoS::AtMostOnce || route.has_session_at_qos0());
     let reserves_one_by_one = (route.may_refuse && source.skip_full_queues) || may_queue_qos0;
@@ -183,7 +185,7 @@ pub(crate) fn deliver_admitted(
     for (shard, target) in admitted.groups {
         let queue_key = || QueueKey::Group(Arc::clone(&target.share));
         let has_room = !(reserves_one_by_one && !queued.was_admitted && target.holder.is_none())
-            || deliver::reserve_one(broker, source, shard, &queue_key(), QueueOwner::Group(target.limits), 0);
+            || deliver::reserve_queue_space(broker, source, shard, &queue_key(), QueueOwner::Group(target.limits), 0);
         if has_room {
             queued.add_group(shard, target);
         }
@@ -192,7 +194,7 @@ pub(crate) fn deliver_admitted(
         has_recipients |= forward::add_targets(broker, remote_routes, &route.plan.groups, &mut queued.forward_targets);
     }
     if !queued.forward_targets.is_empty() {
-        forward::to_other_nodes(broker, source, std::mem::take(&mut queued.forward_targets), 0);
+        forward::forward_to_other_nodes(broker, source, std::mem::take(&mut queued.forward_targets), 0);
     }
     if !route.streams.is_empty() {
         record::add_streams(broker, source, &route.streams, &mut queued, ops);
@@ -245,7 +247,7 @@ fn deliver_on_newest_route(
     if route.version == broker.routes.version() {
         return deliver_admitted(broker, source, route, admitted, ops, now);
     }
-    admission::withdraw(broker, admitted);
+    admission::release_reservations(broker, admitted);
     let route = route_for(broker, &route.topic, route.publisher, route.publisher_key);
     // The message is already accepted, even if a queue has filled up since.
     let admitted =
@@ -256,5 +258,5 @@ fn deliver_on_newest_route(
 /// Whether this node's live subscribers should get the message. Returns false for a recent duplicate.
 #[inline]
 fn should_deliver_live(broker: &Broker, source: &MessageView<'_>) -> bool {
-    source.publication.is_none() || broker.cluster.recent_publications.admit(source.publication)
+    source.publication.is_none() || broker.cluster.recent_publications.record_unless_duplicate(source.publication)
 }

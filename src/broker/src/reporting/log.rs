@@ -16,12 +16,13 @@ use std::time::Duration;
 use tracing::field;
 
 /// Limits the lines about refused requests, for all clients together.
-static REFUSED_REQUESTS: LogThrottle = LogThrottle::new(Duration::from_secs(10));
-/// A PROXY listener closes connections from untrusted addresses without reading, so it cannot tell port probes from clients.
-/// There is one throttle for each last byte of an address: memory is bounded, and a regular probe rarely hides another host.
-static UNTRUSTED_PROXY: [LogThrottle; 256] = [const { LogThrottle::new(Duration::from_secs(60)) }; 256];
+static REFUSED_REQUEST_THROTTLE: LogThrottle = LogThrottle::new(Duration::from_secs(10));
+/// Throttles the log of connections that a PROXY listener closes because their address is untrusted. It reads nothing
+/// from them, so it cannot tell port probes from clients. There is one throttle for each last byte of an address, so
+/// memory is bounded, and a regular probe rarely hides another host.
+static UNTRUSTED_PROXY_THROTTLES: [LogThrottle; 256] = [const { LogThrottle::new(Duration::from_secs(60)) }; 256];
 
-pub(super) fn connected(client: &ClientHandle, keep_alive: u16) {
+pub(super) fn log_connected(client: &ClientHandle, keep_alive: u16) {
     let info = &client.info;
     tracing::info!(
         client = %escape(&client.client_id), user = %escape(user_of(client)),
@@ -31,7 +32,7 @@ pub(super) fn connected(client: &ClientHandle, keep_alive: u16) {
     );
 }
 
-pub(super) fn disconnected(client: &ClientHandle, cause: &DisconnectCause) {
+pub(super) fn log_disconnected(client: &ClientHandle, cause: &DisconnectCause) {
     let ingress = &client.info.ingress;
     tracing::info!(
         client = %escape(&client.client_id), address = %ingress.client_address, listener = %ingress.listener.name,
@@ -45,13 +46,13 @@ fn untrusted_proxy_throttle(address: &ClientAddress) -> &'static LogThrottle {
         Some(IpAddr::V6(ip)) => ip.octets()[15],
         None => 0,
     };
-    &UNTRUSTED_PROXY[usize::from(last_byte)]
+    &UNTRUSTED_PROXY_THROTTLES[usize::from(last_byte)]
 }
 
-pub(super) fn connect_refused(broker: &Broker, address: &ClientAddress, listener: &str, refusal: &ConnectRefused) {
+pub(super) fn log_connect_refused(broker: &Broker, address: &ClientAddress, listener: &str, refusal: &ConnectRefused) {
     let is_throttled = matches!(refusal, ConnectRefused::Transport(AcceptError::Untrusted));
     let held_back = if is_throttled { untrusted_proxy_throttle(address).admit(broker.clock.tick()) } else { None };
-    if refusal.is_quiet() || (is_throttled && held_back.is_none()) {
+    if refusal.is_logged_at_debug_level() || (is_throttled && held_back.is_none()) {
         tracing::debug!(%address, %listener, reason = %escape(&refusal.reason()), "refused");
         return;
     }
@@ -61,13 +62,19 @@ pub(super) fn connect_refused(broker: &Broker, address: &ClientAddress, listener
     tracing::info!(%address, %listener, reason = %escape(&refusal.reason()), client, user, held_back, "refused");
 }
 
-pub(super) fn request_refused(broker: &Broker, client: &ClientHandle, action: Action, topic: &str, reason: AckReason) {
+pub(super) fn log_request_refused(
+    broker: &Broker,
+    client: &ClientHandle,
+    action: Action,
+    topic: &str,
+    reason: AckReason,
+) {
     let packet = match action {
         Action::Publish => "PUBLISH",
         Action::Subscribe => "SUBSCRIBE",
         Action::Unsubscribe => return,
     };
-    let Some(held_back) = REFUSED_REQUESTS.admit(broker.clock.tick()) else { return };
+    let Some(held_back) = REFUSED_REQUEST_THROTTLE.admit(broker.clock.tick()) else { return };
     let text = reason.delay_error.map(|error| error.text()).or(reason.stream_refusal.map(|refusal| refusal.text()));
     tracing::info!(
         client = %escape(&client.client_id), user = %escape(user_of(client)),

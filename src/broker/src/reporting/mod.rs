@@ -122,71 +122,71 @@ pub(crate) fn report(broker: &Broker, event: ClientEvent<'_>) {
                 trace::refused(now(), &address, refusal.to_string());
             }
             if !refusal.is_probe() {
-                incidents.connect_refused(&address, refusal, now());
-                events.login_refused(address, refusal, claimed_user, now());
+                incidents.record_connect_refused(&address, refusal, now());
+                events.record_login_refused(address, refusal, claimed_user, now());
             }
-            log::connect_refused(broker, &address, listener, refusal);
+            log::log_connect_refused(broker, &address, listener, refusal);
         }
         ClientEvent::Accepted { client, keep_alive } => {
-            client.activity.inherit(incidents.connected(&client.client_id));
-            log::connected(client, keep_alive);
+            client.activity.inherit_last_message_time(incidents.record_connected(&client.client_id));
+            log::log_connected(client, keep_alive);
             if trace::is_enabled() {
                 trace::connected(now(), client.trace_info(), client.info.session_present);
             }
         }
-        ClientEvent::Connected { client } => events.connected(client),
+        ClientEvent::Connected { client } => events.record_connected(client),
         ClientEvent::ConnectedElsewhere { client_id } => {
-            incidents.connected(client_id);
+            incidents.record_connected(client_id);
         }
-        ClientEvent::Subscribed { client, filter, options } => events.subscribed(client, filter, options, now()),
-        ClientEvent::Unsubscribed { client, filter } => events.unsubscribed(client, filter, now()),
+        ClientEvent::Subscribed { client, filter, options } => events.record_subscribed(client, filter, options, now()),
+        ClientEvent::Unsubscribed { client, filter } => events.record_unsubscribed(client, filter, now()),
         ClientEvent::RequestRefused { client, action, topic, reason } => {
-            events.refused(client, action, topic, reason.code, now());
-            incidents.request_refused(client, action, topic, reason, now());
-            log::request_refused(broker, client, action, topic, reason);
+            events.record_refused(client, action, topic, reason.code, now());
+            incidents.record_request_refused(client, action, topic, reason, now());
+            log::log_request_refused(broker, client, action, topic, reason);
         }
         ClientEvent::PublishViolation { client, topic, cause } => {
-            incidents.violated(client, &String::from_utf8_lossy(topic), cause, now());
+            incidents.record_violation(client, &String::from_utf8_lossy(topic), cause, now());
         }
         ClientEvent::Disconnecting { client, cause } => {
-            incidents.disconnected(client, cause, now());
+            incidents.record_disconnected(client, cause, now());
             if events.is_enabled() {
                 // The events about a client's dropped messages precede the one about its disconnection.
                 report_client_drops(broker, client);
-                events.disconnected(client, cause, now());
+                events.record_disconnected(client, cause, now());
             }
         }
         ClientEvent::Disconnected { client, cause } => {
             if trace::is_enabled() {
                 trace::disconnected(now(), client.trace_info(), cause.describe());
             }
-            log::disconnected(client, cause);
+            log::log_disconnected(client, cause);
         }
-        ClientEvent::LostWithNode { client_id, node } => incidents.lost_with_node(client_id, node, now()),
+        ClientEvent::LostWithNode { client_id, node } => incidents.record_lost_with_node(client_id, node, now()),
         ClientEvent::Dropped { queue, client, run } => {
             let Some(streak) = run.unreported else { return };
             let receiver = client.map_or(Receiver::Queue { name: queue, user: None }, Receiver::Connected);
-            events.dropped(receiver, &run.topic, run.reason, streak.count, streak.last.0);
-            incidents.dropped(queue, client, &run.topic, run.reason, streak);
+            events.record_dropped(receiver, &run.topic, run.reason, streak.count, streak.last.0);
+            incidents.record_dropped(queue, client, &run.topic, run.reason, streak);
         }
         ClientEvent::DroppedFromStore { queue, session: (shard, session), reason, count } => {
-            incidents.dropped_from_store(queue, reason, count, now());
+            incidents.record_dropped_from_store(queue, reason, count, now());
             // Only the leader publishes the event, so that subscribers get it once.
-            if events.records(EventKind::Dropped) && broker.cluster.leads(shard) {
+            if events.is_recording(EventKind::Dropped) && broker.cluster.leads(shard) {
                 let user = broker.store.lock(shard).session(session).and_then(|session| session.user().cloned());
                 let client = broker.registry.find(queue);
                 let offline = Receiver::Queue { name: queue, user: user.as_deref() };
-                events.dropped(client.as_deref().map_or(offline, Receiver::Connected), "", reason, count, now());
+                events.record_dropped(client.as_deref().map_or(offline, Receiver::Connected), "", reason, count, now());
             }
         }
         ClientEvent::NotQueued { subscriber, topic } => {
-            if events.records(EventKind::Dropped) {
+            if events.is_recording(EventKind::Dropped) {
                 let user = subscriber.user();
                 let receiver = Receiver::Queue { name: &subscriber.client_id, user: user.as_deref() };
-                events.dropped(receiver, &String::from_utf8_lossy(topic), DropReason::QueueFull, 1, now());
+                events.record_dropped(receiver, &String::from_utf8_lossy(topic), DropReason::QueueFull, 1, now());
             }
         }
-        ClientEvent::QueueRefusedPublisher { queue } => incidents.queue_refused(queue, now()),
+        ClientEvent::QueueRefusedPublisher { queue } => incidents.record_queue_refused(queue, now()),
     }
 }
 

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// A B-tree grows without pauses, and a broadcast visits it in order.
+/// The subscribers of one shard's sessions. Unlike a hash map, a B-tree grows without pauses, and is visited in order.
 type Subscribers = BTreeMap<SessionId, Arc<Subscriber>>;
 
 /// The subscriptions of this node's connections and of all persistent sessions.
@@ -53,7 +53,7 @@ impl Routes {
     }
 
     /// The subscribers of the persistent sessions of `shard`.
-    pub(crate) fn in_shard(&self, shard: ShardId) -> MutexGuard<'_, Subscribers> {
+    pub(crate) fn lock_shard_subscribers(&self, shard: ShardId) -> MutexGuard<'_, Subscribers> {
         self.subscribers[usize::from(shard.0)].lock()
     }
 
@@ -70,7 +70,7 @@ impl Routes {
 
     /// The subscriber of a persistent session.
     pub(crate) fn subscriber(&self, shard: ShardId, session: SessionId) -> Option<Arc<Subscriber>> {
-        self.in_shard(shard).get(&session).cloned()
+        self.lock_shard_subscribers(shard).get(&session).cloned()
     }
 
     /// Whether this is the current subscriber of its persistent session.
@@ -81,7 +81,7 @@ impl Routes {
 
     /// The subscribers of all persistent sessions, shard by shard. Subscribers added during the iteration may be
     /// missed.
-    pub(crate) fn persistent(&self) -> impl Iterator<Item = Arc<Subscriber>> {
+    pub(crate) fn persistent_subscribers(&self) -> impl Iterator<Item = Arc<Subscriber>> {
         self.subscribers.iter().flat_map(|shard| shard.lock().values().cloned().collect::<Vec<_>>())
     }
 
@@ -100,7 +100,7 @@ pub(crate) fn add_subscriber(
     client_id: &Arc<str>,
     user: Option<&Arc<str>>,
 ) -> Arc<Subscriber> {
-    let mut sessions = broker.routes.in_shard(shard);
+    let mut sessions = broker.routes.lock_shard_subscribers(shard);
     let create = || {
         let access = broker.access.load();
         let rights = access.offline_rights(client_id, user.map(|user| &**user));
@@ -119,7 +119,7 @@ pub(crate) fn add_subscriber(
 
 /// Removes the subscriber of a session that has ended, and its routes.
 pub(crate) fn remove_subscriber(broker: &Broker, shard: ShardId, session: SessionId, filters: &[Arc<str>]) {
-    let removed = broker.routes.in_shard(shard).remove(&session);
+    let removed = broker.routes.lock_shard_subscribers(shard).remove(&session);
     if let Some(subscriber) = removed {
         // The newest subscriptions of its connection may not be in the store yet.
         let own = std::mem::take(&mut *subscriber.filters());
@@ -131,17 +131,17 @@ pub(crate) fn remove_subscriber(broker: &Broker, shard: ShardId, session: Sessio
 
 /// Adds a route from `filter` (as sent, `$share/…/` included) to `subscriber`.
 pub(crate) fn add(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str, options: SubscriptionOptions) {
-    // Only filters that passed this check are ever stored.
+    // This cannot fail, because only valid filters are stored.
     let Ok(parsed) = topic::parse_filter(filter) else { return };
-    if broker.dynsec.directory.is_on() && subscriber.mutes(filter) {
+    if broker.dynsec.directory.is_on() && subscriber.is_subscription_suspended(filter) {
         return;
     }
     let is_new =
         broker.routes.router.write().subscribe(parsed.filter, parsed.share, subscriber.id, subscriber, options);
     broker.routes.invalidate();
-    // Every node routes to persistent sessions by its own store.
+    // Announce only transient subscribers, because every node finds the persistent ones in its own store.
     if is_new && subscriber.session.is_none() {
-        broker.cluster.route_added(filter);
+        broker.cluster.announce_route_added(filter);
     }
 }
 
@@ -151,14 +151,14 @@ pub(crate) fn remove(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str
     if broker.routes.router.write().unsubscribe(parsed.filter, parsed.share, subscriber.id) {
         broker.routes.invalidate();
         if subscriber.session.is_none() {
-            broker.cluster.route_removed(filter);
+            broker.cluster.announce_route_removed(filter);
         }
     }
 }
 
 /// The subscribers of all persistent sessions and of this node's transient sessions.
 pub(crate) fn all_subscribers(broker: &Broker) -> Vec<Arc<Subscriber>> {
-    let mut found: Vec<_> = broker.routes.persistent().collect();
+    let mut found: Vec<_> = broker.routes.persistent_subscribers().collect();
     broker.registry.for_each(|client| {
         found.extend(client.subscriber.upgrade().filter(|subscriber| subscriber.session.is_none()));
     });

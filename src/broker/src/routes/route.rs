@@ -42,10 +42,12 @@ pub(crate) struct Route {
     pub(crate) options: TopicOptions,
     pub(crate) has_control_characters: bool,
     pub(crate) foreign_prefix: Option<Box<ForeignPrefix>>,
-    /// The labels of the last receivers in the plan, which a hash strategy has chosen from their groups.
+    /// The shared subscription and hash key of each receiver that a hash strategy has chosen. Those receivers come last
+    /// in `plan`.
     pub(crate) member_labels: Vec<Arc<str>>,
-    /// The topic and its publisher as [`Topics`](crate::topics::Topics) remembers them.
-    pub(crate) source: Source,
+    /// The hashes of the topic and its publisher, by which [`Topics`](crate::topics::Topics) remembers the last
+    /// publisher.
+    pub(crate) publisher_hashes: Source,
     pub(crate) plan: Recipients<Arc<Subscriber>>,
     /// The streams that record the topic.
     pub(crate) streams: Box<[(ShardId, SessionId)]>,
@@ -55,29 +57,29 @@ pub(crate) struct Route {
     pub(crate) is_birth: bool,
     /// The rights of the publisher on this topic.
     pub(crate) may_publish: MayPublish,
-    /// For each group in the plan, the limits of its stored queue, if it has one.
+    /// For each shared subscription in `plan`, the limits of its stored queue, if it has one.
     pub(crate) group_queues: Vec<Option<QueueLimits>>,
     pub(crate) queue_qos0: bool,
     /// Whether all nodes support reserving space in queues.
-    pub(crate) may_reserve: bool,
+    pub(crate) supports_reservations: bool,
     /// Whether the digest of a QoS 2 message can be stored with its packet identifier.
-    pub(crate) has_digests: bool,
+    pub(crate) supports_digests: bool,
     /// Whether a limit can refuse a message, so that admission must check for room first.
     pub(crate) may_refuse: bool,
     /// Whether a bridge is among the recipients.
     pub(crate) has_bridge_receiver: bool,
     /// Whether an MQTT bridge may forward the messages. Sinks cannot cause a loop.
-    pub(crate) is_forwarded: bool,
+    pub(crate) may_be_bridged: bool,
     /// Other nodes with transient subscribers, if there are any.
     pub(crate) remote_routes: Option<Box<RemoteRoutes>>,
 }
 
 impl Route {
     /// The number of recipients; a shared subscription counts as one.
-    pub(crate) fn receivers(&self) -> usize {
+    pub(crate) fn receiver_count(&self) -> usize {
         self.plan.receivers.len()
             + self.plan.groups.len()
-            + self.remote_routes.as_ref().map_or(0, |remote_routes| remote_routes.plain.len())
+            + self.remote_routes.as_ref().map_or(0, |remote_routes| remote_routes.non_shared.len())
     }
 
     pub(crate) fn plan(&self) -> &Recipients<Arc<Subscriber>> {
@@ -103,7 +105,10 @@ impl Route {
 
     /// Whether a recipient gets QoS 0 messages with QoS 1.
     pub(crate) fn upgrades_qos0(&self) -> bool {
-        self.plan.receivers.iter().any(|receiver| receiver.handle.copy_qos(QoS::AtMostOnce, false) > QoS::AtMostOnce)
+        self.plan
+            .receivers
+            .iter()
+            .any(|receiver| receiver.handle.delivery_qos(QoS::AtMostOnce, false) > QoS::AtMostOnce)
     }
 
     /// Whether a persistent session has subscribed with QoS 0.
@@ -157,7 +162,7 @@ impl Eq for ByTopic {}
 impl RouteCache {
     /// Clears the cache if all caches together are too large. Each publisher has its own copy of a topic's recipients.
     #[inline]
-    pub(crate) fn enforce_budget(&mut self, memory: &Arc<MemoryBudget>, memory_mark: u64) {
+    pub(crate) fn enforce_budget(&mut self, memory: &Arc<MemoryBudget>, memory_watermark: u64) {
         let bytes = self.receivers as usize * size_of::<Recipient<Arc<Subscriber>>>()
             + self.topic_bytes as usize
             + self.routes.as_ref().map_or(0, |routes| routes.len() * size_of::<Route>());
@@ -166,7 +171,7 @@ impl RouteCache {
             return;
         }
         let charge = self.charge.get_or_insert_with(|| Box::new(memory.charge(Pool::RouteCaches)));
-        if charge.set((bytes - UNCHARGED_BYTES) as u64) && charge.is_pool_exceeded(memory_mark) {
+        if charge.set((bytes - UNCHARGED_BYTES) as u64) && charge.is_pool_exceeded(memory_watermark) {
             self.clear();
             self.routes = None;
             self.charge = None;
@@ -246,7 +251,7 @@ mod tests {
             has_control_characters: false,
             foreign_prefix: None,
             member_labels: Vec::new(),
-            source: Source::default(),
+            publisher_hashes: Source::default(),
             plan: Recipients { receivers: Vec::new(), groups: Vec::new() },
             streams: Box::default(),
             is_reserved_topic: false,
@@ -254,11 +259,11 @@ mod tests {
             may_publish: MayPublish::ALL,
             group_queues: Vec::new(),
             queue_qos0: false,
-            may_reserve: false,
-            has_digests: false,
+            supports_reservations: false,
+            supports_digests: false,
             may_refuse: false,
             has_bridge_receiver: false,
-            is_forwarded: false,
+            may_be_bridged: false,
             remote_routes: None,
         })
     }
@@ -283,11 +288,11 @@ mod tests {
 
     #[test]
     fn a_large_cache_is_kept_only_where_memory_allows() {
-        for (topic, memory_mark, is_kept) in [(10_000, u64::MAX, true), (10_000, 1 << 10, false), (10, 0, true)] {
+        for (topic, memory_watermark, is_kept) in [(10_000, u64::MAX, true), (10_000, 1 << 10, false), (10, 0, true)] {
             let mut cache = RouteCache::default();
             let topic = "t".repeat(topic);
             cache.insert(&route(&topic));
-            cache.enforce_budget(&Arc::default(), memory_mark);
+            cache.enforce_budget(&Arc::default(), memory_watermark);
             assert_eq!(cache.get(topic.as_bytes()).is_some(), is_kept);
         }
     }

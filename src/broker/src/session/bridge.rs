@@ -45,9 +45,9 @@ pub struct BridgeSession {
 /// The state of a bridge's session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BridgeSessionState {
-    /// The sequence of the oldest queued message, or the next sequence if the queue is empty.
+    /// The sequence number of the oldest queued message, or the next sequence number if the queue is empty.
     pub head: u64,
-    /// The first sequence that was certainly never sent.
+    /// The first sequence number that was certainly never sent.
     pub first_unsent: u64,
 }
 
@@ -58,9 +58,9 @@ pub struct BridgeQueue {
     pub messages: u64,
     /// The total size of the messages, in bytes.
     pub bytes: u64,
-    /// The sequence of the oldest message.
+    /// The sequence number of the oldest message.
     pub head: u64,
-    /// The sequence that the next message will get.
+    /// The sequence number that the next message will get.
     pub next: u64,
     /// The number of messages that this process has dropped because the queue was full.
     pub overflowed: u64,
@@ -78,7 +78,7 @@ pub struct RetainedValue {
 }
 
 impl Handle {
-    /// The broker ID in the stamps of this broker's messages.
+    /// The broker ID in the loop-detection stamps of this broker's messages.
     #[must_use]
     pub fn broker_id(&self) -> u64 {
         ids::broker_id(&self.broker)
@@ -108,11 +108,11 @@ impl Handle {
             epoch,
             will: None,
             limits: wanted.limits,
-            // The configuration determines the owner.
+            // The configuration determines the session's owner, so the bridge may take over another user's session.
             may_take_foreign_session: true,
         };
         let mut ops = Vec::new();
-        let has_ledger = crate::dead_letters::enable(broker, shard, &mut ops);
+        let has_ledger = crate::dead_letters::ensure_enabled(broker, shard, &mut ops);
         ops.push((shard, takeover::attach_op(broker, attach)));
         let position = broker.store.submit_ops(&mut ops, None);
         broker.store.wait(position).await;
@@ -174,7 +174,7 @@ impl Handle {
     /// Configures loop detection: the number of this broker's bridges, the window in milliseconds for detecting
     /// duplicates by content (0 disables it), and the maximum number of bridges that a message may cross.
     pub fn guard_loops(&self, bridges: usize, window: u64, hops: u8) {
-        self.broker.loops.set(bridges, window, hops);
+        self.broker.loops.configure(bridges, window, hops);
     }
 
     /// The queue of a bridge's session. All fields are zero if there is no such session.
@@ -192,7 +192,7 @@ impl Handle {
         });
         let subscriber = id.and_then(|id| self.broker.routes.subscriber(self.broker.store.shard_of(client_id), id));
         if let Some(policy) = subscriber.as_ref().and_then(|subscriber| subscriber.bridge_queue_policy()) {
-            queue.overflowed = policy.overflowed();
+            queue.overflowed = policy.overflow_count();
         }
         queue
     }
@@ -201,14 +201,14 @@ impl Handle {
     /// disk.
     #[must_use]
     pub fn bridge_message(&self, client_id: &str, packet_id: u16) -> Option<Message> {
-        self.bridge_entry(client_id, packet_id).ok()?.as_ref().map(as_queued)
+        self.bridge_entry(client_id, packet_id).ok()?.as_ref().map(message_as_delivered)
     }
 
     /// The client IDs of all stored bridge sessions, including those of bridges that are not configured.
     #[doc(hidden)]
     #[must_use]
     pub fn bridge_sessions(&self) -> Vec<ClientId> {
-        self.broker.expected_bridges.with_sessions().into_iter().filter(|id| self.has_session(id)).collect()
+        self.broker.expected_bridges.client_ids_with_sessions().into_iter().filter(|id| self.has_session(id)).collect()
     }
 
     /// Durably removes a delivered message that [`Self::peek`] returned.
@@ -225,7 +225,7 @@ impl Handle {
     #[doc(hidden)]
     pub fn count_missed_qos0(&self, client_id: &str, messages: u64) {
         if let Some(subscriber) = subscriber_of(&self.broker, client_id) {
-            subscriber.bridge_queue_policy_or_default().missed_qos0.fetch_add(messages, Ordering::Relaxed);
+            subscriber.bridge_queue_policy_or_default().missed_qos0_count.fetch_add(messages, Ordering::Relaxed);
         }
     }
 
@@ -299,7 +299,8 @@ impl Handle {
     #[must_use]
     pub fn retained_value(&self, topic: &str) -> Option<RetainedValue> {
         let (message, at) = retained::message(&self.broker, topic)?;
-        let published = loops::published(&self.broker, topic, loops::stamp_of(&message), at, self.broker.clock.now());
+        let published =
+            loops::publication_time(&self.broker, topic, loops::stamp_of(&message), at, self.broker.clock.now());
         Some(RetainedValue { message, at, published })
     }
 
@@ -309,13 +310,13 @@ impl Handle {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
         let message = match retained::message(&self.broker, topic) {
-            Some((message, at)) => loops::retained_for_bridge(&self.broker, &message, at),
+            Some((message, at)) => loops::stamp_retained_for_bridge(&self.broker, &message, at),
             None => {
                 let mut deletion = Message::new(topic, &[], &[]);
                 (deletion.qos, deletion.retain) = (qos, true);
                 match older.filter(|older| older.published(now).is_some()) {
                     Some(older) => with_stamp(&deletion, &older.of_deletion(self.broker_id())),
-                    None => loops::stamped(&self.broker, &Arc::new(deletion)),
+                    None => loops::stamp_if_needed(&self.broker, &Arc::new(deletion)),
                 }
             }
         };
@@ -376,13 +377,15 @@ pub(crate) fn apply_stored_options(broker: &Broker, subscriber: &Subscriber) {
 }
 
 /// Applies the stored options of all bridges, and stores their counts of missed QoS 0 messages without a sync.
-pub(crate) fn synchronize(broker: &Broker) {
-    for subscriber in broker.expected_bridges.with_sessions().iter().filter_map(|id| subscriber_of(broker, id)) {
+pub(crate) fn sync_options_and_drop_counts(broker: &Broker) {
+    for subscriber in
+        broker.expected_bridges.client_ids_with_sessions().iter().filter_map(|id| subscriber_of(broker, id))
+    {
         apply_stored_options(broker, &subscriber);
         if let (Some((shard, session)), Some(policy)) = (subscriber.session, subscriber.bridge_queue_policy())
             && broker.cluster.may_acknowledge()
             && broker.store.lock(shard).has_ledger()
-            && let messages @ 1.. = policy.missed_qos0.swap(0, Ordering::Relaxed)
+            && let messages @ 1.. = policy.missed_qos0_count.swap(0, Ordering::Relaxed)
         {
             broker.store.submit_ops_unsynced(&mut vec![(shard, Op::CountMissed { session, messages })]);
         }
@@ -437,7 +440,7 @@ fn resubscribe(
 }
 
 /// The message of an entry, with the QoS and retain flag of its delivery.
-pub(crate) fn as_queued(entry: &StoredEntry) -> Message {
+pub(crate) fn message_as_delivered(entry: &StoredEntry) -> Message {
     let mut message = Message::clone(&entry.message);
     (message.qos, message.retain) = (entry.qos, entry.retain);
     message

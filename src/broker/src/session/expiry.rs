@@ -4,7 +4,7 @@ use crate::limits::overload;
 use crate::outbound::flush;
 use crate::publish::delayed;
 use crate::session::wills;
-use crate::session::wills::is_will_before;
+use crate::session::wills::is_will_due_before;
 use crate::time::steps::ClockSteps;
 use crate::{Broker, groups, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The time between two ticks.
+/// The time between two checks for passed deadlines.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// Memory and disk are checked every this many ticks (1 s).
 const TICKS_PER_OVERLOAD_CHECK: u64 = 5;
@@ -28,7 +28,7 @@ const TICKS_PER_SWEEP: u64 = 50;
 /// cluster.
 const WILL_DEDUP_MS: u64 = 300_000;
 /// The maximum number of wills and expiries that are processed concurrently.
-const MAX_DUE_PER_TICK: usize = 256;
+const MAX_CONCURRENT_DEADLINES: usize = 256;
 /// The maximum number of queue entries that are checked for expiry at a time. Each dropped entry briefly uses memory.
 pub(super) const MAX_EXPIRY_SCAN_ENTRIES: u64 = 16_384;
 
@@ -38,7 +38,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     let mut due = Vec::new();
     let mut ended = EndedSessions::default();
     let mut ticks: u64 = 0;
-    let permits = Arc::new(Semaphore::new(MAX_DUE_PER_TICK));
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_DEADLINES));
     loop {
         interval.tick().await;
         if ticks.is_multiple_of(TICKS_PER_OVERLOAD_CHECK) {
@@ -49,17 +49,17 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             groups::sweep(&broker).await;
         }
         ticks += 1;
-        super::bridge::synchronize(&broker);
+        super::bridge::sync_options_and_drop_counts(&broker);
         groups::hand_out_all(&broker);
         flush::flush();
-        let steps = broker.time.steps();
+        let steps = broker.time.observe_clocks();
         for shard in 0..broker.store.shard_count() {
             let shard = ShardId(shard);
             delayed::publish_due(&broker, shard);
-            if !is_due(&broker, shard, &steps) || !is_current_leader(&broker, shard).await {
+            if !may_have_due_deadline(&broker, shard, &steps) || !is_current_leader(&broker, shard).await {
                 continue;
             }
-            take_due(&broker, shard, &steps, &mut due);
+            take_due_deadlines(&broker, shard, &steps, &mut due);
             for due in due.drain(..) {
                 // Deadlines are handled concurrently, so that they share syncs. The semaphore bounds their number.
                 let Ok(permit) = Arc::clone(&permits).acquire_many_owned(permits_for(&broker, shard, &due)).await
@@ -67,7 +67,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
                     return;
                 };
                 let broker = Arc::clone(&broker);
-                task::spawn(async move { run_due(&broker, shard, due, Some(permit)).await });
+                task::spawn(async move { handle_deadline(&broker, shard, due, Some(permit)).await });
             }
         }
     }
@@ -76,15 +76,16 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 /// The ended sessions that still had deduplication entries at the last sweep, each with the shard of those entries.
 type EndedSessions = HashSet<(ShardId, (ShardId, SessionId))>;
 
-/// The number of the [`MAX_DUE_PER_TICK`] permits that a deadline takes.
+/// How many of the [`MAX_CONCURRENT_DEADLINES`] semaphore permits are needed to handle a deadline. Scanning a long
+/// queue needs more.
 fn permits_for(broker: &Broker, shard: ShardId, due: &Due) -> u32 {
     let Due::Messages { session } = due else { return 1 };
     let queued = broker.store.lock(shard).session(*session).map_or(0, Session::queued);
-    (queued.min(MAX_EXPIRY_SCAN_ENTRIES) * MAX_DUE_PER_TICK as u64 / MAX_EXPIRY_SCAN_ENTRIES).max(1) as u32
+    (queued.min(MAX_EXPIRY_SCAN_ENTRIES) * MAX_CONCURRENT_DEADLINES as u64 / MAX_EXPIRY_SCAN_ENTRIES).max(1) as u32
 }
 
-/// Whether anything may have become due.
-fn is_due(broker: &Broker, shard: ShardId, steps: &ClockSteps) -> bool {
+/// Whether any deadline in the shard may have passed.
+fn may_have_due_deadline(broker: &Broker, shard: ShardId, steps: &ClockSteps) -> bool {
     let next = broker.store.lock(shard).next_deadline();
     next.is_some_and(|deadline| deadline <= steps.expired_before() || steps.untrusted_range().is_some())
 }
@@ -97,7 +98,7 @@ async fn is_current_leader(broker: &Broker, shard: ShardId) -> bool {
 }
 
 /// Collects the deadlines that have passed. A forward jump of the clock neither deletes anything nor delays a will.
-fn take_due(broker: &Broker, shard: ShardId, steps: &ClockSteps, due: &mut Vec<Due>) {
+fn take_due_deadlines(broker: &Broker, shard: ShardId, steps: &ClockSteps, due: &mut Vec<Due>) {
     let mut store = broker.store.lock(shard);
     if store.next_deadline().is_some_and(|deadline| deadline <= steps.expired_before()) {
         store.due(steps.expired_before(), due);
@@ -121,7 +122,10 @@ fn expire_deduplication(broker: &Broker, ended: &mut EndedSessions) {
         let publishers: Vec<_> = {
             let state = broker.store.lock(dedup_shard);
             let expired_wills = |session| {
-                state.publication_numbers(session).filter(|number| is_will_before(*number, cutoff)).collect::<Vec<_>>()
+                state
+                    .publication_numbers(session)
+                    .filter(|number| is_will_due_before(*number, cutoff))
+                    .collect::<Vec<_>>()
             };
             let led_publishers = state.publishers().filter(|(shard, _)| leads(*shard));
             led_publishers.map(|session| (session, expired_wills(session))).collect()
@@ -147,14 +151,14 @@ fn expire_deduplication(broker: &Broker, ended: &mut EndedSessions) {
     }
 }
 
-async fn run_due(broker: &Broker, shard: ShardId, due: Due, mut permit: Option<OwnedSemaphorePermit>) {
+async fn handle_deadline(broker: &Broker, shard: ShardId, due: Due, mut permit: Option<OwnedSemaphorePermit>) {
     match due {
         Due::Will { session, client_id, epoch, .. } => {
             wills::publish_delayed(broker, shard, session, &client_id, epoch, &mut permit).await
         }
         Due::Expired { session, client_id, expires } => expire(broker, shard, session, &client_id, expires).await,
-        Due::Messages { session } if broker.cluster.has_group_queues() => {
-            let now = broker.time.steps().expired_before();
+        Due::Messages { session } if broker.cluster.supports_group_queues() => {
+            let now = broker.time.observe_clocks().expired_before();
             if report_expired_of_bridge(broker, shard, session, now) {
                 return;
             }
@@ -179,7 +183,7 @@ fn report_expired_of_bridge(broker: &Broker, shard: ShardId, id: SessionId, now:
     }
     for sequence in session.expired_entries(now) {
         if broker.undelivered.add((shard, id), sequence, Reason::Expired) {
-            stats::dropped(crate::drop_reason::DropReason::Expired);
+            stats::count_dropped(crate::drop_reason::DropReason::Expired);
         }
     }
     true
@@ -194,7 +198,7 @@ async fn expire(broker: &Broker, shard: ShardId, session: SessionId, client_id: 
     }
     groups::redistribute_queue(broker, shard, session, true).await;
     // The age of the dead letters counts from this time.
-    let now = expires.max(broker.time.steps().expired_before());
+    let now = expires.max(broker.time.observe_clocks().expired_before());
     let position = broker.store.submit_ops(&mut vec![(shard, Op::Expire { session, now })], None);
     broker.store.wait(position).await;
     stats::add(|s| &s.sessions_expired, 1);
@@ -205,7 +209,7 @@ async fn expire(broker: &Broker, shard: ShardId, session: SessionId, client_id: 
 fn check_watermarks(broker: &Broker) {
     overload::applies_backpressure(broker);
     overload::check_memory(broker);
-    if broker.pressure.memory() {
+    if broker.pressure.is_memory_low() {
         broker.backlog_reader.request_measurement();
     }
     overload::check_disk(broker);
@@ -263,9 +267,9 @@ pub(crate) mod tests {
     }
 
     /// Describes the deadlines that have passed.
-    fn due(broker: &Broker) -> Vec<String> {
+    fn describe_due_deadlines(broker: &Broker) -> Vec<String> {
         let mut due = Vec::new();
-        take_due(broker, ShardId(0), &broker.time.steps(), &mut due);
+        take_due_deadlines(broker, ShardId(0), &broker.time.observe_clocks(), &mut due);
         let describe = |due| match due {
             Due::Will { client_id, .. } => format!("will of {client_id}"),
             Due::Expired { client_id, .. } => format!("end of {client_id}"),
@@ -308,16 +312,16 @@ pub(crate) mod tests {
         let (broker, clock) = broker(directory.path());
         connect_and_disconnect(&broker, "before", 600);
         clock.jump(Wall(clock.now().0 + 1_000 * 3_600_000));
-        assert_eq!(due(&broker), [""; 0]);
+        assert_eq!(describe_due_deadlines(&broker), [""; 0]);
         connect_and_disconnect(&broker, "after", 100);
         clock.advance(Duration::from_secs(50));
-        assert_eq!(due(&broker), ["will of after"], "the will is not delayed");
+        assert_eq!(describe_due_deadlines(&broker), ["will of after"], "the will is not delayed");
         clock.advance(Duration::from_secs(549));
-        assert_eq!(due(&broker), ["will of before"]);
+        assert_eq!(describe_due_deadlines(&broker), ["will of before"]);
         clock.advance(Duration::from_secs(1));
-        assert_eq!(due(&broker), ["end of before"]);
+        assert_eq!(describe_due_deadlines(&broker), ["end of before"]);
         clock.advance(Duration::from_secs(3_000));
-        assert_eq!(due(&broker), ["end of after"], "the new time is trusted");
+        assert_eq!(describe_due_deadlines(&broker), ["end of after"], "the new time is trusted");
         broker.store.clone().stop();
     }
 }

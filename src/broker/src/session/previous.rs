@@ -16,11 +16,12 @@ pub(crate) async fn finish(
     resumes: bool,
     ops: &mut Vec<(ShardId, Op)>,
 ) -> bool {
-    broker.undelivered.settle((shard, session)).await;
+    broker.undelivered.wait_until_removed((shard, session)).await;
     if !resumes {
         groups::redistribute_queue(broker, shard, session, true).await;
     }
     let now = broker.clock.now();
-    let is_pending = |session: &Session| session.owes_will(resumes, broker.time.now_for(session.will_due(), now));
+    let is_pending =
+        |session: &Session| session.owes_will(resumes, broker.time.now_for_expiry(session.will_due(), now));
     wills::publish_pending(broker, (shard, session), is_pending, ops, &mut None).await
 }

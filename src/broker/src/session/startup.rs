@@ -22,7 +22,10 @@ pub(crate) async fn recover(broker: &Broker) {
         // In a cluster, other attached sessions may have live connections on other nodes.
         let attached = |session: &&Session| session.attached() && session.incarnation() == STANDALONE;
         let mut ops = Vec::new();
-        if broker.cluster.is_standalone() && crate::dead_letters::enable(broker, shard, &mut ops) && !ops.is_empty() {
+        if broker.cluster.is_standalone()
+            && crate::dead_letters::ensure_enabled(broker, shard, &mut ops)
+            && !ops.is_empty()
+        {
             // Later operations follow this one in the journal, so startup need not wait for it.
             broker.store.submit_ops(&mut ops, None);
         }
@@ -80,7 +83,7 @@ async fn update_queues(broker: &Broker, shard: ShardId) {
 /// Drops the queued messages that expired while the broker was down. Otherwise a client that connects before the first
 /// expiry tick would get the expired QoS 2 messages that may have been sent to it.
 async fn drop_expired(broker: &Broker, shard: ShardId) {
-    let now = broker.time.steps().expired_before();
+    let now = broker.time.observe_clocks().expired_before();
     let may_have_expired =
         |session: &&Session| session.may_have_expired_messages(now) && !is_bridge(session.client_id());
     let queues: Vec<_> = broker

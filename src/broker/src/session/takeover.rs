@@ -27,12 +27,12 @@ use std::sync::Arc;
 pub(crate) const MAX_TAKEOVER_TRIES: usize = 4;
 
 /// How many recently fenced processes are checked, because their operations may still be in flight.
-const MAX_FENCED: usize = 32;
+const MAX_CHECKED_FENCED_PROCESSES: usize = 32;
 
 /// The refusal for a client that cannot be accepted without a quorum.
 pub(crate) const NO_QUORUM: ConnectError =
     ConnectError::new(ReasonCode::ServerUnavailable, Cause::NoQuorum, "this node has no quorum");
-pub(crate) const IN_USE: ConnectError =
+pub(crate) const CLIENT_ID_IN_USE: ConnectError =
     ConnectError::new(ReasonCode::ServerBusy, Cause::DuplicateClientId, "another connection is using the client ID");
 
 /// A request to attach a local connection to its session.
@@ -55,14 +55,14 @@ pub(crate) struct AttachedSession<'a> {
     pub(crate) client_id: &'a ClientId,
     pub(crate) incarnation: u64,
     pub(crate) epoch: u64,
-    pub(crate) present: bool,
+    pub(crate) session_present: bool,
 }
 
 /// Fences dead processes on every shard. A process that one shard has fenced may not be fenced on another yet, which
 /// would still apply that process's proposals for a client. This node therefore proposes the fence before any of the
 /// client's operations.
 fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
-    let fenced: Vec<u64> = store.lock(shard).fenced().take(MAX_FENCED).collect();
+    let fenced: Vec<u64> = store.lock(shard).fenced().take(MAX_CHECKED_FENCED_PROCESSES).collect();
     if fenced.is_empty() {
         return;
     }
@@ -81,14 +81,14 @@ fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
 pub(crate) fn attach_op(broker: &Broker, request: AttachRequest) -> Op {
     let AttachRequest { client_id, user, clean_start, expiry, epoch, will, limits, may_take_foreign_session } = request;
     // This time decides whether an existing session has expired or can be resumed.
-    let now = broker.time.steps().expired_before();
+    let now = broker.time.observe_clocks().expired_before();
     if broker.cluster.is_standalone() {
         return Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now };
     }
     let incarnation = broker.cluster.incarnation();
     let will = will.map(Box::new);
     // Older nodes cannot check the owner while applying the operation.
-    if may_take_foreign_session || !broker.cluster.supports_users() {
+    if may_take_foreign_session || !broker.cluster.supports_user_changes() {
         Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
     } else {
         Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
@@ -98,7 +98,8 @@ pub(crate) fn attach_op(broker: &Broker, request: AttachRequest) -> Op {
 /// Waits until the last operations of a previous local connection are applied, so that its session can be cleaned up.
 /// Returns false after a timeout. Resuming a session on a standalone node needs no wait.
 pub(crate) async fn wait_for_previous_connection(broker: &Broker, resumes: bool) -> bool {
-    (resumes && broker.cluster.is_standalone()) || broker.cluster.is_applied_in_time(broker.store.wait_idle()).await
+    (resumes && broker.cluster.is_standalone())
+        || broker.cluster.wait_until_applied_or_timeout(broker.store.wait_idle()).await
 }
 
 /// Detaches the session of a client that was refused, if its attachment is applied after all.
@@ -143,10 +144,11 @@ pub(crate) async fn take_over(
     }
     let shard = broker.store.shard_of(client_id);
     let is_unknown = || broker.store.lock(shard).session_by_client(client_id).is_none();
-    // With several shards, `fence_on_all_shards` needs the newest state. Older nodes do not check the owner.
+    // Skip the read barrier only with one shard and no older nodes. With several shards, `fence_on_all_shards` needs
+    // the newest state, and older nodes do not check the session's owner.
     if is_optimistic
         && broker.store.shard_count() == 1
-        && cluster.supports_users()
+        && cluster.supports_user_changes()
         && cluster.may_acknowledge()
         && is_unknown()
     {
@@ -174,7 +176,7 @@ pub(crate) async fn take_over(
             return Err(NO_QUORUM);
         }
     }
-    Err(IN_USE)
+    Err(CLIENT_ID_IN_USE)
 }
 
 /// Applies the detach of the client's last connection, if its node has deferred it. Otherwise the new connection would
@@ -190,7 +192,7 @@ async fn apply_deferred_detach(broker: &Broker, shard: ShardId, client_id: &Clie
     match holder {
         Some(holder) if holder == cluster.incarnation() => {
             cluster.deferred_detaches.submit(&broker.store);
-            cluster.is_applied_in_time(broker.store.wait_idle()).await
+            cluster.wait_until_applied_or_timeout(broker.store.wait_idle()).await
         }
         Some(holder) => cluster.evict(IncarnationId(holder), Arc::clone(client_id), NO_EPOCH).await,
         None => true,
@@ -207,8 +209,8 @@ pub(crate) fn still_owns(broker: &Broker, binding: &SessionBinding, subscriber: 
 }
 
 /// Handles the attachment of a connection on any node to its session.
-pub(crate) fn attached(broker: &Broker, attached: &AttachedSession<'_>) {
-    let AttachedSession { shard, session, client_id, incarnation, epoch, present } = *attached;
+pub(crate) fn on_attached(broker: &Broker, attached: &AttachedSession<'_>) {
+    let AttachedSession { shard, session, client_id, incarnation, epoch, session_present: present } = *attached;
     let is_local = incarnation == broker.cluster.incarnation();
     if is_local && !broker.cluster.is_standalone() {
         broker.cluster.pending_attaches.set_outcome(epoch, AttachOutcome::Attached { present });
@@ -225,14 +227,14 @@ pub(crate) fn attached(broker: &Broker, attached: &AttachedSession<'_>) {
 }
 
 /// Handles an attachment, from any node, that the shard has refused.
-pub(crate) fn not_attached(broker: &Broker, incarnation: u64, epoch: u64) {
+pub(crate) fn on_attach_refused(broker: &Broker, incarnation: u64, epoch: u64) {
     if incarnation == broker.cluster.incarnation() {
         broker.cluster.pending_attaches.set_outcome(epoch, AttachOutcome::Refused);
     }
 }
 
 /// Handles the end of a session's connection to the process `incarnation`.
-pub(crate) fn detached(broker: &Broker, shard: ShardId, session: SessionId, incarnation: u64) {
+pub(crate) fn on_detached(broker: &Broker, shard: ShardId, session: SessionId, incarnation: u64) {
     if let Some(subscriber) = broker.routes.subscriber(shard, session)
         && subscriber.remote_incarnation() == Some(IncarnationId(incarnation))
     {
@@ -243,7 +245,7 @@ pub(crate) fn detached(broker: &Broker, shard: ShardId, session: SessionId, inca
 /// Handles a session that was detached because `incarnation` was fenced. If that is this process, closes the client at
 /// once, because later entries belong to another connection. The control group reports the fence too, but possibly
 /// later.
-pub(crate) fn fenced(broker: &Broker, client_id: &str, incarnation: u64) {
+pub(crate) fn on_fenced(broker: &Broker, client_id: &str, incarnation: u64) {
     if incarnation == broker.cluster.incarnation()
         && let Some(client) = broker.registry.find(client_id)
     {

@@ -14,7 +14,7 @@ use crate::outbound::flush;
 use crate::publish::delayed::Author;
 use crate::publish::internal;
 use crate::publish::internal::InternalPublish;
-use crate::topics::BY_WILL;
+use crate::topics::WILL_CLIENT_ID;
 use crate::{Broker, rights, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
@@ -55,22 +55,22 @@ const WILL_BIT: u64 = 1 << 63;
 /// consecutive epochs.
 const EPOCH_BITS: u32 = 28;
 
-/// Encodes a will's expiry interval as a time since 0. `Message::expires` holds this value until [`as_published`] adds
-/// the publication time.
+/// Encodes a will's expiry interval as a time counted from 0. `Message::expires` holds this value until
+/// [`as_published`] adds the publication time.
 pub(crate) fn interval_as_expiry(seconds: u32) -> Wall {
     Wall::default().plus_seconds(seconds.into())
 }
 
-/// The publication number of a will. It is unique, and every node computes the same value. It contains the due time, so
-/// that the deduplication entry can be removed later.
-fn will_number(epoch: u64, due: Wall) -> u64 {
+/// The number by which shards deduplicate a will. It is unique, and every node computes the same value. It contains the
+/// due time, so that the deduplication entry can be removed later.
+fn will_publication_number(epoch: u64, due: Wall) -> u64 {
     let seconds = (due.0 / 1_000) << EPOCH_BITS;
     WILL_BIT | seconds | (epoch & ((1 << EPOCH_BITS) - 1))
 }
 
 /// Whether `number` belongs to a will that was due before `time`.
-pub(super) fn is_will_before(number: u64, time: Wall) -> bool {
-    number & WILL_BIT != 0 && number < will_number(0, time)
+pub(super) fn is_will_due_before(number: u64, time: Wall) -> bool {
+    number & WILL_BIT != 0 && number < will_publication_number(0, time)
 }
 
 /// The will's message with its expiry interval starting at `now`.
@@ -91,11 +91,11 @@ pub(crate) fn publish(
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
 ) {
-    // The broker may have accepted the will before client events were enabled.
-    if broker.events.reserves(will.topic()) {
+    // The will's topic may have become reserved, if client events were enabled after the will was accepted.
+    if broker.events.reserves_topic(will.topic()) {
         return;
     }
-    broker.topics.record_internal(will, BY_WILL, now);
+    broker.topics.record_internal(will, WILL_CLIENT_ID, now);
     let options = InternalPublish { publication, skip_full_queues: true, ..InternalPublish::default() };
     let reason = internal::publish_or_delay(broker, &as_published(will, now), Some(author), options, ops, now);
     if reason.code.is_error() {
@@ -123,7 +123,7 @@ pub(super) async fn publish_pending(
     if pending_will().is_none() {
         return true;
     }
-    let Some(incarnation) = broker.cluster.leased_incarnation().await else { return false };
+    let Some(incarnation) = broker.cluster.wait_for_leased_incarnation().await else { return false };
     // Check again: with a lease, this node knows whether another node has published the will.
     let Some(DueWill { epoch, due, client_id, user, publisher, message }) = pending_will() else { return true };
     let name = broker.limits.load().resolver(None).topic(message.topic());
@@ -138,12 +138,12 @@ pub(super) async fn publish_pending(
     if is_allowed && broker.cluster.is_standalone() {
         publish(broker, author, &message, None, ops, broker.clock.now());
     } else if is_allowed {
-        let publication = Publication::new((shard, session), will_number(epoch, due), &message, true);
+        let publication = Publication::new((shard, session), will_publication_number(epoch, due), &message, true);
         let mut published = Vec::new();
         publish(broker, author, &message, Some(publication), &mut published, broker.clock.now());
         flush::flush();
         let position = broker.store.submit_ops(&mut published, None);
-        let forwarded = broker.cluster.forwarded();
+        let forwarded = broker.cluster.wait_for_forwarded();
         broker.store.wait(position).await;
         if incarnation != broker.cluster.incarnation() {
             return false;
@@ -184,9 +184,14 @@ mod tests {
     #[test]
     fn will_numbers_are_unique_and_ordered_by_due_time() {
         let (due, later) = (Wall(1_800_000_000_000), Wall(1_800_000_001_000));
-        let numbers = [will_number(6, due), will_number(7, due), will_number(u64::MAX, due), will_number(0, later)];
+        let numbers = [
+            will_publication_number(6, due),
+            will_publication_number(7, due),
+            will_publication_number(u64::MAX, due),
+            will_publication_number(0, later),
+        ];
         assert!(numbers.is_sorted_by(|one, other| one < other), "{numbers:x?}");
-        assert_eq!(numbers.map(|number| is_will_before(number, later)), [true, true, true, false]);
-        assert!(!is_will_before(u64::from(u16::MAX), later), "a packet identifier");
+        assert_eq!(numbers.map(|number| is_will_due_before(number, later)), [true, true, true, false]);
+        assert!(!is_will_due_before(u64::from(u16::MAX), later), "a packet identifier");
     }
 }

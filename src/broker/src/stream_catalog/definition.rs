@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A lowered limit applies after this time, so that a wrong unit can be corrected.
-const GRACE_MS: u64 = 3_600_000;
-/// The number of former filters by which queries still find a stream.
+const LOWERED_LIMIT_GRACE_MS: u64 = 3_600_000;
+/// The maximum number of a stream's former topic filters that are remembered, so that queries for them still find the
+/// stream.
 const MAX_RECORDED_TOPICS: usize = 256;
 
 /// The limits of a stream. This is a stored format.
@@ -67,7 +68,7 @@ fn add_missing(topics: &mut Vec<String>, others: &[String]) {
     }
 }
 
-/// Why a stream records, or does not.
+/// Whether a stream is recording, and why.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StreamState {
@@ -118,16 +119,17 @@ impl Definition {
         self.configured.extend(own.map(|own| (node.to_owned(), own.clone())));
         if !self.configured.is_empty() {
             let merged = self.configured.values().fold(StreamSettings::default(), StreamSettings::merge);
-            self.record(StreamState::Configured, merged, now);
+            self.start_recording(StreamState::Configured, merged, now);
         } else if self.state == StreamState::Configured {
             self.stop(StreamState::Unconfigured);
         }
     }
 
-    pub(crate) fn record(&mut self, state: StreamState, settings: StreamSettings, now: Wall) {
+    pub(crate) fn start_recording(&mut self, state: StreamState, settings: StreamSettings, now: Wall) {
         let deadline = self.lowers_at.filter(|_| settings.limits == self.settings.limits);
         self.limits = self.limits.max(settings.limits);
-        self.lowers_at = (self.limits != settings.limits).then(|| deadline.unwrap_or(Wall(now.0 + GRACE_MS)));
+        self.lowers_at =
+            (self.limits != settings.limits).then(|| deadline.unwrap_or(Wall(now.0 + LOWERED_LIMIT_GRACE_MS)));
         add_missing(&mut self.recorded_topics, &settings.topics);
         let former = self.recorded_topics.iter().filter(|topic| !settings.topics.contains(topic)).count();
         let mut surplus = former.saturating_sub(MAX_RECORDED_TOPICS);
@@ -181,8 +183,8 @@ mod tests {
     fn a_lowered_limit_waits_and_can_be_corrected() {
         let mut definition = Definition::default();
         let mut set = |max_age_ms, now| {
-            definition.record(StreamState::Managed, settings("x", max_age_ms), Wall(now));
-            (definition.limits.max_age_ms, definition.lowers_at.map(|at| at.0 - GRACE_MS))
+            definition.start_recording(StreamState::Managed, settings("x", max_age_ms), Wall(now));
+            (definition.limits.max_age_ms, definition.lowers_at.map(|at| at.0 - LOWERED_LIMIT_GRACE_MS))
         };
         let steps = [set(70, 0), set(7, 1), set(7, 2), set(6, 3), set(70, 4), set(7, 5)];
         assert_eq!(steps, [(70, None), (70, Some(1)), (70, Some(1)), (70, Some(3)), (70, None), (70, Some(5))]);
@@ -193,10 +195,13 @@ mod tests {
     #[test]
     fn a_resumed_stream_keeps_its_old_messages_for_the_grace_period() {
         let mut definition = Definition::default();
-        definition.record(StreamState::Managed, settings("x", 70), Wall(0));
+        definition.start_recording(StreamState::Managed, settings("x", 70), Wall(0));
         definition.stop(StreamState::Stopped);
-        definition.record(StreamState::Managed, settings("y", 70), Wall(9));
-        assert_eq!((definition.limits.max_age_ms, definition.lowers_at), (u64::MAX, Some(Wall(9 + GRACE_MS))));
+        definition.start_recording(StreamState::Managed, settings("y", 70), Wall(9));
+        assert_eq!(
+            (definition.limits.max_age_ms, definition.lowers_at),
+            (u64::MAX, Some(Wall(9 + LOWERED_LIMIT_GRACE_MS)))
+        );
         assert_eq!(definition.recorded_topics, ["x", "y"]);
     }
 }

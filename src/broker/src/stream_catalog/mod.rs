@@ -30,7 +30,7 @@ pub(crate) struct KnownStream {
 }
 
 impl KnownStream {
-    fn records(&self, name: &str) -> bool {
+    fn records_topic(&self, name: &str) -> bool {
         let defined = self.definition.iter().filter(|definition| definition.is_recording());
         let settings = defined.map(|definition| &definition.settings).chain(&self.configured);
         settings.flat_map(|settings| &settings.topics).any(|filter| topic::matches(filter, name))
@@ -40,14 +40,14 @@ impl KnownStream {
 #[derive(Default)]
 pub(crate) struct StreamCatalog {
     known: ArcSwap<BTreeMap<String, KnownStream>>,
-    /// Held during a reload, so that an older catalog cannot replace a newer one.
+    /// Held during a reload of the catalog, so that an older catalog cannot replace a newer one.
     reloading: Mutex<()>,
     /// Changes when any stream has new messages.
-    pub(crate) recorded: watch::Sender<()>,
+    pub(crate) on_recorded: watch::Sender<()>,
     /// The QoS 0 messages that were not recorded for lack of space.
-    pub(crate) unrecorded: AtomicU64,
+    pub(crate) unrecorded_messages: AtomicU64,
     /// The messages that were trimmed before this node's readers got them.
-    pub(crate) skipped: AtomicU64,
+    pub(crate) skipped_messages: AtomicU64,
     /// When this node last trimmed streams because its disk was nearly full.
     pub(crate) trimmed_for_space_at: Mutex<Option<Wall>>,
     /// The streams whose lowered limits will delete messages, and when.
@@ -59,7 +59,7 @@ impl StreamCatalog {
         self.known.load_full()
     }
 
-    /// Without any stream, `$stream/` is an ordinary topic level.
+    /// Whether there are no streams. `$stream/` is then an ordinary topic level.
     pub(crate) fn is_empty(&self) -> bool {
         self.known.load().is_empty()
     }
@@ -70,7 +70,7 @@ pub(crate) fn id_of(broker: &Broker, name: &str) -> StreamId {
 }
 
 /// The streams that record a topic.
-pub(crate) fn recording(broker: &Broker, topic: &str) -> Box<[StreamId]> {
+pub(crate) fn streams_recording(broker: &Broker, topic: &str) -> Box<[StreamId]> {
     let known = broker.streams.known.load();
     // An older release would ignore the messages, so its replicas would differ.
     if known.is_empty() || !broker.cluster.supports_dead_letters() {
@@ -82,7 +82,7 @@ pub(crate) fn recording(broker: &Broker, topic: &str) -> Box<[StreamId]> {
         }
         id_of(broker, name)
     };
-    known.iter().filter(|(_, stream)| stream.records(topic)).map(id).collect()
+    known.iter().filter(|(_, stream)| stream.records_topic(topic)).map(id).collect()
 }
 
 /// Submits the definition of a newly configured stream ahead of its first message. The stream then keeps its name even if it
@@ -99,7 +99,7 @@ fn submit_definition(broker: &Broker, name: &str, settings: Option<&StreamSettin
 }
 
 /// Reloads the catalog if a definition is among the changed records. Accounts, logins and replays are records too.
-pub(crate) fn records_changed(broker: &Broker, keys: &[Arc<str>]) {
+pub(crate) fn on_records_changed(broker: &Broker, keys: &[Arc<str>]) {
     if keys.iter().any(|key| key.starts_with(KEY_PREFIX)) {
         reload(broker);
     }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// The maximum number of messages that one operation trims. Applying it takes about a millisecond.
-pub(super) const TRIM_STEP: u64 = 65_536;
+pub(super) const MAX_MESSAGES_PER_TRIM: u64 = 65_536;
 /// The number of attempts at a change that conflicts with other nodes' changes to the same definition.
 const MAX_ATTEMPTS: usize = 5;
 
@@ -83,7 +83,7 @@ pub(super) async fn update(
 pub(super) async fn trim(broker: &Broker, stream: StreamId, before: u64) -> Result<(), String> {
     let mut first = scan::offsets(broker, stream).start;
     while first < before {
-        first = before.min(first + TRIM_STEP);
+        first = before.min(first + MAX_MESSAGES_PER_TRIM);
         commit(broker, vec![(stream.0, Op::TrimLog { log: stream.1, before: first })]).await?;
     }
     Ok(())
@@ -123,8 +123,8 @@ impl Handle {
     pub fn stream_losses(&self) -> StreamLosses {
         let (streams, cluster) = (&self.broker.streams, &self.broker.cluster);
         StreamLosses {
-            unrecorded: streams.unrecorded.load(Ordering::Relaxed),
-            skipped: streams.skipped.load(Ordering::Relaxed),
+            unrecorded: streams.unrecorded_messages.load(Ordering::Relaxed),
+            skipped: streams.skipped_messages.load(Ordering::Relaxed),
             trimmed_for_space_at: *streams.trimmed_for_space_at.lock(),
             pending_trims: streams.pending_trims.lock().clone(),
             waits_for_upgrade: !streams.is_empty() && cluster.may_acknowledge() && !cluster.supports_dead_letters(),
@@ -175,7 +175,7 @@ impl Handle {
             let stream = Stream::with_settings(name, base.as_ref(), settings)
                 .map_err(|problem| StreamError::Invalid(problem + hint))?;
             let mut definition = definition.unwrap_or_default();
-            definition.record(StreamState::Managed, StreamSettings::of(&stream), self.broker.clock.now());
+            definition.start_recording(StreamState::Managed, StreamSettings::of(&stream), self.broker.clock.now());
             Ok(Some(definition))
         };
         self.change_managed_stream(name, set).await
@@ -212,7 +212,7 @@ impl Handle {
         let Some(definition) = broker.streams.all().get(name).and_then(|stream| stream.definition.clone()) else {
             return Ok(());
         };
-        super::retention::enforce(broker, name, definition.limits).await.map_err(StreamError::Unavailable)
+        super::retention::enforce_limits(broker, name, definition.limits).await.map_err(StreamError::Unavailable)
     }
 
     /// Removes a stream and its messages.

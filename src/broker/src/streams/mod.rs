@@ -19,7 +19,7 @@ pub(crate) mod scan;
 pub(crate) mod start;
 
 use crate::Broker;
-use crate::dead_letters::{commit, enable};
+use crate::dead_letters::{commit, ensure_enabled};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
@@ -51,7 +51,7 @@ pub(crate) fn spawn_tasks(broker: &Arc<Broker>) {
     task::spawn(replay::run(Arc::clone(broker)));
 }
 
-fn arrival(entry: &StoredEntry) -> Wall {
+fn arrival_time(entry: &StoredEntry) -> Wall {
     entry.arrived.map_or(Wall(0), |arrived| arrived.wall())
 }
 
@@ -67,7 +67,7 @@ fn with_stream_properties(entry: &StoredEntry, skipped: u64) -> Message {
         .filter(|property| !is_label(property))
         .for_each(|kept| kept.encode(&mut properties));
     append_user(OFFSET_PROPERTY, &entry.sequence.to_string(), &mut properties);
-    append_user(TIME_PROPERTY, &arrival(entry).to_date_time(), &mut properties);
+    append_user(TIME_PROPERTY, &arrival_time(entry).to_date_time(), &mut properties);
     if skipped > 0 {
         append_user(SKIPPED_PROPERTY, &skipped.to_string(), &mut properties);
     }
@@ -94,7 +94,7 @@ async fn prepare_change(broker: &Broker, shard: ShardId) -> Result<(), StreamErr
 async fn change_record(broker: &Broker, shard: ShardId, change: RecordChange) -> Result<bool, StreamError> {
     let mut ops = Vec::new();
     let RecordChange { key, record, .. } = change.clone();
-    enable(broker, shard, &mut ops);
+    ensure_enabled(broker, shard, &mut ops);
     ops.push((shard, Op::ChangeRecords { changes: vec![change], now: broker.clock.now() }));
     commit(broker, ops).await.map_err(StreamError::Unavailable)?;
     Ok(broker.store.lock(shard).record(&key) == record.as_ref())

@@ -37,7 +37,8 @@ const SAVE_INTERVAL_MS: u64 = 5_000;
 
 #[derive(Default)]
 struct SharedState {
-    /// The start of each subscription, in an allocation that distinguishes it from an earlier one with the same filter.
+    /// The start position of each subscription. The `Arc`'s identity distinguishes a subscription from an earlier one
+    /// with the same filter.
     starts: Mutex<BTreeMap<Arc<str>, Arc<StreamPosition>>>,
     wake: Notify,
 }
@@ -110,7 +111,8 @@ struct ReaderContext {
     shared: Arc<SharedState>,
 }
 
-/// The result of one step. The maximum over a connection's readers decides how long their task sleeps.
+/// The result of one step of a stream reader. The greatest result among a connection's readers decides how long their
+/// task sleeps.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     /// The reader has sent every message.
@@ -123,7 +125,7 @@ enum Step {
 async fn run(context: ReaderContext) {
     let mut readers = Vec::<Reader>::new();
     let mut pause = MIN_PAUSE;
-    let mut recorded = context.broker.streams.recorded.subscribe();
+    let mut recorded = context.broker.streams.on_recorded.subscribe();
     loop {
         recorded.mark_unchanged();
         readers.retain(|reader| reader.options(&context).is_some());
@@ -218,10 +220,10 @@ impl Reader {
 
     async fn step(&mut self, context: &ReaderContext) -> Result<Step, String> {
         let broker = &*context.broker;
-        let Some(next) = self.next else { return self.begin(context).await };
+        let Some(next) = self.next else { return self.resolve_start(context).await };
         let has_read = self.buffer.is_empty() && next < scan::offsets(broker, self.id).end;
         if has_read {
-            self.fill(context, next).await?;
+            self.fill_buffer(context, next).await?;
         }
         let Some(options) = self.options(context) else { return Ok(Step::Advanced) };
         let rights = context.subscriber.rights();
@@ -229,14 +231,14 @@ impl Reader {
             return Ok(Step::Blocked);
         }
         let step = match context.subscriber.session {
-            Some(session) => self.queue(broker, session, (options, &rights)).await,
+            Some(session) => self.queue_page(broker, session, (options, &rights)).await,
             None => self.send(context, (options, &rights)),
         };
         Ok(if has_read { Step::Advanced } else { step })
     }
 
-    /// Resolves the position, after the SUBACK.
-    async fn begin(&mut self, context: &ReaderContext) -> Result<Step, String> {
+    /// Waits until the SUBACK is sent, and then resolves the subscription's start position to an offset.
+    async fn resolve_start(&mut self, context: &ReaderContext) -> Result<Step, String> {
         let broker = &*context.broker;
         if context.subscriber.session.is_some() {
             broker.store.wait(broker.store.submitted()).await;
@@ -261,7 +263,7 @@ impl Reader {
         Ok(Step::Advanced)
     }
 
-    async fn fill(&mut self, context: &ReaderContext, next: u64) -> Result<(), String> {
+    async fn fill_buffer(&mut self, context: &ReaderContext, next: u64) -> Result<(), String> {
         let broker = &*context.broker;
         let page = scan::read(broker, self.id, next, scan::PAGE_ENTRIES).await?;
         let first = page.first().map_or_else(|| scan::offsets(broker, self.id).start.max(next), |entry| entry.sequence);
@@ -269,7 +271,7 @@ impl Reader {
             let client = escape(&context.client.client_id);
             let skipped = first - next;
             tracing::warn!(%client, stream = self.stream, skipped, "a reader skips messages that the stream no longer has");
-            broker.streams.skipped.fetch_add(skipped, Ordering::Relaxed);
+            broker.streams.skipped_messages.fetch_add(skipped, Ordering::Relaxed);
             self.skipped += skipped;
         }
         self.next = Some(page.last().map_or(first, |entry| entry.sequence + 1));
@@ -325,7 +327,7 @@ impl Reader {
     }
 
     /// Moves messages into the queue of a persistent session, which keeps half of its room for other subscriptions.
-    async fn queue(
+    async fn queue_page(
         &mut self,
         broker: &Broker,
         (shard, session): (ShardId, SessionId),
@@ -340,14 +342,15 @@ impl Reader {
             return Step::Blocked;
         };
         if saved != self.saved.0 {
-            // The last operation was dropped, or an earlier connection's operation was applied first.
+            // The stored position is not the expected one: the last operation was dropped, or an earlier connection's
+            // operation was applied first. Continue from the stored position.
             (self.saved.0, self.next, self.skipped) = (saved, None, 0);
             self.buffer.clear();
             return Step::Advanced;
         }
         let max_messages = (limits.messages / 2).clamp(1, scan::PAGE_ENTRIES as u64);
         let max_bytes = (limits.bytes / 2).min(scan::PAGE_BYTES as u64);
-        // Waiting for half a page to drain keeps the operations large.
+        // Wait until the session's queue holds at most half a page, so that each operation queues many messages.
         if !self.buffer.is_empty() && (messages > max_messages / 2 || bytes > max_bytes / 2) {
             return Step::Blocked;
         }

@@ -22,11 +22,11 @@ use std::time::Duration;
 const KEY_PREFIX: &str = "replay/";
 /// A replay is forgotten this long after its last progress. Expiring also keeps it out of a restored backup.
 const RETENTION_MS: u64 = 30 * 86_400_000;
-const MAX_RUNNING: usize = 16;
-const MAX_ENDED: usize = 100;
+const MAX_RUNNING_REPLAYS: usize = 16;
+const MAX_ENDED_REPLAYS: usize = 100;
 /// A replay fills a queue up to a quarter of its limits, and at most this far, so that live messages neither overflow nor
 /// wait long.
-const MAX_QUEUED: (u64, u64) = (4_096, 16 << 20);
+const MAX_QUEUED_MESSAGES_AND_BYTES: (u64, u64) = (4_096, 16 << 20);
 const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum number of pages that one step reads without finding a selected message.
 const PAGES_PER_STEP: usize = 128;
@@ -132,14 +132,14 @@ pub(super) async fn run(broker: Arc<Broker>) {
 }
 
 /// The copy of a recorded message for a bridge's queue.
-fn copy_for(broker: &Broker, target: &Target, mut stored: StoredEntry) -> StoredEntry {
+fn copy_for_bridge(broker: &Broker, target: &Target, mut stored: StoredEntry) -> StoredEntry {
     stored.entry.message = if target.is_sink() {
         let mut message = Message::clone(&stored.message);
         message.expires = None;
         Arc::new(message)
     } else {
-        // With the retain flag, the message could replace a newer retained value. With its old stamp, it would count as
-        // a loop.
+        // Clear the retain flag, with which the message could replace a newer retained value. Replace its old stamp
+        // too, which would make it count as a loop.
         stored.entry.retain = false;
         loops::with_new_stamp(broker, &with_stream_properties(&stored, 0))
     };
@@ -156,7 +156,10 @@ async fn step(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Resul
         return change_record(broker, shard, change).await.map_err(|error| format!("{error:?}"));
     };
     // A draining bridge has no subscriptions, and would exclude every message.
-    if !target.has_subscriptions() || !target.is_below_fill_limit(MAX_QUEUED) || broker.pressure.disk() {
+    if !target.has_subscriptions()
+        || !target.is_below_fill_limit(MAX_QUEUED_MESSAGES_AND_BYTES)
+        || broker.pressure.is_disk_low()
+    {
         return Ok(false);
     }
     let mut entries = Vec::new();
@@ -167,10 +170,10 @@ async fn step(broker: &Broker, mut replay: StreamReplay, old: Arc<str>) -> Resul
                 continue;
             }
             let offset = stored.sequence;
-            let copy = copy_for(broker, &target, stored.leaving(stream, ""));
-            if !target.fits_when_empty(&copy) {
+            let copy = copy_for_bridge(broker, &target, stored.leaving(stream, ""));
+            if !target.fits_in_empty_queue(&copy) {
                 replay.excluded += 1;
-            } else if target.is_below_fill_limit(MAX_QUEUED) && target.reserve(&copy) {
+            } else if target.is_below_fill_limit(MAX_QUEUED_MESSAGES_AND_BYTES) && target.reserve(&copy) {
                 entries.push(copy);
             } else {
                 replay.scan.next = offset;
@@ -221,7 +224,8 @@ impl Handle {
     pub async fn preview_replay_page(&self, bridge: &str, scan: &mut Scan) -> Result<(u64, u64), StreamError> {
         let target = destination(&self.broker, bridge)?;
         let mut page = self.scan_page(scan).await?;
-        let accepted = page.iter_mut().map(|stored| target.authorize(stored).is_ok() && target.fits_when_empty(stored));
+        let accepted =
+            page.iter_mut().map(|stored| target.authorize(stored).is_ok() && target.fits_in_empty_queue(stored));
         let queued = accepted.filter(|is_accepted| *is_accepted).count() as u64;
         Ok((queued, page.len() as u64 - queued))
     }
@@ -249,10 +253,12 @@ impl Handle {
         destination(broker, bridge)?;
         let (ended, running): (Vec<_>, Vec<_>) =
             self.stream_replays().into_iter().partition(|other| other.end.is_some());
-        if running.len() >= MAX_RUNNING {
-            return Err(StreamError::Conflict(format!("{MAX_RUNNING} replays are running: wait, or cancel one")));
+        if running.len() >= MAX_RUNNING_REPLAYS {
+            return Err(StreamError::Conflict(format!(
+                "{MAX_RUNNING_REPLAYS} replays are running: wait, or cancel one"
+            )));
         }
-        for old in ended.iter().rev().skip(MAX_ENDED) {
+        for old in ended.iter().rev().skip(MAX_ENDED_REPLAYS) {
             let removal = RecordChange { key: old.key(), expected: Expected::Any, record: None };
             change_record(broker, old.shard(broker), removal).await?;
         }

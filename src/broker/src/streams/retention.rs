@@ -1,6 +1,6 @@
 //! Keeps the definitions in step with the configuration, and trims streams by age, size and free disk space.
 
-use super::manage::{TRIM_STEP, trim, update};
+use super::manage::{MAX_MESSAGES_PER_TRIM, trim, update};
 use super::scan;
 use crate::Broker;
 use crate::dead_letters::{CHECK_INTERVAL, shards};
@@ -11,12 +11,13 @@ use nightjar_platform::task;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Each trim costs a sync, so a stream is trimmed by a hundredth of its limit, or by this much if that is less.
+/// Each trim costs a disk sync, so a stream is trimmed in steps of a hundredth of its limit, up to this age and size.
 const MAX_SLACK_MS: u64 = 60_000;
 const MAX_SLACK_BYTES: u64 = 1 << 20;
 /// Messages that were in flight when their stream was removed are deleted after this time.
 const ORPHAN_TIMEOUT_MS: u64 = 600_000;
-/// Below the watermark, only a compaction helps, and it needs most of the data to be gone. The cap then falls at this interval.
+/// How often the cap on all streams is lowered again while free disk space is below the watermark. Only a compaction
+/// frees space then, and it needs most of the data to be gone.
 const CAP_REDUCTION_INTERVAL_MS: u64 = 60_000;
 
 /// Caps the size of all streams while the disk is nearly full.
@@ -33,9 +34,10 @@ struct DiskGuard {
 
 impl DiskGuard {
     /// The size to which the `used` bytes must be trimmed. Publishers are refused below the `watermark`.
-    fn cap(&mut self, used: u64, free: u64, (watermark, wanted_free): (u64, u64), now: Tick) -> Option<u64> {
+    fn update_cap(&mut self, used: u64, free: u64, (watermark, wanted_free): (u64, u64), now: Tick) -> Option<u64> {
         let shortfall = wanted_free.max(watermark).saturating_sub(free);
-        // With a watermark in the wrong unit, publishers would still be refused.
+        // Do not trim if even deleting all streams would not reach the watermark, for example because it has the wrong
+        // unit.
         if shortfall == 0 || free.saturating_add(used) < watermark {
             *self = Self::default();
             return None;
@@ -59,8 +61,8 @@ pub(super) async fn run(broker: Arc<Broker>) {
         if broker.cluster.may_acknowledge() && !broker.cluster.is_witness() {
             sync_with_configuration(&broker).await;
             // After a failure, the next check tries again.
-            let _ = enforce_all(&broker, &mut orphans).await;
-            let _ = guard_disk(&broker, &mut guard).await;
+            let _ = enforce_all_limits(&broker, &mut orphans).await;
+            let _ = trim_if_disk_is_low(&broker, &mut guard).await;
             let _ = find_pending_trims(&broker).await;
         }
         task::sleep(CHECK_INTERVAL).await;
@@ -79,7 +81,7 @@ pub(super) async fn sync_with_configuration(broker: &Broker) {
             let is_member = |other: &str| members.iter().any(|member| **member == *other);
             if let Some(definition) = &mut definition {
                 definition.configure(&node, stream.configured.as_ref(), is_member, broker.clock.now());
-                if definition.lowers_at.is_some_and(|at| at <= broker.time.steps().expired_before()) {
+                if definition.lowers_at.is_some_and(|at| at <= broker.time.observe_clocks().expired_before()) {
                     definition.lower_limits();
                 }
             }
@@ -125,14 +127,14 @@ async fn find_pending_trims(broker: &Broker) -> Result<(), String> {
     Ok(())
 }
 
-async fn enforce_all(broker: &Broker, orphans: &mut BTreeMap<StreamId, Tick>) -> Result<(), String> {
+async fn enforce_all_limits(broker: &Broker, orphans: &mut BTreeMap<StreamId, Tick>) -> Result<(), String> {
     let known = broker.streams.all();
-    let mut undefined = stored_streams(broker);
+    let mut undefined = stored_stream_sizes(broker);
     for (name, stream) in known.iter() {
         let id = stream_catalog::id_of(broker, name);
         undefined.remove(&id);
         if let Some(definition) = stream.definition.as_ref().filter(|_| broker.cluster.leads(id.0)) {
-            enforce(broker, name, definition.limits).await?;
+            enforce_limits(broker, name, definition.limits).await?;
         }
     }
     orphans.retain(|id, _| undefined.contains_key(id));
@@ -146,7 +148,7 @@ async fn enforce_all(broker: &Broker, orphans: &mut BTreeMap<StreamId, Tick>) ->
 }
 
 /// The size of each stream that has messages.
-fn stored_streams(broker: &Broker) -> BTreeMap<StreamId, u64> {
+fn stored_stream_sizes(broker: &Broker) -> BTreeMap<StreamId, u64> {
     let mut sizes = BTreeMap::new();
     for shard in shards(broker) {
         let state = broker.store.lock(shard);
@@ -155,49 +157,53 @@ fn stored_streams(broker: &Broker) -> BTreeMap<StreamId, u64> {
     sizes
 }
 
-fn without_slack(max_bytes: u64) -> u64 {
+fn trim_target_bytes(max_bytes: u64) -> u64 {
     max_bytes - (max_bytes / 100).min(MAX_SLACK_BYTES)
 }
 
-pub(super) async fn enforce(broker: &Broker, name: &str, limits: StreamLimits) -> Result<(), String> {
+pub(super) async fn enforce_limits(broker: &Broker, name: &str, limits: StreamLimits) -> Result<(), String> {
     let id = stream_catalog::id_of(broker, name);
     let StreamLimits { max_age_ms, max_bytes } = limits;
     if broker.store.lock(id.0).stream(id.1).is_some_and(|log| log.queued_bytes() > max_bytes) {
-        trim_to_size(broker, id, without_slack(max_bytes)).await?;
+        trim_to_size(broker, id, trim_target_bytes(max_bytes)).await?;
     }
-    let oldest_kept = broker.time.steps().expired_before().0.saturating_sub(max_age_ms);
+    let oldest_kept = broker.time.observe_clocks().expired_before().0.saturating_sub(max_age_ms);
     let overdue = Wall(oldest_kept.saturating_sub((max_age_ms / 100).min(MAX_SLACK_MS)));
     if overdue > Wall(0) && scan::time_at(broker, id, 0).await?.is_some_and(|oldest| oldest < overdue) {
-        trim(broker, id, scan::bisect(broker, id, Wall(oldest_kept)).await?).await?;
+        trim(broker, id, scan::binary_search_time(broker, id, Wall(oldest_kept)).await?).await?;
     }
     Ok(())
 }
 
 async fn trim_to_size(broker: &Broker, id: StreamId, bytes: u64) -> Result<(), String> {
     loop {
-        let step =
-            |log: &nightjar_shard::Session| (log.first_unfinished(), log.offset_for_size(bytes, TRIM_STEP as usize));
+        let step = |log: &nightjar_shard::Session| {
+            (log.first_unfinished(), log.offset_for_size(bytes, MAX_MESSAGES_PER_TRIM as usize))
+        };
         let (first, before) = broker.store.lock(id.0).stream(id.1).map(step).unwrap_or_default();
         trim(broker, id, before).await?;
-        if before < first + TRIM_STEP {
+        if before < first + MAX_MESSAGES_PER_TRIM {
             return Ok(());
         }
     }
 }
 
-/// Each node guards its own disk. Streams lose the same share of their size, before dead letters are evicted.
-async fn guard_disk(broker: &Broker, guard: &mut DiskGuard) -> Result<(), String> {
-    let sizes = stored_streams(broker);
+/// Trims streams while this node's disk is nearly full. All streams lose the same share of their size, before dead
+/// letters are evicted.
+async fn trim_if_disk_is_low(broker: &Broker, guard: &mut DiskGuard) -> Result<(), String> {
+    let sizes = stored_stream_sizes(broker);
     let used: u64 = sizes.values().sum();
     let Some(free) = (used > 0).then(|| broker.store.free_space()).flatten() else { return Ok(()) };
     let limits = broker.limits.load_full();
     let before = guard.cap;
-    let wanted_free = limits.disk_mark.max(limits.dead_letters.disk_floor) + 2 * limits.dead_letters.disk_margin;
-    let Some(cap) = guard.cap(used, free, (limits.disk_mark, wanted_free), broker.clock.tick()) else { return Ok(()) };
+    let wanted_free = limits.disk_watermark.max(limits.dead_letters.disk_floor) + 2 * limits.dead_letters.disk_margin;
+    let Some(cap) = guard.update_cap(used, free, (limits.disk_watermark, wanted_free), broker.clock.tick()) else {
+        return Ok(());
+    };
     if before.is_none_or(|before| before > cap) {
         tracing::warn!(bytes = cap, free, "the disk is nearly full: all streams together are limited to this size");
     }
-    let Some(bytes) = (used > cap).then(|| used - without_slack(cap)) else { return Ok(()) };
+    let Some(bytes) = (used > cap).then(|| used - trim_target_bytes(cap)) else { return Ok(()) };
     *broker.streams.trimmed_for_space_at.lock() = Some(broker.clock.now());
     for (id, size) in sizes {
         let share = (u128::from(size) * u128::from(bytes)).div_ceil(used.into()) as u64;
@@ -213,7 +219,7 @@ mod tests {
     #[test]
     fn the_cap_falls_with_the_free_space_and_ends_with_the_shortfall() {
         let mut guard = DiskGuard::default();
-        let mut check = |used, free, now| guard.cap(used, free, (1_000, 1_100), Tick(now));
+        let mut check = |used, free, now| guard.update_cap(used, free, (1_000, 1_100), Tick(now));
         assert_eq!([check(900, 1_100, 0), check(900, 1_090, 1)], [None, Some(890)]);
         assert_eq!([check(950, 1_090, 2 * CAP_REDUCTION_INTERVAL_MS), check(950, 1_040, 0)], [Some(890), Some(840)]);
         assert_eq!(

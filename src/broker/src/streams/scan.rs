@@ -1,6 +1,6 @@
 //! Reads a stream by offset or time.
 
-use super::{StreamError, arrival};
+use super::{StreamError, arrival_time};
 use crate::stream_catalog::{self, StreamId};
 use crate::{Broker, Handle};
 use nightjar_base::Wall;
@@ -10,11 +10,13 @@ use nightjar_shard::internal::StoredEntry;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// Pages are small because a read decodes its entries under the shard lock, which delays acknowledgements.
+/// The size limits of one page of a stream. Pages are small because a read decodes its entries under the shard lock,
+/// which delays acknowledgements.
 pub(super) const PAGE_ENTRIES: usize = 512;
 pub(super) const PAGE_BYTES: usize = 256 << 10;
-/// How far the times in a cluster can be out of order: each node batches QoS 0 messages for up to a second.
-const CLUSTER_DISORDER_MS: u64 = 1_500;
+/// How many milliseconds a stream's arrival times can be out of order in a cluster. Each node batches QoS 0 messages
+/// for up to a second.
+const CLUSTER_MAX_REORDERING_MS: u64 = 1_500;
 
 pub(super) fn offsets(broker: &Broker, (shard, id): StreamId) -> Range<u64> {
     broker.store.lock(shard).stream_offsets(id)
@@ -40,11 +42,11 @@ pub(super) async fn read(
 
 /// The arrival time of the first message from an offset on.
 pub(super) async fn time_at(broker: &Broker, stream: StreamId, offset: u64) -> Result<Option<Wall>, String> {
-    Ok(read(broker, stream, offset, 1).await?.first().map(arrival))
+    Ok(read(broker, stream, offset, 1).await?.first().map(arrival_time))
 }
 
 /// Finds the first offset at or after `time` by binary search, assuming that arrival times increase.
-pub(super) async fn bisect(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, String> {
+pub(super) async fn binary_search_time(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, String> {
     let Range { start: mut low, end: mut high } = offsets(broker, stream);
     while low < high {
         let middle = u64::midpoint(low, high);
@@ -56,17 +58,17 @@ pub(super) async fn bisect(broker: &Broker, stream: StreamId, time: Wall) -> Res
     Ok(low)
 }
 
-fn disorder_ms(broker: &Broker) -> u64 {
-    if broker.cluster.is_standalone() { 0 } else { CLUSTER_DISORDER_MS }
+fn max_reordering_ms(broker: &Broker) -> u64 {
+    if broker.cluster.is_standalone() { 0 } else { CLUSTER_MAX_REORDERING_MS }
 }
 
 /// The offset of the first message from `time` on, or the end of the stream.
 pub(super) async fn seek(broker: &Broker, stream: StreamId, time: Wall) -> Result<u64, String> {
     let end = offsets(broker, stream).end;
-    let mut offset = bisect(broker, stream, Wall(time.0.saturating_sub(disorder_ms(broker)))).await?;
-    while offset < end && disorder_ms(broker) > 0 {
+    let mut offset = binary_search_time(broker, stream, Wall(time.0.saturating_sub(max_reordering_ms(broker)))).await?;
+    while offset < end && max_reordering_ms(broker) > 0 {
         let page = read(broker, stream, offset, PAGE_ENTRIES).await?;
-        match (page.iter().find(|entry| arrival(entry) >= time), page.last()) {
+        match (page.iter().find(|entry| arrival_time(entry) >= time), page.last()) {
             (Some(first), _) => return Ok(first.sequence),
             (None, Some(last)) => offset = last.sequence + 1,
             (None, None) => break,
@@ -114,7 +116,7 @@ impl Scan {
         self.next = page.last().map_or(first, |entry| entry.sequence + 1).min(self.end).max(self.next);
         page.retain(|entry| {
             entry.sequence < self.end
-                && (self.from..self.to).contains(&arrival(entry))
+                && (self.from..self.to).contains(&arrival_time(entry))
                 && topic::matches(&self.filter, entry.message.topic())
         });
         Ok(page)
@@ -184,7 +186,7 @@ impl Handle {
         };
         let end = match times.end {
             Wall(u64::MAX) => Ok(offsets(broker, id).end),
-            end => bisect(broker, id, Wall(end.0.saturating_add(disorder_ms(broker)))).await,
+            end => binary_search_time(broker, id, Wall(end.0.saturating_add(max_reordering_ms(broker)))).await,
         };
         let (next, end) = (next.map_err(StreamError::Unavailable)?, end.map_err(StreamError::Unavailable)?);
         Ok(Scan { stream, filter: filter.to_owned(), from: times.start, to: times.end, next, end, skipped: 0 })

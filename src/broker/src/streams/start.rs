@@ -6,8 +6,8 @@ use nightjar_shard::internal::StreamPosition;
 use std::ops::Range;
 
 /// Numbers from this value up are Unix times in microseconds, as in EMQX. The value is in the year 2001.
-const FIRST_MICROSECONDS: u64 = 1_000_000_000_000_000;
-const UNITS: [(&str, u64); 6] =
+const MIN_MICROSECOND_TIMESTAMP: u64 = 1_000_000_000_000_000;
+const TIME_UNITS: [(&str, u64); 6] =
     [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000), ("w", 604_800_000)];
 
 /// Parses `now`, a time before it such as `-12h`, a date, or an RFC 3339 time whose seconds are optional.
@@ -18,7 +18,7 @@ pub fn parse_time(text: &str, now: Wall) -> Option<Wall> {
     }
     if let Some(ago) = text.strip_prefix('-') {
         let (digits, unit) = ago.split_at(ago.find(|character: char| !character.is_ascii_digit())?);
-        let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit)?;
+        let (_, factor) = TIME_UNITS.iter().find(|(name, _)| *name == unit)?;
         return Some(Wall(now.0.saturating_sub(digits.parse::<u64>().ok()?.saturating_mul(*factor))));
     }
     Wall::from_zoned_date_time(text)
@@ -35,7 +35,7 @@ pub(crate) fn parse_start(
     let time = match (text, text.parse::<u64>()) {
         ("earliest", _) | (_, Ok(0)) => return Ok(StreamPosition::Offset(offsets.start)),
         ("latest", _) => return Ok(StreamPosition::Offset(offsets.end)),
-        (_, Ok(micros)) if micros >= FIRST_MICROSECONDS => Some(Wall(micros / 1_000)),
+        (_, Ok(micros)) if micros >= MIN_MICROSECOND_TIMESTAMP => Some(Wall(micros / 1_000)),
         (_, Ok(offset)) if offset <= offsets.end + lag => return Ok(StreamPosition::Offset(offset)),
         (_, Ok(_)) => return Err(StreamRefusal::BeyondEnd),
         _ => parse_time(text, now),

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 /// The drift between the wall clock and the monotonic clock that does not count as a jump, in milliseconds. The process
 /// may be suspended between reading the two clocks.
-const TOLERANCE_MS: u64 = 10_000;
+const JUMP_TOLERANCE_MS: u64 = 10_000;
 /// A forward jump is trusted after this time, which gives an operator time to correct the clock.
-const TRUSTED_AFTER: Duration = Duration::from_secs(60 * 60);
+const JUMP_TRUST_DELAY: Duration = Duration::from_secs(60 * 60);
 
 /// Detects jumps of the wall clock by comparing it with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
@@ -35,13 +35,13 @@ impl ClockSteps {
         let expected = self.wall.0.saturating_add(tick.since(self.tick));
         let (forward, back) = (wall.0.saturating_sub(expected), expected.saturating_sub(wall.0));
         (self.wall, self.tick) = (wall, tick);
-        if forward.max(back) > TOLERANCE_MS {
+        if forward.max(back) > JUMP_TOLERANCE_MS {
             self.ahead_ms = self.ahead_ms.saturating_add(forward).saturating_sub(back);
             self.last_jump = (wall, tick);
-        } else if tick.since(self.last_jump.1) >= millis(TRUSTED_AFTER) {
+        } else if tick.since(self.last_jump.1) >= millis(JUMP_TRUST_DELAY) {
             self.ahead_ms = 0;
         }
-        Some(forward).filter(|forward| *forward > TOLERANCE_MS)
+        Some(forward).filter(|forward| *forward > JUMP_TOLERANCE_MS)
     }
 
     /// Deadlines up to this time have certainly passed.
@@ -56,7 +56,7 @@ impl ClockSteps {
     }
 
     /// The time to compare with `deadline`, so that it expires neither early nor late.
-    fn expiry_clock(&self, deadline: Wall) -> Wall {
+    fn time_for_deadline(&self, deadline: Wall) -> Wall {
         if deadline <= self.last_jump.0 { self.expired_before() } else { self.wall }
     }
 }
@@ -81,14 +81,14 @@ impl TrustedTime {
 
     /// The total of the forward jumps that are not trusted yet, in milliseconds.
     pub(crate) fn untrusted_ms(&self) -> u64 {
-        self.steps().ahead_ms
+        self.observe_clocks().ahead_ms
     }
 
     /// Reads the clocks, logs a forward jump, and returns the updated state.
-    pub(crate) fn steps(&self) -> ClockSteps {
+    pub(crate) fn observe_clocks(&self) -> ClockSteps {
         let mut steps = self.steps.lock();
         if let Some(forward) = steps.observe(self.clock.now(), self.clock.tick()) {
-            let (seconds, minutes) = (forward / 1000, TRUSTED_AFTER.as_secs() / 60);
+            let (seconds, minutes) = (forward / 1000, JUMP_TRUST_DELAY.as_secs() / 60);
             tracing::warn!(
                 seconds,
                 "the system clock jumped forward: sessions and messages that became due in the skipped time will \
@@ -100,9 +100,9 @@ impl TrustedTime {
 
     /// The time to compare with a message's `expires`, so that a clock jump does not expire the message.
     #[inline]
-    pub(crate) fn now_for(&self, expires: Option<Wall>, now: Wall) -> Wall {
+    pub(crate) fn now_for_expiry(&self, expires: Option<Wall>, now: Wall) -> Wall {
         match expires {
-            Some(expires) if expires <= now => self.steps().expiry_clock(expires),
+            Some(expires) if expires <= now => self.observe_clocks().time_for_deadline(expires),
             _ => now,
         }
     }
@@ -195,9 +195,9 @@ mod tests {
         let mut clock = ObservedClock::new();
         clock.set(START.0 + 500 * HOUR);
         let (old, new) = (Wall(START.0 + 30 * SECOND), Wall(START.0 + 500 * HOUR + 30 * SECOND));
-        assert!(clock.1.expiry_clock(old) < old && clock.1.expiry_clock(new) < new);
+        assert!(clock.1.time_for_deadline(old) < old && clock.1.time_for_deadline(new) < new);
         clock.advance(30 * SECOND);
-        assert_eq!((clock.1.expiry_clock(old), clock.1.expiry_clock(new)), (old, new));
+        assert_eq!((clock.1.time_for_deadline(old), clock.1.time_for_deadline(new)), (old, new));
         assert_eq!(clock.1.untrusted_range(), Some((Wall(START.0 + 500 * HOUR), new)));
     }
 }

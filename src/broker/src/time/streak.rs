@@ -5,9 +5,9 @@ use nightjar_base::Wall;
 use serde::{Deserialize, Serialize};
 
 /// A pause of this many milliseconds ends a streak.
-pub(crate) const PAUSE_MS: u64 = 600_000;
-/// A streak stays active for at least this many milliseconds after its last occurrence.
-const SHORTEST_QUIET_MS: u64 = 120_000;
+pub(crate) const STREAK_TIMEOUT_MS: u64 = 600_000;
+/// A recurring event counts as ongoing for at least this many milliseconds after its last occurrence.
+const MIN_ONGOING_MS: u64 = 120_000;
 
 /// A series of occurrences of an event, with pauses of less than ten minutes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ impl Streak {
     /// Whether an occurrence at the time `at` would continue this streak.
     #[must_use]
     pub fn reaches(&self, at: Wall) -> bool {
-        at.0 < self.last.0.0 + PAUSE_MS
+        at.0 < self.last.0.0 + STREAK_TIMEOUT_MS
     }
 
     /// Appends later occurrences. After a long pause, they replace this streak.
@@ -59,7 +59,7 @@ impl Streak {
     pub fn goes_on(&self, now: Wall) -> bool {
         let mean_interval = self.last.0.0.saturating_sub(self.since.0.0) / self.count.saturating_sub(1).max(1);
         let quiet_period =
-            self.longest_pause_ms.max(mean_interval).saturating_mul(3).clamp(SHORTEST_QUIET_MS, PAUSE_MS);
+            self.longest_pause_ms.max(mean_interval).saturating_mul(3).clamp(MIN_ONGOING_MS, STREAK_TIMEOUT_MS);
         now.0 < self.last.0.0 + quiet_period
     }
 }

@@ -5,20 +5,20 @@ use nightjar_dynsec::Concerned;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-/// The changes that the task has yet to apply.
+/// The changes to users, groups and roles that the background task has yet to enforce on sessions.
 pub(crate) struct ChangeBacklog {
     /// The users that the pending changes affect, and the total number of changes ever added.
     pub(crate) pending: Mutex<(Concerned, u64)>,
     /// The number of changes that the task has applied.
     pub(crate) applied: watch::Sender<u64>,
     pub(crate) changed: Notify,
-    /// No session's rights were computed before this time.
-    pub(crate) since: Wall,
+    /// The time from which the task looks for expired users. No session's rights were computed earlier.
+    pub(crate) started_at: Wall,
 }
 
 impl ChangeBacklog {
     pub(crate) fn new(since: Wall) -> Self {
-        Self { pending: Mutex::default(), applied: watch::Sender::new(0), changed: Notify::new(), since }
+        Self { pending: Mutex::default(), applied: watch::Sender::new(0), changed: Notify::new(), started_at: since }
     }
 
     pub(crate) fn add(&self, concerned: Concerned) {

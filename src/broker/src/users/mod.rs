@@ -39,7 +39,7 @@ pub(crate) struct Requests {
     pub(crate) pending: HashMap<u64, (Option<u64>, oneshot::Sender<Applied>)>,
     /// The connections that await the response to an applied request, each with the reason to close it afterwards, if
     /// any.
-    pub(crate) answering: HashMap<u64, Option<CloseReason>>,
+    pub(crate) awaiting_response: HashMap<u64, Option<CloseReason>>,
 }
 
 impl DynamicSecurity {
@@ -69,7 +69,8 @@ impl DynamicSecurity {
 
     /// Closes a connection. If it has changed its own rights, the close is deferred until it has the response.
     pub(crate) fn close_after_response(&self, client: &ClientHandle, reason: CloseReason) {
-        let deferred = self.requests.lock().answering.get_mut(&client.id).map(|later| *later.get_or_insert(reason));
+        let deferred =
+            self.requests.lock().awaiting_response.get_mut(&client.id).map(|later| *later.get_or_insert(reason));
         if deferred.is_none() {
             client.close(reason);
         }
@@ -77,7 +78,7 @@ impl DynamicSecurity {
 
     /// Records that a connection has its response, and performs any deferred close.
     pub(crate) fn on_response_sent(&self, client: &ClientHandle) {
-        let reason = self.requests.lock().answering.remove(&client.id).flatten();
+        let reason = self.requests.lock().awaiting_response.remove(&client.id).flatten();
         reason.into_iter().for_each(|reason| client.close(reason));
     }
 

@@ -14,7 +14,7 @@ pub(crate) struct Owners(Mutex<Sessions>);
 struct Sessions {
     /// Keyed by user and subscriber ID, because all devices may share one user.
     by_user: BTreeMap<(Arc<str>, u64), Weak<Subscriber>>,
-    /// The size at which the entries of ended sessions are removed.
+    /// The index size at which the entries of ended sessions are next removed.
     sweep_at: usize,
 }
 

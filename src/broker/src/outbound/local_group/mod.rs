@@ -48,9 +48,9 @@ pub(crate) struct LocalGroup {
     backlog: AtomicU8,
     /// Whether the group is queued for the backlog reader.
     is_requested: AtomicBool,
-    pub(crate) round: Mutex<Round>,
+    pub(crate) round: Mutex<DispatchRound>,
     /// The index of the member that was last found to be offline, or to accept a message too large for others.
-    pub(crate) large_message_member: AtomicUsize,
+    pub(crate) large_message_member_index: AtomicUsize,
 }
 
 /// A location that may hold a group's backlog. Each flag is cleared under the lock that adding a message there
@@ -63,27 +63,28 @@ pub(crate) enum BacklogLocation {
     Transit = 4,
 }
 
-/// The state of dispatching the backlog in rounds. A round starts when the previous round's holders are known.
+/// The state of dispatching a shared subscription's backlog in rounds. A round starts once the store has decided which
+/// members get the previous round's messages.
 #[derive(Default)]
-pub(crate) struct Round {
+pub(crate) struct DispatchRound {
     pub(crate) is_open: bool,
     /// Whether another dispatch was requested during this round.
-    pub(crate) is_outdated: bool,
-    /// The number of members whose `Take` result is pending.
-    pub(crate) pending_results: usize,
+    pub(crate) needs_another_round: bool,
+    /// The number of members that wait for the result of their `Take` operation, which claims messages.
+    pub(crate) pending_take_results: usize,
     /// Whether any member has claimed a QoS 0 message in this round.
     pub(crate) has_claimed_qos0: bool,
-    /// Whether a QoS 0 message may be pending for the stored queue.
-    pub(crate) expects_qos0: bool,
+    /// Whether a QoS 0 message may have been submitted to the stored queue, and not be applied yet.
+    pub(crate) may_have_pending_qos0: bool,
     /// The messages that each connection has claimed, mostly in delivery order.
     pub(crate) claims: HashMap<u64, VecDeque<HeldMessage>>,
     pub(crate) roster: Roster,
     pub(crate) transits: Transits,
     pub(crate) progress: Progress,
-    /// The size of the largest message that some members skipped as too large. After a change of members, it may fit
-    /// none.
-    pub(crate) largest_skipped: usize,
-    /// Whether the queue is in the store, in which case the roster's positions are stored sequence numbers.
+    /// The size of the largest message that some members skipped as too large. After a change of members, it may be too
+    /// large for all of them.
+    pub(crate) largest_skipped_bytes: usize,
+    /// Whether the group's queue is in the store. The members' scan positions are then sequence numbers of that queue.
     pub(crate) in_store: bool,
     /// The member list at the last check.
     members: Option<Weak<[Member]>>,
@@ -91,7 +92,7 @@ pub(crate) struct Round {
 
 pub(crate) type Member = Recipient<Arc<Subscriber>>;
 
-impl Round {
+impl DispatchRound {
     /// Removes the message that `connection` claimed with this sequence number and packet identifier.
     pub(crate) fn remove_claim(&mut self, connection: u64, sequence: u64, packet_id: u16) -> Option<HeldMessage> {
         let claims = self.claims.get_mut(&connection)?;
@@ -130,7 +131,7 @@ pub(crate) struct LocalGroups {
     /// The connections that belong to any group, by connection ID.
     members: Mutex<HashMap<u64, Arc<ClientHandle>>>,
     /// The stored queues whose groups have no members, each with the time and message count when that was first seen.
-    pub(crate) abandoned: Mutex<HashMap<(ShardId, SessionId), (Tick, u64)>>,
+    pub(crate) abandoned_queues: Mutex<HashMap<(ShardId, SessionId), (Tick, u64)>>,
 }
 
 impl LocalGroups {
@@ -149,7 +150,7 @@ impl LocalGroups {
     }
 
     /// Returns the group called `share`, creating it if necessary.
-    pub(crate) fn open(&self, share: &Arc<str>, shard: ShardId) -> Arc<LocalGroup> {
+    pub(crate) fn get_or_create(&self, share: &Arc<str>, shard: ShardId) -> Arc<LocalGroup> {
         let new = || LocalGroup {
             share: Arc::clone(share),
             number: self.last_number.fetch_add(1, Ordering::Relaxed),
@@ -158,15 +159,15 @@ impl LocalGroups {
             backlog: AtomicU8::new(BacklogLocation::Store as u8),
             is_requested: AtomicBool::new(false),
             // QoS 0 messages submitted before the group existed were not tracked.
-            round: Mutex::new(Round { expects_qos0: true, ..Round::default() }),
-            large_message_member: AtomicUsize::new(0),
+            round: Mutex::new(DispatchRound { may_have_pending_qos0: true, ..DispatchRound::default() }),
+            large_message_member_index: AtomicUsize::new(0),
         };
         Arc::clone(self.by_share.lock().entry(Arc::clone(share)).or_insert_with(|| Arc::new(new())))
     }
 
     pub(crate) fn join(&self, share: &Arc<str>, shard: ShardId, client: &Arc<ClientHandle>) -> Arc<LocalGroup> {
         self.members.lock().entry(client.id).or_insert_with(|| Arc::clone(client));
-        self.open(share, shard)
+        self.get_or_create(share, shard)
     }
 
     /// Removes a connection that no longer belongs to any group.
@@ -175,7 +176,7 @@ impl LocalGroups {
     }
 
     /// Removes groups without local members and without messages.
-    pub(crate) fn sweep(&self) {
+    pub(crate) fn remove_unused(&self) {
         self.by_share.lock().retain(|_, group| Arc::strong_count(group) > 1 || group.has_messages());
     }
 
@@ -184,11 +185,12 @@ impl LocalGroups {
         self.by_share.lock().values().for_each(|group| group.round.lock().roster.reset_scans());
     }
 
-    /// Drops the open rounds and transits: their requests will never be applied.
+    /// Drops the open dispatch rounds and the tracked moves of messages, because their operations will never be
+    /// applied.
     pub(crate) fn abandon_rounds(&self) {
         for group in self.by_share.lock().values() {
             let mut round = group.round.lock();
-            *round = Round { roster: std::mem::take(&mut round.roster), ..Round::default() };
+            *round = DispatchRound { roster: std::mem::take(&mut round.roster), ..DispatchRound::default() };
             round.roster.reset_scans();
             group.mark_backlog(BacklogLocation::Store);
             group.clear_backlog(BacklogLocation::Transit);
@@ -201,7 +203,7 @@ impl LocalGroups {
     }
 
     /// Removes a group without local members and without messages.
-    pub(crate) fn close(&self, group: &Arc<LocalGroup>) {
+    pub(crate) fn remove_if_unused(&self, group: &Arc<LocalGroup>) {
         let mut by_share = self.by_share.lock();
         // The only references are the map's and the caller's.
         if Arc::strong_count(group) == 2 && !group.has_messages() {
@@ -240,7 +242,7 @@ impl LocalGroup {
     }
 
     /// Sets whether the group is queued for the backlog reader. Returns whether that has changed.
-    pub(crate) fn set_requested(&self, is_requested: bool) -> bool {
+    pub(crate) fn set_dispatch_requested(&self, is_requested: bool) -> bool {
         self.is_requested.swap(is_requested, Ordering::AcqRel) != is_requested
     }
 
@@ -257,7 +259,7 @@ impl LocalGroup {
         }
     }
 
-    /// Records that a member's message has returned to the stored queue.
+    /// Records that a message that a member held is back in the stored queue, so that other members can take it.
     pub(crate) fn record_returned(&self, sequence: u64) {
         self.round.lock().roster.record_returned(sequence);
         self.mark_backlog(BacklogLocation::Store);
@@ -319,6 +321,6 @@ impl LocalGroup {
 pub(crate) type GroupMembers = SharedRecipients<Arc<Subscriber>>;
 
 /// How many members of a group have persistent sessions.
-pub(crate) fn persistent_members(group: &GroupMembers) -> u64 {
+pub(crate) fn persistent_member_count(group: &GroupMembers) -> u64 {
     group.count_once(|member| member.session.is_some()) as u64
 }

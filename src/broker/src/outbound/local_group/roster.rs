@@ -9,32 +9,32 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// The maximum number of returned messages that are tracked. Beyond it, members rescan the whole queue.
-const MAX_RETURNED: usize = 1024;
+/// The maximum number of messages that are tracked as returned to the queue. Beyond it, members rescan the whole queue.
+const MAX_RETURNED_MESSAGES: usize = 1024;
 
-/// A member's sort key.
+/// The sort key that decides which member of a shared subscription is offered messages first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    /// The epoch in which `next` was set. In a later epoch, `next` counts as 0.
+    /// The epoch in which `scan_position` was set. In a later epoch, `scan_position` counts as 0.
     epoch: u64,
-    next: u64,
+    scan_position: u64,
     turn: u64,
 }
 
 struct RosterEntry {
     subscriber: u64,
     rank: Rank,
-    /// The highest `next` that the member has reached, and the epoch at that time.
+    /// The highest scan position that the member has reached, and the epoch at that time.
     furthest: (u64, u64),
 }
 
-/// A member that may have room.
+/// A connected member of a shared subscription that may have room for another message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Candidate {
     pub(crate) connection: u64,
     pub(crate) subscriber: u64,
     /// The member cannot take any queued message before this sequence number.
-    pub(crate) next: u64,
+    pub(crate) scan_position: u64,
     rank: Rank,
 }
 
@@ -63,7 +63,8 @@ impl Roster {
         self.members.len()
     }
 
-    /// Returns the members round robin. This includes those with a full window, because QoS 0 does not use it.
+    /// Returns the next member, round robin. Members with a full send window are included, because QoS 0 does not use
+    /// the window.
     pub(crate) fn next_in_turn(&mut self) -> Option<Candidate> {
         let mut later = self.members.range((Bound::Excluded(self.last_selected), Bound::Unbounded));
         let (&connection, member) = later.next().or_else(|| self.members.first_key_value())?;
@@ -75,7 +76,7 @@ impl Roster {
     pub(crate) fn join(&mut self, connection: u64, subscriber: u64) {
         self.leave(connection);
         self.turns += 1;
-        let rank = Rank { epoch: self.epoch, next: 0, turn: self.turns };
+        let rank = Rank { epoch: self.epoch, scan_position: 0, turn: self.turns };
         self.members.insert(connection, RosterEntry { subscriber, rank, furthest: (0, self.epoch) });
         self.mark_available(connection);
     }
@@ -107,7 +108,7 @@ impl Roster {
 
     /// Records that the message with `sequence` has returned to the queue.
     pub(crate) fn record_returned(&mut self, sequence: u64) {
-        if self.returned.len() >= MAX_RETURNED {
+        if self.returned.len() >= MAX_RETURNED_MESSAGES {
             return self.reset_scans();
         }
         self.epoch += 1;
@@ -120,7 +121,7 @@ impl Roster {
     }
 
     /// The first sequence number from `from` on that the member has not examined, or that was returned since.
-    pub(crate) fn first_unseen(&self, connection: u64, from: u64) -> u64 {
+    pub(crate) fn first_unexamined_sequence(&self, connection: u64, from: u64) -> u64 {
         let furthest = self.members.get(&connection).map(|member| member.furthest);
         let Some((end, epoch)) = furthest.filter(|&(end, epoch)| from < end && epoch >= self.first_epoch) else {
             return from;
@@ -134,22 +135,22 @@ impl Roster {
         self.candidates.range((from, Bound::Unbounded)).next().map(|listed| self.candidate(listed))
     }
 
-    /// The candidate that has scanned furthest.
-    pub(crate) fn last(&self) -> Option<Candidate> {
+    /// The candidate that has scanned furthest into the queue.
+    pub(crate) fn furthest_candidate(&self) -> Option<Candidate> {
         self.candidates.last_key_value().map(|listed| self.candidate(listed))
     }
 
-    /// No member can take any queued message before this sequence number.
+    /// The lowest scan position of all members. No member can take any queued message before this sequence number.
     pub(crate) fn min_scan_position(&self) -> u64 {
         self.members.values().map(|member| self.scan_position(member.rank)).min().unwrap_or(0)
     }
 
     fn scan_position(&self, rank: Rank) -> u64 {
-        if rank.epoch == self.epoch { rank.next } else { 0 }
+        if rank.epoch == self.epoch { rank.scan_position } else { 0 }
     }
 
     fn candidate(&self, (&rank, &(connection, subscriber)): (&Rank, &(u64, u64))) -> Candidate {
-        Candidate { connection, subscriber, next: self.scan_position(rank), rank }
+        Candidate { connection, subscriber, scan_position: self.scan_position(rank), rank }
     }
 
     /// Records that a member has scanned up to `next`. If it `was_served`, it moves after the others at that position.
@@ -159,7 +160,8 @@ impl Roster {
             *furthest = (next, self.epoch);
         }
         self.turns += u64::from(was_served);
-        let new = Rank { epoch: self.epoch, next, turn: if was_served { self.turns } else { rank.turn } };
+        let new =
+            Rank { epoch: self.epoch, scan_position: next, turn: if was_served { self.turns } else { rank.turn } };
         if let Some(candidate) = self.candidates.remove(&std::mem::replace(rank, new)) {
             self.candidates.insert(new, candidate);
         }
@@ -173,7 +175,7 @@ mod tests {
     fn order(roster: &Roster) -> Vec<(u64, u64)> {
         let candidates =
             std::iter::successors(roster.candidate_after(None), |last| roster.candidate_after(Some(*last)));
-        candidates.map(|candidate| (candidate.connection, candidate.next)).collect()
+        candidates.map(|candidate| (candidate.connection, candidate.scan_position)).collect()
     }
 
     #[test]
@@ -197,11 +199,11 @@ mod tests {
         [7, 50, 120].into_iter().for_each(|sequence| roster.record_returned(sequence));
         // The member takes the first returned message, and has no room for more.
         roster.advance(1, 8, true);
-        assert_eq!([0, 8, 51, 110].map(|from| roster.first_unseen(1, from)), [7, 50, 100, 110]);
+        assert_eq!([0, 8, 51, 110].map(|from| roster.first_unexamined_sequence(1, from)), [7, 50, 100, 110]);
         roster.advance(1, 100, true);
-        assert_eq!(roster.first_unseen(1, 0), 100);
+        assert_eq!(roster.first_unexamined_sequence(1, 0), 100);
         roster.reset_scans();
-        assert_eq!(roster.first_unseen(1, 0), 0);
+        assert_eq!(roster.first_unexamined_sequence(1, 0), 0);
     }
 
     #[test]

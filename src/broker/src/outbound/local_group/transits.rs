@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 
 type SessionKey = (ShardId, SessionId);
 
-/// One submitted move of messages.
+/// A move of shared-subscription messages that is submitted to the store, but may not be applied yet.
 #[derive(Default)]
 pub(crate) struct Transit {
     /// The session that held the messages.
@@ -19,7 +19,7 @@ pub(crate) struct Transit {
     pub(crate) resumed: Vec<PendingResend>,
 }
 
-/// A session with messages in transit.
+/// The pending moves of the messages that one session held.
 #[derive(Default)]
 pub(crate) struct SessionTransits {
     pub(crate) transits: usize,
@@ -27,18 +27,18 @@ pub(crate) struct SessionTransits {
     pub(crate) unsent: BTreeSet<u64>,
 }
 
-/// A group's transits that are not yet known to be applied.
+/// A shared subscription's moves of messages that are not yet known to be applied.
 #[derive(Default)]
 pub(crate) struct Transits {
-    pub(crate) open: VecDeque<(Position, Transit)>,
+    pub(crate) pending: VecDeque<(Position, Transit)>,
     pub(crate) sessions: HashMap<SessionKey, SessionTransits>,
     /// The total number of unsent messages that sessions have returned.
     pub(crate) returned_count: u64,
 }
 
 impl Transits {
-    /// Whether the session has to wait for messages in transit.
-    pub(crate) fn is_blocking(&self, session: SessionKey) -> bool {
+    /// Whether the session must get no new messages, because some of its earlier messages are still being moved.
+    pub(crate) fn blocks_session(&self, session: SessionKey) -> bool {
         self.sessions.contains_key(&session)
     }
 
@@ -47,7 +47,7 @@ impl Transits {
         self.sessions.get(&session).is_some_and(|state| state.unsent.contains(&sequence))
     }
 
-    pub(crate) fn close(&mut self, session: SessionKey) {
+    pub(crate) fn finish_for_session(&mut self, session: SessionKey) {
         let Some(state) = self.sessions.get_mut(&session) else { return };
         state.transits -= 1;
         if state.transits == 0 {

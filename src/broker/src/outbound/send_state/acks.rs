@@ -6,12 +6,13 @@ use nightjar_base::Position;
 use nightjar_mqtt::{Ack, Packet, PacketType, encode};
 use std::collections::VecDeque;
 
-/// Marks a position as unreachable, for an acknowledgement that must also wait for a barrier.
-pub(crate) fn before_barrier(position: Position) -> Position {
+/// Returns `position` with a flag that keeps it from being reached, so that a SUBACK also waits until all nodes know
+/// the subscription. See [`SendState::pass_barrier`].
+pub(crate) fn blocked_by_barrier(position: Position) -> Position {
     Position(position.0 | 1 << 63)
 }
 
-/// Acknowledgements that wait, each with the position that has to be durable first.
+/// The acknowledgements that wait for the store, each with the position that must be durable first.
 #[derive(Default)]
 pub(super) struct PendingAcks {
     queue: VecDeque<(Position, PendingAck)>,
@@ -54,9 +55,10 @@ impl SendState {
         self.pending_acks.as_ref().is_some_and(|pending| !pending.queue.is_empty())
     }
 
-    /// Lifts the barrier at `position`. The affected acknowledgements then wait only for that position.
+    /// Records that all nodes know the subscriptions at `position`. The affected acknowledgements then wait only until
+    /// that position is durable.
     pub(crate) fn pass_barrier(&mut self, position: Position) {
-        let held = before_barrier(position);
+        let held = blocked_by_barrier(position);
         let all = self.pending_acks.iter_mut().flat_map(|pending| &mut pending.queue);
         all.filter(|(at, _)| *at == held).for_each(|(at, _)| *at = position);
     }
@@ -82,7 +84,7 @@ impl SendState {
                 self.refuse(*kind, *packet_id, *reason);
             }
             PendingAck::Ack { kind, packet_id, reason } => self.acknowledge(*kind, *packet_id, reason.code),
-            PendingAck::Packet(bytes) => self.packet(bytes),
+            PendingAck::Packet(bytes) => self.append_packet(bytes),
         }
     }
 
@@ -93,14 +95,14 @@ impl SendState {
         let AckReason { code: reason, limit, delay_error, .. } = refusal;
         let limit = limit.map(|limit| format!("limit reached: {}", limit.setting()));
         let why = limit.or_else(|| Some(delay_error?.text().to_owned()));
-        if self.explains_refusals && why.is_some() {
+        if self.sends_reason_strings && why.is_some() {
             let mut ack = Ack::new(packet_id, reason);
             ack.properties.reason_string = why;
             let packet = if kind == PacketType::PubRec { Packet::PubRec(ack) } else { Packet::PubAck(ack) };
             let mut bytes = Vec::new();
             encode(&packet, self.version, &mut bytes);
             if self.accepts_size(bytes.len()) {
-                return self.packet(&bytes);
+                return self.append_packet(&bytes);
             }
         }
         self.acknowledge(kind, packet_id, reason);

@@ -11,7 +11,7 @@ use nightjar_mqtt::disallowed::{self, Replacement};
 
 impl SendState {
     /// Stops escaping if a filter of the client contains a control character, which shows that it expects them.
-    pub(crate) fn observe_filter(&mut self, filter: &str) {
+    pub(crate) fn stop_escaping_if_filter_has_controls(&mut self, filter: &str) {
         self.escapes &= !disallowed::in_text(filter.as_bytes());
     }
 
@@ -32,7 +32,8 @@ impl SendState {
             false => (disallowed::replace(&name, how), parts.properties.to_vec()),
         };
         let (mut topic, mut properties) = replace(Replacement::Percent);
-        // The size was checked before the message was given a packet identifier, so it must still fit.
+        // Use underscores if percent-encoding makes the message too large. It already has a packet identifier, so it
+        // cannot be dropped.
         if !self.accepts_message(&PublishParts { topic: topic.as_bytes(), properties: &properties, ..parts }, options) {
             (topic, properties) = replace(Replacement::Underscore);
         }

@@ -13,11 +13,11 @@ use nightjar_shard::{Entry, Holder};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// After this many milliseconds, assigned messages that were not sent stop counting, because the store may have refused
-/// them.
+/// How many milliseconds unsent assigned messages keep a client from getting more. There is a timeout because the store
+/// may have refused the assignments.
 const ASSIGNMENT_TIMEOUT_MS: u64 = 5_000;
 
-/// A message of a shared subscription, and its holder.
+/// A message of a shared subscription, and the member that it is assigned to.
 pub(crate) struct HeldMessage {
     pub(crate) queue: SessionId,
     pub(crate) holder: Holder,
@@ -28,7 +28,8 @@ pub(crate) struct HeldMessage {
     pub(crate) maybe_sent: bool,
 }
 
-/// A shared message that was sent to an earlier connection. It is resent as soon as the send window has room.
+/// A shared-subscription message that was sent to an earlier connection. It is resent as soon as the send window has
+/// room.
 #[derive(Clone)]
 pub(crate) struct PendingResend {
     pub(crate) group: Arc<LocalGroup>,
@@ -36,7 +37,7 @@ pub(crate) struct PendingResend {
     pub(crate) holder: Holder,
 }
 
-/// The result of sending a message to its holder.
+/// The result of sending a shared-subscription message to the member that it is assigned to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeldOutcome {
     Sent,
@@ -50,14 +51,14 @@ pub(crate) enum HeldOutcome {
     TooLarge,
 }
 
-/// The state of a member of shared subscriptions.
+/// A client's state as a member of shared subscriptions.
 #[derive(Default)]
 pub(super) struct Membership {
     groups: Vec<Arc<LocalGroup>>,
     resends: VecDeque<PendingResend>,
-    /// Whether a group has found the send window full, and skips this member until it is notified.
+    /// Whether a shared subscription has found this client's send window full, and skips the client until it has room.
     is_marked_full: bool,
-    /// Whether a group has found the outbox too full, and must be notified when it has drained.
+    /// Whether a shared subscription has found this client's outbox too full, and must be notified when it has drained.
     is_marked_slow: bool,
     /// The bytes of the messages that are assigned to this member, and will be sent once the assignment is durable.
     assigned_bytes: usize,
@@ -74,14 +75,14 @@ impl SendState {
         self.membership.as_ref().map_or(&[], |membership| &membership.groups)
     }
 
-    /// Rotates the groups, so that each in turn is the first to fill the send window.
+    /// Rotates the client's shared subscriptions, so that each in turn is the first to fill the send window.
     pub(crate) fn rotate_groups(&mut self) {
         if let Some(membership) = self.membership.as_mut().filter(|membership| membership.groups.len() > 1) {
             membership.groups.rotate_left(1);
         }
     }
 
-    /// Records that a message of `bytes` was assigned to this member.
+    /// Records that a shared subscription has assigned a message of `bytes` to this client.
     pub(crate) fn add_assigned_bytes(&mut self, bytes: usize) {
         let membership = self.membership.get_or_insert_default();
         if membership.over_limit_since.take().is_some() {
@@ -102,25 +103,30 @@ impl SendState {
         }
     }
 
-    /// Whether the outbox is too full for further assignments, or will be once the assigned messages are sent.
+    /// Whether the outbox is too full for more shared-subscription messages, or will be once the messages already
+    /// assigned to this client are sent.
     pub(super) fn is_slow_member(&self) -> bool {
         let since = self.membership.as_ref().and_then(|membership| membership.over_limit_since);
         self.is_slow() || since.is_some_and(|since| clock::uptime().since(since) < ASSIGNMENT_TIMEOUT_MS)
     }
 
-    /// Whether the member has to acknowledge a large message before it gets more, since memory is short.
+    /// Whether the client must acknowledge a large shared-subscription message before it gets more, because memory is
+    /// short.
     pub(super) fn exceeds_shared_budget(&self) -> bool {
-        self.membership.as_ref().is_some_and(|membership| membership.in_flight.exceeds_budget(self.limits.memory_mark))
+        self.membership
+            .as_ref()
+            .is_some_and(|membership| membership.in_flight.exceeds_budget(self.limits.memory_watermark))
     }
 
-    /// Marks the member if it is slow, so that [`Self::take_slow_mark`] reports when it has caught up.
+    /// If the client's outbox is too full, records that a shared subscription has skipped the client.
+    /// [`Self::take_slow_mark`] then reports when it has caught up.
     pub(crate) fn mark_if_slow(&mut self) {
         if self.is_slow_member() {
             self.membership.get_or_insert_default().is_marked_slow = true;
         }
     }
 
-    /// Clears the slow mark and returns true if the member has caught up.
+    /// Returns true once when a client that a shared subscription skipped for its full outbox has caught up.
     #[inline]
     pub(crate) fn take_slow_mark(&mut self) -> bool {
         let has_caught_up = self.is_marked_slow() && !self.is_slow_member();
@@ -154,7 +160,7 @@ impl SendState {
     /// it, PUBREL is sent at once.
     pub(crate) fn resume_exchange(&mut self, message: SharedMessage, holder: &Holder, received: bool) {
         if holder.qos > QoS::AtMostOnce {
-            self.out.keep_shared(holder.packet_id, message, holder.qos, received);
+            self.outbound.keep_shared(holder.packet_id, message, holder.qos, received);
         }
         if received {
             self.acknowledge(PacketType::PubRel, holder.packet_id, ReasonCode::Success);
@@ -180,27 +186,28 @@ impl SendState {
     /// All messages of shared subscriptions that the client holds and has not completed.
     pub(crate) fn shared_messages(&self) -> Vec<SharedMessage> {
         let resends = self.membership.iter().flat_map(|membership| &membership.resends);
-        // Resends above QoS 0 have a packet identifier, so `out` already lists them.
-        self.out
+        // Resends above QoS 0 have a packet identifier, so `outbound` already lists them.
+        self.outbound
             .shared()
             .chain(resends.filter(|resend| resend.holder.qos == QoS::AtMostOnce).map(|resend| resend.message))
             .collect()
     }
 
-    /// The number of the client's group `share`, unless that group has a backlog.
+    /// The [`LocalGroup::number`] of the client's shared subscription `share`, unless that subscription has a backlog.
     pub(crate) fn group_number_if_no_backlog(&self, share: &str) -> Option<u64> {
         let group = self.groups().iter().find(|group| *group.share == *share)?;
         (!group.has_backlog()).then_some(group.number)
     }
 
-    /// Returns whether the send window is full. If so, marks the member for [`Self::take_full_mark`].
+    /// Returns whether this client's send window is full. If so, records that a shared subscription found it full,
+    /// which [`Self::take_full_mark`] reports later.
     pub(crate) fn mark_if_full(&mut self) -> bool {
-        let is_full = self.out.is_full();
+        let is_full = self.outbound.is_full();
         self.membership.get_or_insert_default().is_marked_full |= is_full;
         is_full
     }
 
-    /// Whether a group has found the window full since the last call.
+    /// Whether a shared subscription has found this client's send window full since the last call.
     #[inline]
     pub(crate) fn take_full_mark(&mut self) -> bool {
         self.membership.as_mut().is_some_and(|membership| std::mem::take(&mut membership.is_marked_full))
@@ -222,7 +229,7 @@ impl SendState {
         if self.is_closed() {
             return HeldOutcome::Returned;
         }
-        if *is_resend && qos > QoS::AtMostOnce && !self.out.is_left(packet_id, message) {
+        if *is_resend && qos > QoS::AtMostOnce && !self.outbound.is_left(packet_id, message) {
             // The client has acknowledged it meanwhile.
             return HeldOutcome::Sent;
         }
@@ -230,19 +237,19 @@ impl SendState {
         let retain = entry.retain && subscribed.retain_as_published;
         let options = DeliveryOptions { qos, retain, identifiers: subscribed.identifier.as_slice(), share: None };
         if !entry.pubrec_received && !self.accepts_message(&source.parts(), &options) {
-            self.out.cancel_shared(packet_id);
+            self.outbound.cancel_shared(packet_id);
             return if *is_resend { HeldOutcome::TooLarge } else { HeldOutcome::Returned };
         }
         if !is_resend && !entry.pubrec_received {
             let expired = entry.message.is_expired(now);
             if expired {
                 self.record_drop(DropReason::Expired, entry.message.topic_bytes());
-                self.out.cancel_shared(packet_id);
+                self.outbound.cancel_shared(packet_id);
                 return HeldOutcome::Expired;
             }
             // The client's rights have changed since the message was assigned.
             if !self.may_receive(entry.message.topic_bytes()) {
-                self.out.cancel_shared(packet_id);
+                self.outbound.cancel_shared(packet_id);
                 return HeldOutcome::Returned;
             }
         }
@@ -250,7 +257,7 @@ impl SendState {
             self.send(&source, &options, 0, false, true);
             return HeldOutcome::Done;
         }
-        if !self.out.send_shared(packet_id, message, qos, entry.pubrec_received) {
+        if !self.outbound.send_shared(packet_id, message, qos, entry.pubrec_received) {
             return HeldOutcome::Returned;
         }
         if entry.pubrec_received {

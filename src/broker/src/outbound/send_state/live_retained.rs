@@ -8,14 +8,16 @@ use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
 
-/// The size of a batch. A full batch is forgotten once the store has it.
-const BATCH: usize = 4096;
+/// The number of messages, and their total size, at which a batch of recorded messages is full. A full batch is
+/// forgotten once the store has applied it.
+const BATCH_MESSAGES: usize = 4096;
 const BATCH_BYTES: usize = 1024 * 1024;
-/// The most batches that may wait for the store.
+/// The maximum number of batches of recorded messages that may wait for the store.
 const MAX_BATCHES: usize = 16;
 
-/// The newest message of each topic, which supersedes an older one that a replay reads. A message is kept until the
-/// store has applied it, because replays then find it there.
+/// The retained messages that a client received live during a replay. The newest message of each topic supersedes an
+/// older one that the replay reads. A message is kept until the store has applied it, because replays then find it
+/// there.
 #[derive(Default)]
 pub(crate) struct LiveRetained {
     newer: HashMap<Arc<str>, Arc<Message>>,
@@ -41,12 +43,12 @@ impl LiveRetained {
     ) -> bool {
         self.bytes += message.topic_bytes().len() + message.payload().len();
         self.newer.insert(message.topic().into(), Arc::clone(message));
-        if (self.newer.len() >= BATCH || self.bytes >= BATCH_BYTES) && !reading && applied() >= self.until {
+        if (self.newer.len() >= BATCH_MESSAGES || self.bytes >= BATCH_BYTES) && !reading && applied() >= self.until {
             self.older = mem::take(&mut self.newer);
             self.bytes = 0;
             self.until = submitted();
         }
-        self.newer.len() < MAX_BATCHES * BATCH && self.bytes < MAX_BATCHES * BATCH_BYTES
+        self.newer.len() < MAX_BATCHES * BATCH_MESSAGES && self.bytes < MAX_BATCHES * BATCH_BYTES
     }
 
     pub(crate) fn get(&self, topic: &str) -> Option<&Arc<Message>> {
@@ -72,10 +74,10 @@ mod tests {
     #[test]
     fn applied_messages_are_forgotten() {
         let mut live = LiveRetained::default();
-        for number in 0..20 * BATCH as u64 {
+        for number in 0..20 * BATCH_MESSAGES as u64 {
             let kept =
                 live.record_at(&message(&format!("t/{number}")), false, || Position(number), || Position(number + 9));
-            assert!(kept && live.newer.len() + live.older.len() <= 2 * BATCH);
+            assert!(kept && live.newer.len() + live.older.len() <= 2 * BATCH_MESSAGES);
             assert!(live.get(&format!("t/{}", number.saturating_sub(9))).is_some(), "the store may not have it yet");
         }
     }
@@ -87,7 +89,7 @@ mod tests {
         while live.record_at(&message(&format!("t/{number}")), true, || Position(u64::MAX), || Position(0)) {
             number += 1;
         }
-        assert!(live.get("t/0").is_some() && number < MAX_BATCHES * BATCH);
+        assert!(live.get("t/0").is_some() && number < MAX_BATCHES * BATCH_MESSAGES);
         let mut live = LiveRetained::default();
         while live.record_at(&message("t/same"), false, || Position(0), || Position(1)) {}
         assert!(live.get("t/same").is_some());

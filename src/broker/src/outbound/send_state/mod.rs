@@ -11,7 +11,7 @@ mod shared_in_flight;
 mod slow_reader;
 mod types;
 
-pub(crate) use crate::outbound::send_state::acks::before_barrier;
+pub(crate) use crate::outbound::send_state::acks::blocked_by_barrier;
 pub(crate) use crate::outbound::send_state::held::{HeldMessage, HeldOutcome, PendingResend};
 pub(crate) use crate::outbound::send_state::send_stats::SendStats;
 pub(crate) use crate::outbound::send_state::types::{
@@ -31,7 +31,7 @@ use crate::outbound::send_state::acks::PendingAcks;
 use crate::outbound::send_state::held::Membership;
 use crate::outbound::send_state::live_retained::LiveRetained;
 use crate::outbound::send_state::queue_entries::BlockReason;
-use crate::outbound::send_state::receivable::Receivable;
+use crate::outbound::send_state::receivable::ReceiveRights;
 use crate::outbound::send_state::slow_reader::Lag;
 use crate::outbound::socket_state::SocketState;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
@@ -59,23 +59,24 @@ pub(crate) struct SendState {
     pub(crate) version: Version,
     pub(crate) outbox: Outbox,
     /// Whether a thread will flush the outbox at the end of its event-loop pass.
-    pub(crate) scheduled: bool,
+    pub(crate) is_flush_scheduled: bool,
     pub(crate) socket: SocketState,
     /// Whether the connection has ended, so that nothing more is appended.
     pub(crate) closed: bool,
-    pub(crate) close: Option<CloseReason>,
+    pub(crate) close_reason: Option<CloseReason>,
     /// Whether the connection's task has finished its cleanup.
     pub(super) is_cleaned_up: bool,
     /// A semaphore without permits that is closed after the cleanup. It is created only when a task waits, which is
     /// rare.
     pub(super) cleanup_signal: Option<Arc<Semaphore>>,
     /// Whether acknowledgements may include a Reason String [MQTT-3.1.2-29].
-    pub(crate) explains_refusals: bool,
+    pub(crate) sends_reason_strings: bool,
     /// Whether control characters are replaced for this client.
     escapes: bool,
-    /// Whether that includes the properties, which MQTT requires to stay unaltered [MQTT-3.3.2-17].
+    /// Whether control characters are also replaced in properties, although MQTT requires those to stay unaltered
+    /// [MQTT-3.3.2-17].
     pub(crate) escapes_properties: bool,
-    pub(crate) out: Outbound,
+    pub(crate) outbound: Outbound,
     /// The outgoing topic aliases. Most clients allow none.
     aliases: Option<Box<Aliases>>,
     /// The limits that were in effect at CONNECT.
@@ -84,10 +85,10 @@ pub(crate) struct SendState {
     /// The client's Maximum Packet Size [MQTT-3.1.2-24].
     max_packet: usize,
     /// The client's receive permissions, or `None` if it may receive everything.
-    rights: Option<Box<Receivable>>,
+    rights: Option<Box<ReceiveRights>>,
     /// Queue entries before this sequence number were certainly sent. They are resent even if they have expired or the
     /// permission was withdrawn [MQTT-4.3.3-7].
-    pub(crate) certainly_sent: u64,
+    pub(crate) certainly_sent_before: u64,
     /// According to the store, entries before this sequence number were in flight when the last connection ended.
     pub(crate) in_flight_before: u64,
     /// Acknowledgements that wait for the store. Most clients never have any.
@@ -109,13 +110,14 @@ pub(crate) struct SendState {
     /// Set while the client is a slow reader.
     lag: Option<Box<Lag>>,
     /// PUBLISH packets sent on this connection.
-    pub(crate) sent: u64,
+    pub(crate) sent_publishes: u64,
     pub(crate) drops: Drops,
     /// Whether a SUBSCRIBE is in progress that will add replays.
     pub(crate) awaits_replays: bool,
-    /// The number of SUBSCRIBEs whose replays wait for the subscription barrier.
+    /// The number of SUBSCRIBEs whose retained messages wait until all nodes know the new subscriptions.
     pub(crate) replays_at_barrier: u32,
-    /// Messages that were retained during a replay. They supersede the values that the replay reads.
+    /// The messages that were retained while a replay was running. They supersede the older values that the replay
+    /// reads.
     live_retained: Option<Box<LiveRetained>>,
     /// The handle that owns this state. It is set once, when the handle is created.
     pub(crate) client: Weak<ClientHandle>,
@@ -134,22 +136,22 @@ impl SendState {
         Self {
             version,
             outbox: Outbox::default(),
-            scheduled: false,
+            is_flush_scheduled: false,
             socket: SocketState::Ready,
             closed: false,
-            close: None,
+            close_reason: None,
             is_cleaned_up: false,
             cleanup_signal: None,
-            explains_refusals: false,
+            sends_reason_strings: false,
             escapes_properties: false,
             escapes: limits.control_characters != ControlCharacters::Allow,
-            out,
+            outbound: out,
             aliases: aliases.map(Box::new),
             limits,
             memory,
             max_packet,
             rights: None,
-            certainly_sent: 0,
+            certainly_sent_before: 0,
             in_flight_before: 0,
             pending_acks: None,
             session,
@@ -161,7 +163,7 @@ impl SendState {
             active_replay: None,
             membership: None,
             lag: None,
-            sent: 0,
+            sent_publishes: 0,
             drops: Drops::default(),
             awaits_replays: false,
             replays_at_barrier: 0,
@@ -172,7 +174,7 @@ impl SendState {
 
     /// Sets the client's receive permissions.
     pub(crate) fn set_rights(&mut self, rights: &Rights, muted: Option<MutedFilters>) {
-        self.rights = (!rights.is_open()).then(|| Box::new(Receivable { rights: rights.clone(), muted }));
+        self.rights = (!rights.is_open()).then(|| Box::new(ReceiveRights { rights: rights.clone(), muted }));
     }
 
     /// Counts, records and traces a dropped message.
@@ -206,13 +208,13 @@ impl SendState {
     /// Whether another QoS 1 or 2 message may be sent now.
     #[inline]
     pub(crate) fn has_room(&self) -> bool {
-        self.out.has_room() && !self.is_slow()
+        self.outbound.has_room() && !self.is_slow()
     }
 
     /// Whether the client can take a shared subscription's message now. QoS 0 needs no room in the send window.
     #[inline]
     pub(crate) fn readiness_for(&self, qos: QoS) -> Readiness {
-        let has_place = || self.has_room() && !self.has_acknowledged_backlog() && !self.exceeds_shared_budget();
+        let has_place = || self.has_room() && !self.has_qos1_or_2_backlog() && !self.exceeds_shared_budget();
         let is_free = !self.is_slow_member() && (qos == QoS::AtMostOnce || has_place());
         match (self.is_closed(), is_free) {
             (true, _) => Readiness::Offline,
@@ -223,7 +225,7 @@ impl SendState {
 
     /// Whether the client has a backlog of QoS 1 or 2 messages.
     #[inline]
-    fn has_acknowledged_backlog(&self) -> bool {
+    fn has_qos1_or_2_backlog(&self) -> bool {
         self.lagging || self.reading == Reading::Page || self.has_transient_backlog() || self.has_resends()
     }
 
@@ -235,7 +237,7 @@ impl SendState {
 
     /// Whether the outbox exceeds `outbox_max`.
     pub(crate) fn is_overfull(&self) -> bool {
-        self.outbox.backlog() > self.limits.outbox_max
+        self.outbox.backlog_bytes() > self.limits.outbox_max
     }
 
     /// Records a retained message that the client gets live, since a replay in progress may read an older one of the
@@ -243,17 +245,18 @@ impl SendState {
     pub(crate) fn record_live_retained(&mut self, message: &Arc<Message>, store: &Store) {
         let reading = self.active_replay.is_some();
         if self.has_replays() && !self.live_retained.get_or_insert_default().record(message, store, reading) {
-            self.close.get_or_insert(CloseReason::TooSlow);
+            self.close_reason.get_or_insert(CloseReason::TooSlow);
         }
     }
 
-    /// The newest message of a topic, after a replay has read `found`.
+    /// The newest retained message of a topic: one that the client has received live, or else `found`, which a replay
+    /// has read.
     pub(crate) fn newest_retained(&self, found: &Arc<Message>) -> Arc<Message> {
         let live = self.live_retained.as_ref().and_then(|live| live.get(found.topic()));
         Arc::clone(live.unwrap_or(found))
     }
 
-    /// Whether a replay is running or pending.
+    /// Whether a replay of retained messages is running or pending.
     fn has_replays(&self) -> bool {
         self.active_replay.is_some() || !self.replays.is_empty() || self.awaits_replays || self.replays_at_barrier > 0
     }
@@ -280,18 +283,19 @@ impl SendState {
 
     /// Whether the backlog reader has something to do for this connection.
     #[inline]
-    pub(crate) fn needs_backlog(&self) -> bool {
+    pub(crate) fn needs_backlog_reader(&self) -> bool {
         self.has_backlog(None)
     }
 
-    /// Like [`Self::needs_backlog`]. If `applied` is given, replays that wait for a later position do not count.
+    /// Like [`Self::needs_backlog_reader`]. If `applied` is given, replays that wait for a later position do not count.
     pub(crate) fn has_backlog(&self, applied: Option<Position>) -> bool {
         let sends = self.has_room() && (self.has_transient_backlog() || self.has_resends());
         let has_work = sends || (self.lagging && self.may_read_queue()) || self.next_replay(applied).is_some();
         has_work && !self.is_closed() && self.reading == Reading::Idle
     }
 
-    /// The first replay that can make progress. Messages of a persistent session's queue go first.
+    /// The position of the first replay of retained messages that can make progress. The backlog of a persistent
+    /// session's queue gets the send window first.
     #[inline]
     pub(crate) fn next_replay(&self, applied: Option<Position>) -> Option<(usize, usize)> {
         if self.replays.is_empty() || self.is_slow() {
@@ -334,19 +338,14 @@ impl SendState {
             self.queue_transient(source.message(), options);
             return false;
         }
-        self.send_acknowledged(source, options, by_reference)
+        self.send_qos1_or_2(source, options, by_reference)
     }
 
-    fn send_acknowledged(
-        &mut self,
-        source: &MessageView<'_>,
-        options: &DeliveryOptions<'_>,
-        by_reference: bool,
-    ) -> bool {
-        if !self.fits(&source.parts(), options) {
+    fn send_qos1_or_2(&mut self, source: &MessageView<'_>, options: &DeliveryOptions<'_>, by_reference: bool) -> bool {
+        if !self.check_size_or_record_drop(&source.parts(), options) {
             return false;
         }
-        let (sequence, packet_id) = self.out.assign(options.qos);
+        let (sequence, packet_id) = self.outbound.assign(options.qos);
         if let Some(share) = options.share {
             self.membership.get_or_insert_default().in_flight.push(sequence, source, options.qos, share, &self.memory);
         }
@@ -357,7 +356,7 @@ impl SendState {
     fn queue_transient(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) {
         let queue = self.transient_queue.get_or_insert_default();
         if !queue.push(message, options, &self.limits.transient_queue, clock::wall(), &mut self.drops) {
-            self.close.get_or_insert(CloseReason::QueueFull);
+            self.close_reason.get_or_insert(CloseReason::QueueFull);
         }
         if let Some(bytes) = queue.take_new_memory()
             && let Some(client) = self.client.upgrade()
@@ -373,7 +372,7 @@ impl SendState {
         let mut grown = false;
         while self.has_room() {
             let Some(queued) = self.pop_transient() else { break };
-            let now = time.now_for(queued.message.expires, wall);
+            let now = time.now_for_expiry(queued.message.expires, wall);
             if queued.message.is_expired(now) {
                 self.record_drop(DropReason::Expired, queued.message.topic_bytes());
                 continue;
@@ -388,7 +387,7 @@ impl SendState {
                 identifiers: &queued.identifiers,
                 share: queued.share.as_ref(),
             };
-            grown |= self.send_acknowledged(&source, &options, true);
+            grown |= self.send_qos1_or_2(&source, &options, true);
         }
         grown
     }
@@ -437,7 +436,7 @@ impl SendState {
     }
 
     /// Like [`Self::accepts_message`], but records an oversized message as dropped.
-    fn fits(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
+    fn check_size_or_record_drop(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
         let fits = self.accepts_message(parts, options);
         if !fits {
             self.record_drop(DropReason::TooLarge, parts.topic);
@@ -446,7 +445,7 @@ impl SendState {
     }
 
     /// The topic alias to use. A new alias enlarges the packet, so none is assigned near the Maximum Packet Size.
-    fn alias(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> Option<(u16, bool)> {
+    fn get_or_assign_alias(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> Option<(u16, bool)> {
         let limit = self.max_packet;
         let aliases = self.aliases.as_mut()?;
         let max_size =
@@ -469,18 +468,19 @@ impl SendState {
         by_reference: bool,
     ) -> bool {
         let mut parts = source.parts();
-        if options.qos == QoS::AtMostOnce && !self.fits(&parts, options) {
+        if options.qos == QoS::AtMostOnce && !self.check_size_or_record_drop(&parts, options) {
             return false;
         }
         if source.has_control_characters && self.escapes {
             return self.send_escaped(source, options, packet_id, dup);
         }
         if self.rights.is_some() {
-            // Routes and queues have checked the topic, except for a retransmission to a later connection.
+            // Routing and queueing have checked that the topic is within the client's mount point. That can fail only
+            // for a retransmission to a later connection.
             let Some(topic) = self.topic_as_sent(parts.topic) else { return false };
             parts.topic = topic;
         }
-        let alias = self.alias(&parts, options);
+        let alias = self.get_or_assign_alias(&parts, options);
         let delivery = Delivery {
             qos: options.qos,
             retain: options.retain,
@@ -492,12 +492,12 @@ impl SendState {
         let shared = parts.properties.len() + parts.payload.len();
         if by_reference && self.outbox.should_reference(shared, self.socket.is_full()) {
             encode_publish_own(self.version, &parts, &delivery, self.outbox.buffer());
-            self.outbox.reference(Arc::clone(source.message()), self.version == Version::V5);
+            self.outbox.append_by_reference(Arc::clone(source.message()), self.version == Version::V5);
         } else {
             encode_publish(self.version, &parts, &delivery, self.outbox.buffer());
         }
         self.outbox.record_message(parts.topic.len() + shared + 16);
-        self.sent += 1;
+        self.sent_publishes += 1;
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
         {
@@ -526,7 +526,7 @@ impl SendState {
     }
 
     /// Appends a whole packet.
-    pub(crate) fn packet(&mut self, bytes: &[u8]) {
+    pub(crate) fn append_packet(&mut self, bytes: &[u8]) {
         if !self.closed {
             self.outbox.buffer().extend_from_slice(bytes);
             self.outbox.record_response(bytes.len());
@@ -539,7 +539,7 @@ impl SendState {
         if let Some(bytes) = disconnect {
             // An abandoned connection is already marked as closed, but may still send DISCONNECT.
             self.closed = false;
-            self.packet(bytes);
+            self.append_packet(bytes);
         }
         self.closed = true;
     }
@@ -554,10 +554,11 @@ impl SendState {
         self.closed = true;
     }
 
-    /// Records that the client has received the shared message with `sequence`, so no other member needs it.
-    pub(crate) fn shared_done(&mut self, sequence: u64) {
+    /// Records that the client has received the shared-subscription message with `sequence`, so no other member needs
+    /// it.
+    pub(crate) fn record_shared_received(&mut self, sequence: u64) {
         if let Some(membership) = self.membership.as_deref_mut() {
-            membership.in_flight.done(sequence);
+            membership.in_flight.record_received(sequence);
         }
     }
 

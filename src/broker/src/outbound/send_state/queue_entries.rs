@@ -30,7 +30,7 @@ impl SendState {
     pub(crate) fn may_read_queue(&self) -> bool {
         let is_unblocked = match self.blocked_by {
             None => true,
-            Some(BlockReason::Window) => self.out.has_room(),
+            Some(BlockReason::Window) => self.outbound.has_room(),
             Some(BlockReason::NewPacketId(_) | BlockReason::PacketIdInUse) => false,
         };
         is_unblocked && !self.is_slow() && !self.limits.has_consumer
@@ -38,7 +38,7 @@ impl SendState {
 
     /// How many entries to read: one more than fits in the window, because that entry may have QoS 0.
     pub(crate) fn entries_wanted(&self, limit: usize) -> usize {
-        (self.out.room() + 1).min(limit)
+        (self.outbound.room() + 1).min(limit)
     }
 
     /// Unblocks the next entry if its new packet identifier is durable at `position`.
@@ -59,7 +59,8 @@ impl SendState {
         self.rights.as_ref().is_some_and(|rights| !rights.allows(entry))
     }
 
-    /// Checks expiry and permissions, and counts a failure. A message whose delivery has begun does not expire.
+    /// Returns why an entry must not be sent, if it has expired or is denied, and counts it as dropped. A message whose
+    /// delivery has begun does not expire.
     #[inline]
     pub(crate) fn undeliverable_reason(&mut self, entry: &Entry, has_started: bool, now: Wall) -> Option<Reason> {
         let (counter, reason) = if !has_started && entry.message.is_expired(now) {
@@ -84,20 +85,21 @@ impl SendState {
             return OfferResult::Later;
         }
         if entry.pubrec_received {
-            // Its PUBREL was sent when the client connected, or with its PUBREC.
-            self.out.skip_to(entry.sequence + 1);
+            // The client has already received this message. Its PUBREL was sent when the client connected, or in
+            // response to its PUBREC.
+            self.outbound.skip_to(entry.sequence + 1);
             return OfferResult::Sent;
         }
-        if entry.sequence < self.out.next() {
+        if entry.sequence < self.outbound.next() {
             return OfferResult::Sent;
         }
         // A message that was sent must be resent, even if it has expired [MQTT-4.4.0-1]. After a crash, only the
         // messages stored as in flight are known to be sent. A QoS 2 exchange that may have begun must be completed in
         // any case.
-        let sent = entry.sequence < self.certainly_sent;
+        let sent = entry.sequence < self.certainly_sent_before;
         let has_started = sent
             || entry.sequence < self.in_flight_before
-            || (entry.qos == QoS::ExactlyOnce && entry.sequence < self.out.sent());
+            || (entry.qos == QoS::ExactlyOnce && entry.sequence < self.outbound.sent());
         let identifiers = entry.identifiers.as_deref().unwrap_or_default();
         let options = DeliveryOptions { qos: entry.qos, retain: entry.retain, identifiers, share: None };
         let source = MessageView::from_message(&entry.message, now);
@@ -105,22 +107,22 @@ impl SendState {
             return OfferResult::Later;
         }
         // A client that is being disconnected keeps its queue: it may have its permissions back when it returns.
-        if self.close.is_some() && self.is_denied(entry) {
+        if self.close_reason.is_some() && self.is_denied(entry) {
             return OfferResult::Later;
         }
         let undeliverable_reason = self.undeliverable_reason(entry, has_started, now);
-        if let Some(reason) =
-            undeliverable_reason.or_else(|| (!self.fits(&source.parts(), &options)).then_some(Reason::TooLarge))
+        if let Some(reason) = undeliverable_reason
+            .or_else(|| (!self.check_size_or_record_drop(&source.parts(), &options)).then_some(Reason::TooLarge))
         {
-            self.out.skip_to(entry.sequence + 1);
+            self.outbound.skip_to(entry.sequence + 1);
             return OfferResult::Undeliverable(reason);
         }
         if entry.qos == QoS::AtMostOnce {
-            self.out.skip_to(entry.sequence + 1);
+            self.outbound.skip_to(entry.sequence + 1);
             self.send(&source, &options, 0, false, true);
             return OfferResult::Done;
         }
-        match self.out.offer(entry.sequence, entry.qos) {
+        match self.outbound.offer(entry.sequence, entry.qos) {
             Offer::Publish { packet_id, dup } => {
                 self.blocked_by = None;
                 self.send(&source, &options, packet_id, dup, true);
@@ -147,13 +149,13 @@ pub(crate) fn reassign_packet_id(broker: &Broker, client: &Arc<ClientHandle>, st
         return;
     }
     if !broker.cluster.supports_packet_ids() {
-        if state.out.forget_freed() {
+        if state.outbound.forget_freed() {
             state.blocked_by = None;
             client.schedule(state);
         }
         return;
     }
-    let packet_ids = state.out.rename(state.out.next());
+    let packet_ids = state.outbound.rename(state.outbound.next());
     if packet_ids.is_empty() {
         return;
     }

@@ -6,7 +6,7 @@ use nightjar_shard::Entry;
 use std::sync::Arc;
 
 /// The rights of a client with restricted receive permissions.
-pub(super) struct Receivable {
+pub(super) struct ReceiveRights {
     pub(super) rights: Rights,
     pub(super) muted: Option<MutedFilters>,
 }
@@ -16,17 +16,18 @@ pub(crate) struct MutedFilters {
     pub(crate) muted: Vec<Arc<str>>,
     pub(crate) others: Vec<Arc<str>>,
     /// The queue's next sequence number at the time of the snapshot.
-    pub(crate) before: u64,
+    pub(crate) next_sequence: u64,
 }
 
-impl Receivable {
-    /// Whether the client may receive an entry. An entry that matches only muted subscriptions is denied.
+impl ReceiveRights {
+    /// Whether the client may receive a queue entry. An entry is denied if it matches only subscriptions that have lost
+    /// their authorization.
     pub(super) fn allows(&self, entry: &Entry) -> bool {
         let name = entry.message.topic();
         let matches =
             |sent: &Arc<str>| topic::parse_filter(sent).is_ok_and(|parsed| topic::matches(parsed.filter, name));
         let is_muted = |snapshot: &MutedFilters| {
-            entry.sequence < snapshot.before
+            entry.sequence < snapshot.next_sequence
                 && snapshot.muted.iter().any(matches)
                 && !snapshot.others.iter().any(matches)
         };

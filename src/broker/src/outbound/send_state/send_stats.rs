@@ -6,7 +6,7 @@ use crate::outbound::send_state::SendState;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SendStats {
     /// The number of messages in a transient session's queue. A persistent session's queue is in the store.
-    pub(crate) waiting: usize,
+    pub(crate) waiting_messages: usize,
     pub(crate) waiting_bytes: u64,
     /// Messages sent and not yet acknowledged by the client.
     pub(crate) in_flight: usize,
@@ -22,12 +22,12 @@ impl SendState {
     /// Takes a snapshot of the statistics.
     pub(crate) fn send_stats(&self) -> SendStats {
         let (waiting, waiting_bytes) = self.transient_queue.as_ref().map_or((0, 0), |queue| queue.size());
-        let in_flight = self.out.under_way();
+        let in_flight = self.outbound.under_way();
         SendStats {
-            waiting,
+            waiting_messages: waiting,
             waiting_bytes,
             in_flight,
-            window: in_flight + self.out.room(),
+            window: in_flight + self.outbound.room(),
             outbox_bytes: self.outbox.len(),
             unacknowledged: self.pending_pubacks(),
             maximum_packet: Some(self.max_packet).filter(|size| *size != usize::MAX),

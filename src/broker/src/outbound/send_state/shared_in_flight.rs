@@ -17,12 +17,12 @@ use std::sync::Arc;
 const MAX_COPIED_BYTES: usize = 4 * 1024;
 /// Above this number of records, the list is compacted if most of them are acknowledged.
 const MAX_DONE_RECORDS: usize = 1024;
-/// A larger buffer is not kept when it is empty.
+/// An empty buffer with a larger capacity than this is freed.
 const MAX_KEPT_BYTES: usize = 64 * 1024;
 
 #[derive(Default)]
 pub(super) struct InFlightMessages {
-    /// The bytes of the messages above [`MAX_COPIED_BYTES`].
+    /// The memory charge for the messages that are larger than [`MAX_COPIED_BYTES`].
     large: Option<Charge>,
     records: VecDeque<Record>,
     /// The concatenated topics, properties and payloads of the copied messages.
@@ -45,7 +45,8 @@ struct Record {
 enum Share {
     /// An index into `shares`.
     Listed(usize),
-    /// A label with a key. There are as many as topics or publishers, which is too many for the list.
+    /// A shared subscription together with a hash key. There is one per topic or publisher, which is too many for
+    /// `shares`.
     Keyed(Arc<str>),
 }
 
@@ -105,7 +106,7 @@ impl InFlightMessages {
     }
 
     /// Records that the client has received the message with `sequence`.
-    pub(super) fn done(&mut self, sequence: u64) {
+    pub(super) fn record_received(&mut self, sequence: u64) {
         // Clients acknowledge in order [MQTT-4.6.0-2], so it is nearly always the first.
         let index = match self.records.front() {
             Some(first) if first.sequence == sequence => 0,
@@ -143,7 +144,7 @@ impl InFlightMessages {
     fn compact(&mut self) {
         let mut bytes = &*self.bytes.make_contiguous();
         for record in &mut self.records {
-            let fields = record.content.fields(&mut bytes);
+            let fields = record.content.split_off_fields(&mut bytes);
             if !record.is_done {
                 record.content = Content::Allocated(record.content.message(fields));
             }
@@ -158,7 +159,7 @@ impl InFlightMessages {
         let mut bytes = &*self.bytes.make_contiguous();
         let mut messages = Vec::with_capacity(self.unacknowledged);
         for Record { share, qos, is_done, content, .. } in self.records {
-            let fields = content.fields(&mut bytes);
+            let fields = content.split_off_fields(&mut bytes);
             if !is_done {
                 let message = content.message(fields);
                 let share = match share {
@@ -181,7 +182,7 @@ impl Content {
     }
 
     /// Splits a copied message's topic, properties and payload off the front of `bytes`.
-    fn fields<'a>(&self, bytes: &mut &'a [u8]) -> [&'a [u8]; 3] {
+    fn split_off_fields<'a>(&self, bytes: &mut &'a [u8]) -> [&'a [u8]; 3] {
         match self {
             Self::Allocated(_) => [&[]; 3],
             Self::Copied { lengths, .. } => lengths.map(|length| {
@@ -220,7 +221,7 @@ mod tests {
             in_flight.push(10 + number as u64, &view, QoS::AtLeastOnce, &shares[number % 2], &Arc::default());
         }
         // Acknowledge out of order, and include an unknown sequence number.
-        [11, 10, 13, 99].into_iter().for_each(|sequence| in_flight.done(sequence));
+        [11, 10, 13, 99].into_iter().for_each(|sequence| in_flight.record_received(sequence));
         let remaining = in_flight.into_messages();
         let seen: Vec<_> =
             remaining.iter().map(|shared| (shared.message.payload(), &*shared.share, shared.message.expires)).collect();
@@ -242,7 +243,7 @@ mod tests {
         assert!(!in_flight.exceeds_budget(0));
         in_flight.push(1, &MessageView::from_message(&large, Wall(0)), QoS::AtLeastOnce, &share, &Arc::default());
         assert!(in_flight.exceeds_budget(8 * 99_999) && !in_flight.exceeds_budget(u64::MAX));
-        in_flight.done(1);
+        in_flight.record_received(1);
         assert!(Arc::strong_count(&large) == 1 && !in_flight.exceeds_budget(0));
     }
 
@@ -254,7 +255,7 @@ mod tests {
             in_flight.push(sequence, &view, QoS::AtLeastOnce, &"$share/a/t".into(), &Arc::default());
         }
         assert!(in_flight.bytes.capacity() > MAX_KEPT_BYTES);
-        (0..100).for_each(|sequence| in_flight.done(sequence));
+        (0..100).for_each(|sequence| in_flight.record_received(sequence));
         assert!(in_flight.bytes.capacity() == 0 && in_flight.records.is_empty());
     }
     #[test]
@@ -265,7 +266,7 @@ mod tests {
         for sequence in 0..100_000 {
             in_flight.push(sequence, &view, QoS::AtLeastOnce, &share, &Arc::default());
             if sequence % 30_000 != 0 {
-                in_flight.done(sequence);
+                in_flight.record_received(sequence);
             }
             assert!(in_flight.records.len() <= 2 * MAX_DONE_RECORDS);
         }

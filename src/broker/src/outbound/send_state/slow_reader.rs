@@ -19,7 +19,8 @@ pub(super) struct Lag {
     started_at: Tick,
     /// When `drain_target` was set.
     target_set_at: Tick,
-    /// The value of the written-bytes counter at which the outbox contents from `target_set_at` are fully written.
+    /// The value of the connection's written-bytes counter at which everything that was in the outbox at
+    /// `target_set_at` is written.
     drain_target: u32,
     burst: Charge,
 }
@@ -29,34 +30,34 @@ impl SendState {
     /// be written first, because a second one would close the connection.
     #[inline]
     pub(crate) fn is_slow(&self) -> bool {
-        self.outbox.backlog() >= self.limits.outbox_high || self.outbox.len() > self.limits.outbox_max
+        self.outbox.backlog_bytes() >= self.limits.outbox_high || self.outbox.len() > self.limits.outbox_max
     }
 
     /// Whether to drop a QoS 0 message of `bytes`, because the client has lagged for too long or memory is short.
     #[inline]
     pub(super) fn should_drop_qos0(&mut self, bytes: usize) -> bool {
-        self.starves_others() || (self.is_slow() && self.exceeds_lag_limits(bytes))
+        self.has_starved_reliable_messages() || (self.is_slow() && self.exceeds_lag_limits(bytes))
     }
 
     /// Whether messages that cannot be dropped have waited too long for the outbox to drain.
     #[inline]
-    fn starves_others(&self) -> bool {
+    fn has_starved_reliable_messages(&self) -> bool {
         let is_overdue = |lag: &Lag| clock::uptime().since(lag.started_at) > MAX_LAG_MS;
         let others_wait = || {
-            self.out.has_room()
-                && (self.has_acknowledged_backlog() || !self.replays.is_empty() || self.is_marked_slow())
+            self.outbound.has_room()
+                && (self.has_qos1_or_2_backlog() || !self.replays.is_empty() || self.is_marked_slow())
         };
         self.lag.as_ref().is_some_and(|lag| others_wait() && is_overdue(lag))
     }
 
     fn exceeds_lag_limits(&mut self, bytes: usize) -> bool {
         // Stay well below `outbox_max`, so that QoS 0 messages never cause a disconnect.
-        if self.outbox.backlog() + bytes > self.limits.outbox_max / 4 * 3 {
+        if self.outbox.backlog_bytes() + bytes > self.limits.outbox_max / 4 * 3 {
             return true;
         }
         let Some(client) = self.client.upgrade() else { return true };
         let now = clock::uptime();
-        let written = client.written();
+        let written = client.written_bytes();
         let drain_target = written.wrapping_add(u32::try_from(self.outbox.len()).unwrap_or(u32::MAX));
         let lag = self.lag.get_or_insert_with(|| {
             Box::new(Lag { started_at: now, target_set_at: now, drain_target, burst: self.memory.charge(Pool::Bursts) })
@@ -69,13 +70,13 @@ impl SendState {
             return true;
         }
         // Recompute the charge, so that written bytes no longer count.
-        lag.burst.set((self.outbox.backlog() + bytes).saturating_sub(self.limits.outbox_high) as u64);
-        lag.burst.is_pool_exceeded(self.limits.memory_mark)
+        lag.burst.set((self.outbox.backlog_bytes() + bytes).saturating_sub(self.limits.outbox_high) as u64);
+        lag.burst.is_pool_exceeded(self.limits.memory_watermark)
     }
 
     /// The memory of the client's backlog. It is zero for a closing connection and for this broker's own bridges.
-    pub(crate) fn held_memory(&self) -> HeldMemory {
-        if self.is_closed() || self.close.is_some() || self.limits.memory_mark == u64::MAX {
+    pub(crate) fn backlog_memory(&self) -> HeldMemory {
+        if self.is_closed() || self.close_reason.is_some() || self.limits.memory_watermark == u64::MAX {
             return HeldMemory::default();
         }
         HeldMemory {
@@ -95,7 +96,7 @@ impl SendState {
         if kept.is_some() {
             return false;
         }
-        self.close.get_or_insert(CloseReason::OutOfMemory);
+        self.close_reason.get_or_insert(CloseReason::OutOfMemory);
         if self.socket == SocketState::Blocked {
             // The client is not reading, so sending DISCONNECT would only delay freeing the outbox.
             (self.outbox, self.socket) = (Outbox::default(), SocketState::Broken);
@@ -103,7 +104,7 @@ impl SendState {
         true
     }
 
-    /// Ends the lag once the outbox has drained far enough.
+    /// Stops treating the client as a slow reader once its outbox has drained far enough.
     pub(crate) fn on_bytes_written(&mut self) {
         if self.lag.is_some() && !self.is_slow() {
             self.lag = None;

@@ -47,7 +47,7 @@ pub(crate) enum PendingAck {
         packet_id: u16,
         reason: AckReason,
     },
-    /// A whole packet: SUBACK, UNSUBACK.
+    /// A whole encoded packet: SUBACK or UNSUBACK.
     Packet(Box<[u8]>),
 }
 
