@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::LazyLock;
 
-/// A keyed digest, which is useless outside this process.
+/// An HMAC under a random per-process key. Caches store it instead of the secret that it was computed from.
 pub(crate) type Digest = [u8; 32];
 
 pub(crate) fn digest(parts: &[&[u8]]) -> Digest {
@@ -27,7 +27,7 @@ pub(crate) fn digest(parts: &[&[u8]]) -> Digest {
 pub(crate) struct RecentMap<K, V> {
     capacity: usize,
     current: HashMap<K, V, foldhash::fast::RandomState>,
-    /// Dropped as a whole when `current` is full.
+    /// The older generation of entries. When `current` is full, it replaces this map.
     previous: HashMap<K, V, foldhash::fast::RandomState>,
 }
 

@@ -15,14 +15,14 @@ use std::sync::{Arc, OnceLock};
 /// The methods in their default order.
 const DEFAULT_CHAIN: [&str; 6] = ["certificate", "dynsec", "password", "jwt", "http", "scram"];
 
-/// All authentication methods. A reload creates a new value.
+/// All configured authentication methods. A configuration reload creates a new `Auth`.
 pub struct Auth {
     pub(super) chain: Vec<String>,
-    configured: bool,
-    has_certificate_names: bool,
+    has_configured_method: bool,
+    uses_certificate_user_names: bool,
     /// The listeners that accept anonymous clients only by default, because no method is configured.
-    anonymous_by_default: Vec<String>,
-    /// Whether any listener has an empty list of methods.
+    anonymous_by_default_listeners: Vec<String>,
+    /// Whether any listener has an empty list of authentication methods, and so does not verify user names.
     has_unchecked_listener: bool,
     pub(super) file: Option<Arc<PasswordFile>>,
     pub(super) jwt: Option<Jwt>,
@@ -71,9 +71,9 @@ impl Auth {
         }
         Ok(Self {
             chain: settings.chain.clone().unwrap_or_else(|| DEFAULT_CHAIN.map(str::to_owned).to_vec()),
-            configured: settings.is_configured(certificates),
-            has_certificate_names: certificates,
-            anonymous_by_default: Vec::new(),
+            has_configured_method: settings.is_configured(certificates),
+            uses_certificate_user_names: certificates,
+            anonymous_by_default_listeners: Vec::new(),
             has_unchecked_listener: false,
             file: file.map(Arc::new),
             jwt,
@@ -89,7 +89,7 @@ impl Auth {
     /// Sets the listeners that accept anonymous clients only by default, because no method is configured.
     #[must_use]
     pub fn with_unsaid(self, listeners: Vec<String>) -> Self {
-        Self { anonymous_by_default: listeners, ..self }
+        Self { anonymous_by_default_listeners: listeners, ..self }
     }
 
     /// Records whether any listener has no authentication method, and so ignores user names.
@@ -104,18 +104,18 @@ impl Auth {
         self.is_empty() || self.has_unchecked_listener
     }
 
-    /// Whether `listener` must reject the anonymous clients that it accepts by default, because dynamic security is in
-    /// use.
+    /// Whether `listener` must reject anonymous clients after all: it accepted them only because no method was
+    /// configured, and dynamic security has since been enabled.
     #[must_use]
     pub fn closes(&self, listener: &str) -> bool {
-        !self.is_empty() && self.anonymous_by_default.iter().any(|name| name == listener)
+        !self.is_empty() && self.anonymous_by_default_listeners.iter().any(|name| name == listener)
     }
 
     /// The user name of a rejected client, in a form that is safe to display. If tokens are sent as user names, an
     /// unknown name is hidden, because it may be a damaged token.
     #[must_use]
     pub fn shown_refused<'a>(&self, user: &'a str) -> &'a str {
-        let may_be_token = self.jwt.as_ref().is_some_and(Jwt::is_in_user_name);
+        let may_be_token = self.jwt.as_ref().is_some_and(Jwt::expects_token_in_user_name);
         let is_known = || self.has_password_user(user) || self.is_dynsec_user(user);
         if may_be_token && !is_known() { "(unknown user)" } else { shown_user(user) }
     }
@@ -123,7 +123,7 @@ impl Auth {
     /// Whether no method is configured. Then only anonymous clients can connect.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.configured && self.directory().is_none()
+        !self.has_configured_method && self.directory().is_none()
     }
 
     /// Warnings about settings and files that probably do not do what the operator intends.
@@ -162,7 +162,7 @@ impl Auth {
     #[must_use]
     pub fn poll_keys(&self) -> bool {
         if let Some(sso) = &self.sso {
-            // The admin API verifies its tokens for each request, so it needs no notice of a change.
+            // Ignore whether the keys changed: the admin API verifies the token of every request anew.
             sso.jwt.poll_keys(self.clock.tick());
         }
         self.jwt.as_ref().is_some_and(|jwt| jwt.poll_keys(self.clock.tick()))
@@ -174,8 +174,8 @@ impl Auth {
         self.jwt.as_ref()?.download_error()
     }
 
-    /// Makes the next login of this client ask the HTTP service again. Cached passwords need no invalidation, because they
-    /// are tied to their hash.
+    /// Makes the next login of this client ask the HTTP service again. Cached password checks need no invalidation,
+    /// because each is keyed by the stored hash.
     pub fn forget_login(&self, client_id: &str) {
         self.callout.iter().for_each(|callout| callout.forget(nightjar_policy::internal::sent_client_id(client_id)));
     }
@@ -198,24 +198,24 @@ impl Auth {
         Some(self.file.as_ref()?.get(name)?.fingerprint)
     }
 
-    /// Whether the login service decides about clients without credentials, at a listener with these `methods`.
+    /// Whether the HTTP service is asked about clients without credentials, on a listener that allows `methods`.
     #[doc(hidden)]
     #[must_use]
     pub fn asks_about_anonymous(&self, methods: Option<&[String]>) -> bool {
-        self.callout.as_ref().is_some_and(Callout::decides_anonymous) && self.is_offered("http", methods)
+        self.callout.as_ref().is_some_and(Callout::decides_anonymous_logins) && self.is_method_allowed("http", methods)
     }
 
-    /// Whether `method` is configured, and allowed at a listener with these `methods`.
+    /// Whether `method` is configured, and usable on a listener that allows `methods`.
     #[must_use]
     pub fn offers(&self, method: &str, methods: Option<&[String]>) -> bool {
         let is_configured = match method {
-            "certificate" => self.has_certificate_names,
+            "certificate" => self.uses_certificate_user_names,
             "password" | "scram" => self.file.is_some(),
             "jwt" => self.jwt.is_some(),
             "http" => self.callout.is_some(),
             _ => self.directory().is_some(),
         };
-        is_configured && self.is_offered(method, methods)
+        is_configured && self.is_method_allowed(method, methods)
     }
 
     /// Whether a method can assign groups or access rights to a client.
@@ -224,8 +224,8 @@ impl Auth {
         self.jwt.is_some() || self.callout.is_some()
     }
 
-    /// Whether `method` is in the chain, and allowed at a listener with these `methods`.
-    pub(crate) fn is_offered(&self, method: &str, methods: Option<&[String]>) -> bool {
+    /// Whether `method` is in `auth.chain` and among a listener's `methods`, regardless of whether it is configured.
+    pub(crate) fn is_method_allowed(&self, method: &str, methods: Option<&[String]>) -> bool {
         self.chain.iter().any(|name| name == method)
             && methods.is_none_or(|methods| methods.iter().any(|name| name == method))
     }
@@ -237,9 +237,9 @@ impl Auth {
             "admin" | "bridge" => true,
             _ if identity.lacks_credentials => listener.anonymous && self.asks_about_anonymous(listener.methods),
             "anonymous" if self.asks_about_anonymous(listener.methods) => false,
-            // Before the reload no method could check the name, now one can.
+            // An anonymous client with an unverified user name may stay only while no method could verify that name.
             "anonymous" => listener.anonymous && (identity.user.is_none() || self.is_empty()),
-            method => self.is_offered(method, listener.methods),
+            method => self.is_method_allowed(method, listener.methods),
         };
         is_allowed_here && self.is_proof_valid(identity) && !self.has_borrowed_name(identity)
     }

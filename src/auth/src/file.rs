@@ -22,25 +22,26 @@ pub struct PasswordFile {
     pub(super) skipped_lines: Option<(usize, usize)>,
 }
 
-/// The parameters of a real user from which fake SCRAM challenges for unknown users are derived.
+/// A real user's SCRAM parameters, used to derive fake challenges for unknown users.
 #[derive(Debug)]
 struct ScramUser {
     iterations: NonZeroU32,
-    salt_bytes: usize,
-    /// Digest of the user's lines.
+    salt_len: usize,
+    /// A digest of the user's lines in the password file, used as key material for fake salts.
     secret: [u8; 32],
 }
 
-/// One user.
+/// One user's entry in the password file.
 #[derive(Debug, Default)]
 pub(super) struct UserEntry {
-    /// The hash for passwords.
+    /// The hash against which plain passwords are verified.
     pub(super) password: Option<StoredHash>,
     /// The keys for SCRAM.
     pub(super) scram: Option<Hash>,
-    /// Fingerprint of the user's lines.
+    /// A short hash of the user's lines in the file, used to detect that a reload has changed them.
     pub(super) fingerprint: u64,
-    /// A full-length digest of the user's lines, which must stay secret.
+    /// A full-length digest of the user's lines in the file. It must stay secret, because fake SCRAM salts are derived
+    /// from it.
     digest: [u8; 32],
 }
 
@@ -77,12 +78,12 @@ impl PasswordFile {
         for (number, line) in text.lines().enumerate() {
             let Some((name, hash)) = parse_line(line) else {
                 if line.trim_start().starts_with(|first| first != '#') {
-                    // mosquitto skips such lines too.
+                    // Skip a line without a colon, as mosquitto does, but count it for a warning.
                     file.skipped_lines.get_or_insert((0, number + 1)).0 += 1;
                 }
                 continue;
             };
-            if let Err(why) = file.add(name, hash) {
+            if let Err(why) = file.add_user_hash(name, hash) {
                 errors.push((number + 1, why));
             }
             if errors.len() == access::MAX_COUNTED_ERRORS {
@@ -95,7 +96,7 @@ impl PasswordFile {
         let scram_user = |(name, user): (&String, &UserEntry)| match &user.scram {
             Some(Hash::Scram(ScramKeys { iterations, salt, .. })) => Some((
                 fingerprint(&[name.as_bytes()]),
-                ScramUser { iterations: *iterations, salt_bytes: salt.len(), secret: user.digest },
+                ScramUser { iterations: *iterations, salt_len: salt.len(), secret: user.digest },
             )),
             _ => None,
         };
@@ -103,7 +104,7 @@ impl PasswordFile {
         Ok(file)
     }
 
-    fn add(&mut self, name: &str, text: &str) -> Result<(), String> {
+    fn add_user_hash(&mut self, name: &str, text: &str) -> Result<(), String> {
         if name.is_empty() {
             return Err("expected a user name before the colon".to_owned());
         }
@@ -129,7 +130,7 @@ impl PasswordFile {
         self.users.get(name)
     }
 
-    /// Whether the user's lines still have this fingerprint.
+    /// Whether the user exists, and its entry in the password file still has this fingerprint.
     pub(super) fn has_fingerprint(&self, name: &str, line: u64) -> bool {
         self.users.get(name).is_some_and(|user| user.fingerprint == line)
     }
@@ -141,9 +142,9 @@ impl PasswordFile {
 
     /// A plausible iteration count and salt for a user without SCRAM keys.
     ///
-    /// Both are derived from the lines of the two users that follow `name` in hash order. They therefore stay the same
-    /// across restarts and on every node with this file, and change occasionally, as a real user's do with a new
-    /// password. One line would not be enough, because its user could compute the result.
+    /// Both are derived from the entries of the two SCRAM users that follow `name` in hash order. The result therefore
+    /// stays the same across restarts and on every node with this file, and changes occasionally, as it does when a
+    /// real user gets a new password. One entry would not be enough, because that user could compute the result.
     pub(super) fn fake_challenge(&self, name: &str) -> Option<(NonZeroU32, Vec<u8>)> {
         let name_hash = fingerprint(&[name.as_bytes()]);
         let mut next = self.scram_users.range(name_hash..).chain(&self.scram_users).map(|(_, user)| user);
@@ -151,7 +152,7 @@ impl PasswordFile {
         let second = next.next().unwrap_or(first);
         let key = hmac_sha256(&first.secret, &second.secret);
         let block = |number: u8| hmac_sha256(&key, &[&[number], name.as_bytes()].concat());
-        Some((first.iterations, (0..=u8::MAX).flat_map(block).take(first.salt_bytes).collect()))
+        Some((first.iterations, (0..=u8::MAX).flat_map(block).take(first.salt_len).collect()))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The formats of password hashes: our own, and mosquitto's. [`StoredHash`] also reads those of other brokers.
+//! Nightjar's and mosquitto's password hash formats. [`StoredHash`] also reads the formats of other brokers.
 //!
 //! | prefix | algorithm | written by |
 //! | --- | --- | --- |
@@ -21,18 +21,19 @@ use std::num::NonZeroU32;
 use subtle::ConstantTimeEq as _;
 
 /// Parameters for new hashes: OWASP's recommendation for argon2id, which takes 19 MiB.
-const MEMORY_KIB: u32 = 19_456;
-const PASSES: u32 = 2;
-const LANES: u32 = 1;
+const ARGON2_MEMORY_KIB: u32 = 19_456;
+const ARGON2_PASSES: u32 = 2;
+const ARGON2_LANES: u32 = 1;
 /// SCRAM-SHA-256 iterations for new keys. RFC 7677 requires at least 4096; the client has to compute them too.
 pub(super) const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(15_000).expect("the count is not zero");
-/// The allocator returns allocations above 32 MiB to the system as soon as they are freed (`M_MMAP_THRESHOLD` in
-/// mallopt(3)). The untouched part of an allocation uses no memory.
-const MIN_ALLOCATION: usize = 33 << 20;
-/// Upper limits for hashes in a file. Higher values are a mistake or an attempt to overload the broker.
+/// The minimum size of argon2's work buffer. The allocator returns allocations above 32 MiB to the system as soon as
+/// they are freed (`M_MMAP_THRESHOLD` in mallopt(3)), and the untouched part of the buffer uses no memory.
+const MIN_ARGON2_BUFFER_BYTES: usize = 33 << 20;
+/// Upper limits for the cost parameters of stored hashes. Higher values are a mistake or an attempt to overload the
+/// broker.
 const MAX_MEMORY_KIB: u32 = 1 << 20;
 const MAX_ITERATIONS: u32 = 10_000_000;
-const UNKNOWN_FORMAT: &str = "expected a hash that begins with $argon2id$v=19$, $7$, $6$ or $scram-sha-256$";
+const UNKNOWN_FORMAT_ERROR: &str = "expected a hash that begins with $argon2id$v=19$, $7$, $6$ or $scram-sha-256$";
 
 /// A password hash.
 #[derive(Clone, PartialEq, Eq)]
@@ -71,8 +72,8 @@ pub enum Hash {
 pub struct ScramKeys {
     pub(super) iterations: NonZeroU32,
     pub(super) salt: Vec<u8>,
-    pub(super) stored: [u8; 32],
-    pub(super) server: [u8; 32],
+    pub(super) stored_key: [u8; 32],
+    pub(super) server_key: [u8; 32],
 }
 
 impl std::fmt::Debug for Hash {
@@ -90,9 +91,9 @@ impl Hash {
         let parts: Vec<&str> = text.splitn(7, '$').collect();
         match parts[..] {
             ["", "argon2id", "v=19", costs, salt, hash] => {
-                let costs = argon2_costs(costs).ok_or("expected m=…,t=…,p=… within the supported limits")?;
-                // The usual parser limits salts to 48 bytes, but mosquitto writes 64.
-                let (salt, hash) = (decode(&STANDARD_NO_PAD, salt)?, decode(&STANDARD_NO_PAD, hash)?);
+                let costs = parse_argon2_costs(costs).ok_or("expected m=…,t=…,p=… within the supported limits")?;
+                // Decode by hand: the usual PHC string parser limits salts to 48 bytes, but mosquitto writes 64.
+                let (salt, hash) = (decode_base64(&STANDARD_NO_PAD, salt)?, decode_base64(&STANDARD_NO_PAD, hash)?);
                 if salt.len() < 8 || !(16..=128).contains(&hash.len()) {
                     return Err("expected a salt of at least 8 bytes and a hash of 16 to 128 bytes");
                 }
@@ -101,20 +102,27 @@ impl Hash {
             ["", "7", iterations, salt, hash] => {
                 let iterations = iterations.parse().ok().filter(|n: &NonZeroU32| n.get() <= MAX_ITERATIONS);
                 let iterations = iterations.ok_or("expected an iteration count after $7$")?;
-                let (salt, hash) = (decode(&STANDARD, salt)?, decode_sha512(hash)?);
+                let (salt, hash) = (decode_base64(&STANDARD, salt)?, decode_sha512(hash)?);
                 Ok(Self::Pbkdf2 { iterations, salt, hash })
             }
-            ["", "6", salt, hash] => Ok(Self::Sha512 { salt: decode(&STANDARD, salt)?, hash: decode_sha512(hash)? }),
+            ["", "6", salt, hash] => {
+                Ok(Self::Sha512 { salt: decode_base64(&STANDARD, salt)?, hash: decode_sha512(hash)? })
+            }
             ["", "scram-sha-256", iterations, salt, stored, server] => {
                 let iterations = iterations.strip_prefix("i=").and_then(|text| text.parse().ok());
                 let iterations = iterations.filter(|n: &NonZeroU32| n.get() <= MAX_ITERATIONS).ok_or("expected i=…")?;
                 let key = |text| -> Result<[u8; 32], &'static str> {
-                    decode(&STANDARD, text)?.try_into().map_err(|_| "expected keys of 32 bytes")
+                    decode_base64(&STANDARD, text)?.try_into().map_err(|_| "expected keys of 32 bytes")
                 };
                 let (stored, server) = (key(stored)?, key(server)?);
-                Ok(Self::Scram(ScramKeys { iterations, salt: decode(&STANDARD, salt)?, stored, server }))
+                Ok(Self::Scram(ScramKeys {
+                    iterations,
+                    salt: decode_base64(&STANDARD, salt)?,
+                    stored_key: stored,
+                    server_key: server,
+                }))
             }
-            _ => Err(UNKNOWN_FORMAT),
+            _ => Err(UNKNOWN_FORMAT_ERROR),
         }
     }
 
@@ -123,7 +131,7 @@ impl Hash {
     pub fn make(password: &[u8]) -> Self {
         let mut salt = vec![0; 16];
         entropy::fill(&mut salt);
-        let costs = (MEMORY_KIB, PASSES, LANES);
+        let costs = (ARGON2_MEMORY_KIB, ARGON2_PASSES, ARGON2_LANES);
         let hash = argon2id(password, costs, &salt, 32).expect("the costs above are within argon2's bounds");
         Self::Argon2id { costs, salt, hash }
     }
@@ -154,7 +162,10 @@ impl Hash {
             }
             Self::Scram(keys) => {
                 let password = normalize_password(password);
-                constant_time_eq(&ScramKeys::derive(&password, keys.salt.clone(), keys.iterations).stored, &keys.stored)
+                constant_time_eq(
+                    &ScramKeys::derive(&password, keys.salt.clone(), keys.iterations).stored_key,
+                    &keys.stored_key,
+                )
             }
         }
     }
@@ -170,7 +181,7 @@ impl Hash {
             }
             Self::Pbkdf2 { iterations, salt, hash } => format!("$7${iterations}${}${}", padded(salt), padded(hash)),
             Self::Sha512 { salt, hash } => format!("$6${}${}", padded(salt), padded(hash)),
-            Self::Scram(ScramKeys { iterations, salt, stored, server }) => {
+            Self::Scram(ScramKeys { iterations, salt, stored_key: stored, server_key: server }) => {
                 format!("$scram-sha-256$i={iterations}${}${}${}", padded(salt), padded(stored), padded(server))
             }
         }
@@ -184,7 +195,7 @@ impl ScramKeys {
         let client = hmac_sha256(&salted, b"Client Key");
         let stored = digest::digest(&digest::SHA256, &client);
         let stored = stored.as_ref().try_into().expect("SHA-256 has 32 bytes");
-        Self { iterations, salt, stored, server: hmac_sha256(&salted, b"Server Key") }
+        Self { iterations, salt, stored_key: stored, server_key: hmac_sha256(&salted, b"Server Key") }
     }
 }
 
@@ -208,7 +219,7 @@ pub(super) fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
 fn argon2id(password: &[u8], (m, t, p): (u32, u32, u32), salt: &[u8], length: usize) -> Option<Vec<u8>> {
     let params = Params::new(m, t, p, Some(length)).ok()?;
     let blocks = params.block_count();
-    let mut memory = Vec::with_capacity(blocks.max(MIN_ALLOCATION / Block::SIZE));
+    let mut memory = Vec::with_capacity(blocks.max(MIN_ARGON2_BUFFER_BYTES / Block::SIZE));
     memory.resize(blocks, Block::new());
     let mut hash = vec![0; length];
     let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
@@ -216,7 +227,7 @@ fn argon2id(password: &[u8], (m, t, p): (u32, u32, u32), salt: &[u8], length: us
     Some(hash)
 }
 
-fn argon2_costs(text: &str) -> Option<(u32, u32, u32)> {
+fn parse_argon2_costs(text: &str) -> Option<(u32, u32, u32)> {
     let mut parts = text.split(',');
     let mut cost = |name: &str| parts.next()?.strip_prefix(name)?.parse().ok();
     let costs = (cost("m=")?, cost("t=")?, cost("p=")?);
@@ -225,12 +236,12 @@ fn argon2_costs(text: &str) -> Option<(u32, u32, u32)> {
     (sane && parts.next().is_none()).then_some(costs)
 }
 
-fn decode(engine: &impl base64::Engine, text: &str) -> Result<Vec<u8>, &'static str> {
+fn decode_base64(engine: &impl base64::Engine, text: &str) -> Result<Vec<u8>, &'static str> {
     engine.decode(text).map_err(|_| "expected base64")
 }
 
 fn decode_sha512(text: &str) -> Result<Vec<u8>, &'static str> {
-    Some(decode(&STANDARD, text)?).filter(|hash| hash.len() == 64).ok_or("expected a hash of 64 bytes")
+    Some(decode_base64(&STANDARD, text)?).filter(|hash| hash.len() == 64).ok_or("expected a hash of 64 bytes")
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use ureq::{Agent, Body, Proxy};
 pub fn check_url(url: &str) -> Result<(), String> {
     let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     if rest.and_then(|rest| rest.split('/').next()).is_some_and(|authority| authority.contains('@')) {
-        // The URL appears in logs and errors.
+        // Reject credentials in the URL, because the URL appears in logs and errors.
         return Err("expected a URL without a user name or password".to_owned());
     }
     if rest.is_none() || url.parse::<Uri>().is_err() {
@@ -30,7 +30,7 @@ pub(crate) fn is_https(url: &str) -> bool {
     url.starts_with("https://")
 }
 
-/// Whether `url` names this machine.
+/// Whether the host of `url` is `localhost` or a loopback address.
 pub(crate) fn is_loopback(url: &str) -> bool {
     let Ok(uri) = url.parse::<Uri>() else { return false };
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
@@ -38,7 +38,7 @@ pub(crate) fn is_loopback(url: &str) -> bool {
 }
 
 /// A client for `url`, which follows no redirects. It trusts the CAs in the file `ca`, or else those of the system.
-pub(crate) fn agent(
+pub(crate) fn build_agent(
     url: &str,
     timeout: Duration,
     ca_setting: &'static str,
@@ -51,7 +51,9 @@ pub(crate) fn agent(
         .proxy(proxy_for(url, |name| std::env::var(name).ok()))
         .user_agent(concat!("nightjar/", env!("CARGO_PKG_VERSION")));
     if is_https(url) {
-        let roots = ca.map_or_else(system_roots, file_roots).map_err(|text| FileError { key: ca_setting, text })?;
+        let roots = ca
+            .map_or_else(load_system_root_certificates, load_root_certificates)
+            .map_err(|text| FileError { key: ca_setting, text })?;
         let tls = TlsConfig::builder()
             .provider(TlsProvider::Rustls)
             .unversioned_rustls_crypto_provider(nightjar_crypto::tls_provider())
@@ -66,13 +68,13 @@ pub(crate) fn agent(
 /// # Errors
 /// If there is no response. The error omits the path of the URL, which is the secret of many webhooks.
 pub fn post(url: &str, headers: &[(&str, String)], body: &str, timeout: Duration) -> Result<u16, String> {
-    let request = agent(url, timeout, "", None).map_err(|error| error.text)?.post(url);
+    let request = build_agent(url, timeout, "", None).map_err(|error| error.text)?.post(url);
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
     let response = request.send(body).map_err(|error| error.to_string().replace(url, "the URL"))?;
     Ok(response.status().as_u16())
 }
 
-/// The status and body of the response from `url`. An error contains no secret.
+/// Reads the status and body of the response from `url`. Error messages omit the secret parts of the URL.
 pub(crate) fn read_response(
     response: Result<Response<Body>, ureq::Error>,
     url: &str,
@@ -84,7 +86,7 @@ pub(crate) fn read_response(
     Ok((response.status().as_u16(), body))
 }
 
-fn system_roots() -> Result<Vec<Certificate<'static>>, String> {
+fn load_system_root_certificates() -> Result<Vec<Certificate<'static>>, String> {
     let roots = rustls_native_certs::load_native_certs().certs;
     if roots.is_empty() {
         return Err("the system trust store is empty: install ca-certificates, or specify a CA file".to_owned());
@@ -92,7 +94,7 @@ fn system_roots() -> Result<Vec<Certificate<'static>>, String> {
     Ok(roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect())
 }
 
-fn file_roots(path: &Path) -> Result<Vec<Certificate<'static>>, String> {
+fn load_root_certificates(path: &Path) -> Result<Vec<Certificate<'static>>, String> {
     let text = access::read_text(path).map_err(|cause| format!("{}: {cause}", path.display()))?;
     let certificate = |item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(certificate),

@@ -106,23 +106,23 @@ pub struct Identity {
     pub method: &'static str,
     proof: Proof,
     assignment: Option<Box<Assignment>>,
-    /// The login service was asked about a client without credentials.
+    /// Whether the HTTP service accepted this client although it sent no credentials.
     lacks_credentials: bool,
 }
 
 /// A fingerprint of whatever verified the credentials, used later to check that they are still valid.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Proof {
-    /// Nothing that this broker can revoke.
+    /// The login depends on nothing that a reload or a change of users could revoke.
     #[default]
     None,
-    /// The user's lines in the password file.
+    /// The fingerprint of the user's entry in the password file.
     PasswordEntry(u64),
-    /// The key that has signed the token.
+    /// The fingerprint of the key that signed the token.
     Key(u64),
-    /// The HTTP service.
+    /// The fingerprint of the HTTP service's URL.
     Service(u64),
-    /// The login settings of the dynamic security user.
+    /// The fingerprint of the dynamic security user's login settings.
     User(u64),
 }
 
@@ -164,13 +164,13 @@ impl Identity {
         if let Proof::PasswordEntry(entry) = self.proof { Some(entry) } else { None }
     }
 
-    /// A holder of the admin API's full token.
+    /// The identity of someone who holds the admin API's full-access token.
     #[must_use]
     pub fn operator() -> Self {
         Self { method: "admin", ..Self::default() }
     }
 
-    /// A local bridge. With `user` it has that user's rights, otherwise all rights.
+    /// The identity of a bridge's local client. With `user` it has that user's rights, otherwise all rights.
     #[must_use]
     pub fn bridge(user: Option<&str>) -> Self {
         match user {
@@ -192,7 +192,7 @@ impl Identity {
     }
 }
 
-/// What a listener accepts, for checks after a reload.
+/// The kinds of login that a listener accepts, used to recheck connected clients after a reload.
 #[derive(Clone, Copy, Debug)]
 pub struct AllowedMethods<'a> {
     /// Whether the listener accepts clients without credentials.
@@ -220,7 +220,7 @@ pub enum Denied {
         /// The remaining wait in milliseconds.
         millis: u64,
     },
-    /// Too many checks are pending.
+    /// Too many credential checks are queued.
     #[error("the broker is busy: too many credentials to check at once")]
     Busy,
     /// The HTTP service has not answered.
@@ -255,13 +255,13 @@ impl From<Denied> for Refusal {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct FileError {
-    /// The setting.
+    /// The name of the setting that the error concerns.
     pub key: &'static str,
     /// What is wrong.
     pub text: String,
 }
 
-/// The result of one method.
+/// The result of trying one authentication method.
 enum MethodResult {
     /// The client is authenticated.
     Accepted(Identity),

@@ -3,7 +3,7 @@
 use crate::chain::Auth;
 use crate::scram::{self, Exchange, Step};
 use crate::throttle::{Guess, Source};
-use crate::users::proves_dynsec_names;
+use crate::users::can_authenticate_dynsec_users;
 use crate::{ConnectionDetails, Credentials, Denied, Identity, MethodResult, Proof, Refusal, fingerprint};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,15 +22,16 @@ impl Auth {
     /// # Errors
     /// When the client is refused.
     pub async fn login(&self, attempt: &Credentials<'_>, details: &ConnectionDetails) -> Result<Identity, Refusal> {
-        // As in mosquitto, an empty user name counts as none, with two exceptions. Before MQTT 5, a token in the
-        // password requires a user name. And if the listener requires credentials, the methods decide, because a
-        // service may use only the client identifier.
+        // As in mosquitto, an empty user name counts as no credentials, with two exceptions. First, the password may be
+        // a token, which MQTT 3 cannot send without a user name. Second, if the listener requires credentials, the
+        // authentication methods decide, because an HTTP service may use only the client identifier.
         let has_token = self.may_grant() && attempt.password.is_some_and(|password| !password.is_empty());
         let is_nameless = attempt.user == Some("") && attempt.anonymous && !has_token;
         let has_credentials = attempt.user.is_some() || attempt.password.is_some();
         let lacks_credentials = (!has_credentials || is_nameless) && attempt.certificate_user.is_none();
         if attempt.anonymous && attempt.methods.is_some_and(<[String]>::is_empty) {
-            // Other listeners verify user names, so an unverified name must not get that user's rights.
+            // This listener verifies no user names, but others do. Drop the name, so that the client does not get that
+            // user's rights.
             return Ok(Identity::anonymous(None));
         }
         let asks_service = lacks_credentials && attempt.anonymous && self.asks_about_anonymous(attempt.methods);
@@ -44,16 +45,16 @@ impl Auth {
                 Err(Denied::NoCredentials.into())
             };
         }
-        // Boxed, so that the handshake of an anonymous client stays small.
+        // The futures are boxed to keep this function's future small for anonymous clients, which do not get here.
         let mut identity = match self.callout.as_ref().filter(|_| asks_service) {
             Some(callout) => {
                 let source = Source { address: attempt.address, certificate: None, client_id: attempt.client_id };
-                let mut guess = self.throttle.guess(source, None, None);
-                // There is no password to guess.
-                guess.exempt();
+                let mut guess = self.throttle.begin_attempt(source, None, None);
+                // Skip throttling, because there is no password to guess.
+                guess.exempt_from_limits();
                 Box::pin(callout.authenticate_anonymous(attempt, details, guess, &self.clock)).await?
             }
-            None => Box::pin(self.ask_methods(attempt, details)).await?,
+            None => Box::pin(self.try_methods(attempt, details)).await?,
         };
         // A token or the HTTP service may name another user than CONNECT does.
         if self.has_borrowed_name(&identity) {
@@ -65,24 +66,24 @@ impl Auth {
         Ok(identity)
     }
 
-    async fn ask_methods(&self, attempt: &Credentials<'_>, details: &ConnectionDetails) -> Result<Identity, Refusal> {
+    async fn try_methods(&self, attempt: &Credentials<'_>, details: &ConnectionDetails) -> Result<Identity, Refusal> {
         let is_dynsec_user = attempt.user.is_some_and(|user| self.is_dynsec_user(user));
         let applies = |method: &str| {
             attempt.methods.is_none_or(|allowed| allowed.iter().any(|name| name == method))
-                && (!is_dynsec_user || proves_dynsec_names(method))
+                && (!is_dynsec_user || can_authenticate_dynsec_users(method))
         };
         let certificate = attempt.certificate_user.or(details.certificate_subject.as_deref());
         let source = Source { address: attempt.address, certificate, client_id: attempt.client_id };
-        let mut guess = self.throttle.guess(source, attempt.user, attempt.password);
-        // A token is verified first, so that a valid one is not throttled by a method that precedes `jwt`.
-        let mut token = match self.jwt.as_ref().filter(|_| applies("jwt") && self.is_offered("jwt", None)) {
+        let mut guess = self.throttle.begin_attempt(source, attempt.user, attempt.password);
+        // Verify a token first, so that a method that precedes `jwt` in the chain cannot throttle a valid token.
+        let mut token = match self.jwt.as_ref().filter(|_| applies("jwt") && self.is_method_allowed("jwt", None)) {
             Some(jwt) => {
                 Some(jwt.authenticate(attempt.user, attempt.password, attempt.client_id, self.clock.tick()).await)
             }
             None => None,
         };
         if matches!(token, Some(MethodResult::Accepted(_))) {
-            guess.exempt();
+            guess.exempt_from_limits();
         }
         let mut probable_cause = None;
         for method in self.chain.iter().map(String::as_str).filter(|method| applies(method)) {
@@ -95,25 +96,25 @@ impl Auth {
                     Some(MethodResult::Rejected(refusal)) => return Err(refusal),
                     other => other.unwrap_or(MethodResult::Unknown(None)),
                 },
-                ("dynsec", _) => self.check_user(attempt, &mut guess).await?,
+                ("dynsec", _) => self.check_dynsec_password(attempt, &mut guess).await?,
                 ("password", _) => self.check_password(attempt, &mut guess).await?,
                 ("http", _) => self.ask_service(attempt, details, &guess).await?,
                 _ => continue,
             };
             match result {
-                MethodResult::Accepted(identity) => return Ok(guess.succeed().map(|()| identity)?),
-                MethodResult::Rejected(refusal) => return Err(guess.fail().map(|()| refusal)?),
+                MethodResult::Accepted(identity) => return Ok(guess.record_success().map(|()| identity)?),
+                MethodResult::Rejected(refusal) => return Err(guess.record_failure().map(|()| refusal)?),
                 MethodResult::Unknown(cause) => probable_cause = probable_cause.or(cause),
             }
         }
         if self.file.is_some() || self.directory().is_some() {
-            // Take as long as for an existing user.
+            // Verify against a dummy hash, so that an unknown user takes as long as an existing one.
             let account = fingerprint(&[attempt.user.unwrap_or_default().as_bytes()]);
             self.verifier.verify(account, || None, attempt.password, &mut guess).await?;
         } else if self.callout.is_none() && self.offers("jwt", attempt.methods) {
             probable_cause.get_or_insert("the credentials contain no JWT; opaque tokens are not supported");
         }
-        guess.fail()?;
+        guess.record_failure()?;
         Err(probable_cause.map_or_else(|| Denied::BadCredentials.into(), Refusal::invalid))
     }
 
@@ -142,8 +143,9 @@ impl Auth {
         let Some(callout) = &self.callout else { return Ok(MethodResult::Unknown(None)) };
         let mut result = callout.authenticate(attempt, details, guess, &self.clock).await?;
         if let MethodResult::Accepted(Identity { user: user @ None, .. }) = &mut result {
-            // Where the service replaces the certificate method, it may not have checked the name in CONNECT.
-            let verified = attempt.certificate_user.filter(|_| !self.is_offered("certificate", attempt.methods));
+            // Prefer the certificate's name if the certificate method is off, because the service may have checked only
+            // the certificate and not the user name in CONNECT.
+            let verified = attempt.certificate_user.filter(|_| !self.is_method_allowed("certificate", attempt.methods));
             *user = verified.or(attempt.user).or(attempt.certificate_user).map(Into::into);
         }
         Ok(result)
@@ -153,7 +155,7 @@ impl Auth {
     #[must_use]
     pub fn start_exchange(&self, method: &str, methods: Option<&[String]>) -> Option<Exchange> {
         let file = self.file.as_ref().filter(|file| file.has_scram())?;
-        let offered = method == scram::METHOD && self.is_offered("scram", methods);
+        let offered = method == scram::METHOD && self.is_method_allowed("scram", methods);
         offered.then(|| Exchange::new(Arc::clone(file)))
     }
 
@@ -168,16 +170,16 @@ impl Auth {
         data: &[u8],
     ) -> Result<Step, Denied> {
         let step = match exchange.step(data) {
-            // The password of a dynamic security user is not the one in the file.
+            // SCRAM checks the password file, which cannot authenticate a dynamic security user of the same name.
             Step::Done(identity, _) if self.has_borrowed_name(&identity) => Step::Failed,
             step => step,
         };
-        // Every proof is different, so each wrong one counts.
+        // Every SCRAM proof is different, so throttling counts each wrong one as a new guess.
         let source = Source { address, certificate: None, client_id: &exchange.client_id };
-        let mut guess = self.throttle.guess(source, exchange.user(), Some(data));
+        let mut guess = self.throttle.begin_attempt(source, exchange.user(), Some(data));
         match step {
-            Step::Failed => guess.fail().and(Err(Denied::BadCredentials)),
-            Step::Done(..) => guess.succeed().and(Ok(step)),
+            Step::Failed => guess.record_failure().and(Err(Denied::BadCredentials)),
+            Step::Done(..) => guess.record_success().and(Ok(step)),
             Step::Continue(_) => guess.check().and(Ok(step)),
         }
     }
@@ -221,7 +223,7 @@ mod tests {
         }
     }
 
-    fn attempt<'a>(user: Option<&'a str>, password: Option<&'a str>) -> Credentials<'a> {
+    fn credentials<'a>(user: Option<&'a str>, password: Option<&'a str>) -> Credentials<'a> {
         Credentials {
             client_id: "c",
             user,
@@ -248,7 +250,7 @@ mod tests {
     async fn only_the_right_password_authenticates() {
         let fixture = Fixture::new(&password_line("ann", "pw"));
         let auth = fixture.auth(None);
-        let identity = auth.authenticate(&attempt(Some("ann"), Some("pw"))).await.unwrap();
+        let identity = auth.authenticate(&credentials(Some("ann"), Some("pw"))).await.unwrap();
         assert_eq!((identity.owner().map(|user| &**user), identity.method), (Some("ann"), "password"));
         for (user, password, denied) in [
             (Some("ann"), Some("no"), Denied::BadCredentials),
@@ -256,26 +258,26 @@ mod tests {
             (Some("dan"), None, Denied::BadCredentials),
             (None, None, Denied::NoCredentials),
         ] {
-            let found = auth.authenticate(&attempt(user, password)).await.err();
+            let found = auth.authenticate(&credentials(user, password)).await.err();
             assert_eq!(found, Some(denied), "{user:?} {password:?}");
         }
         for password in ["second", "third"] {
-            let found = auth.authenticate(&attempt(Some("ann"), Some(password))).await.err();
+            let found = auth.authenticate(&credentials(Some("ann"), Some(password))).await.err();
             assert_eq!(found, Some(Denied::BadCredentials));
         }
-        let found = auth.authenticate(&attempt(Some("ann"), Some("pw"))).await.err();
+        let found = auth.authenticate(&credentials(Some("ann"), Some("pw"))).await.err();
         assert_eq!(found, Some(Denied::Banned { millis: 1_000 }), "the cache must not answer throttled guesses");
-        let neighbour = Credentials { client_id: "other", ..attempt(Some("ann"), Some("pw")) };
+        let neighbour = Credentials { client_id: "other", ..credentials(Some("ann"), Some("pw")) };
         assert!(auth.authenticate(&neighbour).await.is_ok());
         fixture.clock.advance(Duration::from_secs(1));
-        assert!(auth.authenticate(&attempt(Some("ann"), Some("pw"))).await.is_ok());
+        assert!(auth.authenticate(&credentials(Some("ann"), Some("pw"))).await.is_ok());
     }
 
     #[tokio::test]
     async fn wrong_credentials_never_make_a_client_anonymous() {
         let fixture = Fixture::new(&password_line("ann", "pw"));
         let auth = fixture.auth(None);
-        let open = |user, password| Credentials { anonymous: true, ..attempt(user, password) };
+        let open = |user, password| Credentials { anonymous: true, ..credentials(user, password) };
         assert_eq!(auth.authenticate(&open(None, None)).await.unwrap().method, "anonymous");
         assert!(auth.authenticate(&open(Some("ann"), Some("no"))).await.is_err());
         assert!(auth.authenticate(&open(Some("eve"), None)).await.is_err());
@@ -285,7 +287,7 @@ mod tests {
                 None,
                 "an empty name counts as no name"
             );
-            let closed = fixture.auth(None).authenticate(&attempt(Some(""), password)).await;
+            let closed = fixture.auth(None).authenticate(&credentials(Some(""), password)).await;
             assert_eq!(
                 closed.err(),
                 Some(Denied::BadCredentials),
@@ -297,15 +299,15 @@ mod tests {
                 .unwrap();
         let claimed = unconfigured.authenticate(&open(Some("eve"), Some("x"))).await.unwrap();
         assert!(claimed.user.is_some() && claimed.owner().is_none());
-        assert_eq!(unconfigured.authenticate(&attempt(None, None)).await.err(), Some(Denied::NoCredentials));
+        assert_eq!(unconfigured.authenticate(&credentials(None, None)).await.err(), Some(Denied::NoCredentials));
     }
 
     #[tokio::test]
     async fn a_reload_revokes_changed_credentials() {
         let fixture = Fixture::new(&(password_line("ann", "pw") + &password_line("bob", "pw")));
         let before = fixture.auth(None);
-        let ann = before.authenticate(&attempt(Some("ann"), Some("pw"))).await.unwrap();
-        let bob = before.authenticate(&attempt(Some("bob"), Some("pw"))).await.unwrap();
+        let ann = before.authenticate(&credentials(Some("ann"), Some("pw"))).await.unwrap();
+        let bob = before.authenticate(&credentials(Some("bob"), Some("pw"))).await.unwrap();
         fixture.write(&(password_line("ann", "pw") + &password_line("bob", "new") + &password_line("eve", "pw")));
         let after = fixture.auth(Some(&before));
         let here = AllowedMethods { anonymous: true, methods: None };
@@ -317,7 +319,7 @@ mod tests {
         assert!(after.still_stands(&anonymous, &here) && !after.still_stands(&anonymous, &other_listener));
         assert!(!after.still_stands(&claimed, &here), "names are now checked");
         assert!(
-            after.authenticate(&attempt(Some("bob"), Some("pw"))).await.is_err(),
+            after.authenticate(&credentials(Some("bob"), Some("pw"))).await.is_err(),
             "the cached password is tied to the old hash"
         );
         fixture.write("ann:nonsense\n");
@@ -330,7 +332,7 @@ mod tests {
     async fn a_certificate_authenticates_where_it_is_allowed() {
         let fixture = Fixture::new(&password_line("ann", "pw"));
         let auth = fixture.auth(None);
-        let credentials = Credentials { certificate_user: Some("dev"), ..attempt(None, None) };
+        let credentials = Credentials { certificate_user: Some("dev"), ..credentials(None, None) };
         assert_eq!(auth.authenticate(&credentials).await.unwrap().method, "certificate");
         let only = ["password".to_owned()];
         let other_listener = Credentials { methods: Some(&only), ..credentials };

@@ -1,6 +1,7 @@
 //! Authenticates the people who use the admin API: by password, or by the token of a single sign-on proxy.
 //!
-//! Nothing here consults the methods for MQTT clients, so their credentials grant no access to the admin API.
+//! This module never consults the authentication methods for MQTT clients, so MQTT credentials grant no access to the
+//! admin API.
 
 use crate::chain::Auth;
 use crate::hash::StoredHash;
@@ -16,13 +17,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Separates the throttling of operators from that of MQTT clients with the same name and address.
-const ADMIN_SOURCE: &str = "\0admin";
+const ADMIN_THROTTLE_SOURCE: &str = "\0admin";
 
 /// Verifies the tokens that a single sign-on proxy passes on.
 pub(crate) struct SingleSignOn {
     pub(crate) jwt: Jwt,
-    /// The audiences of MQTT clients' tokens.
-    device_audiences: Vec<String>,
+    /// The audiences of MQTT clients' tokens. The admin API rejects a token that has any of them.
+    mqtt_client_audiences: Vec<String>,
 }
 
 /// A person whom the identity provider has authenticated.
@@ -39,7 +40,7 @@ pub(crate) fn rename_settings_for_sso(text: &str) -> String {
     text.replace("; use auth.jwt_discovery", "; remove admin.sso_jwks").replace("auth.jwt_", "admin.sso_")
 }
 
-fn sso_error(FileError { key, text }: FileError) -> FileError {
+fn into_sso_error(FileError { key, text }: FileError) -> FileError {
     let key = match key {
         "auth.jwt_ca" => "admin.sso_ca",
         "auth.jwt_jwks" => "admin.sso_jwks",
@@ -48,7 +49,7 @@ fn sso_error(FileError { key, text }: FileError) -> FileError {
     FileError { key, text: rename_settings_for_sso(&text) }
 }
 
-fn audiences(token: &str) -> Option<Vec<String>> {
+fn read_audiences(token: &str) -> Option<Vec<String>> {
     let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
     Some(string_list(&claims["aud"]).ok()?.into_iter().map(str::to_owned).collect())
 }
@@ -74,9 +75,10 @@ impl Auth {
             ..Default::default()
         };
         let previous = previous.and_then(|previous| Some(&previous.sso.as_ref()?.jwt));
-        let jwt = Jwt::new(&settings, previous).map_err(|all| all.into_iter().map(sso_error).collect::<Vec<_>>())?;
-        let device_audiences = config.auth.jwt_audience.0.clone();
-        self.sso = jwt.map(|jwt| SingleSignOn { jwt, device_audiences });
+        let jwt =
+            Jwt::new(&settings, previous).map_err(|all| all.into_iter().map(into_sso_error).collect::<Vec<_>>())?;
+        let mqtt_client_audiences = config.auth.jwt_audience.0.clone();
+        self.sso = jwt.map(|jwt| SingleSignOn { jwt, mqtt_client_audiences });
         Ok(self)
     }
 
@@ -89,7 +91,7 @@ impl Auth {
             None if admin.sso_audience.is_some() => {
                 vec!["admin.sso_audience has no effect without admin.sso_issuer".to_owned()]
             }
-            Some(sso) if sso.jwt.has_unprotected_download() => {
+            Some(sso) if sso.jwt.downloads_keys_without_tls() => {
                 vec![
                     "the keys for single sign-on are downloaded without TLS, so they can be forged: use https"
                         .to_owned(),
@@ -111,7 +113,9 @@ impl Auth {
             MethodResult::Rejected(refusal) => return Err(rename_settings_for_sso(&refusal.reason)),
             MethodResult::Unknown(cause) => return Err(cause.unwrap_or("the token is not a JWT").to_owned()),
         };
-        if audiences(token).is_none_or(|all| all.iter().any(|audience| sso.device_audiences.contains(audience))) {
+        if read_audiences(token)
+            .is_none_or(|all| all.iter().any(|audience| sso.mqtt_client_audiences.contains(audience)))
+        {
             return Err("the token was issued for MQTT clients too: its audience is in auth.jwt_audience".to_owned());
         }
         Ok(SignedOn { name: identity.user.unwrap_or_default(), groups: identity.groups })
@@ -133,8 +137,8 @@ impl Auth {
         self.sso.as_ref()?.jwt.download_error().as_deref().map(rename_settings_for_sso)
     }
 
-    /// Checks the password of a dashboard account, with the same throttling as for MQTT clients. `hash` is `None` for an
-    /// unknown account, which takes equally long.
+    /// Checks the password of a dashboard account, with the same throttling as for MQTT clients. `hash` is `None` for
+    /// an unknown account, in which case the check takes equally long.
     ///
     /// # Errors
     /// If the password is wrong, or cannot be checked now.
@@ -146,13 +150,13 @@ impl Auth {
         password: &str,
         address: Option<IpAddr>,
     ) -> Result<(), Denied> {
-        let source = Source { address, certificate: Some(ADMIN_SOURCE), client_id: ADMIN_SOURCE };
+        let source = Source { address, certificate: Some(ADMIN_THROTTLE_SOURCE), client_id: ADMIN_THROTTLE_SOURCE };
         let password = Some(password.as_bytes());
-        let mut guess = self.throttle.guess(source, Some(name), password);
-        let account = fingerprint(&[ADMIN_SOURCE, name, hash.unwrap_or_default()].map(str::as_bytes));
+        let mut guess = self.throttle.begin_attempt(source, Some(name), password);
+        let account = fingerprint(&[ADMIN_THROTTLE_SOURCE, name, hash.unwrap_or_default()].map(str::as_bytes));
         if self.verifier.verify(account, || StoredHash::parse(hash?).ok(), password, &mut guess).await? {
-            return guess.succeed();
+            return guess.record_success();
         }
-        guess.fail().and(Err(Denied::BadCredentials))
+        guess.record_failure().and(Err(Denied::BadCredentials))
     }
 }

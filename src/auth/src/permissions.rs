@@ -9,14 +9,14 @@ pub(crate) fn find<'v>(object: &'v Value, path: &str) -> Option<&'v Value> {
     object.get(path).or_else(|| path.match_indices('.').find_map(nested))
 }
 
-/// A number, which a database may have turned into text.
-fn number(value: &Value) -> Option<u64> {
+/// Reads an integer that is either a JSON number or, as some databases return it, a string.
+fn parse_integer(value: &Value) -> Option<u64> {
     value.as_u64().or_else(|| value.as_str()?.parse().ok())
 }
 
 /// Reads a flag as EMQX reads `is_superuser`. Unrecognized values count as false.
 pub(crate) fn is_superuser(value: &Value) -> bool {
-    value == true || value == "true" || number(value).is_some_and(|number| number > 0)
+    value == true || value == "true" || parse_integer(value).is_some_and(|number| number > 0)
 }
 
 /// A list of strings, or a single string as a list.
@@ -27,11 +27,11 @@ pub(crate) fn string_list(value: &Value) -> Result<Vec<&str>, String> {
 
 /// Allows `action` (`publish`, `subscribe` or `all`) on a list of filters.
 pub(crate) fn add_filters(grants: &mut Grants, action: &str, filters: &Value) -> Result<(), String> {
-    add_all(grants, grant_for(action)?, filters)
+    add_each_filter(grants, grant_for(action)?, filters)
 }
 
-fn add_all(grants: &mut Grants, grant: Grant, filters: &Value) -> Result<(), String> {
-    string_list(filters)?.into_iter().try_for_each(|filter| add(grants, grant, filter))
+fn add_each_filter(grants: &mut Grants, grant: Grant, filters: &Value) -> Result<(), String> {
+    string_list(filters)?.into_iter().try_for_each(|filter| add_filter(grants, grant, filter))
 }
 
 /// Adds an ACL of EMQX: a list of rules, or an object with lists of allowed filters.
@@ -41,7 +41,7 @@ pub(crate) fn add_acl(grants: &mut Grants, acl: &Value) -> Result<(), String> {
         Value::Object(lists) => {
             grants.make_exclusive();
             let mut present = lists.iter().filter(|(_, filters)| !filters.is_null());
-            present.try_for_each(|(action, filters)| add_all(grants, emqx_grant_for(action)?, filters))
+            present.try_for_each(|(action, filters)| add_each_filter(grants, emqx_grant_for(action)?, filters))
         }
         _ => Err("expected a list of rules, or an object with pub, sub or all".to_owned()),
     }
@@ -63,13 +63,13 @@ fn add_rule(grants: &mut Grants, rule: &Value) -> Result<(), String> {
     };
     grant.retain = match &rule["retain"] {
         flag if flag.is_null() || flag == "all" => None,
-        flag if flag == true || flag == "true" || number(flag) == Some(1) => Some(true),
-        flag if flag == false || flag == "false" || number(flag) == Some(0) => Some(false),
+        flag if flag == true || flag == "true" || parse_integer(flag) == Some(1) => Some(true),
+        flag if flag == false || flag == "false" || parse_integer(flag) == Some(0) => Some(false),
         _ => return Err("expected retain to be true or false".to_owned()),
     };
     let levels: Option<Vec<u64>> = match &rule["qos"] {
         Value::Null => Some(vec![0, 1, 2]),
-        Value::Array(levels) => levels.iter().map(number).collect(),
+        Value::Array(levels) => levels.iter().map(parse_integer).collect(),
         Value::String(levels) => levels.split(',').map(|level| level.parse().ok()).collect(),
         level => level.as_u64().map(|level| vec![level]),
     };
@@ -78,7 +78,7 @@ fn add_rule(grants: &mut Grants, rule: &Value) -> Result<(), String> {
         .ok_or("expected qos to be a list of 0, 1 or 2")?;
     grant.qos = Some([0, 1, 2].map(|level| levels.contains(&level)));
     let filters = [&rule["topic"], &rule["topics"]].into_iter().find(|filters| !filters.is_null());
-    add_all(grants, grant, filters.ok_or("expected each rule to have a topic")?)
+    add_each_filter(grants, grant, filters.ok_or("expected each rule to have a topic")?)
 }
 
 /// Like [`grant_for`], but relative to the mount point, because EMQX authorizes a topic before mounting it.
@@ -100,8 +100,8 @@ fn grant_for(action: &str) -> Result<Grant, String> {
 }
 
 /// Adds one filter, which may use EMQX's `eq` prefix and placeholders.
-fn add(grants: &mut Grants, mut grant: Grant, filter: &str) -> Result<(), String> {
-    // EMQX accepts such a rule, but it matches no subscription there either.
+fn add_filter(grants: &mut Grants, mut grant: Grant, filter: &str) -> Result<(), String> {
+    // Ignore a rule that allows `$share/…`. EMQX accepts such a rule, but never matches a subscription against it.
     if grant.relative && !grant.deny && filter.starts_with("$share/") {
         return Ok(());
     }

@@ -11,8 +11,8 @@ type Job = Box<dyn FnOnce() + Send>;
 /// A thread pool. Its threads exit when the pool is dropped.
 pub(super) struct Pool {
     jobs: SyncSender<Job>,
-    threads: usize,
-    queue: usize,
+    thread_count: usize,
+    queue_capacity: usize,
 }
 
 /// The queue is full.
@@ -28,7 +28,7 @@ impl Pool {
         queue: usize,
     ) -> io::Result<Arc<Self>> {
         match previous {
-            Some(pool) if (pool.threads, pool.queue) == (threads, queue) => Ok(Arc::clone(pool)),
+            Some(pool) if (pool.thread_count, pool.queue_capacity) == (threads, queue) => Ok(Arc::clone(pool)),
             _ => Self::new(name, threads, queue).map(Arc::new),
         }
     }
@@ -40,7 +40,7 @@ impl Pool {
             let receiver = Arc::clone(&receiver);
             task::thread(&format!("{name}-{number}"), move || run_jobs(&receiver))?;
         }
-        Ok(Self { jobs, threads, queue })
+        Ok(Self { jobs, thread_count: threads, queue_capacity: queue })
     }
 
     /// Runs `job` on a thread of the pool.

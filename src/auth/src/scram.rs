@@ -21,7 +21,7 @@ pub(super) const METHOD: &str = "SCRAM-SHA-256";
 /// authenticated.
 const MAX_MESSAGE_BYTES: usize = 1024;
 
-/// The exchange with one client.
+/// The server's state of one client's SCRAM exchange.
 pub struct Exchange {
     file: Arc<PasswordFile>,
     /// The user name that the client claims.
@@ -32,11 +32,11 @@ pub struct Exchange {
 
 enum ExchangeState {
     AwaitFirst,
-    AwaitFinal { entry: Option<u64>, keys: ScramKeys, nonce: String, transcript: String },
+    AwaitFinal { entry_fingerprint: Option<u64>, keys: ScramKeys, nonce: String, transcript: String },
     Finished,
 }
 
-/// The result of a step.
+/// The outcome of handling one client message in a SCRAM exchange.
 pub enum Step {
     /// Send this challenge and wait for the client's response.
     Continue(Vec<u8>),
@@ -66,21 +66,23 @@ impl Exchange {
     pub(super) fn step(&mut self, data: &[u8]) -> Step {
         let mut nonce = [0; 18];
         entropy::fill(&mut nonce);
-        self.step_with(data, &STANDARD.encode(nonce))
+        self.step_with_nonce(data, &STANDARD.encode(nonce))
     }
 
     /// Like [`Self::step`], with a given server nonce.
-    fn step_with(&mut self, data: &[u8], nonce: &str) -> Step {
+    fn step_with_nonce(&mut self, data: &[u8], nonce: &str) -> Step {
         let state = std::mem::replace(&mut self.state, ExchangeState::Finished);
         let (Ok(message), true) = (std::str::from_utf8(data), data.len() <= MAX_MESSAGE_BYTES) else {
             return Step::Failed;
         };
         match state {
-            ExchangeState::AwaitFirst => self.handle_first(message, nonce).unwrap_or(Step::Failed),
-            ExchangeState::AwaitFinal { entry, keys, nonce, transcript } => {
-                let signature = verify_final(message, &keys, &nonce, &transcript);
+            ExchangeState::AwaitFirst => self.handle_client_first(message, nonce).unwrap_or(Step::Failed),
+            ExchangeState::AwaitFinal { entry_fingerprint: entry, keys, nonce, transcript } => {
+                let signature = verify_client_final(message, &keys, &nonce, &transcript);
                 match (signature, entry, &self.claimed_user) {
-                    (Some(signature), Some(line), Some(user)) => Step::Done(identity(user, line), Some(signature)),
+                    (Some(signature), Some(line), Some(user)) => {
+                        Step::Done(scram_identity(user, line), Some(signature))
+                    }
                     _ => Step::Failed,
                 }
             }
@@ -88,16 +90,16 @@ impl Exchange {
         }
     }
 
-    fn handle_first(&mut self, message: &str, server_nonce: &str) -> Option<Step> {
+    fn handle_client_first(&mut self, message: &str, server_nonce: &str) -> Option<Step> {
         // Channel binding is not supported here, so the client must send "n" (it does not support it either) or "y" (it
         // does, but assumes that the server does not).
         let bare = message.strip_prefix("n,").or_else(|| message.strip_prefix("y,"))?;
         let (authzid, bare) = bare.split_once(',')?;
         let mut parts = bare.split(',');
-        let user = unescape(parts.next()?.strip_prefix("n=")?)?;
+        let user = unescape_user_name(parts.next()?.strip_prefix("n=")?)?;
         let client_nonce = parts.next()?.strip_prefix("r=").filter(|nonce| !nonce.is_empty())?;
-        // Acting as another user is not supported.
-        if !authzid.is_empty() && authzid.strip_prefix("a=").and_then(unescape)? != user {
+        // Reject an authorization identity that differs from the user name: acting as another user is not supported.
+        if !authzid.is_empty() && authzid.strip_prefix("a=").and_then(unescape_user_name)? != user {
             return None;
         }
         let entry = self.file.get(&user);
@@ -111,7 +113,7 @@ impl Exchange {
         let challenge = format!("r={nonce},s={},i={}", STANDARD.encode(&keys.salt), keys.iterations);
         let flag = &message[..message.len() - bare.len()];
         let transcript = format!("{bare},{challenge},c={},r={nonce}", STANDARD.encode(flag));
-        self.state = ExchangeState::AwaitFinal { entry: line, keys, nonce, transcript };
+        self.state = ExchangeState::AwaitFinal { entry_fingerprint: line, keys, nonce, transcript };
         self.claimed_user = Some(user);
         Some(Step::Continue(challenge.into_bytes()))
     }
@@ -121,33 +123,34 @@ impl Exchange {
         let (iterations, salt) = self.file.fake_challenge(user)?;
         let mut stored = [0; 32];
         entropy::fill(&mut stored);
-        Some(ScramKeys { iterations, salt, stored, server: stored })
+        Some(ScramKeys { iterations, salt, stored_key: stored, server_key: stored })
     }
 }
 
-fn identity(user: &str, line: u64) -> Identity {
+fn scram_identity(user: &str, line: u64) -> Identity {
     Identity { user: Some(user.into()), method: "scram", proof: Proof::PasswordEntry(line), ..Identity::default() }
 }
 
 /// The server's signature, if the client's proof is valid.
-fn verify_final(message: &str, keys: &ScramKeys, nonce: &str, transcript: &str) -> Option<Vec<u8>> {
+fn verify_client_final(message: &str, keys: &ScramKeys, nonce: &str, transcript: &str) -> Option<Vec<u8>> {
     let (without_proof, proof) = message.rsplit_once(",p=")?;
-    // Channel binding data and nonce must match the first message. The transcript ends with them.
+    // The channel binding data and the nonce must match the first exchange of messages. `transcript` ends with the
+    // expected values.
     if !transcript.ends_with(&format!(",{without_proof}")) || !without_proof.ends_with(&format!(",r={nonce}")) {
         return None;
     }
     let proof = STANDARD.decode(proof).ok().filter(|proof| proof.len() == 32)?;
-    let signature = hmac_sha256(&keys.stored, transcript.as_bytes());
+    let signature = hmac_sha256(&keys.stored_key, transcript.as_bytes());
     let client_key: Vec<u8> = proof.iter().zip(signature).map(|(one, other)| one ^ other).collect();
     let stored = ring::digest::digest(&ring::digest::SHA256, &client_key);
-    if !constant_time_eq(stored.as_ref(), &keys.stored) {
+    if !constant_time_eq(stored.as_ref(), &keys.stored_key) {
         return None;
     }
-    Some(format!("v={}", STANDARD.encode(hmac_sha256(&keys.server, transcript.as_bytes()))).into_bytes())
+    Some(format!("v={}", STANDARD.encode(hmac_sha256(&keys.server_key, transcript.as_bytes()))).into_bytes())
 }
 
 /// Decodes a user name: `=2C` is a comma, `=3D` an equals sign.
-fn unescape(text: &str) -> Option<String> {
+fn unescape_user_name(text: &str) -> Option<String> {
     let mut name = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('=') {
@@ -171,7 +174,7 @@ mod tests {
     use std::num::NonZeroU32;
 
     /// The example of RFC 7677 section 3: user "user", password "pencil".
-    fn exchange() -> Exchange {
+    fn example_exchange() -> Exchange {
         let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap();
         let mut salted = [0; 32];
         let iterations = NonZeroU32::new(4096).unwrap();
@@ -198,11 +201,13 @@ mod tests {
 
     #[test]
     fn the_example_of_rfc_7677() {
-        let mut exchange = exchange();
-        let Step::Continue(challenge) = exchange.step_with(CLIENT_FIRST, SERVER_NONCE) else { panic!("a challenge") };
+        let mut exchange = example_exchange();
+        let Step::Continue(challenge) = exchange.step_with_nonce(CLIENT_FIRST, SERVER_NONCE) else {
+            panic!("a challenge")
+        };
         let expected = "r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096";
         assert_eq!(challenge, expected.as_bytes());
-        let Step::Done(identity, end) = exchange.step_with(CLIENT_FINAL.as_bytes(), "") else {
+        let Step::Done(identity, end) = exchange.step_with_nonce(CLIENT_FINAL.as_bytes(), "") else {
             panic!("the proof is valid")
         };
         assert_eq!(end.unwrap(), b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
@@ -220,35 +225,35 @@ mod tests {
             "c=biws".to_owned(),
             String::new(),
         ] {
-            let mut exchange = exchange();
-            assert!(matches!(exchange.step_with(CLIENT_FIRST, SERVER_NONCE), Step::Continue(_)));
+            let mut exchange = example_exchange();
+            assert!(matches!(exchange.step_with_nonce(CLIENT_FIRST, SERVER_NONCE), Step::Continue(_)));
             assert!(matches!(exchange.step(last.as_bytes()), Step::Failed), "{last}");
         }
         for first in
             ["p=tls-unique,,n=user,r=x", "n,,n=user,r=", "n,,n=,r=x", "n,a=other,n=user,r=x", "n,,r=x", "\u{1F}"]
         {
-            assert!(matches!(exchange().step(first.as_bytes()), Step::Failed), "{first}");
+            assert!(matches!(example_exchange().step(first.as_bytes()), Step::Failed), "{first}");
         }
     }
 
     #[test]
     fn an_unknown_user_is_challenged_like_any_other() {
-        let ask = || match exchange().step_with(b"n,,n=nobody,r=abc", "def") {
+        let ask = || match example_exchange().step_with_nonce(b"n,,n=nobody,r=abc", "def") {
             Step::Continue(challenge) => String::from_utf8(challenge).unwrap(),
             _ => panic!("a challenge"),
         };
         assert_eq!(ask(), ask());
-        // Each call reads the file again, as a restarted broker or another node would.
+        // Each call of `ask` reads the password file again, as a restarted broker or another node would.
         assert!(ask().starts_with("r=abcdef,s=") && ask().ends_with("==,i=4096"), "{}", ask());
-        let mut exchange = exchange();
-        let _ = exchange.step_with(b"n,,n=nobody,r=abc", "def");
+        let mut exchange = example_exchange();
+        let _ = exchange.step_with_nonce(b"n,,n=nobody,r=abc", "def");
         let last = b"c=biws,r=abcdef,p=AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
         assert!(matches!(exchange.step(last), Step::Failed));
     }
 
     #[test]
     fn escaped_names_are_decoded() {
-        assert_eq!(unescape("a=2Cb=3Dc").as_deref(), Some("a,b=c"));
-        assert_eq!((unescape("a=2"), unescape("a=41"), unescape("")), (None, None, None));
+        assert_eq!(unescape_user_name("a=2Cb=3Dc").as_deref(), Some("a,b=c"));
+        assert_eq!((unescape_user_name("a=2"), unescape_user_name("a=41"), unescape_user_name("")), (None, None, None));
     }
 }

@@ -22,14 +22,15 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// The capacity of each table.
-const CAPACITY: usize = 50_000;
+/// The capacity of each map in [`Tables`].
+const TABLE_CAPACITY: usize = 50_000;
 const HOUR_MILLIS: u64 = 3_600_000;
-/// The hourly budgets, as multiples of `auth.backoff_after`.
-const USER_BUDGET: u64 = 25;
-const ADDRESS_BUDGET: u64 = 100;
+/// The failures allowed per hour for a user name and for an address, as multiples of `auth.backoff_after`.
+const USER_BUDGET_MULTIPLIER: u64 = 25;
+const ADDRESS_BUDGET_MULTIPLIER: u64 = 100;
 
-/// A keyed hash of names. The names are not stored, because clients control their size.
+/// A keyed hash of an address, user name or client ID. The names themselves are not stored, because clients control
+/// their size.
 type Key = u64;
 
 #[derive(Clone, Copy)]
@@ -38,7 +39,7 @@ enum LastLogin {
     Failed(Tick),
 }
 
-/// The state of one limit.
+/// The failure count and blocking time of one [`Limit`].
 #[derive(Clone, Copy, Default)]
 struct Counter {
     /// For backoff, the number of failures. For a budget, the amount used, where one failure adds `HOUR_MILLIS`.
@@ -55,9 +56,10 @@ enum Limit {
     AddressRetries(Key),
 }
 
-/// Separate tables, so that successful logins cannot evict counters.
+/// The throttling state. It is split into separate bounded maps, so that successful logins cannot evict failure
+/// counters.
 struct Tables {
-    clients: RecentMap<Key, LastLogin>,
+    last_logins: RecentMap<Key, LastLogin>,
     accepted_users: RecentMap<Key, ()>,
     counted_credentials: RecentMap<Key, ()>,
     counters: RecentMap<Limit, Counter>,
@@ -66,14 +68,14 @@ struct Tables {
 /// The throttling settings, and the state, which survives a reload.
 pub(crate) struct Throttle {
     backoff_after: u64,
-    first_delay: u64,
-    max_delay: u64,
+    first_delay_millis: u64,
+    max_delay_millis: u64,
     clock: Clock,
     hasher: RandomState,
     tables: Arc<Mutex<Tables>>,
 }
 
-/// Where a login comes from. Each client certificate has its own limits, since it cannot be forged.
+/// Where a login comes from. A client certificate cannot be forged, so each one gets its own limits.
 #[derive(Clone, Copy)]
 pub(crate) struct Source<'a> {
     pub(crate) address: Option<IpAddr>,
@@ -84,15 +86,15 @@ pub(crate) struct Source<'a> {
 impl Throttle {
     pub(crate) fn new(settings: &nightjar_config::internal::Auth, clock: Clock, previous: Option<&Self>) -> Self {
         let empty = || Tables {
-            clients: RecentMap::new(CAPACITY),
-            accepted_users: RecentMap::new(CAPACITY),
-            counted_credentials: RecentMap::new(CAPACITY),
-            counters: RecentMap::new(CAPACITY),
+            last_logins: RecentMap::new(TABLE_CAPACITY),
+            accepted_users: RecentMap::new(TABLE_CAPACITY),
+            counted_credentials: RecentMap::new(TABLE_CAPACITY),
+            counters: RecentMap::new(TABLE_CAPACITY),
         };
         Self {
             backoff_after: settings.backoff_after.max(1).into(),
-            first_delay: millis(settings.backoff_first),
-            max_delay: millis(settings.backoff_max),
+            first_delay_millis: millis(settings.backoff_first),
+            max_delay_millis: millis(settings.backoff_max),
             clock,
             hasher: previous.map(|previous| previous.hasher.clone()).unwrap_or_default(),
             tables: previous.map_or_else(|| Arc::new(Mutex::new(empty())), |previous| Arc::clone(&previous.tables)),
@@ -100,21 +102,26 @@ impl Throttle {
     }
 
     /// Starts tracking one login.
-    pub(crate) fn guess(self: &Arc<Self>, source: Source<'_>, user: Option<&str>, secret: Option<&[u8]>) -> Guess {
+    pub(crate) fn begin_attempt(
+        self: &Arc<Self>,
+        source: Source<'_>,
+        user: Option<&str>,
+        secret: Option<&[u8]>,
+    ) -> Guess {
         let address = self.hasher.hash_one((source.address.map(network), source.certificate));
         let user = self.hasher.hash_one((address, user.unwrap_or_default()));
-        // Clients without an identifier are indistinguishable, so each counts as new.
+        // Clients without a client ID are indistinguishable, so treat each as one that has not logged in before.
         let client = (!source.client_id.is_empty()).then(|| self.hasher.hash_one((user, source.client_id)));
         let credentials = self.hasher.hash_one((user, secret));
         Guess { throttle: Arc::clone(self), address, user, client, credentials, is_exempt: false }
     }
 
     /// How long failures are remembered, in milliseconds.
-    fn retention(&self) -> u64 {
-        HOUR_MILLIS.max(2 * self.max_delay)
+    fn retention_millis(&self) -> u64 {
+        HOUR_MILLIS.max(2 * self.max_delay_millis)
     }
 
-    /// The counter of `limit` after one more failure.
+    /// Returns `counter` updated for one more failed login, including how long `limit` now blocks logins.
     fn add_failure(&self, limit: Limit, counter: Counter, Tick(now): Tick) -> Counter {
         let elapsed = now.saturating_sub(counter.updated_at);
         let budget = |multiple: u64| {
@@ -123,11 +130,12 @@ impl Throttle {
             (level, level.saturating_sub((per_hour - 1) * HOUR_MILLIS).div_ceil(per_hour))
         };
         let (level, delay) = match limit {
-            Limit::User(_) => budget(USER_BUDGET),
-            Limit::Address(_) | Limit::AddressRetries(_) => budget(ADDRESS_BUDGET),
+            Limit::User(_) => budget(USER_BUDGET_MULTIPLIER),
+            Limit::Address(_) | Limit::AddressRetries(_) => budget(ADDRESS_BUDGET_MULTIPLIER),
             Limit::UserRetries(_) => {
-                let failures = if elapsed > self.retention() { 1 } else { counter.level + 1 };
-                let doubled = |times: u64| self.first_delay.saturating_mul(1 << times.min(32)).min(self.max_delay);
+                let failures = if elapsed > self.retention_millis() { 1 } else { counter.level + 1 };
+                let doubled =
+                    |times: u64| self.first_delay_millis.saturating_mul(1 << times.min(32)).min(self.max_delay_millis);
                 (failures, failures.checked_sub(self.backoff_after).map_or(0, doubled))
             }
         };
@@ -135,7 +143,7 @@ impl Throttle {
     }
 }
 
-/// One login that might be a guess.
+/// One login attempt, tracked because it might be a password guess.
 ///
 /// Each method fails with [`Denied::Banned`] if a limit has been reached. The client then must not learn whether its
 /// credentials were correct. This keeps the limits exact for logins that are verified concurrently.
@@ -150,30 +158,30 @@ pub(crate) struct Guess {
 }
 
 impl Guess {
-    /// Lifts the limits for this login.
-    pub(crate) fn exempt(&mut self) {
+    /// Exempts this login from all throttling limits.
+    pub(crate) fn exempt_from_limits(&mut self) {
         self.is_exempt = true;
     }
 
-    /// Checks that the credentials may be verified now.
+    /// Fails if a throttling limit forbids verifying the credentials now.
     pub(crate) fn check(&self) -> Result<(), Denied> {
         self.check_limits(&mut self.throttle.tables.lock(), self.throttle.clock.tick()).map(drop)
     }
 
-    /// Records that the credentials are correct. Counters stay as they are: a valid client must not reset them for a
-    /// guesser at the same address.
-    pub(crate) fn succeed(&self) -> Result<(), Denied> {
+    /// Records that the credentials are correct. Failure counters stay unchanged, so that a valid client does not reset
+    /// them for an attacker at the same address.
+    pub(crate) fn record_success(&self) -> Result<(), Denied> {
         let mut tables = self.throttle.tables.lock();
         self.check_limits(&mut tables, self.throttle.clock.tick())?;
         tables.accepted_users.insert(self.user, ());
         if let Some(client) = self.client {
-            tables.clients.insert(client, LastLogin::Succeeded);
+            tables.last_logins.insert(client, LastLogin::Succeeded);
         }
         Ok(())
     }
 
     /// Records that the credentials are wrong. Further calls have no effect.
-    pub(crate) fn fail(&mut self) -> Result<(), Denied> {
+    pub(crate) fn record_failure(&mut self) -> Result<(), Denied> {
         let (mut tables, now) = (self.throttle.tables.lock(), self.throttle.clock.tick());
         let limits = self.check_limits(&mut tables, now)?;
         if std::mem::replace(&mut self.is_exempt, true) || tables.counted_credentials.get(self.credentials).is_some() {
@@ -181,7 +189,7 @@ impl Guess {
         }
         tables.counted_credentials.insert(self.credentials, ());
         if let Some(client) = self.client {
-            tables.clients.insert(client, LastLogin::Failed(now));
+            tables.last_logins.insert(client, LastLogin::Failed(now));
         }
         for limit in limits.into_iter().flatten() {
             let counter = tables.counters.get(limit).copied().unwrap_or_default();
@@ -192,10 +200,10 @@ impl Guess {
 
     /// Returns the limits that apply to this login, or fails if one of them has been reached.
     fn check_limits(&self, tables: &mut Tables, now: Tick) -> Result<[Option<Limit>; 2], Denied> {
-        let (user, address) = match self.client.and_then(|client| tables.clients.get(client)) {
+        let (user, address) = match self.client.and_then(|client| tables.last_logins.get(client)) {
             _ if self.is_exempt => return Ok([None; 2]),
             Some(LastLogin::Succeeded) => return Ok([None; 2]),
-            Some(LastLogin::Failed(at)) if now.since(*at) <= self.throttle.retention() => {
+            Some(LastLogin::Failed(at)) if now.since(*at) <= self.throttle.retention_millis() => {
                 (Limit::UserRetries(self.user), Limit::AddressRetries(self.address))
             }
             _ => (Limit::User(self.user), Limit::Address(self.address)),
@@ -222,19 +230,23 @@ mod tests {
     fn guess(throttle: &Arc<Throttle>, client_id: &str, user: &str, password: usize) -> Guess {
         // All addresses are in one /64 network.
         let address = Some(IpAddr::from([0xfd00, 0, 0, 1, 0, 0, 0, password as u16]));
-        throttle.guess(Source { address, certificate: None, client_id }, Some(user), Some(&password.to_le_bytes()))
+        throttle.begin_attempt(
+            Source { address, certificate: None, client_id },
+            Some(user),
+            Some(&password.to_le_bytes()),
+        )
     }
 
-    /// The client identifier and user name of a guesser's nth guess.
+    /// Maps the number of a guess to the client identifier and user name that the attacker sends.
     type NameGenerator = fn(usize) -> (String, String);
 
-    /// The guesses that are answered in each of two hours.
+    /// Simulates an attacker for two hours. Returns how many guesses were verified rather than throttled in each hour.
     fn guesses_per_hour(names: &[NameGenerator]) -> [usize; 2] {
         let (throttle, mut answered, mut counts) = (throttle(), [0; 2], vec![0; names.len()]);
         for second in 0..7_200 {
             for (names, count) in names.iter().zip(&mut counts) {
                 while let (client_id, user) = names(*count)
-                    && guess(&throttle, &client_id, &user, answered[0] + answered[1]).fail().is_ok()
+                    && guess(&throttle, &client_id, &user, answered[0] + answered[1]).record_failure().is_ok()
                 {
                     *count += 1;
                     answered[second / 3_600] += 1;
@@ -245,7 +257,7 @@ mod tests {
         answered
     }
 
-    /// docs/dev/authentication.md states these numbers, rounded up.
+    /// docs/dev/authentication.md states the limits that this test asserts, rounded up.
     #[test]
     fn guesses_per_hour_are_bounded() {
         let one_client = |_| ("client".to_owned(), "ann".to_owned());
@@ -267,10 +279,11 @@ mod tests {
             for round in 1..=360 {
                 for device in 0..200 {
                     let number = |is_new| if is_new { 200 * round + device } else { device };
-                    let _ = guess(&throttle, &number(new_id).to_string(), &user(device), number(new_password)).fail();
+                    let _ = guess(&throttle, &number(new_id).to_string(), &user(device), number(new_password))
+                        .record_failure();
                 }
                 let valid = guess(&throttle, &format!("valid{round}"), &user(200 + round), usize::MAX);
-                assert_eq!(valid.succeed(), Ok(()), "{shared_user} {new_id} {new_password}, round {round}");
+                assert_eq!(valid.record_success(), Ok(()), "{shared_user} {new_id} {new_password}, round {round}");
                 throttle.clock.advance(Duration::from_secs(30));
             }
         }
@@ -279,11 +292,11 @@ mod tests {
     #[test]
     fn a_guesser_does_not_lock_out_known_clients_and_users() {
         let throttle = throttle();
-        let login = |client_id, user| guess(&throttle, client_id, user, usize::MAX).succeed().is_ok();
+        let login = |client_id, user| guess(&throttle, client_id, user, usize::MAX).record_success().is_ok();
         assert!(login("pump", "ann") && login("lamp", "bob"));
         for number in 0..2_000 {
-            let _ = guess(&throttle, "", "ann", number).fail();
-            let _ = guess(&throttle, "", &number.to_string(), number).fail();
+            let _ = guess(&throttle, "", "ann", number).record_failure();
+            let _ = guess(&throttle, "", &number.to_string(), number).record_failure();
         }
         assert!(login("pump", "ann") && login("new", "bob"));
         assert!(!login("new", "ann") && !login("new", "cid"), "the logins above reset no limit");
@@ -294,7 +307,7 @@ mod tests {
         let throttle = throttle();
         let mut guesses: Vec<_> = (0..100).map(|number| guess(&throttle, "client", "ann", number)).collect();
         assert!(guesses.iter().all(|guess| guess.check().is_ok()));
-        assert_eq!(guesses[1..].iter_mut().flat_map(Guess::fail).count(), 11);
-        assert_eq!(guesses[0].succeed(), Err(Denied::Banned { millis: 1_000 }));
+        assert_eq!(guesses[1..].iter_mut().flat_map(Guess::record_failure).count(), 11);
+        assert_eq!(guesses[0].record_success(), Err(Denied::Banned { millis: 1_000 }));
     }
 }

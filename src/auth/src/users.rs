@@ -1,4 +1,4 @@
-//! Authenticates dynamic security users. Only their own password or a certificate can prove their names.
+//! Authenticates dynamic security users. Such a user can log in only with its own password or a client certificate.
 
 use crate::chain::Auth;
 use crate::hash::{Hash, StoredHash};
@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use zeroize::Zeroizing;
 
-/// How often, and at what interval, hashing a new password is retried while the pool is full. Logins take priority.
-const HASH_ATTEMPTS: u32 = 200;
+/// How many times, and at what interval, hashing a new password is attempted while logins keep the hashing queue full.
+const MAX_HASH_ATTEMPTS: u32 = 200;
 const HASH_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Removes the unsupported password hashes from imported users, and adds a note for each.
@@ -43,18 +43,21 @@ impl Auth {
         self.directory()?.read().login(name)
     }
 
-    /// Whether dynamic security manages this user. If so, only its own password or a certificate proves the name.
+    /// Whether dynamic security manages this user. If so, the user can log in only with its own password or a
+    /// certificate.
     pub(crate) fn is_dynsec_user(&self, name: &str) -> bool {
         self.directory().is_some_and(|directory| directory.read().user(name).is_some())
     }
 
-    /// Whether `identity` has the name of a dynamic security user, from a method that may not prove such names.
+    /// Whether `identity` has the name of a dynamic security user, but was authenticated by a method that is not valid
+    /// for such users.
     #[must_use]
     pub fn has_borrowed_name(&self, identity: &Identity) -> bool {
-        !proves_dynsec_names(identity.method) && identity.owner().is_some_and(|user| self.is_dynsec_user(user))
+        !can_authenticate_dynsec_users(identity.method)
+            && identity.owner().is_some_and(|user| self.is_dynsec_user(user))
     }
 
-    fn user_rejection(&self, name: &str, client_id: &str) -> Option<KeptOut> {
+    fn dynsec_rejection_reason(&self, name: &str, client_id: &str) -> Option<KeptOut> {
         self.directory()?.read().keeps_out(name, sent_client_id(client_id), self.clock.now())
     }
 
@@ -62,7 +65,7 @@ impl Auth {
     /// method.
     #[must_use]
     pub fn keeps_out(&self, identity: &Identity, client_id: &str) -> Option<KeptOut> {
-        self.user_rejection(identity.owner().filter(|_| identity.method != "bridge")?, client_id)
+        self.dynsec_rejection_reason(identity.owner().filter(|_| identity.method != "bridge")?, client_id)
     }
 
     /// The client's current rights from its roles, if dynamic security applies to it.
@@ -74,7 +77,7 @@ impl Auth {
     /// Whether dynamic security users can log in with a password at a listener with these `methods`.
     #[must_use]
     pub fn asks_users(&self, methods: Option<&[String]>) -> bool {
-        self.is_offered("dynsec", methods)
+        self.is_method_allowed("dynsec", methods)
     }
 
     /// Hashes a new password, waiting for a free hashing thread if necessary.
@@ -83,7 +86,7 @@ impl Auth {
     /// [`Denied::Busy`] if logins keep the hashing queue full for about ten seconds.
     pub async fn hash_password(&self, Password(password): Password) -> Result<PasswordHash, Denied> {
         let password = Arc::new(Zeroizing::new(password.into_bytes()));
-        for _ in 0..HASH_ATTEMPTS {
+        for _ in 0..MAX_HASH_ATTEMPTS {
             let password = Arc::clone(&password);
             match self.verifier.pool.run(move || Hash::make(&password).to_text()).await {
                 Ok(hash) => return Ok(PasswordHash(hash.into())),
@@ -93,7 +96,7 @@ impl Auth {
         Err(Denied::Busy)
     }
 
-    pub(crate) async fn check_user(
+    pub(crate) async fn check_dynsec_password(
         &self,
         attempt: &Credentials<'_>,
         guess: &mut Guess,
@@ -106,7 +109,7 @@ impl Auth {
             return Ok(MethodResult::Rejected(Denied::BadCredentials.into()));
         }
         // Checked after the password, so that the response time does not reveal a disabled user.
-        if let Some(why) = self.user_rejection(name, attempt.client_id) {
+        if let Some(why) = self.dynsec_rejection_reason(name, attempt.client_id) {
             return Ok(MethodResult::Rejected(Denied::KeptOut(why).into()));
         }
         let (user, expires, proof) = (Some(name.into()), login.expires, Proof::User(account));
@@ -119,8 +122,9 @@ impl Auth {
     }
 }
 
-/// Whether a method may prove the name of a dynamic security user. A bridge's user comes from the configuration.
-pub(crate) fn proves_dynsec_names(method: &str) -> bool {
+/// Whether `method` may authenticate a dynamic security user. `bridge` may, because a bridge's user comes from the
+/// configuration.
+pub(crate) fn can_authenticate_dynsec_users(method: &str) -> bool {
     matches!(method, "dynsec" | "certificate" | "bridge")
 }
 

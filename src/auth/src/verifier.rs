@@ -14,21 +14,21 @@ use std::io;
 use std::sync::{Arc, LazyLock};
 use zeroize::Zeroizing;
 
-const CACHED_CORRECT: usize = 100_000;
-const CACHED_WRONG: usize = 25_000;
+const CORRECT_CACHE_CAPACITY: usize = 100_000;
+const WRONG_CACHE_CAPACITY: usize = 25_000;
 
-/// Checked for unknown users, so that the response time does not reveal which users exist.
+/// A dummy hash that is verified for unknown users, so that the response time does not reveal which users exist.
 static UNKNOWN_USER_HASH: LazyLock<Hash> = LazyLock::new(|| Hash::make(b""));
 
 pub(crate) struct Verifier {
     pub(crate) pool: Arc<Pool>,
     cache: Arc<Mutex<Cache>>,
-    cache_millis: u64,
+    cache_ttl_millis: u64,
     clock: Clock,
 }
 
 struct Cache {
-    /// The correct password of an account, and when the entry expires.
+    /// For each account, the digest of its correct password, and when the entry expires.
     correct: RecentMap<u64, (Digest, Tick)>,
     wrong: RecentMap<Digest, ()>,
 }
@@ -38,25 +38,26 @@ impl Cache {
         self.correct.get(account).filter(|(_, expires)| *expires > now).map(|(password, _)| *password)
     }
 
-    fn result(&mut self, account: u64, password: Digest, now: Tick) -> Option<bool> {
+    fn cached_result(&mut self, account: u64, password: Digest, now: Tick) -> Option<bool> {
         let is_correct = self.correct_password(account, now) == Some(password);
         (is_correct || self.wrong.get(password).is_some()).then_some(is_correct)
     }
 }
 
 impl Verifier {
-    /// Keeps the cache of `previous`, and its threads unless their settings have changed.
+    /// Creates a verifier that reuses the cache of `previous`, and also its threads unless their settings have changed.
     pub(crate) fn new(
         settings: &nightjar_config::internal::Auth,
         clock: Clock,
         previous: Option<&Self>,
     ) -> io::Result<Self> {
         let pool = previous.map(|previous| &previous.pool);
-        let empty = || Cache { correct: RecentMap::new(CACHED_CORRECT), wrong: RecentMap::new(CACHED_WRONG) };
+        let empty =
+            || Cache { correct: RecentMap::new(CORRECT_CACHE_CAPACITY), wrong: RecentMap::new(WRONG_CACHE_CAPACITY) };
         Ok(Self {
             pool: Pool::reuse_or_start(pool, "auth-hash", settings.hash_threads, settings.hash_queue)?,
             cache: previous.map_or_else(|| Arc::new(Mutex::new(empty())), |previous| Arc::clone(&previous.cache)),
-            cache_millis: millis(settings.verified_cache),
+            cache_ttl_millis: millis(settings.verified_cache),
             clock,
         })
     }
@@ -74,21 +75,21 @@ impl Verifier {
         let Some(password) = password.filter(|password| !password.is_empty()) else { return Ok(false) };
         let (key, now) = (digest(&[&account.to_le_bytes(), password]), self.clock.tick());
         guess.check()?;
-        if let Some(result) = self.cache.lock().result(account, key, now) {
+        if let Some(result) = self.cache.lock().cached_result(account, key, now) {
             return Ok(result);
         }
         if self.cache.lock().correct_password(account, now).is_some_and(|correct| correct != key) {
-            // The correct password is cached and would be accepted at once, so the delay alone reveals that this one is
-            // wrong. Count the failure now.
-            guess.fail()?;
+            // Count the failure before hashing. The correct password is cached and would be accepted at once, so the
+            // hashing delay alone tells the client that this password is wrong.
+            guess.record_failure()?;
         }
         let (hash, password) = (hash(), Zeroizing::new(password.to_vec()));
-        let (cache, guess, expires) = (Arc::clone(&self.cache), guess.clone(), now.plus_millis(self.cache_millis));
+        let (cache, guess, expires) = (Arc::clone(&self.cache), guess.clone(), now.plus_millis(self.cache_ttl_millis));
         let job = move || {
             // Check again: the jobs queued before this one may have reached a throttling limit, or verified the same
             // password.
             guess.check()?;
-            if let Some(result) = cache.lock().result(account, key, now) {
+            if let Some(result) = cache.lock().cached_result(account, key, now) {
                 return Ok(result);
             }
             if hash.is_none() {
@@ -121,7 +122,7 @@ mod tests {
         for expected in [2, 3] {
             for password in [b"stale", b"right"].repeat(20) {
                 let source = Source { address: None, certificate: None, client_id: "c" };
-                let mut guess = throttle.guess(source, None, Some(password));
+                let mut guess = throttle.begin_attempt(source, None, Some(password));
                 let hash = || {
                     hashed += 1;
                     StoredHash::parse(&stored).ok()

@@ -10,9 +10,9 @@ pub(crate) enum Fault {
     #[error("a message arrived damaged, or at a client that it was not for")]
     UnexpectedMessage,
     #[error("the broker changed {0} of a message")]
-    Changed(&'static str),
+    MessageAltered(&'static str),
     #[error("the broker acknowledged a message that was not in flight")]
-    Acknowledgement,
+    UnexpectedAcknowledgement,
     #[error("a retained message is not of this run: repeat an interrupted `retained` at its size, which removes them")]
     LeftoverRetained,
     #[error("a session was lost")]

@@ -61,7 +61,7 @@ fn run(options: &Options) -> Result<Report, String> {
 
     for row in rows {
         report.add(rounds::run(row, &brokers, options));
-        // Save after each row, so that an interrupted benchmark keeps its results.
+        // Save after each benchmark, so that the results so far survive an interruption.
         report.save(&options.out).map_err(directory_error)?;
     }
     print!("{}", report.table());

@@ -1,11 +1,11 @@
-//! Runs a row against each broker in turn, so that changes in the machine's speed affect all brokers equally.
+//! Runs a benchmark against each broker in turn, so that changes in the machine's speed affect all brokers equally.
 
 use crate::broker::{Broker, RunConditions, Setup, callgrind, slow_disk};
 use crate::fault::Fault;
 use crate::load::{Cluster, Load, MAX_REFILL_BYTES, Measurement, Storage};
 use crate::options::Options;
 use crate::report::{Outcome, Results, Series};
-use crate::rows::{ONE_NODE, Row};
+use crate::rows::{Row, SINGLE_NODE_LABEL};
 use rustix::fs::{StatVfs, statvfs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
@@ -13,7 +13,8 @@ use std::time::Duration;
 /// The file descriptors that a broker or the load needs in addition to connections. Nightjar reserves up to 512.
 const EXTRA_FILE_DESCRIPTORS: u64 = 600;
 const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
-/// With a longer interval, Nightjar also runs checkpoints that omit the sessions.
+/// The longest checkpoint interval to configure. With a longer one, Nightjar also runs checkpoints that omit the
+/// sessions.
 const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A broker, with the load and setup that it is measured with.
@@ -24,7 +25,7 @@ struct Participant<'b> {
     setup: Setup,
 }
 
-/// Runs all rounds of a row. Each run starts a new broker with an empty data directory.
+/// Runs all rounds of one benchmark. Each run starts a new broker with an empty data directory.
 pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> Results {
     let load = row.load.scaled(options.scale);
     eprintln!("{}: {load}", row.name);
@@ -47,29 +48,29 @@ pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> R
                 }
                 Err(fault) => {
                     eprintln!("  {round}/{} {}: void: {fault}", options.rounds, participant.name);
-                    series.outcome = Outcome::Void(fault.to_string());
+                    series.outcome = Outcome::Invalid(fault.to_string());
                 }
             }
         }
     }
-    // Goals apply only to Nightjar, and only at the row's default size.
+    // Performance goals apply only to Nightjar, and only at the benchmark's default size.
     let goal = row.goal.filter(|_| brokers[0].name.starts_with("Nightjar") && options.scale == 1.0 && !options.growth);
     let goal = goal.filter(|_| !options.instructions);
     let load = if options.growth { format!("{load};\nten times: {}", participants[0].load) } else { load.to_string() };
-    Results { row: row.name, load, goal, series }
+    Results { name: row.name, load, goal, series }
 }
 
-/// Lists the participants for a load. The first is compared with the others.
+/// Lists the brokers and configurations to measure with a load. The first is compared with the others.
 fn participants(load: Load, brokers: &[Broker], growth: bool) -> Vec<Participant<'_>> {
     let setup = load.setup();
     let first = |name: &str, load| Participant { name: name.to_owned(), broker: &brokers[0], load, setup };
     if growth {
-        return vec![first(&format!("{}, ten times", brokers[0].name), load.grown()), first("once", load)];
+        return vec![first(&format!("{}, ten times", brokers[0].name), load.scaled_tenfold()), first("once", load)];
     }
     let mut all: Vec<_> =
         brokers.iter().map(|broker| Participant { name: broker.name.clone(), broker, load, setup }).collect();
     if setup == Setup::Cluster && !needs_leader(load) && brokers[0].supports(setup) {
-        all.insert(1, Participant { setup: Setup::Plain, ..first(ONE_NODE, load) });
+        all.insert(1, Participant { setup: Setup::Plain, ..first(SINGLE_NODE_LABEL, load) });
     }
     all
 }
@@ -85,7 +86,7 @@ fn needs_leader(load: Load) -> bool {
 impl Participant<'_> {
     fn check_prerequisites(&self, options: &Options) -> Series {
         let is_small = |disk: StatVfs| disk.f_blocks * disk.f_frsize <= MAX_REFILL_BYTES;
-        let (setup, files) = (self.setup, self.load.connections() + EXTRA_FILE_DESCRIPTORS);
+        let (setup, files) = (self.setup, self.load.connection_count() + EXTRA_FILE_DESCRIPTORS);
         let outcome = if !self.broker.supports(setup) {
             Outcome::Skipped(format!("needs a recipe with the setup `{setup}`"))
         } else if options.instructions && self.load.setup().is_cluster() {
@@ -126,8 +127,8 @@ impl Participant<'_> {
         if !options.instructions {
             return Ok(parts);
         }
-        // A part that ends with a stopped broker has neither figure.
-        if parts.iter().any(|part| part.cpu_each.is_some() && part.instructions_each.is_none()) {
+        // If a measurement ends with a stopped broker, it has neither CPU time nor an instruction count, which is fine.
+        if parts.iter().any(|part| part.cpu_seconds_each.is_some() && part.instructions_each.is_none()) {
             return Err(Fault::NoInstructionCount);
         }
         Ok(parts.into_iter().map(Measurement::instructions_only).collect())

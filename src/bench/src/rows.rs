@@ -12,7 +12,7 @@ pub(crate) struct Row {
     pub(crate) goal: Option<Goal>,
 }
 
-/// The target for Nightjar's CPU time in the first part of a load, as a maximum multiple of another broker's.
+/// A performance goal: Nightjar's CPU time in the first part of a load may be at most `ratio` times another broker's.
 #[derive(Clone, Copy)]
 pub(crate) struct Goal {
     pub(crate) ratio: f64,
@@ -20,39 +20,39 @@ pub(crate) struct Goal {
     pub(crate) baselines: &'static [&'static str],
 }
 
-/// The result label for the standalone broker that is compared with its own cluster.
-pub(crate) const ONE_NODE: &str = "one node";
+/// The label in the results for a single-node broker that serves as the baseline for its own cluster.
+pub(crate) const SINGLE_NODE_LABEL: &str = "one node";
 /// The group that `all` does not select, because each run can take an hour.
-const LONG: &str = "long";
+const LONG_GROUP: &str = "long";
 const MOSQUITTO: &str = "mosquitto 2.1";
 const FLASHMQ: &str = "FlashMQ";
-const REPLICATING: &[&str] = &["RabbitMQ", "NATS"];
+const REPLICATING_BROKERS: &[&str] = &["RabbitMQ", "NATS"];
 
 #[rustfmt::skip]
 static ROWS: &[Row] = &[
     row("light", "churn", Load::Churn { concurrency: 20, handshake: Handshake::None }).goal(0.8, &[MOSQUITTO]),
-    row("light", "steady", clean(Shape::Pairs, 20, 1, 64, PerSecond(4_000))).goal(0.8, &[MOSQUITTO]),
-    row("light", "slow-pairs", clean(Shape::Pairs, 2_000, 1, 64, PerSecond(2_000))).goal(0.8, &[MOSQUITTO]),
-    row("light", "devices", clean(Shape::FanIn, 4_000, 1, 64, PerSecond(2_000))).goal(0.8, &[MOSQUITTO]),
-    row("light", "one-at-a-time", clean(Shape::Pairs, 1, 1, 64, InFlight(1))).goal(0.9, &[MOSQUITTO, FLASHMQ]),
-    row("light", "slow-sessions", Load::Traffic(persistent(1_000, 1, 64, PerSecond(2_000)))).goal(1.5, &[MOSQUITTO]),
+    row("light", "steady", clean_traffic(Shape::Pairs, 20, 1, 64, PerSecond(4_000))).goal(0.8, &[MOSQUITTO]),
+    row("light", "slow-pairs", clean_traffic(Shape::Pairs, 2_000, 1, 64, PerSecond(2_000))).goal(0.8, &[MOSQUITTO]),
+    row("light", "devices", clean_traffic(Shape::FanIn, 4_000, 1, 64, PerSecond(2_000))).goal(0.8, &[MOSQUITTO]),
+    row("light", "one-at-a-time", clean_traffic(Shape::Pairs, 1, 1, 64, InFlight(1))).goal(0.9, &[MOSQUITTO, FLASHMQ]),
+    row("light", "slow-sessions", Load::Traffic(persistent_pairs(1_000, 1, 64, PerSecond(2_000)))).goal(1.5, &[MOSQUITTO]),
 
-    row("full", "pairs-qos0", clean(Shape::Pairs, 20, 0, 16, InFlight(50))).goal(0.25, &[FLASHMQ]),
-    row("full", "pairs-qos1", clean(Shape::Pairs, 20, 1, 16, InFlight(50))).goal(0.25, &[FLASHMQ]),
+    row("full", "pairs-qos0", clean_traffic(Shape::Pairs, 20, 0, 16, InFlight(50))).goal(0.25, &[FLASHMQ]),
+    row("full", "pairs-qos1", clean_traffic(Shape::Pairs, 20, 1, 16, InFlight(50))).goal(0.25, &[FLASHMQ]),
     // mosquitto disconnects a publisher with more than 20 messages of QoS 2 in flight.
-    row("full", "pairs-qos2", clean(Shape::Pairs, 20, 2, 16, InFlight(20))).goal(0.35, &[FLASHMQ]),
-    row("full", "pairs-qos0-1k", clean(Shape::Pairs, 20, 0, 1024, InFlight(50))).goal(0.5, &[FLASHMQ]),
-    row("full", "pairs-qos1-1k", clean(Shape::Pairs, 20, 1, 1024, InFlight(50))).goal(0.5, &[FLASHMQ]),
-    row("full", "pairs-qos2-1k", clean(Shape::Pairs, 20, 2, 1024, InFlight(20))).goal(0.5, &[FLASHMQ]),
-    row("full", "fan-out-qos0", clean(Shape::FanOut { subscribers: 1_000 }, 1, 0, 64, InFlight(20))),
-    row("full", "fan-out-qos1", clean(Shape::FanOut { subscribers: 1_000 }, 1, 1, 64, InFlight(20))),
-    row("full", "fan-in", clean(Shape::FanIn, 100, 1, 64, InFlight(10))).goal(0.4, &[FLASHMQ]),
-    row("full", "shared", clean(Shape::Shared { members: 10 }, 10, 1, 64, InFlight(50))).goal(0.4, &[FLASHMQ]),
+    row("full", "pairs-qos2", clean_traffic(Shape::Pairs, 20, 2, 16, InFlight(20))).goal(0.35, &[FLASHMQ]),
+    row("full", "pairs-qos0-1k", clean_traffic(Shape::Pairs, 20, 0, 1024, InFlight(50))).goal(0.5, &[FLASHMQ]),
+    row("full", "pairs-qos1-1k", clean_traffic(Shape::Pairs, 20, 1, 1024, InFlight(50))).goal(0.5, &[FLASHMQ]),
+    row("full", "pairs-qos2-1k", clean_traffic(Shape::Pairs, 20, 2, 1024, InFlight(20))).goal(0.5, &[FLASHMQ]),
+    row("full", "fan-out-qos0", clean_traffic(Shape::FanOut { subscribers: 1_000 }, 1, 0, 64, InFlight(20))),
+    row("full", "fan-out-qos1", clean_traffic(Shape::FanOut { subscribers: 1_000 }, 1, 1, 64, InFlight(20))),
+    row("full", "fan-in", clean_traffic(Shape::FanIn, 100, 1, 64, InFlight(10))).goal(0.4, &[FLASHMQ]),
+    row("full", "shared", clean_traffic(Shape::Shared { members: 10 }, 10, 1, 64, InFlight(50))).goal(0.4, &[FLASHMQ]),
 
-    row("sessions", "sessions-qos1", Load::Traffic(persistent(20, 1, 256, InFlight(50)))).goal(1.0, &[FLASHMQ]),
-    row("sessions", "sessions-qos2", Load::Traffic(persistent(20, 2, 256, InFlight(20)))),
-    row("sessions", "away", queues(20, 5_000, Interruption::None)),
-    row("sessions", "crash", queues(10, 2_000, Interruption::Kill)),
+    row("sessions", "sessions-qos1", Load::Traffic(persistent_pairs(20, 1, 256, InFlight(50)))).goal(1.0, &[FLASHMQ]),
+    row("sessions", "sessions-qos2", Load::Traffic(persistent_pairs(20, 2, 256, InFlight(20)))),
+    row("sessions", "away", queues_load(20, 5_000, Interruption::None)),
+    row("sessions", "crash", queues_load(10, 2_000, Interruption::Kill)),
 
     row("topics", "retained", Load::Retained { topics: 100_000 }),
     row("topics", "retained-1m", Load::Retained { topics: 1_000_000 }).goal(1.0, &[FLASHMQ]),
@@ -61,12 +61,12 @@ static ROWS: &[Row] = &[
     row("fleet", "idle", Load::Idle),
     row("fleet", "pings-10k", Load::Pings { clients: 10_000 }),
     row("fleet", "pings-50k", Load::Pings { clients: 50_000 }),
-    row("fleet", "restart", queues(100_000, 1, Interruption::Stop)),
+    row("fleet", "restart", queues_load(100_000, 1, Interruption::Stop)),
     row("fleet", "tls-full", Load::Churn { concurrency: 20, handshake: Handshake::Full }),
     row("fleet", "tls-resumed", Load::Churn { concurrency: 20, handshake: Handshake::Resumed }),
-    row("fleet", "dashboard", clean(Shape::Dashboard, 2_000, 1, 64, PerSecond(2_000))),
-    row("fleet", "large", clean(Shape::Pairs, 10, 1, 100_000, InFlight(4))),
-    row("fleet", "broadcast", broadcast(Setup::Restart, 200_000, 2)),
+    row("fleet", "dashboard", clean_traffic(Shape::Dashboard, 2_000, 1, 64, PerSecond(2_000))),
+    row("fleet", "large", clean_traffic(Shape::Pairs, 10, 1, 100_000, InFlight(4))),
+    row("fleet", "broadcast", broadcast_load(Setup::Restart, 200_000, 2)),
 
     row("storage", "refill", Load::Storage(Storage::Refill)),
     row("storage", "backlog", Load::Storage(Storage::Backlog { messages: 50_000 })),
@@ -74,64 +74,64 @@ static ROWS: &[Row] = &[
     row("storage", "abandoned", Load::Storage(Storage::Abandoned { messages: 2_000_000 })),
     row("storage", "home-qos0", Load::Storage(Storage::Home { qos: 0 })),
     row("storage", "home-qos1", Load::Storage(Storage::Home { qos: 1 })),
-    row("storage", "gateway", Load::Storage(Storage::Warm(persistent(100, 1, 300, PerSecond(100))))),
-    row("storage", "busy-fleet", Load::Storage(Storage::Warm(persistent(5_000, 1, 300, PerSecond(5_000))))),
-    row("storage", "warm-journal", Load::Storage(Storage::Warm(persistent(10, 1, 16_000, InFlight(20))))),
-    row("storage", "restart-1m", queues(1_000_000, 1, Interruption::Stop)),
+    row("storage", "gateway", Load::Storage(Storage::Warm(persistent_pairs(100, 1, 300, PerSecond(100))))),
+    row("storage", "busy-fleet", Load::Storage(Storage::Warm(persistent_pairs(5_000, 1, 300, PerSecond(5_000))))),
+    row("storage", "warm-journal", Load::Storage(Storage::Warm(persistent_pairs(10, 1, 16_000, InFlight(20))))),
+    row("storage", "restart-1m", queues_load(1_000_000, 1, Interruption::Stop)),
 
-    history("history-queue", History::Queue { messages: 1_000_000 }),
-    history("history-stream", History::Stream { messages: 1_000_000, traffic: persistent(10, 1, 256, PerSecond(1_000)) }),
-    history("history-full", History::Full { messages: 2_000_000 }),
-    history("history-home", History::Home),
+    history_row("history-queue", History::Queue { messages: 1_000_000 }),
+    history_row("history-stream", History::Stream { messages: 1_000_000, traffic: persistent_pairs(10, 1, 256, PerSecond(1_000)) }),
+    history_row("history-full", History::Full { messages: 2_000_000 }),
+    history_row("history-home", History::Home),
 
-    cluster("cluster-one-at-a-time", Cluster::Spread(persistent(1, 1, 256, InFlight(1)))).goal(0.4, REPLICATING),
+    cluster_row("cluster-one-at-a-time", Cluster::Spread(persistent_pairs(1, 1, 256, InFlight(1)))).goal(0.4, REPLICATING_BROKERS),
     // With ten pairs on three nodes, no publisher shares a node with its subscriber.
-    cluster("cluster-sessions", Cluster::Spread(persistent(10, 1, 256, InFlight(50)))).goal(0.1, REPLICATING),
-    cluster("cluster-light", Cluster::Spread(persistent(10, 1, 256, PerSecond(25)))),
-    cluster("cluster-leader", Cluster::At(Role::Leader, persistent(1, 1, 256, InFlight(1)))),
-    cluster("cluster-follower", Cluster::At(Role::Follower, persistent(1, 1, 256, InFlight(1)))),
-    cluster("cluster-slow-disk", Cluster::SlowDisk(persistent(10, 1, 256, PerSecond(200)))),
-    cluster("cluster-churn", Cluster::Churn { concurrency: 1 }),
-    cluster("cluster-downloads", downloads(false)),
-    cluster("cluster-downloads-clean", downloads(true)),
-    row("cluster", "cluster-broadcast", broadcast(Setup::Cluster, 200_000, 2)),
+    cluster_row("cluster-sessions", Cluster::Spread(persistent_pairs(10, 1, 256, InFlight(50)))).goal(0.1, REPLICATING_BROKERS),
+    cluster_row("cluster-light", Cluster::Spread(persistent_pairs(10, 1, 256, PerSecond(25)))),
+    cluster_row("cluster-leader", Cluster::At(Role::Leader, persistent_pairs(1, 1, 256, InFlight(1)))),
+    cluster_row("cluster-follower", Cluster::At(Role::Follower, persistent_pairs(1, 1, 256, InFlight(1)))),
+    cluster_row("cluster-slow-disk", Cluster::SlowDisk(persistent_pairs(10, 1, 256, PerSecond(200)))),
+    cluster_row("cluster-churn", Cluster::Churn { concurrency: 1 }),
+    cluster_row("cluster-downloads", downloads_load(false)),
+    cluster_row("cluster-downloads-clean", downloads_load(true)),
+    row("cluster", "cluster-broadcast", broadcast_load(Setup::Cluster, 200_000, 2)),
     row("cluster", "cluster-firmware", Load::Firmware { clients: 300 }),
     row("cluster", "cluster-snapshot", Load::Storage(Storage::Snapshot { messages: 500_000 })),
 
-    row(LONG, "weekend", Load::Outage { messages: 20_000_000 }),
-    row(LONG, "cluster-fleet", broadcast(Setup::Replace, 1_000_000, 1)),
+    row(LONG_GROUP, "weekend", Load::Outage { messages: 20_000_000 }),
+    row(LONG_GROUP, "cluster-fleet", broadcast_load(Setup::Replace, 1_000_000, 1)),
 ];
 
 const fn row(group: &'static str, name: &'static str, load: Load) -> Row {
     Row { group, name, load, goal: None }
 }
 
-const fn history(name: &'static str, load: History) -> Row {
+const fn history_row(name: &'static str, load: History) -> Row {
     row("history", name, Load::History(load))
 }
 
-const fn cluster(name: &'static str, load: Cluster) -> Row {
+const fn cluster_row(name: &'static str, load: Cluster) -> Row {
     row("cluster", name, Load::Cluster(load))
 }
 
-const fn clean(shape: Shape, publishers: u32, qos: u8, size: usize, pace: Pace) -> Load {
+const fn clean_traffic(shape: Shape, publishers: u32, qos: u8, size: usize, pace: Pace) -> Load {
     Load::Traffic(Traffic { shape, publishers, qos, size, pace, persistent: false })
 }
 
-const fn persistent(pairs: u32, qos: u8, size: usize, pace: Pace) -> Traffic {
+const fn persistent_pairs(pairs: u32, qos: u8, size: usize, pace: Pace) -> Traffic {
     Traffic { shape: Shape::Pairs, publishers: pairs, qos, size, pace, persistent: true }
 }
 
-const fn queues(sessions: u32, messages: u32, interruption: Interruption) -> Load {
+const fn queues_load(sessions: u32, messages: u32, interruption: Interruption) -> Load {
     Load::Queues(Queues { sessions, messages, interruption })
 }
 
-const fn downloads(clean: bool) -> Cluster {
-    Cluster::Downloads { clients: 10, clean, traffic: persistent(10, 1, 256, PerSecond(100)) }
+const fn downloads_load(clean: bool) -> Cluster {
+    Cluster::Downloads { clients: 10, clean, traffic: persistent_pairs(10, 1, 256, PerSecond(100)) }
 }
 
-const fn broadcast(setup: Setup, sessions: u32, messages: u32) -> Load {
-    Load::Broadcast(Broadcast { setup, sessions, messages, traffic: persistent(10, 1, 256, PerSecond(100)) })
+const fn broadcast_load(setup: Setup, sessions: u32, messages: u32) -> Load {
+    Load::Broadcast(Broadcast { setup, sessions, messages, traffic: persistent_pairs(10, 1, 256, PerSecond(100)) })
 }
 
 impl Row {
@@ -141,7 +141,7 @@ impl Row {
 
     fn matches(&self, word: &str) -> bool {
         [self.name, self.group].contains(&word)
-            || (word == "all" && self.group != LONG)
+            || (word == "all" && self.group != LONG_GROUP)
             || (word == "goals" && self.goal.is_some())
     }
 }
@@ -167,27 +167,27 @@ pub(crate) fn list() -> String {
 mod tests {
     use super::*;
 
-    fn names(words: &[&str]) -> Vec<&'static str> {
+    fn selected_names(words: &[&str]) -> Vec<&'static str> {
         let words: Vec<String> = words.iter().map(|word| word.to_string()).collect();
         select(&words).expect("known words").iter().map(|row| row.name).collect()
     }
 
     #[test]
     fn all_excludes_the_long_runs() {
-        assert_eq!(names(&["long"]), ["weekend", "cluster-fleet"]);
-        assert_eq!(names(&["all"]).len(), ROWS.len() - 2);
-        assert_eq!(names(&["all", "long"]).len(), ROWS.len());
+        assert_eq!(selected_names(&["long"]), ["weekend", "cluster-fleet"]);
+        assert_eq!(selected_names(&["all"]).len(), ROWS.len() - 2);
+        assert_eq!(selected_names(&["all", "long"]).len(), ROWS.len());
     }
 
     #[test]
     fn each_name_selects_its_row_alone() {
         for row in ROWS {
-            assert_eq!(names(&[row.name]), [row.name]);
+            assert_eq!(selected_names(&[row.name]), [row.name]);
         }
     }
 
     #[test]
     fn a_row_that_is_named_twice_runs_once() {
-        assert_eq!(names(&["filters", "topics"]), ["retained", "retained-1m", "filters"]);
+        assert_eq!(selected_names(&["filters", "topics"]), ["retained", "retained-1m", "filters"]);
     }
 }

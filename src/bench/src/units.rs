@@ -2,16 +2,20 @@
 
 /// Formats an integer with thousands separators.
 pub(crate) fn count(number: u32) -> String {
-    grouped(number.into())
+    with_thousands_separators(number.into())
 }
 
 /// Rounds to an integer, and formats it with thousands separators.
 pub(crate) fn whole(number: f64) -> String {
-    grouped(number.round() as u64)
+    with_thousands_separators(number.round() as u64)
 }
 
-fn grouped(number: u64) -> String {
-    if number < 1000 { number.to_string() } else { format!("{},{:03}", grouped(number / 1000), number % 1000) }
+fn with_thousands_separators(number: u64) -> String {
+    if number < 1000 {
+        number.to_string()
+    } else {
+        format!("{},{:03}", with_thousands_separators(number / 1000), number % 1000)
+    }
 }
 
 /// Formats a number with three significant digits, and at most two decimals.

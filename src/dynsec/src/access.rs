@@ -64,11 +64,12 @@ pub enum Decision<'r> {
     Default,
     /// No ACL matches, and default access does not allow the action. Other sources of permissions may still allow it.
     Open,
-    /// Dynamic security does not manage the user, so neither roles nor default access apply. Other sources may decide.
+    /// Dynamic security does not manage the user, so neither roles nor default access apply. Other sources of
+    /// permissions may decide.
     Unknown,
     /// The topic is under `$CONTROL`, which requires an explicit ACL, and none matches.
     Reserved,
-    /// The user may not connect, so everything is denied regardless of other sources.
+    /// The user may not connect, so every action is denied regardless of other sources of permissions.
     KeptOut(KeptOut),
 }
 
@@ -188,7 +189,7 @@ impl RoleRights {
     #[must_use]
     pub fn decide_subscription_to(&self, topic: &str) -> Decision<'_> {
         let decides = |acl: &&Acl| match acl.kind {
-            // A literal deny leaves all other filters for the topic possible.
+            // A literal deny ACL does not decide, because the client could still use another filter for the topic.
             AclKind::SubscribeLiteral => acl.allow && matches(&acl.topic, topic),
             _ => self.acl_matches(acl, Act::Subscribe, topic),
         };
@@ -201,11 +202,11 @@ impl RoleRights {
     #[must_use]
     pub fn allows_subscription_to(&self, topic: &str) -> bool {
         let decides = |acl: &&Acl| match (acl.kind, acl.allow) {
-            (AclKind::SubscribeLiteral, true) => matches(without_share(&acl.topic), topic),
-            (AclKind::SubscribePattern, true) => {
-                self.substitute_placeholders(&acl.topic).is_some_and(|pattern| matches(without_share(&pattern), topic))
-            }
-            // A literal denial leaves all other filters for the topic possible.
+            (AclKind::SubscribeLiteral, true) => matches(strip_share_prefix(&acl.topic), topic),
+            (AclKind::SubscribePattern, true) => self
+                .substitute_placeholders(&acl.topic)
+                .is_some_and(|pattern| matches(strip_share_prefix(&pattern), topic)),
+            // Only a pattern can deny: despite a literal deny ACL, the client could use another filter for the topic.
             _ => acl.kind == AclKind::SubscribePattern && self.acl_matches(acl, Act::Subscribe, topic),
         };
         let first = self.roles.iter().flat_map(|role| &role.acls).find(decides);
@@ -244,7 +245,7 @@ impl RoleRights {
                     continue;
                 }
             };
-            // A name must not add levels, act as a wildcard, or begin a reserved `$` topic.
+            // A client ID or user name must not add levels, act as a wildcard, or begin a reserved `$` topic.
             if level.contains(['/', '+', '#']) || (at == 0 && level.starts_with('$')) {
                 return None;
             }
@@ -254,8 +255,9 @@ impl RoleRights {
     }
 }
 
-/// The part of an ACL's filter that matches topics. `$share/#` allows every shared subscription.
-fn without_share(filter: &str) -> &str {
+/// Strips the `$share/GROUP/` prefix from an ACL's filter. `$share/#` becomes `#`, since it allows every shared
+/// subscription.
+fn strip_share_prefix(filter: &str) -> &str {
     filter.strip_prefix("$share/").map_or(filter, |rest| rest.split_once('/').map_or(rest, |(_, filter)| filter))
 }
 

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// Once a response holds this many users, members and ACLs, the request's remaining queries are refused. Each query can
-/// list the whole directory.
+/// Once a response holds this many users, members and ACLs, the request's remaining queries are refused. Without a
+/// limit, each query of a request could add the whole directory.
 const MAX_RESPONSE_ITEMS: usize = 200_000;
 const RESPONSE_TOO_LARGE: Refusal =
     Refusal::invalid("The response is too large: send this command in a separate request");
@@ -121,7 +121,7 @@ impl Reply {
         Self { effect: Some(effect).filter(|effect| *effect != Effect::default()), ..self }
     }
 
-    /// The reply to a change.
+    /// Creates the reply to a command that changes the state.
     #[must_use]
     pub fn changed(asked: &Asked, result: Result<(), Refusal>) -> Self {
         Self::new(asked, &asked.name, result.map(|()| None))
@@ -133,7 +133,7 @@ impl Reply {
         Self::new(asked, query.name(), result.map(Some))
     }
 
-    /// The reply to a query about the broker. The task holds the command name and the reply's data.
+    /// Creates the reply to a query on `$CONTROL/broker/v1`. `asked.task` holds the command name and the reply's data.
     pub(crate) fn about_broker(asked: &Asked<(&'static str, Value)>) -> Self {
         let name = asked.task.as_ref().map_or("", |(name, _)| name);
         Self::new(asked, name, asked.task.clone().map(|(_, told)| Some(Told::Small(told))))
@@ -165,7 +165,7 @@ impl Response {
 /// An inclusive range of user names.
 pub type UserRange = RangeInclusive<Arc<str>>;
 
-/// The result of a query: a snapshot taken at one position in the log.
+/// The result of a query: a snapshot taken at one position in the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum Told {
@@ -252,7 +252,7 @@ impl Told {
     }
 
     /// The number of users, members and ACLs in this result.
-    fn size(&self) -> usize {
+    fn item_count(&self) -> usize {
         match self {
             Self::User { .. } | Self::Small(_) => 1,
             Self::Group { group } => 1 + group.clients.len(),
@@ -270,20 +270,20 @@ impl Told {
 /// The results of one request's queries.
 #[derive(Default)]
 pub(crate) struct Answers {
-    pub(crate) all: Vec<Result<Told, Refusal>>,
-    size: usize,
+    pub(crate) results: Vec<Result<Told, Refusal>>,
+    item_count: usize,
 }
 
 impl Answers {
     pub(crate) fn add(&mut self, state: &State, query: &Query) {
-        let told = if self.size < MAX_RESPONSE_ITEMS { state.tell(query) } else { Err(RESPONSE_TOO_LARGE) };
-        self.size += told.as_ref().map_or(0, Told::size);
-        self.all.push(told);
+        let told = if self.item_count < MAX_RESPONSE_ITEMS { state.tell(query) } else { Err(RESPONSE_TOO_LARGE) };
+        self.item_count += told.as_ref().map_or(0, Told::item_count);
+        self.results.push(told);
     }
 }
 
 impl State {
-    /// Answers a query. This must take little time and memory, because it blocks the application of the log.
+    /// Answers a query. This must take little time and memory, because log entries cannot be applied meanwhile.
     ///
     /// # Errors
     /// When there is no such user, group or role.

@@ -19,8 +19,8 @@ type Results<T> = Vec<Result<T, Refusal>>;
 const ADMIN_ROLE: &str = "admin";
 
 impl State {
-    /// Applies the commands in order; each succeeds or fails independently. Each query is answered after the number of
-    /// commands that it is paired with. Returns the commands' outcomes, the affected clients and the query results.
+    /// Applies the commands in order; each succeeds or fails independently. A query `(n, query)` is answered after the
+    /// first `n` commands. Returns the commands' outcomes, the affected clients and the query results.
     pub(crate) fn apply(
         &mut self,
         commands: Vec<Command>,
@@ -40,7 +40,7 @@ impl State {
             let outcome = self.apply_one(command, &mut concerned);
             if outcome == Err(Refusal::NOT_AUTHORIZED) {
                 outcomes.resize(count, Err(Refusal::NOT_AUTHORIZED));
-                answers.all.extend(queries.by_ref().map(|_| Err(Refusal::NOT_AUTHORIZED)));
+                answers.results.extend(queries.by_ref().map(|_| Err(Refusal::NOT_AUTHORIZED)));
                 break;
             }
             self.settings.changes += u64::from(outcome == Ok(true));
@@ -48,13 +48,13 @@ impl State {
         }
         cleared.retain(|(_, name)| !self.users.contains_key(name));
         cleared.iter().for_each(|(id, name)| self.reserve_removed_name(*id, name));
-        // The `@unrestricted-*` groups affect clients that are not their members.
+        // Creating or deleting an `@unrestricted-*` group changes the rights of clients that are not its members.
         concerned.everyone |= self.kept_methods() != kept;
         if self.settings != before {
             self.mark_settings_changed();
         }
         queries.for_each(|(_, query)| answers.add(self, query));
-        (outcomes, concerned, answers.all)
+        (outcomes, concerned, answers.results)
     }
 
     fn apply_one(&mut self, command: Command, concerned: &mut Concerned) -> Outcome {
@@ -71,41 +71,41 @@ impl State {
             }
             Command::AddUserRole { user, role, priority } => {
                 let (user, role) = (self.find_user(&user)?, self.find_role(&role)?.id);
-                let added = self.change_user(&user, concerned, |user| add(&mut user.roles, role, priority));
-                // Existing tools expect this text from mosquitto.
+                let added = self.change_user(&user, concerned, |user| add_held(&mut user.roles, role, priority));
+                // mosquitto reports a duplicate role as "Internal error", and existing tools expect that text.
                 if added { Ok(true) } else { Err(Refusal::exists("Internal error")) }
             }
             Command::RemoveUserRole { user, role } => {
                 let (user, role) = (self.find_user(&user)?, self.find_role(&role)?.id);
-                Ok(self.change_user(&user, concerned, |user| remove(&mut user.roles, role)))
+                Ok(self.change_user(&user, concerned, |user| remove_held(&mut user.roles, role)))
             }
             Command::CreateGroup(name, details) => self.create_group(name, *details, concerned),
             Command::ModifyGroup(name, details) => self.modify_group(&name, *details, concerned),
             Command::DeleteGroup(name) => self.delete_group(&name, concerned),
             Command::AddGroupUser { group, user, priority } => {
                 let (user, group) = (self.find_user(&user)?, self.find_group(&group)?.id);
-                let added = self.change_user(&user, concerned, |user| add(&mut user.groups, group, priority));
+                let added = self.change_user(&user, concerned, |user| add_held(&mut user.groups, group, priority));
                 if added { Ok(true) } else { Err(Refusal::exists("Client is already in this group")) }
             }
             Command::RemoveGroupUser { group, user } => {
                 let (user, group) = (self.find_user(&user)?, self.find_group(&group)?.id);
-                Ok(self.change_user(&user, concerned, |user| remove(&mut user.groups, group)))
+                Ok(self.change_user(&user, concerned, |user| remove_held(&mut user.groups, group)))
             }
             Command::AddGroupRole { group, role, priority } => {
                 let (group, role) = (self.find_group(&group)?, self.find_role(&role)?.id);
-                let added = self.change_group_roles(&group, concerned, |roles| add(roles, role, priority));
+                let added = self.change_group_roles(&group, concerned, |roles| add_held(roles, role, priority));
                 if added { Ok(true) } else { Err(Refusal::exists("Group is already in this role")) }
             }
             Command::RemoveGroupRole { group, role } => {
                 let (group, role) = (self.find_group(&group)?, self.find_role(&role)?.id);
-                Ok(self.change_group_roles(&group, concerned, |roles| remove(roles, role)))
+                Ok(self.change_group_roles(&group, concerned, |roles| remove_held(roles, role)))
             }
             Command::CreateRole(name, details) => self.create_role(name, *details),
             Command::ModifyRole(name, details) => self.modify_role(&name, *details, concerned),
             Command::DeleteRole(name) => {
                 let role = self.roles.remove(&name).ok_or(Refusal::NO_ROLE)?;
-                self.mark_groups_with_role(role.id, concerned);
-                concerned.former_holders.push(Arc::new(self.remove_id(role.id)));
+                self.mark_groups_with_role_changed(role.id, concerned);
+                concerned.former_holders.push(Arc::new(self.remove_group_or_role(role.id)));
                 Ok(true)
             }
             Command::AddAcl(name, acl) => self.add_acl(&name, acl, concerned),
@@ -123,7 +123,7 @@ impl State {
                 Ok(has_changed)
             }
             Command::Initialize { user, password } => self.initialize(user, password, concerned),
-            Command::Switch(on) => Ok(self.switch(on, concerned)),
+            Command::Switch(on) => Ok(self.set_enabled(on, concerned)),
             Command::Clear => {
                 let users: Vec<Arc<str>> = self.users.keys().cloned().collect();
                 concerned.former_holders.push(Arc::new(users.into_iter().collect()));
@@ -145,15 +145,15 @@ impl State {
                 false => self.create_role(name, *details),
             },
             Command::ForgetRemoved(users) => {
-                users.iter().for_each(|user| self.forget_removed(user));
-                // A bridge may use the rights of a new user with the same name, so they must be looked up again.
+                users.iter().for_each(|user| self.release_removed_name(user));
+                // A new user may have one of these names, and a bridge may run as that user, so refresh its rights.
                 concerned.rights_changed.extend(users.into_iter().map(|(name, _)| name));
                 Ok(false)
             }
         }
     }
 
-    fn switch(&mut self, on: bool, concerned: &mut Concerned) -> bool {
+    fn set_enabled(&mut self, on: bool, concerned: &mut Concerned) -> bool {
         let has_changed = std::mem::replace(&mut self.settings.is_on, on) != on;
         self.settings.has_been_on |= on;
         concerned.everyone |= has_changed;
@@ -176,7 +176,7 @@ impl State {
     fn find_roles(&self, list: &List, malformed: Refusal) -> Result<Vec<Held>, Refusal> {
         let mut held = Vec::with_capacity(list.members.len());
         for (name, priority) in &list.members {
-            add(&mut held, self.find_role(name)?.id, *priority);
+            add_held(&mut held, self.find_role(name)?.id, *priority);
         }
         if list.is_malformed { Err(malformed) } else { Ok(held) }
     }
@@ -185,7 +185,7 @@ impl State {
     fn find_groups(&self, list: &List, missing: Refusal) -> Result<Vec<Held>, Refusal> {
         let mut held = Vec::with_capacity(list.members.len());
         for (name, priority) in &list.members {
-            add(&mut held, self.groups.get(name).ok_or_else(|| missing.clone())?.id, *priority);
+            add_held(&mut held, self.groups.get(name).ok_or_else(|| missing.clone())?.id, *priority);
         }
         let malformed = Refusal::invalid("'groups' contains an object with an invalid 'groupname'");
         if list.is_malformed { Err(malformed) } else { Ok(held) }
@@ -198,7 +198,7 @@ impl State {
         let roles = details.roles.as_ref().map(|list| self.find_roles(list, Refusal::BAD_ROLES)).transpose()?;
         let groups = details.groups.as_ref().map(|list| self.find_groups(list, Refusal::NO_GROUP)).transpose()?;
         let user = User {
-            id: self.next_id(),
+            id: self.allocate_id(),
             name: Arc::clone(&name),
             password: details.password,
             client_id: details.client_id.flatten(),
@@ -209,7 +209,7 @@ impl State {
             groups: groups.unwrap_or_default(),
         };
         self.put_user(user);
-        // A client may have logged in under this name by another method, and its rights change now.
+        // A client may have logged in under this name by another method, and the new user changes its rights.
         concerned.users.insert(name);
         Ok(true)
     }
@@ -236,8 +236,8 @@ impl State {
         // Ignore references to deleted roles and groups when comparing.
         let existing = |held: &[Held]| held.iter().filter(|held| self.exists(held.id)).copied().collect::<Vec<_>>();
         (new.roles, new.groups) = (existing(&new.roles), existing(&new.groups));
-        let has_same_rights =
-            same_entries(&existing(&old.roles), &new.roles) && same_entries(&existing(&old.groups), &new.groups);
+        let has_same_rights = have_same_entries(&existing(&old.roles), &new.roles)
+            && have_same_entries(&existing(&old.groups), &new.groups);
         if !has_same_rights || !new.has_same_credentials(old) {
             concerned.users.insert(Arc::clone(&new.name));
         } else if new.texts == old.texts {
@@ -260,7 +260,7 @@ impl State {
         let roles = details.roles.as_ref().map(|list| self.find_roles(list, malformed)).transpose()?;
         details.users.iter().try_for_each(|list| self.check_members(list))?;
         let texts = Texts { name: details.text_name, description: details.text_description };
-        let id = self.next_id();
+        let id = self.allocate_id();
         self.put_group(Group { id, name, texts, roles: roles.unwrap_or_default() });
         if let Some(list) = details.users {
             self.set_members(id, list, concerned);
@@ -289,7 +289,7 @@ impl State {
         group.roles.retain(|held| self.exists(held.id));
         let old_roles: Vec<Held> = old.roles.iter().filter(|held| self.exists(held.id)).copied().collect();
         let mut has_changed = group.texts != old.texts;
-        if !same_entries(&old_roles, &group.roles) {
+        if !have_same_entries(&old_roles, &group.roles) {
             concerned.changed.insert(group.id);
             has_changed = true;
         }
@@ -309,15 +309,15 @@ impl State {
         let leaving: Vec<Arc<User>> = leaving.filter_map(|name| self.users.get(name).cloned()).collect();
         let mut has_changed = false;
         for user in leaving {
-            has_changed |= self.change_user(&user, concerned, |user| remove(&mut user.groups, group));
+            has_changed |= self.change_user(&user, concerned, |user| remove_held(&mut user.groups, group));
         }
         for (name, priority) in list.members {
             let Some(user) = self.users.get(&name).cloned() else { continue };
             let held = Held { id: group, priority };
             has_changed |= !user.groups.contains(&held)
                 && self.change_user(&user, concerned, |user| {
-                    remove(&mut user.groups, group);
-                    add(&mut user.groups, group, priority)
+                    remove_held(&mut user.groups, group);
+                    add_held(&mut user.groups, group, priority)
                 });
         }
         has_changed
@@ -329,7 +329,7 @@ impl State {
             return Err(Refusal::invalid("Deleting the anonymous group is forbidden"));
         }
         self.groups.remove(name);
-        concerned.former_holders.push(Arc::new(self.remove_id(group.id)));
+        concerned.former_holders.push(Arc::new(self.remove_group_or_role(group.id)));
         Ok(true)
     }
 
@@ -354,7 +354,7 @@ impl State {
             return Err(Refusal::exists("Role already exists"));
         }
         let texts = Texts { name: details.text_name, description: details.text_description };
-        let (id, allows_wildcards) = (self.next_id(), details.allows_wildcards.unwrap_or(true));
+        let (id, allows_wildcards) = (self.allocate_id(), details.allows_wildcards.unwrap_or(true));
         let acls = Role::sorted(details.acls.unwrap_or_default());
         self.put_role(Role { id, name, texts, allows_wildcards, acls });
         Ok(true)
@@ -370,7 +370,7 @@ impl State {
         Ok(self.replace_role(&old, role, concerned))
     }
 
-    fn mark_groups_with_role(&self, role: Id, concerned: &mut Concerned) {
+    fn mark_groups_with_role_changed(&self, role: Id, concerned: &mut Concerned) {
         let groups = self.groups.values().filter(|group| contains_id(&group.roles, role));
         concerned.changed.extend(groups.map(|group| group.id));
     }
@@ -378,7 +378,7 @@ impl State {
     fn replace_role(&mut self, old: &Role, new: Role, concerned: &mut Concerned) -> bool {
         if (old.allows_wildcards, &old.acls) != (new.allows_wildcards, &new.acls) {
             if concerned.changed.insert(new.id) {
-                self.mark_groups_with_role(new.id, concerned);
+                self.mark_groups_with_role_changed(new.id, concerned);
             }
         } else if old.texts == new.texts {
             return false;
@@ -423,7 +423,7 @@ impl State {
             Command::Initialize { user, .. } if self.users.contains_key(user) => {
                 Err(Refusal::exists("Client already exists"))
             }
-            // Adding the permission would grant it to every holder of the role.
+            // Refuse rather than add the missing permission, which every holder of the `admin` role would gain.
             Command::Initialize { user, .. } if admin_role_lacks_control(user) => Err(Refusal::invalid(
                 "the existing role `admin` lacks permission to publish to $CONTROL/#: grant it, or remove the role",
             )),
@@ -437,7 +437,7 @@ impl State {
         }
         let roles = Some(List::of([ADMIN_ROLE.into()]));
         self.create_user(user, UserDetails { password: Some(password), roles, ..UserDetails::default() }, concerned)?;
-        self.switch(true, concerned);
+        self.set_enabled(true, concerned);
         Ok(true)
     }
 }
@@ -457,7 +457,7 @@ fn contains_id(held: &[Held], id: Id) -> bool {
     held.iter().any(|held| held.id == id)
 }
 
-fn add(held: &mut Vec<Held>, id: Id, priority: i32) -> bool {
+fn add_held(held: &mut Vec<Held>, id: Id, priority: i32) -> bool {
     let is_new = !contains_id(held, id);
     if is_new {
         held.push(Held { id, priority });
@@ -465,13 +465,13 @@ fn add(held: &mut Vec<Held>, id: Id, priority: i32) -> bool {
     is_new
 }
 
-fn remove(held: &mut Vec<Held>, id: Id) -> bool {
+fn remove_held(held: &mut Vec<Held>, id: Id) -> bool {
     let before = held.len();
     held.retain(|held| held.id != id);
     held.len() < before
 }
 
 /// Whether two lists have the same entries, in any order.
-fn same_entries(one: &[Held], other: &[Held]) -> bool {
+fn have_same_entries(one: &[Held], other: &[Held]) -> bool {
     one.len() == other.len() && one.iter().all(|held| other.contains(held))
 }

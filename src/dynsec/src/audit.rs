@@ -1,5 +1,5 @@
-//! Audit records: who requested a change, and a description of it. Both are derived from the log, so every node that
-//! applies a change can report it, even if the requester's node has failed.
+//! Audit records: who requested a change, and what was changed. They are derived from the replicated log, so every node
+//! that applies a change can report it, even if the requester's node has failed.
 
 use crate::access::Act;
 use crate::command::{AclSpec, Command, GroupDetails, List, RoleDetails, UserDetails};
@@ -12,7 +12,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 /// The maximum number of list members that an audit line names.
-const MAX_LISTED: usize = 100;
+const MAX_LISTED_MEMBERS: usize = 100;
 
 /// The sender of a request for changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,8 +61,8 @@ impl Audit {
 }
 
 impl State {
-    /// Whether `asker` may make changes at this position in the log. The check at its own node may have used stale
-    /// state.
+    /// Whether `asker` may make changes at this position in the log. The node that received the request has checked
+    /// this too, but possibly against stale state.
     pub(crate) fn authorizes(&self, asker: &Asker) -> bool {
         let Some(AskingClient { user, client_id, login }) = &asker.client else { return true };
         let rights = self.rights(user.as_deref(), client_id, asker.at);
@@ -88,11 +88,11 @@ impl Command {
     pub fn describe(&self) -> (&'static str, String) {
         match self {
             Self::CreateUser(name, details) => ("createClient", describe_user(name, details)),
-            Self::ModifyUser(name, details) => (user_change_name(details), describe_user(name, details)),
+            Self::ModifyUser(name, details) => (modify_user_command_name(details), describe_user(name, details)),
             Self::PutUser(name, details) => ("putClient", describe_user(name, details)),
             Self::DeleteUser(name) => ("deleteClient", format!("user {name}")),
             Self::AddUserRole { user, role, priority } => {
-                ("addClientRole", format!("user {user}, role {}", with_priority(role, *priority)))
+                ("addClientRole", format!("user {user}, role {}", format_with_priority(role, *priority)))
             }
             Self::RemoveUserRole { user, role } => ("removeClientRole", format!("user {user}, role {role}")),
             Self::CreateGroup(name, details) => ("createGroup", describe_group(name, details)),
@@ -100,11 +100,11 @@ impl Command {
             Self::PutGroup(name, details) => ("putGroup", describe_group(name, details)),
             Self::DeleteGroup(name) => ("deleteGroup", format!("group {name}")),
             Self::AddGroupUser { group, user, priority } => {
-                ("addGroupClient", format!("group {}, user {user}", with_priority(group, *priority)))
+                ("addGroupClient", format!("group {}, user {user}", format_with_priority(group, *priority)))
             }
             Self::RemoveGroupUser { group, user } => ("removeGroupClient", format!("group {group}, user {user}")),
             Self::AddGroupRole { group, role, priority } => {
-                ("addGroupRole", format!("group {group}, role {}", with_priority(role, *priority)))
+                ("addGroupRole", format!("group {group}, role {}", format_with_priority(role, *priority)))
             }
             Self::RemoveGroupRole { group, role } => ("removeGroupRole", format!("group {group}, role {role}")),
             Self::CreateRole(name, details) => ("createRole", describe_role(name, details)),
@@ -131,7 +131,7 @@ impl Command {
 }
 
 /// The name of the mosquitto command for this change. Some changes of a user have a dedicated command.
-fn user_change_name(details: &UserDetails) -> &'static str {
+fn modify_user_command_name(details: &UserDetails) -> &'static str {
     let nothing = UserDetails::default;
     match details.disabled {
         Some(true) => "disableClient",
@@ -146,25 +146,25 @@ fn user_change_name(details: &UserDetails) -> &'static str {
 fn describe_user(name: &str, details: &UserDetails) -> String {
     let UserDetails { password, client_id, text_name, text_description, disabled, expires, roles, groups } = details;
     join_fields([
-        field("user", Some(name)),
+        format_field("user", Some(name)),
         password.as_ref().map(|_| "a password".to_owned()),
-        field("clientid", client_id.as_ref().map(|id| id.as_deref().unwrap_or("(any)"))),
-        field("disabled", *disabled),
-        field("expires", expires.map(|end| end.map_or_else(|| "never".to_owned(), Wall::to_date_time))),
-        field("roles", roles.as_ref().map(describe_members)),
-        field("groups", groups.as_ref().map(describe_members)),
-        field("textname", text_name.as_ref()),
-        field("textdescription", text_description.as_ref()),
+        format_field("clientid", client_id.as_ref().map(|id| id.as_deref().unwrap_or("(any)"))),
+        format_field("disabled", *disabled),
+        format_field("expires", expires.map(|end| end.map_or_else(|| "never".to_owned(), Wall::to_date_time))),
+        format_field("roles", roles.as_ref().map(describe_members)),
+        format_field("groups", groups.as_ref().map(describe_members)),
+        format_field("textname", text_name.as_ref()),
+        format_field("textdescription", text_description.as_ref()),
     ])
 }
 
 fn describe_group(name: &str, GroupDetails { text_name, text_description, roles, users }: &GroupDetails) -> String {
     join_fields([
-        field("group", Some(name)),
-        field("roles", roles.as_ref().map(describe_members)),
-        field("clients", users.as_ref().map(describe_members)),
-        field("textname", text_name.as_ref()),
-        field("textdescription", text_description.as_ref()),
+        format_field("group", Some(name)),
+        format_field("roles", roles.as_ref().map(describe_members)),
+        format_field("clients", users.as_ref().map(describe_members)),
+        format_field("textname", text_name.as_ref()),
+        format_field("textdescription", text_description.as_ref()),
     ])
 }
 
@@ -173,21 +173,21 @@ fn describe_role(
     RoleDetails { text_name, text_description, allows_wildcards, acls }: &RoleDetails,
 ) -> String {
     join_fields([
-        field("role", Some(name)),
-        field("allowwildcardsubs", *allows_wildcards),
-        field("acls", acls.as_ref().map(|acls| format_list(acls.iter()))),
-        field("textname", text_name.as_ref()),
-        field("textdescription", text_description.as_ref()),
+        format_field("role", Some(name)),
+        format_field("allowwildcardsubs", *allows_wildcards),
+        format_field("acls", acls.as_ref().map(|acls| format_list(acls.iter()))),
+        format_field("textname", text_name.as_ref()),
+        format_field("textdescription", text_description.as_ref()),
     ])
 }
 
 fn describe_defaults(change: [Option<bool>; 4]) -> String {
     let names = DefaultAccess::default().named_flags().map(|(name, _)| name);
     let verb = |allow| if allow { "allow" } else { "deny" };
-    join_fields(names.into_iter().zip(change).map(|(name, allow)| field(name, allow.map(verb))))
+    join_fields(names.into_iter().zip(change).map(|(name, allow)| format_field(name, allow.map(verb))))
 }
 
-fn field(name: &str, value: Option<impl Display>) -> Option<String> {
+fn format_field(name: &str, value: Option<impl Display>) -> Option<String> {
     value.map(|value| format!("{name} {value}"))
 }
 
@@ -195,15 +195,16 @@ fn join_fields(fields: impl IntoIterator<Item = Option<String>>) -> String {
     fields.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-fn with_priority(name: &str, priority: i32) -> String {
+fn format_with_priority(name: &str, priority: i32) -> String {
     if priority == NO_PRIORITY { name.to_owned() } else { format!("{name} (priority {priority})") }
 }
 
 fn describe_members(list: &List) -> String {
-    format_list(list.members.iter().map(|(name, priority)| with_priority(name, *priority)))
+    format_list(list.members.iter().map(|(name, priority)| format_with_priority(name, *priority)))
 }
 
 fn format_list(all: impl ExactSizeIterator<Item = impl Display>) -> String {
-    let more = all.len().checked_sub(MAX_LISTED).filter(|more| *more > 0).map(|more| format!("and {more} more"));
-    format!("[{}]", join_fields(all.take(MAX_LISTED).map(|one| Some(one.to_string())).chain([more])))
+    let more =
+        all.len().checked_sub(MAX_LISTED_MEMBERS).filter(|more| *more > 0).map(|more| format!("and {more} more"));
+    format!("[{}]", join_fields(all.take(MAX_LISTED_MEMBERS).map(|one| Some(one.to_string())).chain([more])))
 }

@@ -1,5 +1,5 @@
-//! The changes that the log stores. They are deterministic: they need no randomness or clock, and passwords are already
-//! hashed. Variants and fields may only be appended.
+//! The commands that the replicated log stores. Applying them is deterministic: it needs no randomness or clock, and
+//! passwords are already hashed. Variants and fields may only be appended.
 
 use crate::audit::Asker;
 use crate::model::{Acl, AclKind, DefaultAccess, Id, PasswordHash};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::sync::Arc;
 
-/// Names with priorities.
+/// A list of user, group or role names, each with a priority.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct List {
     /// The names.
@@ -81,7 +81,7 @@ pub struct AclSpec {
     pub topic: Arc<str>,
 }
 
-/// One change.
+/// One change to the users, groups, roles or settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Creates a user.
@@ -169,8 +169,8 @@ pub enum Command {
     Switch(bool),
     /// Deletes all users, groups and roles. A user that the same request creates again keeps its sessions.
     Clear,
-    /// Names the sender of the following commands. They are all refused if the sender is a client that has lost its
-    /// permission.
+    /// Names the sender of the following commands. If the sender is an MQTT client that has lost its permission to make
+    /// changes, all those commands are refused.
     AskedBy(Box<Asker>),
     /// Creates a user, or updates the existing one.
     PutUser(Arc<str>, Box<UserDetails>),
@@ -197,12 +197,12 @@ impl Command {
     /// The approximate size of the command in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
-        const PLAIN: usize = 256;
+        const BASE_BYTES: usize = 256;
         let list = |list: &Option<List>| list.as_ref().map_or(0, |list| list.members.len() * 48);
-        PLAIN
+        BASE_BYTES
             + match self {
                 Self::CreateUser(_, details) | Self::ModifyUser(_, details) | Self::PutUser(_, details) => {
-                    PLAIN + list(&details.roles) + list(&details.groups)
+                    BASE_BYTES + list(&details.roles) + list(&details.groups)
                 }
                 Self::CreateGroup(_, details) | Self::ModifyGroup(_, details) | Self::PutGroup(_, details) => {
                     list(&details.roles) + list(&details.users)

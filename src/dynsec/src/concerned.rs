@@ -6,9 +6,9 @@ use nightjar_base::Wall;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The clients whose connections must be checked after a change.
+/// The clients whose connections must be rechecked after a change to users, groups or roles.
 ///
-/// A role may have 100,000 holders, so this records the changed role instead of listing them.
+/// A role may have 100,000 holders, so this type records the changed role instead of listing its holders.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Concerned {
     /// Users whose own settings have changed.
@@ -26,13 +26,14 @@ pub struct Concerned {
 }
 
 impl Concerned {
-    /// Affects all clients, but disconnects only those that may no longer log in.
+    /// Creates a set of all clients. Their rights are refreshed, and only clients that may no longer log in are
+    /// disconnected.
     #[must_use]
     pub fn everyone() -> Self {
         Self { everyone: true, ..Self::default() }
     }
 
-    /// Affects the users whose expiry time lies between two times, given in either order.
+    /// Creates the set of users whose expiry time lies between `one` and `other`, which may be in either order.
     #[must_use]
     pub fn by_time(state: &State, one: Wall, other: Wall) -> Self {
         Self {

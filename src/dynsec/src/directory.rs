@@ -1,4 +1,4 @@
-//! The shared handle to the state. The log's state machine writes through it, and all other code reads.
+//! The shared handle to the dynamic security state. Only the replicated log's state machine writes through it.
 
 use crate::answer::{Answers, Query, Told};
 use crate::audit::Audit;
@@ -35,12 +35,12 @@ pub struct Directory(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// Mirrors the setting in `state`, so that a broker without dynamic security never takes the lock.
+    /// A copy of `state.settings.is_on`, so that a broker without dynamic security never takes the lock.
     is_on: AtomicBool,
     has_been_on: AtomicBool,
     state: RwLock<State>,
     /// The queries of this node's requests that are proposed but not yet applied, by request ID.
-    queries: Mutex<HashMap<u64, Queries>>,
+    pending_queries: Mutex<HashMap<u64, Queries>>,
 }
 
 impl fmt::Debug for Directory {
@@ -64,13 +64,13 @@ impl Directory {
         self.0.has_been_on.load(Ordering::Acquire)
     }
 
-    /// Locks the state for reading. Hold the guard briefly, because it blocks the application of the log.
+    /// Locks the state for reading. Hold the guard briefly, because log entries cannot be applied meanwhile.
     pub fn read(&self) -> RwLockReadGuard<'_, State> {
         // Ignore poisoning: a reader cannot leave the state inconsistent.
         self.0.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    fn modify_state<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state: RwLockWriteGuard<'_, State> = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut state);
         self.0.has_been_on.store(state.settings().has_been_on, Ordering::Release);
@@ -80,8 +80,8 @@ impl Directory {
 
     /// Applies the commands of a request in order. Each succeeds or fails independently.
     pub fn apply(&self, request: u64, commands: Vec<Command>) -> Applied {
-        let (audit, queries) = (Audit::of(&commands), self.queries().remove(&request).unwrap_or_default());
-        let (outcomes, concerned, told) = self.change(|state| state.apply(commands, &queries));
+        let (audit, queries) = (Audit::of(&commands), self.lock_pending_queries().remove(&request).unwrap_or_default());
+        let (outcomes, concerned, told) = self.modify_state(|state| state.apply(commands, &queries));
         Applied { request, outcomes, concerned, audit, told }
     }
 
@@ -90,8 +90,8 @@ impl Directory {
     /// the registration.
     pub fn ask_within(&self, request: u64, queries: Vec<(usize, Query)>) {
         match queries.is_empty() {
-            true => self.queries().remove(&request),
-            false => self.queries().insert(request, queries),
+            true => self.lock_pending_queries().remove(&request),
+            false => self.lock_pending_queries().insert(request, queries),
         };
     }
 
@@ -99,34 +99,34 @@ impl Directory {
     pub fn ask<'q>(&self, queries: impl Iterator<Item = &'q Query>) -> Vec<Result<Told, Refusal>> {
         let mut answers = Answers::default();
         queries.for_each(|query| answers.add(&self.read(), query));
-        answers.all
+        answers.results
     }
 
-    fn queries(&self) -> MutexGuard<'_, HashMap<u64, Queries>> {
-        self.0.queries.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_pending_queries(&self) -> MutexGuard<'_, HashMap<u64, Queries>> {
+        self.0.pending_queries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The number of rows that have changed since they were last written to the database.
     #[must_use]
     pub fn changed_rows(&self) -> usize {
-        self.read().changed_count()
+        self.read().dirty_row_count()
     }
 
     /// Takes the changed rows by ID, and marks them as written. `None` means that the row must be deleted.
     #[must_use]
     pub fn take_changed_rows(&self) -> Vec<(Id, Option<Row>)> {
-        self.change(State::take_changed)
+        self.modify_state(State::take_dirty_rows)
     }
 
     /// Loads a row from the database. Returns false if it conflicts with the rows loaded before.
     #[must_use]
     pub fn restore(&self, id: Id, row: Row) -> bool {
-        self.change(|state| state.restore(id, row))
+        self.modify_state(|state| state.restore(id, row))
     }
 
     /// Swaps the state with that of `other`, which must not be in use. All clones of this handle then see the new
     /// state.
     pub fn exchange(&self, other: &Self) {
-        other.change(|other| self.change(|state| std::mem::swap(state, other)));
+        other.modify_state(|other| self.modify_state(|state| std::mem::swap(state, other)));
     }
 }

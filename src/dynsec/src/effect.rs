@@ -3,7 +3,7 @@
 use crate::access::{Act, covers};
 use crate::command::{Command, Refusal, RefusalKind, UserDetails};
 use crate::model::{Acl, AclKind, Held, Role, User};
-use crate::shadowing::{overlaps, overridden};
+use crate::shadowing::{describe_overridden_acl, overlaps};
 use crate::state::State;
 use crate::unrestricted::LoginMethod;
 use nightjar_base::Wall;
@@ -23,23 +23,25 @@ pub struct Effect {
 }
 
 impl State {
-    /// Explains a command that has just been applied. `outcome` says whether it changed the stored data.
+    /// Explains the effect of a command that has just been applied. `outcome` says whether the command changed the
+    /// stored data.
     #[must_use]
     pub fn effect_of(&self, command: &Command, outcome: Result<bool, &Refusal>, now: Wall) -> Effect {
         let mut effect = Effect::default();
         match outcome {
             Err(refusal) => effect.warnings.extend(self.explain_refusal(command, refusal)),
             Ok(has_changed) => {
-                effect.no_effect = (!has_changed).then(|| why_unchanged(command));
-                // `None` means that a later command has deleted the user, group or role.
+                effect.no_effect = (!has_changed).then(|| describe_no_change(command));
+                // Ignore `None`: there is nothing to warn about, or a later command has deleted the user, group or
+                // role.
                 let _ = self.add_warnings(command, now, &mut effect);
             }
         }
         effect
     }
 
-    /// For a command that is about to remove an ACL, names the ACL or default that will give the same result
-    /// afterwards.
+    /// For a command that is about to remove an ACL, describes another ACL or the default access that will still give
+    /// the same decision afterwards.
     #[must_use]
     pub fn fallback_of(&self, command: &Command) -> Option<String> {
         let Command::RemoveAcl(name, Ok(spec)) = command else { return None };
@@ -79,9 +81,9 @@ impl State {
         match command {
             Command::CreateUser(name, details) | Command::ModifyUser(name, details) => {
                 let user = self.user(name)?;
-                effect.warnings.extend(login_obstacle(user, details, now));
+                effect.warnings.extend(login_warning(user, details, now));
                 if details.roles.is_some() || details.groups.is_some() {
-                    effect.warnings.extend(overridden(&self.all_roles_of(user), None));
+                    effect.warnings.extend(describe_overridden_acl(&self.all_roles_of(user), None));
                 }
             }
             Command::AddUserRole { user, role, .. } => {
@@ -89,7 +91,7 @@ impl State {
                 effect
                     .warnings
                     .extend(self.describe_inheritance(user, role).into_iter().chain(empty_role_warning(role)));
-                effect.warnings.extend(overridden(&self.all_roles_of(user), Some(&[role.id])));
+                effect.warnings.extend(describe_overridden_acl(&self.all_roles_of(user), Some(&[role.id])));
             }
             Command::RemoveUserRole { user, role } => {
                 effect.no_effect = Some(self.describe_inheritance(self.user(user)?, self.roles.get(role)?)?);
@@ -105,7 +107,7 @@ impl State {
             Command::AddGroupUser { group, user, .. } => {
                 let roles: Vec<_> = self.group_roles(self.groups.get(group)?).iter().map(|role| role.id).collect();
                 effect.warnings.extend(roles.is_empty().then(|| format!("group {group} has no roles yet")));
-                effect.warnings.extend(overridden(&self.all_roles_of(self.user(user)?), Some(&roles)));
+                effect.warnings.extend(describe_overridden_acl(&self.all_roles_of(self.user(user)?), Some(&roles)));
             }
             Command::RemoveGroupUser { group, user } if effect.no_effect.is_none() => {
                 let (lost, left) = (self.group_roles(self.groups.get(group)?), self.all_roles_of(self.user(user)?));
@@ -114,7 +116,9 @@ impl State {
             }
             Command::AddGroupRole { group, role, .. } => {
                 let (group, role) = (self.groups.get(group)?, self.roles.get(role)?);
-                effect.warnings.extend(empty_role_warning(role).or_else(|| self.overridden_in_group(group, role)));
+                effect
+                    .warnings
+                    .extend(empty_role_warning(role).or_else(|| self.describe_override_in_group(group, role)));
             }
             Command::RemoveGroupRole { group, role } => {
                 let (group, role) = (self.groups.get(group)?, self.roles.get(role)?);
@@ -129,7 +133,7 @@ impl State {
                 let role = self.roles.get(role)?;
                 effect.warnings.extend(acl.typo());
                 self.explain_shadowing(role, acl, effect);
-                effect.warnings.extend(self.missing_counterpart(role, acl));
+                effect.warnings.extend(self.missing_counterpart_warning(role, acl));
             }
             _ => {}
         }
@@ -143,8 +147,8 @@ impl State {
         Some(format!("user {} has role {} through group {}", user.name, role.name, group.name))
     }
 
-    /// Delivery needs both a subscription and permission to receive, so an ACL for one of them may not be enough.
-    fn missing_counterpart(&self, role: &Role, acl: &Acl) -> Option<String> {
+    /// Warns if an ACL for subscribing or receiving is not enough by itself, because delivery needs both permissions.
+    fn missing_counterpart_warning(&self, role: &Role, acl: &Acl) -> Option<String> {
         let (defaults, topic) = (self.settings.defaults, &acl.topic);
         let allowing = |act| {
             role.acls
@@ -171,7 +175,7 @@ impl State {
     }
 }
 
-fn why_unchanged(command: &Command) -> String {
+fn describe_no_change(command: &Command) -> String {
     match command {
         Command::ModifyUser(name, details) => match details.disabled {
             Some(true) => format!("user {name} is already disabled"),
@@ -195,7 +199,7 @@ fn empty_role_warning(role: &Role) -> Option<String> {
 }
 
 /// Why a user cannot log in after a change that was not meant to lock it out.
-fn login_obstacle(user: &User, change: &UserDetails, now: Wall) -> Option<String> {
+fn login_warning(user: &User, change: &UserDetails, now: Wall) -> Option<String> {
     let why = match user.expires {
         _ if change.disabled == Some(true) => return None,
         _ if user.disabled => "it is disabled".to_owned(),
@@ -207,7 +211,7 @@ fn login_obstacle(user: &User, change: &UserDetails, now: Wall) -> Option<String
 }
 
 impl Acl {
-    /// Describes a valid filter that probably does not match what its author meant.
+    /// Returns a warning if the ACL's filter is valid, but probably does not match what its author meant.
     #[doc(hidden)]
     #[must_use]
     pub fn typo(&self) -> Option<String> {

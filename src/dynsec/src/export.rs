@@ -1,10 +1,10 @@
-//! Writes mosquitto's `dynamic-security.json`. If mosquitto cannot express a setting, the file is more restrictive
-//! where possible, and a note describes the difference.
+//! Writes mosquitto's `dynamic-security.json`. Where mosquitto cannot express a setting, the exported file is more
+//! restrictive if possible, and a note describes the difference.
 
 use crate::import::{FileNotes, covers_reserved_in_v20, has_placeholder};
 use crate::model::{Acl, Group, NO_PRIORITY, PasswordHash, Role, User};
 use crate::state::{Names, State};
-use crate::view::{GroupView, Member, RoleView, members};
+use crate::view::{GroupView, Member, RoleView, sorted_members};
 use nightjar_base::Wall;
 use nightjar_mqtt::topic::levels;
 use serde::{Serialize, Serializer};
@@ -130,7 +130,7 @@ impl Serialize for Users {
                 disabled: user.disabled || has_ended,
                 disabled_by_end: has_ended && !user.disabled,
                 expires: user.expires.map(Wall::to_date_time),
-                roles: members("rolename", &user.roles, &self.names),
+                roles: sorted_members("rolename", &user.roles, &self.names),
                 password: FilePassword::of(user, self.edition),
             }
         }))
@@ -166,7 +166,7 @@ impl Users {
 }
 
 impl State {
-    /// Exports the state as a file for mosquitto, with notes on everything that behaves differently there.
+    /// Exports the state as a file for mosquitto, with notes on everything that behaves differently in mosquitto.
     #[must_use]
     pub fn to_file(&self, edition: Edition, now: Wall) -> (File, FileNotes) {
         let mut notes = FileNotes::default();
@@ -182,14 +182,14 @@ impl State {
             changes: (edition == Edition::V21).then_some(self.settings.changes),
             clients,
             defaults: defaults.named_flags().into_iter().map(|(name, allow)| (name, *allow)).collect(),
-            groups: self.groups().map(|group| self.group_in_file(group)).collect(),
+            groups: self.groups().map(|group| self.exported_group_view(group)).collect(),
             roles: self.roles().map(role).collect(),
         };
         (file, notes)
     }
 
-    fn group_in_file(&self, group: &Group) -> GroupView {
-        self.group_view_with(group, |name| {
+    fn exported_group_view(&self, group: &Group) -> GroupView {
+        self.group_view_with_priorities(group, |name| {
             let held = self.user(name).and_then(|user| user.groups.iter().find(|held| held.id == group.id));
             held.map_or(NO_PRIORITY, |held| held.priority)
         })

@@ -6,18 +6,18 @@
 //! | 2.1 | `encoded_password`: the same as `$7$iterations$salt$hash`, or argon2id; 2.0 does not read it |
 
 use crate::command::{Command, GroupDetails, List, RoleDetails, UserDetails};
-use crate::json::{Fields, name};
+use crate::json::{Fields, validate_name};
 use crate::model::{Acl, AclKind, DefaultAccess, PasswordHash, Role};
-use crate::schema::{FILE, Object, shortened};
+use crate::schema::{FILE, Object, truncate_for_message};
 use nightjar_base::Wall;
 use nightjar_mqtt::topic::{levels, validate_filter};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The reserved topics that a leading wildcard also covers in mosquitto 2.0.
-const RESERVED: [&str; 3] = ["$SYS/#", "$CONTROL/#", "$share/#"];
+const RESERVED_FILTERS: [&str; 3] = ["$SYS/#", "$CONTROL/#", "$share/#"];
 
-/// Further notes about a file are only counted, which bounds their memory.
+/// The maximum number of notes that are kept about a file, to bound memory. Further notes are only counted.
 const MAX_NOTES: usize = 10_000;
 
 /// Notes about an imported or exported file.
@@ -57,7 +57,7 @@ pub fn read_file(text: &str) -> Result<(Vec<Command>, FileNotes), String> {
     }
     let mut anonymous = file.fields().text("anonymousGroup").filter(|name| !name.is_empty());
     if let Some(name) = anonymous.take_if(|name| !reader.groups.contains(*name)) {
-        reader.note(format!("anonymousGroup is ignored: group {:?} does not exist", shortened(name)));
+        reader.note(format!("anonymousGroup is ignored: group {:?} does not exist", truncate_for_message(name)));
     }
     commands.push(Command::SetAnonymousGroup(anonymous.map(Arc::from)));
     let defaults = file.object("defaultACLAccess");
@@ -65,8 +65,8 @@ pub fn read_file(text: &str) -> Result<(Vec<Command>, FileNotes), String> {
     let allowed = |name| Some(defaults.and_then(|fields| fields.flag(name)).unwrap_or(false));
     commands.push(Command::SetDefaults(DefaultAccess::default().named_flags().map(|(name, _)| allowed(name))));
     commands.push(Command::Switch(true));
-    if reader.omitted_notes > 0 {
-        reader.notes.add(format!("{} further notes are omitted", reader.omitted_notes));
+    if reader.omitted_note_count > 0 {
+        reader.notes.add(format!("{} further notes are omitted", reader.omitted_note_count));
     }
     Ok((commands, reader.notes))
 }
@@ -78,7 +78,7 @@ struct Reader {
     /// The names of all users in the file, collected in advance.
     listed_users: BTreeSet<Arc<str>>,
     notes: FileNotes,
-    omitted_notes: usize,
+    omitted_note_count: usize,
     roles: BTreeSet<Arc<str>>,
     groups: BTreeSet<Arc<str>>,
     users: BTreeSet<Arc<str>>,
@@ -86,7 +86,7 @@ struct Reader {
     memberships: BTreeMap<Arc<str>, Vec<(Arc<str>, i32)>>,
 }
 
-fn text(fields: Fields<'_>, field: &str) -> Option<Arc<str>> {
+fn read_text_field(fields: Fields<'_>, field: &str) -> Option<Arc<str>> {
     fields.text(field).map(Arc::from)
 }
 
@@ -107,13 +107,13 @@ impl Reader {
             let fields = user.fields();
             has_old |= fields.get("salt").is_some();
             has_new |= fields.get("encoded_password").is_some();
-            reader.listed_users.extend(text(fields, "username"));
+            reader.listed_users.extend(read_text_field(fields, "username"));
         });
         Self { is_v20: has_old && !has_new, ..reader }
     }
 
     fn note(&mut self, note: String) {
-        if self.notes.notes.len() < MAX_NOTES { self.notes.add(note) } else { self.omitted_notes += 1 }
+        if self.notes.notes.len() < MAX_NOTES { self.notes.add(note) } else { self.omitted_note_count += 1 }
     }
 
     /// Calls `read` for each entry of a list that has a valid, unique name in `field`. Returns the names.
@@ -126,11 +126,14 @@ impl Reader {
         let (mut seen, mut number) = (BTreeSet::new(), 0_usize);
         file.for_each_in(list, |entry| {
             number += 1;
-            match entry.fields().text(field).and_then(name).filter(|name| !name.is_empty()) {
+            match entry.fields().text(field).and_then(validate_name).filter(|name| !name.is_empty()) {
                 None => self.note(format!("{list}: entry {number} is skipped: it has no valid {field}")),
                 Some(name) if seen.insert(Arc::clone(&name)) => {
-                    if let Some(unknown) = entry.unknown.as_deref().map(shortened) {
-                        self.note(format!("{list}: {:?}: the unknown field {unknown:?} is ignored", shortened(&name)));
+                    if let Some(unknown) = entry.first_unknown_field.as_deref().map(truncate_for_message) {
+                        self.note(format!(
+                            "{list}: {:?}: the unknown field {unknown:?} is ignored",
+                            truncate_for_message(&name)
+                        ));
                     }
                     read(self, name, entry);
                 }
@@ -146,10 +149,10 @@ impl Reader {
         self.roles = self.read_named_entries(file, ("roles", "rolename"), |reader, name, entry| {
             let fields = entry.fields();
             let mut acls = Vec::new();
-            entry.for_each_in("acls", |acl| acls.extend(reader.read_acl(shortened(&name), acl)));
+            entry.for_each_in("acls", |acl| acls.extend(reader.read_acl(truncate_for_message(&name), acl)));
             let details = RoleDetails {
-                text_name: text(fields, "textname"),
-                text_description: text(fields, "textdescription"),
+                text_name: read_text_field(fields, "textname"),
+                text_description: read_text_field(fields, "textdescription"),
                 allows_wildcards: fields.flag("allowwildcardsubs"),
                 acls: Some(if reader.is_v20 { reader.convert_v20_acls(&name, acls) } else { acls }),
             };
@@ -160,7 +163,7 @@ impl Reader {
     fn read_acl(&mut self, role: &str, value: &Object<'_>) -> Option<Acl> {
         let read = |fields: Fields<'_>| {
             let kind = AclKind::from_name(fields.text("acltype")?)?;
-            let topic = name(fields.text("topic")?).filter(|topic| validate_filter(topic).is_ok())?;
+            let topic = validate_name(fields.text("topic")?).filter(|topic| validate_filter(topic).is_ok())?;
             Some(Acl { kind, topic, priority: fields.acl_priority(), allow: fields.flag("allow").unwrap_or(false) })
         };
         let acl = read(value.fields());
@@ -170,8 +173,8 @@ impl Reader {
         acl
     }
 
-    /// Converts the ACLs of mosquitto 2.0, which matches filters differently, so that everything it denied stays
-    /// denied.
+    /// Converts a role's ACLs from mosquitto 2.0, which matches filters differently, so that everything that was denied
+    /// stays denied.
     fn convert_v20_acls(&mut self, role: &str, old: Vec<Acl>) -> Vec<Acl> {
         if let Some(acl) = old.iter().find(|acl| has_placeholder(acl)) {
             self.note(format!(
@@ -191,15 +194,18 @@ impl Reader {
             if covers_reserved_in_v20(&acl) && !acl.allow {
                 self.note(format!(
                     "role {role:?}: {acl} also matched reserved topics in mosquitto 2.0, so deny ACLs are added for {}",
-                    RESERVED.join(", ")
+                    RESERVED_FILTERS.join(", ")
                 ));
-                acls.extend(["#"].into_iter().chain(RESERVED).map(|topic| Acl { topic: topic.into(), ..acl.clone() }));
+                acls.extend(
+                    ["#"].into_iter().chain(RESERVED_FILTERS).map(|topic| Acl { topic: topic.into(), ..acl.clone() }),
+                );
             }
         }
         acls
     }
 
-    /// The names and priorities in a list of references. Skips undefined names with a note.
+    /// Reads the names and priorities in a list of referenced roles or users. Skips names that the file does not
+    /// define, with a note.
     fn read_references(
         &mut self,
         owner: &Object<'_>,
@@ -209,7 +215,8 @@ impl Reader {
     ) -> Vec<(Arc<str>, i32)> {
         let mut known = Vec::new();
         owner.for_each_in(list, |entry| {
-            let named = entry.fields().text(field).and_then(name).map(|name| (name, entry.fields().priority()));
+            let named =
+                entry.fields().text(field).and_then(validate_name).map(|name| (name, entry.fields().priority()));
             match named {
                 Some((name, priority)) if is_known(self, &name) => known.push((name, priority)),
                 _ => self.note(format!("{context}: {list}: {entry} is skipped: the file does not define it")),
@@ -221,7 +228,7 @@ impl Reader {
     fn read_groups(&mut self, file: &Object<'_>, commands: &mut Vec<Command>) {
         self.groups = self.read_named_entries(file, ("groups", "groupname"), |reader, name, entry| {
             let fields = entry.fields();
-            let context = format!("group {:?}", shortened(&name));
+            let context = format!("group {:?}", truncate_for_message(&name));
             let roles = reader.read_references(
                 entry,
                 ("roles", "rolename"),
@@ -238,8 +245,8 @@ impl Reader {
                 reader.memberships.entry(user).or_default().push((Arc::clone(&name), priority));
             }
             let details = GroupDetails {
-                text_name: text(fields, "textname"),
-                text_description: text(fields, "textdescription"),
+                text_name: read_text_field(fields, "textname"),
+                text_description: read_text_field(fields, "textdescription"),
                 roles: Some(List { members: roles, is_malformed: false }),
                 users: None,
             };
@@ -250,7 +257,7 @@ impl Reader {
     fn read_users(&mut self, file: &Object<'_>, commands: &mut Vec<Command>) {
         self.users = self.read_named_entries(file, ("clients", "username"), |reader, name, entry| {
             let fields = entry.fields();
-            let context = format!("user {:?}", shortened(&name));
+            let context = format!("user {:?}", truncate_for_message(&name));
             let roles = reader.read_references(
                 entry,
                 ("roles", "rolename"),
@@ -258,16 +265,16 @@ impl Reader {
                 &context,
             );
             reader.note_unlisted_groups(&name, entry, &context);
-            let password = password(fields);
+            let password = read_password_hash(fields);
             if password.is_none() {
                 reader.note(format!("{context} has no password and cannot log in until one is set"));
             }
             let (disabled, expires) = reader.read_expiry(fields, &context);
             let details = UserDetails {
                 password,
-                client_id: Some(text(fields, "clientid").filter(|id| !id.is_empty())),
-                text_name: text(fields, "textname"),
-                text_description: text(fields, "textdescription"),
+                client_id: Some(read_text_field(fields, "clientid").filter(|id| !id.is_empty())),
+                text_name: read_text_field(fields, "textname"),
+                text_description: read_text_field(fields, "textdescription"),
                 disabled: Some(disabled),
                 expires: Some(expires),
                 roles: Some(List { members: roles, is_malformed: false }),
@@ -277,7 +284,8 @@ impl Reader {
         });
     }
 
-    /// As in mosquitto, only the `clients` list of a group defines its members.
+    /// Notes each group that a user's entry names, but whose `clients` list lacks the user. As in mosquitto, only that
+    /// list defines membership.
     fn note_unlisted_groups(&mut self, name: &str, user: &Object<'_>, context: &str) {
         let joined: BTreeSet<_> =
             self.memberships.get(name).into_iter().flatten().map(|(group, _)| Arc::clone(group)).collect();
@@ -291,7 +299,7 @@ impl Reader {
     /// Reads whether a user is disabled, and its expiry time.
     fn read_expiry(&mut self, fields: Fields<'_>, context: &str) -> (bool, Option<Wall>) {
         let is_set = |field| fields.flag(field) == Some(true);
-        match crate::request::expires(fields) {
+        match crate::request::read_expires(fields) {
             Ok(Some(Some(end))) => (is_set("disabled") && !is_set("disabled_by_end"), Some(end)),
             Ok(_) => (is_set("disabled"), None),
             Err(refusal) => {
@@ -302,7 +310,7 @@ impl Reader {
     }
 }
 
-fn password(fields: Fields<'_>) -> Option<PasswordHash> {
+fn read_password_hash(fields: Fields<'_>) -> Option<PasswordHash> {
     if let Some(encoded) = fields.text("encoded_password") {
         return Some(PasswordHash(encoded.into()));
     }

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use std::sync::Arc;
 
 /// The maximum length of an MQTT string in bytes.
-const MAX_LENGTH: usize = 65_535;
+const MAX_STRING_BYTES: usize = 65_535;
 
 /// The fields of a JSON object.
 #[derive(Clone, Copy)]
@@ -61,6 +61,6 @@ fn clamp_priority(priority: i64) -> i32 {
 }
 
 /// Returns `text` if it is a valid name: it has no control characters, and fits in an MQTT string.
-pub(crate) fn name(text: &str) -> Option<Arc<str>> {
-    (text.len() <= MAX_LENGTH && !text.contains(char::is_control)).then(|| text.into())
+pub(crate) fn validate_name(text: &str) -> Option<Arc<str>> {
+    (text.len() <= MAX_STRING_BYTES && !text.contains(char::is_control)).then(|| text.into())
 }

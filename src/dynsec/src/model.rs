@@ -46,7 +46,7 @@ pub struct Held {
     pub priority: i32,
 }
 
-/// A user name with a password. Mosquitto calls it a client.
+/// A dynamic security user, which mosquitto calls a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     /// The user's ID.
@@ -70,7 +70,7 @@ pub struct User {
 }
 
 impl User {
-    /// Whether both users accept the same logins.
+    /// Whether both users have the same settings for logging in.
     pub(crate) fn has_same_credentials(&self, other: &Self) -> bool {
         let credentials = |user: &Self| (user.password.clone(), user.client_id.clone(), user.disabled, user.expires);
         credentials(self) == credentials(other)
@@ -90,7 +90,7 @@ pub struct Group {
     pub roles: Vec<Held>,
 }
 
-/// A list of ACLs.
+/// A role: a named list of ACLs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Role {
     /// The role's ID.
@@ -111,7 +111,7 @@ impl Role {
         if self.find(acl.kind, &acl.topic).is_some() {
             return false;
         }
-        let at = self.acls.partition_point(|other| other.rank() <= acl.rank());
+        let at = self.acls.partition_point(|other| other.evaluation_order_key() <= acl.evaluation_order_key());
         self.acls.insert(at, acl);
         true
     }
@@ -120,7 +120,7 @@ impl Role {
     pub(crate) fn sorted(mut acls: Vec<Acl>) -> Vec<Acl> {
         let mut seen = HashSet::with_capacity(acls.len());
         acls.retain(|acl| seen.insert((acl.kind, Arc::clone(&acl.topic))));
-        acls.sort_by_key(Acl::rank);
+        acls.sort_by_key(Acl::evaluation_order_key);
         acls
     }
 
@@ -191,7 +191,7 @@ pub struct Acl {
 }
 
 impl Acl {
-    fn rank(&self) -> (AclKind, Reverse<i32>) {
+    fn evaluation_order_key(&self) -> (AclKind, Reverse<i32>) {
         (self.kind, Reverse(self.priority))
     }
 }
@@ -207,13 +207,13 @@ impl fmt::Display for Acl {
 /// The access that applies if no ACL matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefaultAccess {
-    /// Messages from clients.
+    /// Whether clients may publish messages.
     pub send: bool,
-    /// Messages to clients.
+    /// Whether clients may receive messages.
     pub receive: bool,
-    /// SUBSCRIBE.
+    /// Whether clients may subscribe.
     pub subscribe: bool,
-    /// UNSUBSCRIBE.
+    /// Whether clients may unsubscribe.
     pub unsubscribe: bool,
 }
 

@@ -2,7 +2,7 @@
 
 use crate::answer::Query;
 use crate::command::{AclSpec, Command, GroupDetails, List, Refusal, RoleDetails, UserDetails};
-use crate::json::{Fields, name};
+use crate::json::{Fields, validate_name};
 use crate::model::{Acl, AclKind, DefaultAccess, PasswordHash};
 use crate::schema::check_command;
 use nightjar_base::Wall;
@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// The command name in the reply to input that has none, and the error for an unknown command.
+/// The error text for an unknown command. Also used as the command name when replying to input that names no command.
 pub(crate) const UNKNOWN_COMMAND: &str = "Unknown command";
 
 /// A plain-text password from a request.
@@ -79,7 +79,7 @@ pub fn read_typed_request(payload: &[u8]) -> Vec<Asked> {
     })
 }
 
-/// Enough for about 140,000 commands that create a user.
+/// The limit on the estimated memory of a parsed request. It is enough for about 140,000 commands that create a user.
 const MAX_PARSED_BYTES: u64 = 140 << 20;
 
 /// Parses a request. `read` receives each command's name in lower case, and its fields.
@@ -125,13 +125,13 @@ fn read_command<T>(
 
 fn read_task(command: &str, fields: Fields<'_>) -> Result<Task, Refusal> {
     let change = |command| Ok(Task::Change(Change { command, password: None }));
-    let (user, group, role) = (|| user_name(fields), || group_name(fields), || role_name(fields));
+    let (user, group, role) = (|| read_user_name(fields), || read_group_name(fields), || read_role_name(fields));
     let priority = fields.priority();
     let modify = |name, details| change(Command::ModifyUser(name, Box::new(details)));
     match command {
-        "createclient" => create_user(fields).map(Task::Change),
-        "modifyclient" => modify_user(fields).map(Task::Change),
-        "setclientpassword" => set_password(fields).map(Task::Change),
+        "createclient" => read_create_user(fields).map(Task::Change),
+        "modifyclient" => read_modify_user(fields).map(Task::Change),
+        "setclientpassword" => read_set_password(fields).map(Task::Change),
         "deleteclient" => change(Command::DeleteUser(user()?)),
         "setclientid" => {
             let (user, invalid) = (user()?, Refusal::invalid("Invalid/missing client ID"));
@@ -142,14 +142,18 @@ fn read_task(command: &str, fields: Fields<'_>) -> Result<Task, Refusal> {
         "disableclient" => modify(user()?, UserDetails { disabled: Some(true), ..UserDetails::default() }),
         "addclientrole" => change(Command::AddUserRole { user: user()?, role: role()?, priority }),
         "removeclientrole" => change(Command::RemoveUserRole { user: user()?, role: role()? }),
-        "creategroup" => change(Command::CreateGroup(not_empty(group()?, "Empty groupname")?, read_new_group(fields)?)),
+        "creategroup" => {
+            change(Command::CreateGroup(require_non_empty(group()?, "Empty groupname")?, read_new_group(fields)?))
+        }
         "modifygroup" => change(Command::ModifyGroup(group()?, read_changed_group(fields))),
         "deletegroup" => change(Command::DeleteGroup(group()?)),
         "addgroupclient" => change(Command::AddGroupUser { group: group()?, user: user()?, priority }),
         "removegroupclient" => change(Command::RemoveGroupUser { group: group()?, user: user()? }),
         "addgrouprole" => change(Command::AddGroupRole { group: group()?, role: role()?, priority }),
         "removegrouprole" => change(Command::RemoveGroupRole { group: group()?, role: role()? }),
-        "createrole" => change(Command::CreateRole(not_empty(role()?, "Empty rolename")?, read_new_role(fields)?)),
+        "createrole" => {
+            change(Command::CreateRole(require_non_empty(role()?, "Empty rolename")?, read_new_role(fields)?))
+        }
         "modifyrole" => change(Command::ModifyRole(role()?, read_changed_role(fields)?)),
         "deleterole" => change(Command::DeleteRole(role()?)),
         "addroleacl" => change(Command::AddAcl(role()?, read_acl(fields))),
@@ -168,9 +172,9 @@ fn read_query(command: &str, fields: Fields<'_>) -> Result<Query, Refusal> {
     let offset = usize::try_from(fields.number("offset").unwrap_or(0).max(0)).unwrap_or(usize::MAX);
     let verbose = fields.flag("verbose").unwrap_or(false);
     Ok(match command {
-        "getclient" => Query::User(user_name(fields)?),
-        "getgroup" => Query::Group(group_name(fields)?),
-        "getrole" => Query::Role(role_name(fields)?),
+        "getclient" => Query::User(read_user_name(fields)?),
+        "getgroup" => Query::Group(read_group_name(fields)?),
+        "getrole" => Query::Role(read_role_name(fields)?),
         "listclients" => Query::Users { verbose, count, offset },
         "listgroups" => Query::Groups { verbose, count, offset },
         "listroles" => Query::Roles { verbose, count, offset },
@@ -181,28 +185,28 @@ fn read_query(command: &str, fields: Fields<'_>) -> Result<Query, Refusal> {
     })
 }
 
-fn read_required(
+fn read_required_name(
     fields: Fields<'_>,
     field: &str,
     missing: &'static str,
     bad: &'static str,
 ) -> Result<Arc<str>, Refusal> {
-    name(fields.text(field).ok_or(Refusal::invalid(missing))?).ok_or(Refusal::invalid(bad))
+    validate_name(fields.text(field).ok_or(Refusal::invalid(missing))?).ok_or(Refusal::invalid(bad))
 }
 
-fn user_name(fields: Fields<'_>) -> Result<Arc<str>, Refusal> {
-    read_required(fields, "username", "Invalid/missing username", "Username not valid UTF-8")
+fn read_user_name(fields: Fields<'_>) -> Result<Arc<str>, Refusal> {
+    read_required_name(fields, "username", "Invalid/missing username", "Username not valid UTF-8")
 }
 
-fn group_name(fields: Fields<'_>) -> Result<Arc<str>, Refusal> {
-    read_required(fields, "groupname", "Invalid/missing groupname", "Group name not valid UTF-8")
+fn read_group_name(fields: Fields<'_>) -> Result<Arc<str>, Refusal> {
+    read_required_name(fields, "groupname", "Invalid/missing groupname", "Group name not valid UTF-8")
 }
 
-fn role_name(fields: Fields<'_>) -> Result<Arc<str>, Refusal> {
-    read_required(fields, "rolename", "Invalid/missing rolename", "Role name not valid UTF-8")
+fn read_role_name(fields: Fields<'_>) -> Result<Arc<str>, Refusal> {
+    read_required_name(fields, "rolename", "Invalid/missing rolename", "Role name not valid UTF-8")
 }
 
-fn not_empty(name: Arc<str>, text: &'static str) -> Result<Arc<str>, Refusal> {
+fn require_non_empty(name: Arc<str>, text: &'static str) -> Result<Arc<str>, Refusal> {
     if name.is_empty() { Err(Refusal::invalid(text)) } else { Ok(name) }
 }
 
@@ -218,7 +222,7 @@ fn read_text(fields: Fields<'_>, field: &str, invalid: &'static str) -> Result<O
 fn read_client_id(fields: Fields<'_>, invalid: Refusal) -> Result<Option<Option<Arc<str>>>, Refusal> {
     let Some(value) = fields.get("clientid") else { return Ok(None) };
     let text = value.as_str().ok_or(invalid)?;
-    let id = name(text).ok_or(Refusal::invalid("Client ID not valid UTF-8"))?;
+    let id = validate_name(text).ok_or(Refusal::invalid("Client ID not valid UTF-8"))?;
     Ok(Some(Some(id).filter(|id| !id.is_empty())))
 }
 
@@ -228,7 +232,7 @@ fn read_disabled(fields: Fields<'_>) -> Result<Option<bool>, Refusal> {
 }
 
 /// Reads a user's expiry time: a date, or an empty string or `null` for never. Mosquitto has no such field.
-pub(crate) fn expires(fields: Fields<'_>) -> Result<Option<Option<Wall>>, Refusal> {
+pub(crate) fn read_expires(fields: Fields<'_>) -> Result<Option<Option<Wall>>, Refusal> {
     match fields.get("expires") {
         None => Ok(None),
         Some(Value::Null) => Ok(Some(None)),
@@ -248,7 +252,7 @@ fn read_names(fields: Fields<'_>, list: &str, field: &str) -> Option<List> {
     let Some(entries) = value.as_array() else { return Some(List { members: Vec::new(), is_malformed: true }) };
     let entry = |entry| {
         let fields = Fields::of(entry)?;
-        Some((name(fields.text(field)?)?, fields.priority()))
+        Some((validate_name(fields.text(field)?)?, fields.priority()))
     };
     let members: Vec<_> = entries.iter().map_while(entry).collect();
     let is_malformed = members.len() < entries.len();
@@ -260,8 +264,8 @@ fn read_names_if_list(fields: Fields<'_>, list: &str, field: &str) -> Option<Lis
     fields.list(list).and_then(|_| read_names(fields, list, field))
 }
 
-fn create_user(fields: Fields<'_>) -> Result<Change, Refusal> {
-    let name = not_empty(user_name(fields)?, "Empty username")?;
+fn read_create_user(fields: Fields<'_>) -> Result<Change, Refusal> {
+    let name = require_non_empty(read_user_name(fields)?, "Empty username")?;
     let (details, password) = read_new_user(fields)?;
     Ok(with_password(Command::CreateUser(name, details), password.as_deref()))
 }
@@ -275,15 +279,15 @@ fn read_new_user(fields: Fields<'_>) -> Result<(Box<UserDetails>, Option<Arc<str
         text_name: read_text(fields, "textname", "Invalid/missing textname")?,
         text_description: read_text(fields, "textdescription", "Invalid/missing textdescription")?,
         disabled: read_disabled(fields)?,
-        expires: expires(fields)?,
+        expires: read_expires(fields)?,
         roles: read_names(fields, "roles", "rolename"),
         groups: read_names_if_list(fields, "groups", "groupname"),
     };
     Ok((Box::new(details), password))
 }
 
-fn modify_user(fields: Fields<'_>) -> Result<Change, Refusal> {
-    let user = user_name(fields)?;
+fn read_modify_user(fields: Fields<'_>) -> Result<Change, Refusal> {
+    let user = read_user_name(fields)?;
     let optional = |field| fields.text(field).map(Arc::from);
     let details = UserDetails {
         password: None,
@@ -294,15 +298,15 @@ fn modify_user(fields: Fields<'_>) -> Result<Change, Refusal> {
         text_name: optional("textname"),
         text_description: optional("textdescription"),
         disabled: None,
-        expires: expires(fields)?,
+        expires: read_expires(fields)?,
         roles: read_names(fields, "roles", "rolename"),
         groups: read_names_if_list(fields, "groups", "groupname"),
     };
     Ok(with_password(Command::ModifyUser(user, Box::new(details)), fields.text("password")))
 }
 
-fn set_password(fields: Fields<'_>) -> Result<Change, Refusal> {
-    let name = user_name(fields)?;
+fn read_set_password(fields: Fields<'_>) -> Result<Change, Refusal> {
+    let name = read_user_name(fields)?;
     let password = fields.text("password").ok_or(Refusal::invalid("Invalid/missing password"))?;
     if password.is_empty() {
         return Err(Refusal::invalid("Empty password is not allowed"));
@@ -377,7 +381,7 @@ fn read_acl_spec(fields: Fields<'_>) -> Result<AclSpec, Refusal> {
     let kind = fields.text("acltype").ok_or(Refusal::invalid("Invalid/missing acltype"))?;
     let kind = AclKind::from_name(kind).ok_or(Refusal::invalid("Unknown acltype"))?;
     let text = fields.text("topic").ok_or(Refusal::invalid("Invalid/missing topic"))?;
-    let topic = name(text).ok_or(Refusal::invalid("Topic not valid UTF-8"))?;
+    let topic = validate_name(text).ok_or(Refusal::invalid("Topic not valid UTF-8"))?;
     topic::validate_filter(&topic).map_err(|_| Refusal::invalid("Invalid ACL topic"))?;
     Ok(AclSpec { kind, topic })
 }
@@ -411,8 +415,8 @@ pub enum ObjectKind {
     Role,
 }
 
-/// Rejects fields that a command would silently ignore, as mosquitto does, so that a successful reply is never
-/// misleading.
+/// Rejects fields that the command would otherwise ignore silently (as mosquitto does), so that a successful reply is
+/// never misleading.
 fn check_fields(kind: ObjectKind, fields: Fields<'_>) -> Result<(), Refusal> {
     let own: &[&str] = match kind {
         ObjectKind::User => {
@@ -445,7 +449,7 @@ impl Change {
     pub fn put(kind: ObjectKind, called: &str, object: &Value) -> Result<Self, Refusal> {
         let fields = Fields::of(object).ok_or(Refusal::invalid("expected an object"))?;
         check_fields(kind, fields)?;
-        let called = name(called).filter(|name| !name.is_empty());
+        let called = validate_name(called).filter(|name| !name.is_empty());
         let called = called.ok_or(Refusal::invalid("expected a name without control characters"))?;
         Ok(match kind {
             ObjectKind::User => {
@@ -466,7 +470,8 @@ impl Change {
     /// # Errors
     /// If the name is empty or invalid, or the password is empty.
     pub fn initialize(user: &str, password: &str) -> Result<Self, Refusal> {
-        let user = name(user).filter(|name| !name.is_empty()).ok_or(Refusal::invalid("Invalid/missing username"))?;
+        let user =
+            validate_name(user).filter(|name| !name.is_empty()).ok_or(Refusal::invalid("Invalid/missing username"))?;
         if password.is_empty() {
             return Err(Refusal::invalid("Empty password is not allowed"));
         }

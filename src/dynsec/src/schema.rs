@@ -10,10 +10,10 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Further errors are only counted.
-const MAX_ERRORS: usize = 20;
+/// The maximum number of type errors that are described. Further errors are only counted.
+const MAX_DESCRIBED_ERRORS: usize = 20;
 /// The maximum number of input characters that an error message quotes.
-const MAX_QUOTED: usize = 200;
+const MAX_QUOTED_CHARS: usize = 200;
 
 #[derive(Clone, Copy)]
 pub(crate) enum Type {
@@ -24,7 +24,8 @@ pub(crate) enum Type {
     List(Schema),
 }
 
-/// The known fields of an object. The first one names the object in messages.
+/// The names and types of an object's known fields. The value of the first field identifies the object in error
+/// messages.
 pub(crate) type Schema = &'static [(&'static str, Type)];
 
 const HELD_ROLES: Type = Type::List(&[("rolename", Type::Text), ("priority", Type::Number)]);
@@ -69,7 +70,7 @@ const DEFAULTS: Schema = &[
     ("unsubscribe", Type::Flag),
 ];
 
-/// `dynamic-security.json`.
+/// The top-level fields of mosquitto's `dynamic-security.json`.
 pub(crate) const FILE: Schema = &[
     ("clients", Type::List(USER)),
     ("groups", Type::List(GROUP)),
@@ -99,19 +100,20 @@ const COMMAND: Schema = &[
 pub(crate) struct Object<'t> {
     text: &'t str,
     schema: Schema,
-    known: BTreeMap<&'static str, (Type, &'t str)>,
+    raw_known_fields: BTreeMap<&'static str, (Type, &'t str)>,
     scalars: Map<String, Value>,
-    /// The first field that the schema lacks.
-    pub(crate) unknown: Option<String>,
+    /// The name of the first field in the object that is not in the schema.
+    pub(crate) first_unknown_field: Option<String>,
 }
 
 impl<'t> Object<'t> {
     pub(crate) fn parse(text: &'t str, schema: Schema) -> serde_json::Result<Self> {
-        let empty = Self { text, schema, known: BTreeMap::new(), scalars: Map::new(), unknown: None };
+        let empty =
+            Self { text, schema, raw_known_fields: BTreeMap::new(), scalars: Map::new(), first_unknown_field: None };
         let mut parser = serde_json::Deserializer::from_str(text);
         let mut object = parser.deserialize_map(empty)?;
         parser.end()?;
-        for (name, (_, text)) in object.known.iter().filter(|(_, (_, text))| !text.starts_with(['[', '{'])) {
+        for (name, (_, text)) in object.raw_known_fields.iter().filter(|(_, (_, text))| !text.starts_with(['[', '{'])) {
             object.scalars.insert((*name).to_owned(), serde_json::from_str(text)?);
         }
         Ok(object)
@@ -123,18 +125,18 @@ impl<'t> Object<'t> {
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {
-        self.known.contains_key(name)
+        self.raw_known_fields.contains_key(name)
     }
 
     pub(crate) fn object(&self, name: &str) -> Option<Self> {
-        let &(Type::Object(schema), text) = self.known.get(name)? else { return None };
+        let &(Type::Object(schema), text) = self.raw_known_fields.get(name)? else { return None };
         Self::parse(text, schema).ok()
     }
 
     /// Visits the objects of a list.
     pub(crate) fn for_each_in(&self, list: &str, mut visit: impl FnMut(&Self)) {
-        if let Some(&(Type::List(schema), text)) = self.known.get(list) {
-            each_item(text, |item| Self::parse(item, schema).iter().for_each(&mut visit));
+        if let Some(&(Type::List(schema), text)) = self.raw_known_fields.get(list) {
+            for_each_item(text, |item| Self::parse(item, schema).iter().for_each(&mut visit));
         }
     }
 
@@ -142,32 +144,32 @@ impl<'t> Object<'t> {
     pub(crate) fn check_file(&self) -> Result<(), String> {
         let mut errors = TypeErrors::default();
         errors.check_fields(self, &String::new);
-        // Every value is a slice of the file's text.
+        // Every value is a slice of the file's text, so pointer subtraction gives its offset in the file.
         let offset = |value: &str| value.as_ptr().addr() - self.text.as_ptr().addr();
-        errors.first.sort_by_key(|(value, _)| offset(value));
+        errors.described.sort_by_key(|(value, _)| offset(value));
         let (mut line, mut counted, mut lines) = (1, 0, Vec::new());
-        for (value, error) in &errors.first {
+        for (value, error) in &errors.described {
             line += self.text[counted..offset(value)].matches('\n').count();
             counted = offset(value);
             lines.push(format!("line {line}: {error}"));
         }
-        if errors.more > 0 {
-            lines.push(format!("and {} more errors", errors.more));
+        if errors.undescribed_count > 0 {
+            lines.push(format!("and {} more errors", errors.undescribed_count));
         }
         if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }
     }
 }
 
-/// Shows the known scalar fields. Not for users, whose fields include a password hash.
+/// Shows the known scalar fields. Must not be used for a user's entry, whose fields include a password hash.
 impl fmt::Display for Object<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(shortened(&serde_json::to_string(&self.scalars).map_err(|_| fmt::Error)?))
+        f.write_str(truncate_for_message(&serde_json::to_string(&self.scalars).map_err(|_| fmt::Error)?))
     }
 }
 
-/// The beginning of `text`, for a message.
-pub(crate) fn shortened(text: &str) -> &str {
-    text.char_indices().nth(MAX_QUOTED).map_or(text, |(end, _)| &text[..end])
+/// Truncates `text` to [`MAX_QUOTED_CHARS`] characters, for quoting in an error message.
+pub(crate) fn truncate_for_message(text: &str) -> &str {
+    text.char_indices().nth(MAX_QUOTED_CHARS).map_or(text, |(end, _)| &text[..end])
 }
 
 impl<'t> Visitor<'t> for Object<'t> {
@@ -180,12 +182,12 @@ impl<'t> Visitor<'t> for Object<'t> {
     fn visit_map<A: MapAccess<'t>>(mut self, mut map: A) -> Result<Self, A::Error> {
         while let Some((key, value)) = map.next_entry::<String, &RawValue>()? {
             match self.schema.iter().find(|(name, _)| name.eq_ignore_ascii_case(&key)) {
-                // The exact spelling wins over other capitalizations.
+                // If a field appears in several capitalizations, the one that matches the schema exactly wins.
                 Some(&(name, kind)) if name == key || !self.has(name) => {
-                    self.known.insert(name, (kind, value.get()));
+                    self.raw_known_fields.insert(name, (kind, value.get()));
                 }
                 Some(_) => {}
-                None => self.unknown = self.unknown.or(Some(key)),
+                None => self.first_unknown_field = self.first_unknown_field.or(Some(key)),
             }
         }
         Ok(self)
@@ -193,7 +195,7 @@ impl<'t> Visitor<'t> for Object<'t> {
 }
 
 /// Visits the items of a list that is known to be valid JSON. `null` has no items.
-fn each_item<'t>(list: &'t str, visit: impl FnMut(&'t str)) {
+fn for_each_item<'t>(list: &'t str, visit: impl FnMut(&'t str)) {
     struct Items<F>(F);
 
     impl<'t, F: FnMut(&'t str)> Visitor<'t> for Items<F> {
@@ -219,24 +221,30 @@ pub(crate) fn check_command(fields: Fields<'_>) -> Result<(), String> {
     let text = serde_json::to_string(fields.0).map_err(|error| error.to_string())?;
     let mut errors = TypeErrors::default();
     errors.check_fields(&Object::parse(&text, COMMAND).map_err(|error| error.to_string())?, &String::new);
-    errors.first.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
+    errors.described.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
 }
 
 #[derive(Default)]
 struct TypeErrors<'t> {
-    /// The offending value and the message, which never quotes the value: it may be a password.
-    first: Vec<(&'t str, String)>,
-    more: usize,
+    /// The first errors, each as the offending value and a message. Messages never quote the value, which may be a
+    /// password.
+    described: Vec<(&'t str, String)>,
+    undescribed_count: usize,
 }
 
 impl<'t> TypeErrors<'t> {
     fn add(&mut self, value: &'t str, message: impl FnOnce() -> String) {
-        if self.first.len() < MAX_ERRORS { self.first.push((value, message())) } else { self.more += 1 }
+        if self.described.len() < MAX_DESCRIBED_ERRORS {
+            self.described.push((value, message()))
+        } else {
+            self.undescribed_count += 1
+        }
     }
 
     fn check_fields(&mut self, object: &Object<'t>, prefix: &dyn Fn() -> String) {
-        for (name, &(kind, value)) in &object.known {
-            // Serializers write `null` for an unset string or list. A flag decides about access, so it must be explicit.
+        for (name, &(kind, value)) in &object.raw_known_fields {
+            // Accept `null`, which serializers write for an unset string or list, except for flags: they control
+            // access, so they must be explicit.
             if value != "null" || matches!(kind, Type::Flag) {
                 self.check_value(value, kind, &|| prefix() + name);
             }
@@ -263,7 +271,7 @@ impl<'t> TypeErrors<'t> {
             _ if found != expected => self.add(value, || format!("{}: expected {expected}, found {found}", place())),
             Type::List(schema) => {
                 let mut index = 0_usize;
-                each_item(value, |item| {
+                for_each_item(value, |item| {
                     self.check_value(item, Type::Object(schema), &|| format!("{}[{index}]", place()));
                     index += 1;
                 });
@@ -271,7 +279,11 @@ impl<'t> TypeErrors<'t> {
             Type::Object(schema) => match Object::parse(value, schema) {
                 Ok(object) => self.check_fields(&object, &|| match schema[0] {
                     (field, Type::Text) => {
-                        format!("{} ({:?}): ", place(), shortened(object.fields().text(field).unwrap_or_default()))
+                        format!(
+                            "{} ({:?}): ",
+                            place(),
+                            truncate_for_message(object.fields().text(field).unwrap_or_default())
+                        )
                     }
                     _ => place() + ": ",
                 }),

@@ -1,6 +1,6 @@
-//! Finds ACLs that never decide because an earlier ACL matches first.
+//! Finds ACLs that have no effect because an earlier ACL always matches first.
 //!
-//! The search blocks the application of the log, so it examines a bounded number of users and ACLs.
+//! Log entries cannot be applied during the search, so it examines a bounded number of users and ACLs.
 
 use crate::access::{Act, covers};
 use crate::effect::Effect;
@@ -11,13 +11,14 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 /// The maximum number of role holders or group members to examine.
-const MAX_USERS: usize = 10_000;
+const MAX_EXAMINED_USERS: usize = 10_000;
 /// The maximum number of distinct role lists to examine for one group.
-const MAX_ROLE_LISTS: usize = 16;
+const MAX_EXAMINED_ROLE_LISTS: usize = 16;
 /// The maximum number of ACLs in one role list to compare with each other.
-const MAX_ACLS: usize = 500;
+const MAX_EXAMINED_ACLS: usize = 500;
 
-const ROLE_ORDER: &str = "a user's own roles are checked before those of its groups, each by priority and then by name";
+const ROLE_ORDER_HINT: &str =
+    "a user's own roles are checked before those of its groups, each by priority and then by name";
 
 impl Acl {
     /// Whether this ACL matches every request that `other` matches.
@@ -35,7 +36,7 @@ impl Acl {
     }
 }
 
-/// Whether some topic matches both filters for some client.
+/// Whether some topic matches both filters, for some values of the `%c` and `%u` placeholders.
 pub(crate) fn overlaps(one: &str, other: &str) -> bool {
     if one.starts_with('$') != other.starts_with('$') {
         return false;
@@ -52,22 +53,24 @@ pub(crate) fn overlaps(one: &str, other: &str) -> bool {
 }
 
 /// Describes the first ACL that an earlier role overrides. `only` limits the search to the ACLs of these roles.
-pub(crate) fn overridden(roles: &[Arc<Role>], only: Option<&[Id]>) -> Option<String> {
+pub(crate) fn describe_overridden_acl(roles: &[Arc<Role>], only: Option<&[Id]>) -> Option<String> {
     let acls = roles.iter().flat_map(|role| role.acls.iter().map(move |acl| (role, acl)));
-    let acls: Vec<_> = acls.take(MAX_ACLS).collect();
+    let acls: Vec<_> = acls.take(MAX_EXAMINED_ACLS).collect();
     acls.iter().filter(|(role, _)| only.is_none_or(|only| only.contains(&role.id))).find_map(|(role, acl)| {
         let (earlier, first) = acls.iter().find(|(_, other)| other.covers(acl))?;
         (earlier.id != role.id && first.allow != acl.allow).then(|| {
             let (role, earlier) = (&role.name, &earlier.name);
-            format!("`{acl}` of role {role} has no effect: `{first}` of role {earlier} matches first; {ROLE_ORDER}")
+            format!(
+                "`{acl}` of role {role} has no effect: `{first}` of role {earlier} matches first; {ROLE_ORDER_HINT}"
+            )
         })
     })
 }
 
 impl State {
-    /// Up to [`MAX_USERS`] users that have this role directly, or are in this group.
+    /// Up to [`MAX_EXAMINED_USERS`] users that have this role directly, or are in this group.
     pub(crate) fn sample_holders(&self, id: Id) -> impl Iterator<Item = &User> {
-        self.holders(id).take(MAX_USERS).filter_map(|name| self.user(name)).map(|user| &**user)
+        self.holders(id).take(MAX_EXAMINED_USERS).filter_map(|name| self.user(name)).map(|user| &**user)
     }
 
     /// A bounded selection of the users that have a role, directly or through a group.
@@ -78,14 +81,16 @@ impl State {
     }
 
     /// Describes an ACL of `role` that another role overrides, in the group or for one of its members.
-    pub(crate) fn overridden_in_group(&self, group: &Group, role: &Role) -> Option<String> {
+    pub(crate) fn describe_override_in_group(&self, group: &Group, role: &Role) -> Option<String> {
         let (only, mut seen) = ([role.id], HashSet::new());
-        overridden(&self.group_roles(group), Some(&only)).or_else(|| {
+        describe_overridden_acl(&self.group_roles(group), Some(&only)).or_else(|| {
             self.sample_holders(group.id)
                 .map(|user| (user, self.all_roles_of(user)))
                 .filter(|(_, roles)| seen.insert(roles.iter().map(|role| role.id).collect::<Vec<_>>()))
-                .take(MAX_ROLE_LISTS)
-                .find_map(|(user, roles)| Some(format!("for user {}, {}", user.name, overridden(&roles, Some(&only))?)))
+                .take(MAX_EXAMINED_ROLE_LISTS)
+                .find_map(|(user, roles)| {
+                    Some(format!("for user {}, {}", user.name, describe_overridden_acl(&roles, Some(&only))?))
+                })
         })
     }
 
@@ -110,15 +115,15 @@ impl State {
         if acl.allow && acl.kind.act() == Act::Subscribe && !role.allows_wildcards && has_wildcard(&acl.topic) {
             effect.warnings.push(format!("role {name} denies all wildcard subscriptions (allowwildcardsubs is false)"));
         }
-        effect.warnings.extend(self.overridden_for_holder(role, acl));
+        effect.warnings.extend(self.describe_override_for_holder(role, acl));
     }
 
     /// Names a holder of `role` for whom another role overrides `acl`.
-    fn overridden_for_holder(&self, role: &Role, acl: &Acl) -> Option<String> {
+    fn describe_override_for_holder(&self, role: &Role, acl: &Acl) -> Option<String> {
         let groups = self.groups.values().filter(|group| group.roles.iter().any(|held| held.id == role.id));
         let users = self.users_with_role(role).map(|user| ("user", &user.name, self.all_roles_of(user)));
         let holders = groups.map(|group| ("group", &group.name, self.group_roles(group))).chain(users);
-        let mut holders = holders.take(MAX_USERS).peekable();
+        let mut holders = holders.take(MAX_EXAMINED_USERS).peekable();
         if holders.peek().is_none() && !acl.allow {
             return Some(format!("no user or group has role {} yet", role.name));
         }
@@ -130,7 +135,9 @@ impl State {
             })?;
             let extent = if first.covers(acl) { "has no effect" } else { "applies only in part" };
             (first.allow != acl.allow).then(|| {
-                format!("the ACL {extent} for {kind} {holder}: `{first}` of role {earlier} matches first; {ROLE_ORDER}")
+                format!(
+                    "the ACL {extent} for {kind} {holder}: `{first}` of role {earlier} matches first; {ROLE_ORDER_HINT}"
+                )
             })
         })
     }

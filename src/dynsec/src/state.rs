@@ -11,7 +11,7 @@ use std::sync::Arc;
 /// The ID of the row that holds the settings.
 const SETTINGS_ID: Id = 0;
 
-/// The names of groups and roles.
+/// The names of groups and roles, by ID.
 pub(crate) type Names = HashMap<Id, Arc<str>>;
 
 /// Users, groups and roles.
@@ -21,14 +21,14 @@ pub struct State {
     pub(crate) users: BTreeMap<Arc<str>, Arc<User>>,
     pub(crate) groups: BTreeMap<Arc<str>, Arc<Group>>,
     pub(crate) roles: BTreeMap<Arc<str>, Arc<Role>>,
-    /// Shared with responses that are still being serialized.
+    /// The names of groups and roles by ID, shared with responses that are still being serialized.
     pub(crate) names: Arc<Names>,
     /// For each role, the users that have it directly. For each group, its members.
     holders: HashMap<Id, BTreeSet<Arc<str>>>,
     /// The users that have an expiry time, ordered by it.
     expirations: BTreeSet<(Wall, Arc<str>)>,
     /// Deleted users that may still have sessions.
-    removed: BTreeSet<(Arc<str>, Id)>,
+    removed_users: BTreeSet<(Arc<str>, Id)>,
     /// Rows that are not yet written to the database; `None` for a row to delete.
     dirty_rows: BTreeMap<Id, Option<Row>>,
 }
@@ -145,14 +145,14 @@ impl State {
 
     /// The names and IDs of the deleted users that may still have sessions.
     pub fn removed(&self) -> impl Iterator<Item = &(Arc<str>, Id)> {
-        self.removed.iter()
+        self.removed_users.iter()
     }
 
     /// Whether a user with this name was deleted and may still have sessions.
     #[must_use]
     pub fn is_being_removed(&self, name: &str) -> bool {
-        let first = || self.removed.range((Arc::from(name), 0)..).next();
-        !self.removed.is_empty() && first().is_some_and(|(removed, _)| **removed == *name)
+        let first = || self.removed_users.range((Arc::from(name), 0)..).next();
+        !self.removed_users.is_empty() && first().is_some_and(|(removed, _)| **removed == *name)
     }
 
     /// The roles in `held` that still exist, with their priorities, in evaluation order.
@@ -194,7 +194,7 @@ impl State {
         self.names.contains_key(&id)
     }
 
-    pub(crate) fn next_id(&mut self) -> Id {
+    pub(crate) fn allocate_id(&mut self) -> Id {
         self.settings.last_id += 1;
         self.settings.last_id
     }
@@ -219,14 +219,14 @@ impl State {
     /// while dynamic security is disabled, because its users then own no sessions.
     pub(crate) fn reserve_removed_name(&mut self, id: Id, name: &Arc<str>) {
         if self.settings.is_on {
-            self.removed.insert((Arc::clone(name), id));
+            self.removed_users.insert((Arc::clone(name), id));
             self.dirty_rows.insert(id, Some(Row::Removed(Arc::clone(name))));
         }
     }
 
     /// Releases the name of a deleted user whose sessions have ended.
-    pub(crate) fn forget_removed(&mut self, user: &(Arc<str>, Id)) {
-        if self.removed.remove(user) {
+    pub(crate) fn release_removed_name(&mut self, user: &(Arc<str>, Id)) {
+        if self.removed_users.remove(user) {
             self.dirty_rows.insert(user.1, None);
         }
     }
@@ -270,9 +270,9 @@ impl State {
         self.roles.insert(Arc::clone(&role.name), role);
     }
 
-    /// Removes a group or role from the indexes, and returns its former holders. They keep the dangling ID, because
-    /// rewriting each of their rows would be slow.
-    pub(crate) fn remove_id(&mut self, id: Id) -> BTreeSet<Arc<str>> {
+    /// Removes a group or role from the indexes, and returns the users that held it. Those users keep the dangling ID,
+    /// because rewriting each of their database rows would be slow.
+    pub(crate) fn remove_group_or_role(&mut self, id: Id) -> BTreeSet<Arc<str>> {
         Arc::make_mut(&mut self.names).remove(&id);
         self.dirty_rows.insert(id, None);
         self.holders.remove(&id).unwrap_or_default()
@@ -293,11 +293,11 @@ impl State {
     }
 
     /// The number of rows that are not yet written to the database.
-    pub(crate) fn changed_count(&self) -> usize {
+    pub(crate) fn dirty_row_count(&self) -> usize {
         self.dirty_rows.len()
     }
 
-    pub(crate) fn take_changed(&mut self) -> Vec<(Id, Option<Row>)> {
+    pub(crate) fn take_dirty_rows(&mut self) -> Vec<(Id, Option<Row>)> {
         std::mem::take(&mut self.dirty_rows).into_iter().collect()
     }
 
@@ -320,7 +320,7 @@ impl State {
                 Arc::make_mut(&mut self.names).insert(id, Arc::clone(&role.name));
                 role.id == id && self.roles.insert(Arc::clone(&role.name), role).is_none()
             }
-            Row::Removed(name) => self.removed.insert((name, id)),
+            Row::Removed(name) => self.removed_users.insert((name, id)),
         }
     }
 }

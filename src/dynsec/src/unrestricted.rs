@@ -39,7 +39,7 @@ impl LoginMethod {
         if name == "scram" { Some(Self::Password) } else { Self::all().find(|method| method.name() == name) }
     }
 
-    /// The method for which this group name is reserved.
+    /// The login method whose `@unrestricted-*` group has this name, if any.
     #[must_use]
     pub fn from_group(group: &str) -> Option<Self> {
         Self::all().find(|method| method.group() == group)
@@ -51,7 +51,7 @@ impl LoginMethod {
         &self.group()[GROUP_PREFIX.len()..]
     }
 
-    /// The group whose existence preserves the access of these clients.
+    /// The name of the group whose existence keeps clients of this login method unrestricted.
     #[must_use]
     pub fn group(self) -> &'static str {
         match self {
@@ -64,7 +64,7 @@ impl LoginMethod {
         }
     }
 
-    /// Describes these clients in messages.
+    /// A phrase for the clients of this login method, for use in messages.
     #[must_use]
     pub fn clients(self) -> &'static str {
         match self {

@@ -70,7 +70,7 @@ pub(crate) mod schema {
 }
 
 /// The roles or groups in `held` that still exist, in evaluation order.
-pub(crate) fn members(field: &'static str, held: &[Held], names: &Names) -> Vec<Member> {
+pub(crate) fn sorted_members(field: &'static str, held: &[Held], names: &Names) -> Vec<Member> {
     let member = |held: &Held| Some(Member(field, Arc::clone(names.get(&held.id)?), held.priority));
     let mut found: Vec<Member> = held.iter().filter_map(member).collect();
     found.sort_unstable_by(|one, other| (Reverse(one.2), &one.1).cmp(&(Reverse(other.2), &other.1)));
@@ -123,8 +123,8 @@ impl UserView {
             connections: Vec::new(),
             disabled: user.disabled,
             expires: user.expires.map(nightjar_base::Wall::to_date_time),
-            groups: members("groupname", &user.groups, names),
-            roles: members("rolename", &user.roles, names),
+            groups: sorted_members("groupname", &user.groups, names),
+            roles: sorted_members("rolename", &user.roles, names),
             textdescription: user.texts.description.clone(),
             textname: user.texts.name.clone(),
             username: Arc::clone(&user.name),
@@ -224,15 +224,15 @@ impl State {
     /// The view of a group for a response.
     #[must_use]
     pub fn group_view(&self, group: &Group) -> GroupView {
-        self.group_view_with(group, |_| NO_PRIORITY)
+        self.group_view_with_priorities(group, |_| NO_PRIORITY)
     }
 
     /// Like [`Self::group_view`], with a priority for each member.
-    pub(crate) fn group_view_with(&self, group: &Group, priority: impl Fn(&str) -> i32) -> GroupView {
+    pub(crate) fn group_view_with_priorities(&self, group: &Group, priority: impl Fn(&str) -> i32) -> GroupView {
         GroupView {
             clients: self.holders(group.id).map(|name| Member("username", Arc::clone(name), priority(name))).collect(),
             groupname: Arc::clone(&group.name),
-            roles: members("rolename", &group.roles, &self.names),
+            roles: sorted_members("rolename", &group.roles, &self.names),
             textdescription: group.texts.description.clone(),
             textname: group.texts.name.clone(),
         }

@@ -42,7 +42,7 @@ const DIFFERENCES: &[(&str, usize, &str, &str)] = &[
     ),
 ];
 
-fn cases(kind: &str) -> Vec<Value> {
+fn cases_of_kind(kind: &str) -> Vec<Value> {
     let all = CASES.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let found: Vec<Value> = all.filter(|case| case["kind"] == kind).collect();
     assert!(!found.is_empty(), "no case of the kind {kind}");
@@ -50,7 +50,7 @@ fn cases(kind: &str) -> Vec<Value> {
 }
 
 /// A fake hash, because a real one is slow. No two are equal, as if they were salted.
-fn hash(password: &str) -> PasswordHash {
+fn fake_hash(password: &str) -> PasswordHash {
     static SALT: AtomicU64 = AtomicU64::new(0);
     PasswordHash(format!("{} {password}", SALT.fetch_add(1, Ordering::Relaxed)).into())
 }
@@ -59,23 +59,23 @@ fn is_hash_of(hash: &PasswordHash, password: &str) -> bool {
     hash.0.split_once(' ').is_some_and(|(_, of)| of == password)
 }
 
-/// A directory with the file that mosquitto was started with.
-fn start() -> Directory {
+/// Creates a directory from the `dynamic-security.json` that mosquitto had when the cases were recorded.
+fn initial_directory() -> Directory {
     let directory = Directory::default();
-    let (commands, _) = read_file(&cases("about")[0]["start_file"].to_string()).unwrap();
+    let (commands, _) = read_file(&cases_of_kind("about")[0]["start_file"].to_string()).unwrap();
     assert!(directory.apply(0, commands).outcomes.iter().all(Result::is_ok));
     directory
 }
 
 /// Sends a request. Returns the response, and the result of applying its last change.
-fn send(directory: &Directory, payload: &str) -> (Value, Option<Applied>) {
+fn send_request(directory: &Directory, payload: &str) -> (Value, Option<Applied>) {
     let (mut replies, mut last) = (Vec::new(), None);
     for asked in read_request(payload.as_bytes()) {
         replies.push(match asked.task.clone() {
             Err(refusal) => Reply::changed(&asked, Err(refusal)),
             Ok(Task::Query(query)) => Reply::told(&asked, &query, directory.read().tell(&query)),
             Ok(Task::Change(Change { mut command, password })) => {
-                password.iter().for_each(|password| command.set_password(hash(&password.0)));
+                password.iter().for_each(|password| command.set_password(fake_hash(&password.0)));
                 let applied = directory.apply(1, vec![command]);
                 let reply = Reply::changed(&asked, applied.outcomes[0].clone());
                 last = Some(applied);
@@ -86,16 +86,16 @@ fn send(directory: &Directory, payload: &str) -> (Value, Option<Applied>) {
     (json!(Response { responses: replies }), last)
 }
 
-fn set_up(directory: &Directory, commands: &Value) {
-    let (answer, _) = send(directory, &json!({"commands": commands}).to_string());
+fn apply_setup_commands(directory: &Directory, commands: &Value) {
+    let (answer, _) = send_request(directory, &json!({"commands": commands}).to_string());
     assert!(!answer.to_string().contains("error"), "{answer}");
 }
 
 #[test]
 fn requests_are_answered_as_mosquitto_does() {
     let mut differences = DIFFERENCES.to_vec();
-    for case in cases("exchange") {
-        let (directory, id) = (start(), case["id"].as_str().unwrap());
+    for case in cases_of_kind("exchange") {
+        let (directory, id) = (initial_directory(), case["id"].as_str().unwrap());
         for (number, step) in case["steps"].as_array().unwrap().iter().enumerate() {
             let payload = step["payload"].as_str().map(str::to_owned);
             let payload = payload.unwrap_or_else(|| json!({"commands": step["commands"]}).to_string());
@@ -104,7 +104,7 @@ fn requests_are_answered_as_mosquitto_does() {
                 Some((.., expected)) => serde_json::from_str(expected).unwrap(),
                 None => step["answer"].clone(),
             };
-            assert_eq!(send(&directory, &payload).0, expected, "{id}, step {number}: {payload}");
+            assert_eq!(send_request(&directory, &payload).0, expected, "{id}, step {number}: {payload}");
         }
     }
     assert_eq!(differences, [], "unused entries in DIFFERENCES");
@@ -132,9 +132,9 @@ fn may_connect(directory: &Directory, check: &Value) -> bool {
 #[test]
 fn rights_are_those_of_mosquitto() {
     let mut checked = 0;
-    for case in cases("access") {
-        let (directory, client) = (start(), &case["client"]);
-        set_up(&directory, &case["setup"]);
+    for case in cases_of_kind("access") {
+        let (directory, client) = (initial_directory(), &case["client"]);
+        apply_setup_commands(&directory, &case["setup"]);
         for check in case["checks"].as_array().unwrap() {
             let topic = check["topic"].as_str().unwrap_or_default();
             let allowed = match check["action"].as_str().unwrap() {
@@ -158,11 +158,11 @@ fn rights_are_those_of_mosquitto() {
 
 #[test]
 fn a_change_disconnects_only_the_affected_clients() {
-    let base = cases("about").into_iter().find(|case| case["id"] == "change-base").unwrap();
-    for case in cases("change") {
-        let directory = start();
-        set_up(&directory, &base["setup"]);
-        let (answer, applied) = send(&directory, &json!({"commands": [case["command"]]}).to_string());
+    let base = cases_of_kind("about").into_iter().find(|case| case["id"] == "change-base").unwrap();
+    for case in cases_of_kind("change") {
+        let directory = initial_directory();
+        apply_setup_commands(&directory, &base["setup"]);
+        let (answer, applied) = send_request(&directory, &json!({"commands": [case["command"]]}).to_string());
         assert_eq!(answer["responses"][0].get("error").unwrap_or(&Value::Null), &case["error"], "{}", case["id"]);
         let (concerned, state) = (applied.unwrap().concerned, directory.read());
         let clients = base["change_clients"].as_array().unwrap().iter();
@@ -170,7 +170,7 @@ fn a_change_disconnects_only_the_affected_clients() {
         let ended: Value = ended.map(|client| client["name"].clone()).collect();
         let expected = case.get("better").unwrap_or(&case["disconnected"]);
         assert_eq!(&ended, expected, "{}", case["id"]);
-        // The list of affected users must agree.
+        // `Concerned::users` must agree with `Concerned::ends` on which users are affected.
         if let Some(users) = concerned.users(&state, usize::MAX) {
             let listed = expected.as_array().unwrap().iter().all(|name| users.contains(name.as_str().unwrap()));
             assert!(listed, "{}: {users:?}", case["id"]);
@@ -180,7 +180,7 @@ fn a_change_disconnects_only_the_affected_clients() {
 
 #[test]
 fn a_file_is_read_and_written_without_loss() {
-    for case in cases("import") {
+    for case in cases_of_kind("import") {
         let directory = Directory::default();
         let (commands, notes) = read_file(&case["file"].to_string()).unwrap();
         assert!(directory.apply(0, commands).outcomes.iter().all(Result::is_ok));
@@ -189,7 +189,7 @@ fn a_file_is_read_and_written_without_loss() {
         }
         let ask = |directory: &Directory, command: &str| {
             let request = json!({"commands": [{"command": command, "verbose": true}]}).to_string();
-            send(directory, &request).0["responses"][0]["data"].clone()
+            send_request(directory, &request).0["responses"][0]["data"].clone()
         };
         let mut users = case["listClients"].clone();
         users.as_array_mut().unwrap().iter_mut().for_each(|user| user["connections"] = json!([]));
@@ -209,12 +209,12 @@ fn a_file_is_read_and_written_without_loss() {
     }
 }
 
-/// In mosquitto 2.1, the holder of a deleted role received the next role that was created.
+/// Guards against a bug of mosquitto 2.1, where the holder of a deleted role received the next role that was created.
 #[test]
 fn a_recreated_role_or_group_has_no_holders() {
-    let directory = start();
+    let directory = initial_directory();
     let role = json!({"command": "createRole", "rolename": "r", "acls": [{"acltype": "publishClientSend", "topic": "a", "allow": true}]});
-    set_up(
+    apply_setup_commands(
         &directory,
         &json!([
             role, {"command": "createGroup", "groupname": "g", "roles": [{"rolename": "r"}]},
@@ -230,30 +230,30 @@ fn a_recreated_role_or_group_has_no_holders() {
 
 #[test]
 fn a_role_may_have_an_acl_for_each_of_many_devices() {
-    let directory = start();
+    let directory = initial_directory();
     let acl = |number| json!({"acltype": "publishClientSend", "topic": format!("device/{number}/#"), "allow": true});
     let acls: Vec<Value> = (0..100_000).map(acl).collect();
     let before = thread_processor_time();
-    set_up(&directory, &json!([{"command": "createRole", "rolename": "all", "acls": acls}]));
-    set_up(&directory, &json!([{"command": "modifyRole", "rolename": "all", "acls": acls}]));
-    // The replicated log waits for this. Comparing each ACL with every other would take a minute.
+    apply_setup_commands(&directory, &json!([{"command": "createRole", "rolename": "all", "acls": acls}]));
+    apply_setup_commands(&directory, &json!([{"command": "modifyRole", "rolename": "all", "acls": acls}]));
+    // Applying the command blocks the replicated log. Comparing each ACL with every other would take a minute.
     let used = thread_processor_time() - before;
     assert!(used < std::time::Duration::from_secs(10), "{used:?}");
 }
 
-fn list(directory: &Directory, command: &str) -> Value {
+fn list_verbose(directory: &Directory, command: &str) -> Value {
     let request = json!({"commands": [{"command": command, "verbose": true}]}).to_string();
-    send(directory, &request).0["responses"][0]["data"].take()
+    send_request(directory, &request).0["responses"][0]["data"].take()
 }
 
 #[test]
 fn an_export_disables_expired_users_and_round_trips() {
-    let (directory, now) = (start(), Wall::from_date_time("2030-01-01").unwrap());
+    let (directory, now) = (initial_directory(), Wall::from_date_time("2030-01-01").unwrap());
     for (end, disabled) in
         ["", "2020-01-01", "2040-01-01T12:00:00.5Z"].into_iter().flat_map(|end| [(end, false), (end, true)])
     {
         let name = format!("{end} {disabled}");
-        set_up(
+        apply_setup_commands(
             &directory,
             &json!([{"command": "createClient", "username": name, "expires": end, "disabled": disabled}]),
         );
@@ -265,7 +265,7 @@ fn an_export_disables_expired_users_and_round_trips() {
             assert_eq!(user["disabled"] == true, directory.read().keeps_out(name, "c", now).is_some(), "{user}");
         }
         again.apply(0, read_file(&file.to_string()).unwrap().0);
-        assert_eq!(list(&again, "listClients"), list(&directory, "listClients"));
+        assert_eq!(list_verbose(&again, "listClients"), list_verbose(&directory, "listClients"));
     }
     let (commands, notes) = read_file(r#"{"clients": [{"username": "u", "expires": "soon"}]}"#).unwrap();
     directory.apply(0, commands);
@@ -290,7 +290,10 @@ fn denials_survive_import_from_and_export_to_mosquitto_2_0() {
         acl("publishClientSend", "own/%u", true),
         acl("subscribePattern", "#", true),
     ];
-    set_up(&directory, &json!([{"command": "modifyRole", "rolename": "r", "allowwildcardsubs": false, "acls": acls}]));
+    apply_setup_commands(
+        &directory,
+        &json!([{"command": "modifyRole", "rolename": "r", "allowwildcardsubs": false, "acls": acls}]),
+    );
     let (file, notes) = directory.read().to_file(Edition::V20, Wall(0));
     assert_eq!(json!(file)["roles"][0]["acls"][0]["topic"], "d/+/config");
     for about in ["allowwildcardsubs", "d/%u/config", "own/%u", "$SYS"] {
@@ -298,7 +301,8 @@ fn denials_survive_import_from_and_export_to_mosquitto_2_0() {
     }
 }
 
-/// The client's node may have stale state, or may have spent a long time hashing passwords.
+/// The check at the client's node is not enough: that node may have stale state, or may have spent a long time hashing
+/// passwords.
 #[test]
 fn a_sender_is_authorized_again_when_its_request_is_applied() {
     for (withdrawal, is_served) in [
@@ -308,11 +312,11 @@ fn a_sender_is_authorized_again_when_its_request_is_applied() {
         (json!({"command": "setClientPassword", "username": "admin", "password": "new"}), false),
         (json!({"command": "removeClientRole", "username": "admin", "rolename": "admin"}), false),
     ] {
-        let directory = start();
+        let directory = initial_directory();
         let login = directory.read().login("admin");
         let client = Some(AskingClient { user: Some("admin".into()), client_id: "c".into(), login });
         let asker = Asker { who: String::new(), address: String::new(), at: Wall(0), client };
-        set_up(&directory, &json!([withdrawal]));
+        apply_setup_commands(&directory, &json!([withdrawal]));
         directory.ask_within(5, vec![(1, nightjar_dynsec::Query::Details)]);
         let applied = directory
             .apply(5, vec![Command::AskedBy(Box::new(asker)), Command::CreateUser("x".into(), Box::default())]);

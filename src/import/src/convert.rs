@@ -20,19 +20,23 @@ use nightjar_shard::{NEVER, Subscription};
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Largest gap between two messages. With larger ones the order of identifiers would be lost.
-const MAX_GAP: u64 = 60_000;
-/// The gap budget that each outgoing message adds, shared by all sessions. Each skipped sequence is written once, with
-/// about 32 bytes, so the output stays proportional to the input.
-const GAPS_PER_MESSAGE: u64 = 256;
-/// Further gaps allowed for QoS 2, even with few messages: enough for a hundred sessions.
-const MAX_GAPS: u64 = 4_000_000;
-/// The number of packet identifiers. Also the base gap budget for QoS 1, where a changed identifier does no harm.
-const PACKET_IDS: u64 = 65_535;
-/// The limit on queued copies of incoming messages. It exceeds what mosquitto could have had pending.
-const MAX_COPIES: u64 = 10_000_000;
+/// The largest number of sequences that may be skipped between two queued messages. With more, the order of their
+/// packet identifiers would be lost.
+const MAX_SEQUENCE_GAP: u64 = 60_000;
+/// How many skipped sequences each outgoing message adds to a budget that all sessions share. Each skipped sequence
+/// costs about 32 written bytes, so the budget keeps the output proportional to the input.
+const SKIP_BUDGET_PER_MESSAGE: u64 = 256;
+/// The base budget of skipped sequences for sessions with QoS 2 messages in flight, enough for a hundred sessions. It
+/// also caps the budget for QoS 1.
+const BASE_SKIP_BUDGET: u64 = 4_000_000;
+/// The number of packet identifiers. Also the base budget of skipped sequences for QoS 1, where a changed identifier
+/// does no harm.
+const PACKET_ID_COUNT: u64 = 65_535;
+/// The maximum number of queue entries that delivering unreleased QoS 2 messages may create. It exceeds what mosquitto
+/// could have had pending.
+const MAX_PENDING_DELIVERIES: u64 = 10_000_000;
 /// Size of a queue entry without its message, as the store counts it.
-const ENTRY_BYTES: u64 = 64;
+const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
 /// Settings that affect sessions.
 #[derive(Clone, Copy, Debug)]
@@ -40,12 +44,12 @@ pub(crate) struct SessionRules {
     /// The current time.
     pub(crate) now: Wall,
     /// The lifetime in seconds of sessions that have no expiry of their own.
-    pub(crate) expiration: Option<u64>,
+    pub(crate) default_expiry_seconds: Option<u64>,
     /// Whether user names are authenticated. Then a session belongs to its user.
     pub(crate) authenticates_users: bool,
 }
 
-/// The content for the store.
+/// The converted sessions, retained messages and users, ready to be loaded into the store.
 #[derive(Debug, Default)]
 pub(crate) struct Conversion {
     pub(crate) sessions: Vec<Session>,
@@ -55,7 +59,7 @@ pub(crate) struct Conversion {
     pub(crate) counts: Counts,
 }
 
-/// A session.
+/// A converted session, ready to be loaded into the store.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Session {
     pub(crate) client_id: Arc<str>,
@@ -63,28 +67,28 @@ pub(crate) struct Session {
     /// The session expiry interval.
     pub(crate) expiry: u32,
     /// When the client disconnected.
-    pub(crate) detached: Wall,
+    pub(crate) disconnected_at: Wall,
     pub(crate) subscriptions: Vec<Subscription>,
     /// The queue, sorted by sequence.
     pub(crate) entries: Vec<Entry>,
     /// Packet identifiers of the client's unreleased QoS 2 messages.
-    pub(crate) inbound: Vec<u16>,
-    /// The first sequence that was never sent.
-    pub(crate) sent: u64,
+    pub(crate) unreleased_packet_ids: Vec<u16>,
+    /// The first queue sequence that mosquitto never sent to the client.
+    pub(crate) first_unsent_sequence: u64,
 }
 
 /// A message in a queue.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Entry {
     pub(crate) sequence: u64,
-    /// The message's number in the database.
-    pub(crate) number: u64,
+    /// The message's ID in mosquitto's database.
+    pub(crate) message_id: u64,
     pub(crate) message: Arc<Message>,
     pub(crate) qos: QoS,
     pub(crate) retain: bool,
-    pub(crate) identifiers: Vec<u32>,
+    pub(crate) subscription_ids: Vec<u32>,
     /// Whether the client has sent PUBREC and waits for PUBREL.
-    pub(crate) received: bool,
+    pub(crate) awaits_pubrel: bool,
 }
 
 /// Numbers of imported and omitted items.
@@ -116,7 +120,7 @@ pub struct Counts {
     pub renumbered: u64,
     /// Renumbered messages that have QoS 2.
     pub renumbered_qos2: u64,
-    /// Records of clients without a session in the file.
+    /// Skipped records that belong to a client without a session in the file.
     pub orphans: u64,
     /// The largest number of messages in one queue.
     pub longest_queue: u64,
@@ -130,14 +134,15 @@ impl Conversion {
     /// Converts a database.
     ///
     /// # Errors
-    /// When the amount is larger than mosquitto could have stored.
+    /// If delivering the unreleased QoS 2 messages would create more queue entries than mosquitto could have stored.
     pub(crate) fn new(database: Database, rules: &SessionRules) -> Result<Self, String> {
         let Database { messages, clients, retained, orphans, .. } = database;
         let counts = Counts { orphans, ..Counts::default() };
         let outgoing: u64 = clients.iter().map(|client| client.outgoing.len() as u64).sum();
-        let gap_budget = outgoing.saturating_mul(GAPS_PER_MESSAGE);
-        let (qos1_gaps, qos2_gaps) = ((PACKET_IDS + gap_budget).min(MAX_GAPS), MAX_GAPS.saturating_add(gap_budget));
-        let mut converter = Converter { messages, rules, counts, qos1_gaps, qos2_gaps };
+        let gap_budget = outgoing.saturating_mul(SKIP_BUDGET_PER_MESSAGE);
+        let (qos1_skip_budget, qos2_skip_budget) =
+            ((PACKET_ID_COUNT + gap_budget).min(BASE_SKIP_BUDGET), BASE_SKIP_BUDGET.saturating_add(gap_budget));
+        let mut converter = Converter { messages, rules, counts, qos1_skip_budget, qos2_skip_budget };
         let mut sessions: Vec<Session> = Vec::with_capacity(clients.len());
         let mut incoming = Vec::new();
         for client in clients {
@@ -149,8 +154,10 @@ impl Conversion {
         let mut deliverer = Deliverer::new(&sessions);
         for (source, message) in incoming {
             converter.convert_incoming(&source, &message, &mut sessions, &mut deliverer, &mut retained);
-            if deliverer.copies > MAX_COPIES {
-                return Err(format!("expected at most {MAX_COPIES} pending deliveries of incoming messages"));
+            if deliverer.delivery_count > MAX_PENDING_DELIVERIES {
+                return Err(format!(
+                    "expected at most {MAX_PENDING_DELIVERIES} pending deliveries of incoming messages"
+                ));
             }
         }
         let mut counts = converter.counts;
@@ -158,10 +165,10 @@ impl Conversion {
         counts.subscriptions = sessions.iter().map(|session| session.subscriptions.len() as u64).sum();
         counts.retained = retained.len() as u64;
         for session in &sessions {
-            let waiting = || session.entries.iter().filter(|entry| !entry.received);
+            let waiting = || session.entries.iter().filter(|entry| !entry.awaits_pubrel);
             counts.most_subscriptions = counts.most_subscriptions.max(session.subscriptions.len() as u64);
             counts.longest_queue = counts.longest_queue.max(waiting().count() as u64);
-            counts.largest_queue = counts.largest_queue.max(waiting().map(entry_weight).sum());
+            counts.largest_queue = counts.largest_queue.max(waiting().map(counted_entry_bytes).sum());
         }
         let mut retained: Vec<_> = retained.into_values().collect();
         retained.sort_by(|one, other| one.topic().cmp(other.topic()));
@@ -169,12 +176,13 @@ impl Conversion {
     }
 }
 
-/// Upper bound for the size of an entry in its queue. The store rounds to eleven bits.
-fn entry_weight(entry: &Entry) -> u64 {
+/// An upper bound for the bytes that the store counts for a queue entry. The store rounds sizes to eleven significant
+/// bits.
+fn counted_entry_bytes(entry: &Entry) -> u64 {
     let message = &entry.message;
     let body =
-        message.topic().len() + message.properties().len() + message.payload().len() + 4 * entry.identifiers.len();
-    let bytes = ENTRY_BYTES + body as u64;
+        message.topic().len() + message.properties().len() + message.payload().len() + 4 * entry.subscription_ids.len();
+    let bytes = ENTRY_OVERHEAD_BYTES + body as u64;
     bytes + bytes / 1024 + 1
 }
 
@@ -182,21 +190,21 @@ struct Converter<'r> {
     messages: HashMap<u64, Arc<Message>>,
     rules: &'r SessionRules,
     counts: Counts,
-    /// The remaining gap budget for sessions with only QoS 1 messages in flight.
-    qos1_gaps: u64,
-    /// The remaining gap budget for sessions with QoS 2 messages in flight.
-    qos2_gaps: u64,
+    /// How many more sequences may be skipped in sessions with only QoS 1 messages in flight.
+    qos1_skip_budget: u64,
+    /// How many more sequences may be skipped in sessions with QoS 2 messages in flight.
+    qos2_skip_budget: u64,
 }
 
 impl Converter<'_> {
     /// The message with this number, unless it has expired.
-    fn message(&self, number: u64) -> Option<Arc<Message>> {
+    fn unexpired_message(&self, number: u64) -> Option<Arc<Message>> {
         self.messages.get(&number).filter(|message| !message.is_expired(self.rules.now)).cloned()
     }
 
     /// Converts a session; `None` if it has expired.
     fn convert_session(&mut self, client: Client) -> Option<Session> {
-        let Some((expiry, detached)) = self.expiry(&client) else {
+        let Some((expiry, detached)) = self.expiry_and_disconnect_time(&client) else {
             self.counts.expired_sessions += 1;
             self.counts.expired_with_session += client.outgoing.len() as u64;
             return None;
@@ -208,19 +216,20 @@ impl Converter<'_> {
             client_id: id.into(),
             user: user.filter(|_| self.rules.authenticates_users).map(Into::into),
             expiry,
-            detached,
+            disconnected_at: detached,
             subscriptions: subscriptions.into_iter().map(subscription).collect(),
             entries: Vec::with_capacity(outgoing.len()),
-            inbound: Vec::new(),
-            sent: 1,
+            unreleased_packet_ids: Vec::new(),
+            first_unsent_sequence: 1,
         };
         self.fill_queue(&mut session, &outgoing);
         Some(session)
     }
 
-    /// The expiry interval, and when the client disconnected, which is when the interval started.
-    fn expiry(&self, client: &Client) -> Option<(u32, Wall)> {
-        let max_expiry = self.rules.expiration.and_then(|span| u32::try_from(span).ok()).unwrap_or(NEVER);
+    /// Returns the session's expiry interval and the time of the client's disconnection, or `None` if the session has
+    /// expired.
+    fn expiry_and_disconnect_time(&self, client: &Client) -> Option<(u32, Wall)> {
+        let max_expiry = self.rules.default_expiry_seconds.and_then(|span| u32::try_from(span).ok()).unwrap_or(NEVER);
         let expiry = client.expiry.min(max_expiry);
         let now = self.rules.now;
         if expiry == 0 {
@@ -234,7 +243,8 @@ impl Converter<'_> {
         (detached.plus_seconds(expiry.into()) > now).then_some((expiry, detached))
     }
 
-    /// Fills the queue: first the messages in flight with their identifiers, then the others.
+    /// Fills the session's queue: first the messages in flight, keeping their packet identifiers, then the waiting
+    /// ones.
     fn fill_queue(&mut self, session: &mut Session, outgoing: &[ClientMessage]) {
         let is_in_flight =
             |delivery: &&ClientMessage| delivery.qos > QoS::AtMostOnce && delivery.state != DeliveryState::Queued;
@@ -242,9 +252,10 @@ impl Converter<'_> {
         let mut next = 1;
         for delivery in outgoing.iter().filter(is_in_flight) {
             let received = delivery.state == DeliveryState::Released;
-            let message = match self.message(delivery.message) {
+            let message = match self.unexpired_message(delivery.message) {
                 Some(message) => message,
-                // PUBREL needs no message.
+                // The message has expired or is missing, but only PUBREL remains to be sent, so an empty message will
+                // do.
                 None if received => Arc::new(Message::new("", &[], &[])),
                 None => {
                     self.counts.expired_messages += 1;
@@ -254,7 +265,7 @@ impl Converter<'_> {
             let sequence = self.choose_sequence(next, delivery, has_qos2);
             let sent = delivery.dup || matches!(delivery.state, DeliveryState::Sent | DeliveryState::Released);
             if sent {
-                session.sent = sequence + 1;
+                session.first_unsent_sequence = sequence + 1;
             }
             let count = match (received, sent) {
                 (true, _) => &mut self.counts.to_release,
@@ -262,28 +273,28 @@ impl Converter<'_> {
                 (false, false) => &mut self.counts.queued,
             };
             *count += 1;
-            session.entries.push(entry(delivery, sequence, message, received));
+            session.entries.push(queue_entry(delivery, sequence, message, received));
             next = sequence + 1;
         }
         for delivery in outgoing.iter().filter(|delivery| !is_in_flight(delivery)) {
-            let Some(message) = self.message(delivery.message) else {
+            let Some(message) = self.unexpired_message(delivery.message) else {
                 self.counts.expired_messages += 1;
                 continue;
             };
             self.counts.queued += 1;
-            session.entries.push(entry(delivery, next, message, false));
+            session.entries.push(queue_entry(delivery, next, message, false));
             next += 1;
         }
     }
 
-    /// Chooses the sequence of a message in flight, at least `next`: the one that keeps its packet identifier, if
-    /// possible.
+    /// Chooses the queue sequence for a message in flight. If possible, this is the first sequence from `next` on that
+    /// maps to the message's old packet identifier; otherwise it is `next`.
     fn choose_sequence(&mut self, next: u64, delivery: &ClientMessage, has_qos2: bool) -> u64 {
-        let gap = u64::from(delivery.packet_id) + PACKET_IDS - u64::from(packet_id(next));
-        let gap = gap % PACKET_IDS;
-        // The first message may have any sequence; the distance to later ones is less than the number of identifiers.
-        let gaps_left = if has_qos2 { &mut self.qos2_gaps } else { &mut self.qos1_gaps };
-        let fits = delivery.packet_id != 0 && (next == 1 || gap <= MAX_GAP) && gap <= *gaps_left;
+        let gap = u64::from(delivery.packet_id) + PACKET_ID_COUNT - u64::from(packet_id(next));
+        let gap = gap % PACKET_ID_COUNT;
+        // `MAX_SEQUENCE_GAP` limits only the distance between two messages, so the first message may have any sequence.
+        let gaps_left = if has_qos2 { &mut self.qos2_skip_budget } else { &mut self.qos1_skip_budget };
+        let fits = delivery.packet_id != 0 && (next == 1 || gap <= MAX_SEQUENCE_GAP) && gap <= *gaps_left;
         if !fits {
             self.counts.renumbered += 1;
             self.counts.renumbered_qos2 += u64::from(delivery.qos == QoS::ExactlyOnce);
@@ -297,7 +308,7 @@ impl Converter<'_> {
     fn convert_retained(&mut self, numbers: &[u64]) -> HashMap<String, Arc<Message>> {
         let mut kept = HashMap::new();
         for &number in numbers {
-            match self.message(number) {
+            match self.unexpired_message(number) {
                 Some(message) if !message.payload().is_empty() => {
                     drop(kept.insert(message.topic().to_owned(), as_retained(message)))
                 }
@@ -324,11 +335,11 @@ impl Converter<'_> {
         }
         self.counts.from_clients += 1;
         if let Some(session) = deliverer.session_by_id.get(source).map(|&at| &mut sessions[at])
-            && let Err(at) = session.inbound.binary_search(&delivery.packet_id)
+            && let Err(at) = session.unreleased_packet_ids.binary_search(&delivery.packet_id)
         {
-            session.inbound.insert(at, delivery.packet_id);
+            session.unreleased_packet_ids.insert(at, delivery.packet_id);
         }
-        let Some(message) = self.message(delivery.message) else {
+        let Some(message) = self.unexpired_message(delivery.message) else {
             self.counts.expired_messages += 1;
             return;
         };
@@ -343,16 +354,16 @@ impl Converter<'_> {
     }
 }
 
-fn entry(delivery: &ClientMessage, sequence: u64, message: Arc<Message>, received: bool) -> Entry {
+fn queue_entry(delivery: &ClientMessage, sequence: u64, message: Arc<Message>, received: bool) -> Entry {
     let identifiers = delivery.identifier.into_iter().collect();
     Entry {
         sequence,
-        number: delivery.message,
+        message_id: delivery.message,
         message,
         qos: delivery.qos,
         retain: delivery.retain,
-        identifiers,
-        received,
+        subscription_ids: identifiers,
+        awaits_pubrel: received,
     }
 }
 
@@ -365,12 +376,12 @@ fn as_retained(message: Arc<Message>) -> Arc<Message> {
     Arc::new(marked)
 }
 
-/// Delivers messages from clients, using the broker's router.
+/// Delivers clients' unreleased QoS 2 messages to the imported sessions, using the broker's router.
 struct Deliverer {
     session_by_id: HashMap<Arc<str>, usize>,
     router: Router<()>,
-    /// The number of copies so far.
-    copies: u64,
+    /// The number of queue entries created so far.
+    delivery_count: u64,
 }
 
 impl Deliverer {
@@ -380,14 +391,14 @@ impl Deliverer {
         for (at, session) in sessions.iter().enumerate() {
             for Subscription { filter, options, .. } in &session.subscriptions {
                 if !topic::is_shared(filter) {
-                    router.subscribe(filter, None, subscriber_number(at), &(), *options);
+                    router.subscribe(filter, None, subscriber_id(at), &(), *options);
                 }
             }
         }
-        Self { session_by_id: by_id, router, copies: 0 }
+        Self { session_by_id: by_id, router, delivery_count: 0 }
     }
 
-    /// Adds a message to the queues of all subscribers with QoS 1 or 2. Returns how many.
+    /// Adds a message to the queues of all subscribers with QoS 1 or 2. Returns the number of those queues.
     fn deliver(
         &mut self,
         sessions: &mut [Session],
@@ -395,28 +406,28 @@ impl Deliverer {
         delivery: &ClientMessage,
         message: &Arc<Message>,
     ) -> u64 {
-        let publisher = self.session_by_id.get(source).map_or(0, |&at| subscriber_number(at));
-        let before = self.copies;
+        let publisher = self.session_by_id.get(source).map_or(0, |&at| subscriber_id(at));
+        let before = self.delivery_count;
         for receiver in self.router.plan(message.topic(), publisher).receivers {
             let session = usize::try_from(receiver.id - 1).ok().and_then(|at| sessions.get_mut(at));
             let Some(session) = session.filter(|_| receiver.qos > QoS::AtMostOnce) else { continue };
             session.entries.push(Entry {
                 sequence: session.entries.last().map_or(1, |last| last.sequence + 1),
-                number: delivery.message,
+                message_id: delivery.message,
                 message: Arc::clone(message),
                 qos: receiver.qos,
                 retain: (delivery.retain || message.retain) && receiver.retain_as_published,
-                identifiers: receiver.identifiers.as_slice().to_vec(),
-                received: false,
+                subscription_ids: receiver.identifiers.as_slice().to_vec(),
+                awaits_pubrel: false,
             });
-            self.copies += 1;
+            self.delivery_count += 1;
         }
-        self.copies - before
+        self.delivery_count - before
     }
 }
 
-/// The router's number for the session with this index; 0 is not used.
-fn subscriber_number(at: usize) -> u64 {
+/// The router's subscriber ID for the session with this index. ID 0 means no session.
+fn subscriber_id(at: usize) -> u64 {
     at as u64 + 1
 }
 

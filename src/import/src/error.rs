@@ -8,7 +8,7 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     /// mosquitto would reject this configuration.
-    #[error("{}\nnothing was imported: {} in mosquitto's configuration", shown(lines), count(lines.len()))]
+    #[error("{}\nnothing was imported: {} in mosquitto's configuration", join_error_lines(lines), format_error_count(lines.len()))]
     Configuration {
         /// All errors, one per line, each with its file and line number.
         lines: Vec<String>,
@@ -51,7 +51,7 @@ pub enum ImportError {
 }
 
 impl ImportError {
-    /// Whether the input is the cause.
+    /// Whether the error is caused by mosquitto's files, rather than by writing the output.
     #[must_use]
     pub fn is_input(&self) -> bool {
         matches!(
@@ -61,11 +61,11 @@ impl ImportError {
     }
 }
 
-/// The first errors of each file. Every line begins with its file and a colon.
-fn shown(lines: &[String]) -> String {
+/// Joins the first few error lines of each file. Every line must begin with its file name and a colon.
+fn join_error_lines(lines: &[String]) -> String {
     access::error_lines(lines.iter().map(|line| (line.split(':').next().unwrap_or_default(), line))).join("\n")
 }
 
-fn count(errors: usize) -> String {
+fn format_error_count(errors: usize) -> String {
     if errors == 1 { "1 error".to_owned() } else { format!("{errors} errors") }
 }

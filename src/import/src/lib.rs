@@ -46,7 +46,7 @@ const DATA_DIR: &str = "data";
 /// The subdirectory of the data directory that holds the data until it is complete. The data directory itself is never
 /// renamed, because it may be a symbolic link or a mount point.
 const STAGING_DIR: &str = "mosquitto.unfinished";
-/// The password file that is created if mosquitto's settings admit nobody.
+/// The empty password file that is created if authentication is required, but no users could be imported.
 const PASSWORD_FILE: &str = "passwords";
 /// The access rules file that is created if a plugin may have controlled access. It denies everything.
 const RULES_FILE: &str = "rules";
@@ -73,15 +73,15 @@ pub struct Request {
 /// The result of an import before it is written.
 #[derive(Debug)]
 pub struct ImportPlan {
-    out: PathBuf,
-    data: PathBuf,
+    output_dir: PathBuf,
+    data_dir: PathBuf,
     force: bool,
-    head: String,
+    header_comment: String,
     toml: Toml,
-    /// The text of `head` and `toml`.
+    /// The text of the config file, rendered from `header_comment` and `toml`.
     config: String,
-    needs_passwords: bool,
-    needs_rules: bool,
+    needs_empty_password_file: bool,
+    needs_deny_all_rules: bool,
     converted_files: Vec<(PathBuf, String)>,
     conversion: Option<Conversion>,
     now: Wall,
@@ -130,7 +130,8 @@ impl ImportPlan {
         let counts = conversion.as_ref().map(|conversion| conversion.counts).unwrap_or_default();
         set_queue_limits(&mut translation, counts);
         set_subscription_limit(&mut translation, counts);
-        let (needs_passwords, needs_rules) = (translation.needs_passwords, translation.needs_rules);
+        let (needs_empty_password_file, needs_deny_all_rules) =
+            (translation.needs_empty_password_file, translation.needs_deny_all_rules);
         let head = format!(
             "Written by `nightjar import mosquitto` from {}.\nSee docs/configuration.md for all settings.",
             request.conf.display()
@@ -138,14 +139,14 @@ impl ImportPlan {
         let converted_files = std::mem::take(&mut translation.converted_files);
         let (toml, report) = translation.finish();
         Ok(Self {
-            out,
-            data,
+            output_dir: out,
+            data_dir: data,
             force: request.force,
-            config: toml.finish(&head),
-            head,
+            config: toml.render(&head),
+            header_comment: head,
             toml,
-            needs_passwords,
-            needs_rules,
+            needs_empty_password_file,
+            needs_deny_all_rules,
             converted_files,
             conversion,
             now,
@@ -171,31 +172,31 @@ impl ImportPlan {
     pub fn replace_paths(&mut self, mut place: impl FnMut(&Path) -> Option<PathBuf>) {
         let is_converted = |path: &Path| self.converted_files.iter().any(|(converted, _)| converted == path);
         self.toml.replace_paths(|path| if is_converted(path) { None } else { place(path) });
-        self.config = self.toml.finish(&self.head);
+        self.config = self.toml.render(&self.header_comment);
     }
 
     /// Rewrites the paths of Unix socket listeners. `place` returns the new path, or `None` to keep it.
     pub fn replace_sockets(&mut self, place: impl FnMut(&Path) -> Option<PathBuf>) {
         self.toml.replace_sockets(place);
-        self.config = self.toml.finish(&self.head);
+        self.config = self.toml.render(&self.header_comment);
     }
 
     /// The path of the config file.
     #[must_use]
     pub fn config_path(&self) -> PathBuf {
-        self.out.join(CONFIG_FILE)
+        self.output_dir.join(CONFIG_FILE)
     }
 
     /// The path of the data directory.
     #[must_use]
     pub fn data_path(&self) -> PathBuf {
-        self.data.clone()
+        self.data_dir.clone()
     }
 
     /// The additional files that the import creates unless they already exist.
     pub fn new_files(&self) -> impl Iterator<Item = PathBuf> {
-        let all = [(self.needs_passwords, PASSWORD_FILE), (self.needs_rules, RULES_FILE)];
-        all.into_iter().filter(|(needed, _)| *needed).map(|(_, name)| self.out.join(name))
+        let all = [(self.needs_empty_password_file, PASSWORD_FILE), (self.needs_deny_all_rules, RULES_FILE)];
+        all.into_iter().filter(|(needed, _)| *needed).map(|(_, name)| self.output_dir.join(name))
     }
 
     /// The files that are converted from a plugin's files. Like the config file, they replace existing files only with
@@ -208,8 +209,8 @@ impl ImportPlan {
     #[must_use]
     pub fn obstacles(&self) -> Vec<String> {
         let mut found = Vec::new();
-        if self.out.exists() && !self.out.is_dir() {
-            return vec![format!("{}: is not a directory: choose another path with --out", self.out.display())];
+        if self.output_dir.exists() && !self.output_dir.is_dir() {
+            return vec![format!("{}: is not a directory: choose another path with --out", self.output_dir.display())];
         }
         for file in self.converted_files().chain([self.config_path()]).filter(|file| file.exists() && !self.force) {
             found.push(format!("{}: already exists; --force replaces it", file.display()));
@@ -245,25 +246,26 @@ impl ImportPlan {
             let path = path.to_owned();
             move |source| ImportError::Write { path, source }
         };
-        fs::create_dir_all(&self.out).map_err(failed(&self.out))?;
-        let mut unfinished = UnfinishedOutput { config: self.out.join(format!("{CONFIG_FILE}.new")), data: Vec::new() };
+        fs::create_dir_all(&self.output_dir).map_err(failed(&self.output_dir))?;
+        let mut unfinished =
+            UnfinishedOutput { config: self.output_dir.join(format!("{CONFIG_FILE}.new")), data: Vec::new() };
         write_file(&unfinished.config, &self.config).map_err(failed(&unfinished.config))?;
         // Check the generated configuration.
         let sources = Sources { file: Some(unfinished.config.clone()), ..Sources::default() };
         let config = Config::load(&sources).map_err(ImportError::InvalidResult)?.config;
         if let Some(conversion) = &self.conversion {
-            let dir = self.data.join(STAGING_DIR);
-            unfinished.data.push(if self.data.exists() { dir.clone() } else { self.data.clone() });
+            let dir = self.data_dir.join(STAGING_DIR);
+            unfinished.data.push(if self.data_dir.exists() { dir.clone() } else { self.data_dir.clone() });
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(failed(&dir))?;
             let store = StoreConfig { shards: config.store.shards, ..StoreConfig::new(&dir) };
             load::load(store, conversion, queue_limits(&config), self.now)?;
-            move_content(&dir, &self.data, &mut unfinished.data).map_err(failed(&self.data))?;
+            move_content(&dir, &self.data_dir, &mut unfinished.data).map_err(failed(&self.data_dir))?;
         }
         for (needed, name, text) in [
-            (self.needs_passwords, PASSWORD_FILE, "# Add users with `nightjar passwd add`.\n"),
-            (self.needs_rules, RULES_FILE, RULES_TEXT),
+            (self.needs_empty_password_file, PASSWORD_FILE, "# Add users with `nightjar passwd add`.\n"),
+            (self.needs_deny_all_rules, RULES_FILE, RULES_TEXT),
         ] {
-            let path = self.out.join(name);
+            let path = self.output_dir.join(name);
             if needed && !path.exists() {
                 write_file(&path, text).map_err(failed(&path))?;
             }
@@ -278,6 +280,6 @@ impl ImportPlan {
         }
         fs::rename(&unfinished.config, self.config_path()).map_err(failed(&self.config_path()))?;
         unfinished.data.clear();
-        fs::File::open(&self.out).and_then(|dir| dir.sync_all()).map_err(failed(&self.out))
+        fs::File::open(&self.output_dir).and_then(|dir| dir.sync_all()).map_err(failed(&self.output_dir))
     }
 }

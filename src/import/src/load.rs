@@ -12,12 +12,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Limits for one batch.
-const BATCH_OPS: usize = 1024;
-const BATCH_BYTES: usize = 1 << 20;
+/// The maximum number of ops and of bytes in one batch that is written to the store.
+const MAX_BATCH_OPS: usize = 1024;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 /// The maximum number of sequences that one op skips.
-const GAPS_PER_OP: u64 = 4096;
-/// Connection epochs of an imported session: it is attached twice.
+const MAX_SKIPPED_PER_OP: u64 = 4096;
+/// The connection epochs of an imported session. It is attached twice: without queue limits for loading, and then with
+/// them.
 const FIRST_EPOCH: u64 = 1;
 const LAST_EPOCH: u64 = 2;
 
@@ -44,7 +45,7 @@ pub(super) fn load(
 ) -> Result<(), LoadError> {
     let dropped = Arc::new(AtomicU64::new(0));
     let store = Store::open(config)?.start_standalone(Box::new(DropCounter(Arc::clone(&dropped))))?;
-    let mut loader = Loader { store: store.clone(), ops: Vec::new(), bytes: 0, now, session_ids: Vec::new() };
+    let mut loader = Loader { store: store.clone(), ops: Vec::new(), batch_bytes: 0, now, session_ids: Vec::new() };
     let done = loader.load_all(conversion, limits).and_then(|()| match dropped.load(Ordering::Relaxed) {
         0 => loader.verify(conversion),
         lost => Err(LoadError::Differs(format!("{lost} messages did not fit in their queues"))),
@@ -53,7 +54,7 @@ pub(super) fn load(
     done
 }
 
-/// Counts dropped messages; there must be none.
+/// Counts the messages that the store drops during loading. Any dropped message fails the import.
 struct DropCounter(Arc<AtomicU64>);
 
 impl EffectHandler for DropCounter {
@@ -68,7 +69,7 @@ impl EffectHandler for DropCounter {
 struct Loader {
     store: Store,
     ops: Vec<(ShardId, Op)>,
-    bytes: usize,
+    batch_bytes: usize,
     now: Wall,
     /// Shard and session id of each session.
     session_ids: Vec<(ShardId, SessionId)>,
@@ -82,7 +83,8 @@ impl Loader {
             self.add_op(ShardId(0), Op::ChangeUsers { request: 0, commands }, bytes)?;
         }
         for session in &conversion.sessions {
-            // Without limits at first, since skipped sequences count until they are acknowledged.
+            // Attach without queue limits at first, because the filler entries for skipped sequences count towards the
+            // limits until they are removed.
             self.attach(session, FIRST_EPOCH, QueueLimits::UNLIMITED)?;
         }
         self.flush()?;
@@ -124,13 +126,14 @@ impl Loader {
         self.add_op(self.store.shard_of(&session.client_id), op, 0)
     }
 
-    /// Fills the queues of one shard. A message for several sessions is one op, as if it was published: all sessions
-    /// whose next message has the lowest number get it together.
+    /// Fills the queues of one shard's sessions. A message for several sessions is written as one op, as if it had been
+    /// published: each step takes the lowest database ID among the sessions' next messages, and enqueues that message
+    /// for all of them.
     fn fill_queues(&mut self, shard: ShardId, sessions: &[Session]) -> Result<(), LoadError> {
         let mut next_entries: BTreeMap<u64, Vec<(usize, usize)>> = BTreeMap::new();
         for (at, session) in sessions.iter().enumerate().filter(|(at, _)| self.session_ids[*at].0 == shard) {
             if let Some(first) = session.entries.first() {
-                next_entries.entry(first.number).or_default().push((at, 0));
+                next_entries.entry(first.message_id).or_default().push((at, 0));
             }
         }
         while let Some((_, together)) = next_entries.pop_first() {
@@ -140,13 +143,13 @@ impl Loader {
                 let entry = &entries[position];
                 let before = position.checked_sub(1).map_or(1, |before| entries[before].sequence + 1);
                 self.skip_sequences(self.session_ids[at], before, entry.sequence)?;
-                let target = target(self.session_ids[at].1, entry);
+                let target = queue_target(self.session_ids[at].1, entry);
                 match targets.iter_mut().find(|(message, _)| Arc::ptr_eq(message, &entry.message)) {
                     Some((_, same)) => same.push(target),
                     None => targets.push((Arc::clone(&entry.message), vec![target])),
                 }
                 if let Some(next) = entries.get(position + 1) {
-                    next_entries.entry(next.number).or_default().push((at, position + 1));
+                    next_entries.entry(next.message_id).or_default().push((at, position + 1));
                 }
             }
             for (message, targets) in targets {
@@ -157,11 +160,12 @@ impl Loader {
         Ok(())
     }
 
-    /// Skips the sequences between `from` and `to`.
+    /// Advances a session's next queue sequence from `from` to `to`, by enqueuing filler entries and removing them
+    /// again.
     fn skip_sequences(&mut self, (shard, session): (ShardId, SessionId), from: u64, to: u64) -> Result<(), LoadError> {
         let mut from = from;
         while from < to {
-            let until = to.min(from + GAPS_PER_OP);
+            let until = to.min(from + MAX_SKIPPED_PER_OP);
             let filler = Target {
                 session,
                 qos: nightjar_mqtt::QoS::AtMostOnce,
@@ -190,15 +194,15 @@ impl Loader {
         limits: QueueLimits,
     ) -> Result<(), LoadError> {
         let received: Vec<u64> =
-            session.entries.iter().filter(|entry| entry.received).map(|entry| entry.sequence).collect();
+            session.entries.iter().filter(|entry| entry.awaits_pubrel).map(|entry| entry.sequence).collect();
         if !received.is_empty() {
             self.add_op(shard, Op::PubrecReceived { session: id, sequences: received }, 0)?;
         }
-        for &packet_id in &session.inbound {
+        for &packet_id in &session.unreleased_packet_ids {
             self.add_op(shard, Op::InboundReceived { session: id, packet_id }, 0)?;
         }
         self.attach(session, LAST_EPOCH, limits)?;
-        let (sent, now) = (session.sent | FIRST_UNSENT_IS_EXACT, session.detached);
+        let (sent, now) = (session.first_unsent_sequence | FIRST_UNSENT_IS_EXACT, session.disconnected_at);
         self.add_op(
             shard,
             Op::Detach { session: id, epoch: LAST_EPOCH, expiry: None, discard_will: true, first_unsent: sent, now },
@@ -208,13 +212,13 @@ impl Loader {
 
     fn add_op(&mut self, shard: ShardId, op: Op, bytes: usize) -> Result<(), LoadError> {
         self.ops.push((shard, op));
-        self.bytes += bytes;
-        if self.ops.len() >= BATCH_OPS || self.bytes >= BATCH_BYTES { self.flush() } else { Ok(()) }
+        self.batch_bytes += bytes;
+        if self.ops.len() >= MAX_BATCH_OPS || self.batch_bytes >= MAX_BATCH_BYTES { self.flush() } else { Ok(()) }
     }
 
     /// Writes the current batch and waits until it is on disk.
     fn flush(&mut self) -> Result<(), LoadError> {
-        self.bytes = 0;
+        self.batch_bytes = 0;
         self.store.apply_ops_blocking(&mut self.ops).map_err(LoadError::Stalled)
     }
 
@@ -222,16 +226,18 @@ impl Loader {
     fn verify(&self, conversion: &Conversion) -> Result<(), LoadError> {
         for (session, &(shard, id)) in conversion.sessions.iter().zip(&self.session_ids) {
             let shard = self.store.lock(shard);
-            let found = shard.session(id).ok_or_else(|| mismatch(session, "is missing"))?;
-            let waiting = session.entries.iter().filter(|entry| !entry.received).count() as u64;
+            let found = shard.session(id).ok_or_else(|| mismatch_error(session, "is missing"))?;
+            let waiting = session.entries.iter().filter(|entry| !entry.awaits_pubrel).count() as u64;
             let received: Vec<u64> = found.received().collect();
-            let expected = session.entries.iter().filter(|entry| entry.received).map(|entry| entry.sequence);
+            let expected = session.entries.iter().filter(|entry| entry.awaits_pubrel).map(|entry| entry.sequence);
             let next = session.entries.last().map_or(1, |last| last.sequence + 1);
             if found.queued() != waiting || found.next_sequence() != next || !expected.eq(received.iter().copied()) {
-                return Err(mismatch(session, "has a different queue"));
+                return Err(mismatch_error(session, "has a different queue"));
             }
-            if found.subscription_count() != distinct_filters(session) || found.inbound() != session.inbound {
-                return Err(mismatch(session, "has different subscriptions or packet identifiers"));
+            if found.subscription_count() != count_distinct_filters(session)
+                || found.inbound() != session.unreleased_packet_ids
+            {
+                return Err(mismatch_error(session, "has different subscriptions or packet identifiers"));
             }
         }
         let is_user = |command: &&Command| matches!(command, Command::CreateUser(..));
@@ -254,19 +260,19 @@ impl Loader {
     }
 }
 
-fn distinct_filters(session: &Session) -> usize {
+fn count_distinct_filters(session: &Session) -> usize {
     let mut filters: Vec<&str> = session.subscriptions.iter().map(|subscription| &*subscription.filter).collect();
     filters.sort_unstable();
     filters.dedup();
     filters.len()
 }
 
-fn mismatch(session: &Session, how: &str) -> LoadError {
+fn mismatch_error(session: &Session, how: &str) -> LoadError {
     LoadError::Differs(format!("the session of {} {how}", nightjar_telemetry::escape(&session.client_id)))
 }
 
-fn target(session: SessionId, entry: &Entry) -> Target {
-    Target { session, qos: entry.qos, retain: entry.retain, identifiers: entry.identifiers.clone(), share: None }
+fn queue_target(session: SessionId, entry: &Entry) -> Target {
+    Target { session, qos: entry.qos, retain: entry.retain, identifiers: entry.subscription_ids.clone(), share: None }
 }
 
 #[cfg(test)]

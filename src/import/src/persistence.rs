@@ -80,24 +80,27 @@ pub(crate) fn convert_database(
     translation: &mut Translation,
     now: Wall,
 ) -> Result<Conversion, String> {
-    if !database.complete {
+    if !database.is_complete {
         translation.note(
             "mosquitto was running when it wrote the database, so any data received later is missing. Stop mosquitto \
              and import again",
         );
     }
-    bridge_sessions(&mut database, translation);
-    std::mem::take(&mut database.invalid).into_iter().for_each(|what| translation.note_loss(what));
-    if database.more_invalid > 0 {
-        translation.note_loss(format!("{} more records are not valid in MQTT", database.more_invalid));
+    convert_bridge_sessions(&mut database, translation);
+    std::mem::take(&mut database.invalid_record_notes).into_iter().for_each(|what| translation.note_loss(what));
+    if database.undescribed_invalid_count > 0 {
+        translation.note_loss(format!("{} more records are not valid in MQTT", database.undescribed_invalid_count));
     }
-    // Later versions store port 0 for an offline client, so its user name may come from a listener that did not verify
-    // it.
+    // Drop the user names that may come from a listener that did not verify them. Newer mosquitto versions store port 0
+    // for an offline client, which could be any listener.
     let ports = &translation.ports_without_user_names;
     let nameless = |client: &&mut db::Client| ports.contains(&client.port) || (client.port == 0 && !ports.is_empty());
     database.clients.iter_mut().filter(nameless).for_each(|client| client.user = None);
-    let rules =
-        SessionRules { now, expiration: translation.expiration, authenticates_users: translation.authenticates_users };
+    let rules = SessionRules {
+        now,
+        default_expiry_seconds: translation.default_expiry_seconds,
+        authenticates_users: translation.authenticates_users,
+    };
     let conversion = Conversion::new(database, &rules)?;
     let counts = conversion.counts;
     let mut note_loss = |number: u64, text: &str| {
@@ -130,7 +133,7 @@ pub(crate) fn convert_database(
 }
 
 /// Converts the sessions of mosquitto's bridges to those of Nightjar's, which have other client identifiers.
-fn bridge_sessions(database: &mut Database, translation: &mut Translation) {
+fn convert_bridge_sessions(database: &mut Database, translation: &mut Translation) {
     let reserved = |client: &db::Client| client.id.starts_with(BRIDGE_PREFIX);
     let before = database.clients.len();
     database.clients.retain(|client| !reserved(client));

@@ -5,14 +5,14 @@ use nightjar_config::access;
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// What happens to an option.
+/// How the import treats one of mosquitto's options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OptionOutcome {
-    /// It has the same effect.
+    /// Nightjar behaves the same way.
     Honoured,
-    /// It has a similar effect.
+    /// Nightjar behaves similarly, but not identically.
     Changed,
-    /// It has no effect; the text says what to do instead.
+    /// The option is not imported; the report says what to do instead.
     Unsupported,
 }
 
@@ -45,7 +45,7 @@ impl fmt::Display for Entry {
     }
 }
 
-/// The report.
+/// The import report: the outcome of each option, and further notes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// One entry for each option, in the order of the files.
@@ -70,7 +70,7 @@ fn printable(text: String) -> String {
     if text.contains(char::is_control) { text.replace(char::is_control, "\u{fffd}") } else { text }
 }
 
-/// The report while it is being written, in any order of options.
+/// The report under construction. Outcomes of options may be set in any order.
 #[derive(Debug, Default)]
 pub(super) struct ReportDraft {
     outcomes: Vec<Option<(OptionOutcome, String)>>,
@@ -81,7 +81,7 @@ pub(super) struct ReportDraft {
 }
 
 impl ReportDraft {
-    /// Starts with what the table says about each option.
+    /// Creates a draft with the fixed outcomes from the option table, and marks the options that later lines override.
     pub(super) fn new(conf: &Conf) -> Self {
         let outcomes = conf
             .options
@@ -89,7 +89,7 @@ impl ReportDraft {
             .map(|option| option.definition.outcome.map(|(outcome, text)| (outcome, text.to_owned())));
         let mut draft = Self { outcomes: outcomes.collect(), ..Self::default() };
         for group in conf.listeners.iter().chain(&conf.bridges).chain([&conf.global]) {
-            for (at, successor) in conf.replaced(group) {
+            for (at, successor) in conf.overridden_options(group) {
                 let location = &conf.options[successor].location;
                 draft.set_outcome(at, OptionOutcome::Changed, format!("{location} overrides this option"));
             }

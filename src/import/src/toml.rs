@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 /// Settings that name a file.
-const FILE_KEYS: &[&str] =
+const PATH_SETTING_KEYS: &[&str] =
     &["password_file", "mosquitto_acl", "certificate", "key", "intermediates", "client_ca", "crl", "ca"];
 
-/// The config file in progress.
+/// The generated config file under construction.
 #[derive(Debug, Default)]
 pub(super) struct Toml {
     tables: Vec<(String, Vec<(String, String)>)>,
@@ -42,12 +42,12 @@ impl Toml {
     }
 
     /// Sets a string value.
-    pub(super) fn text(&mut self, table: &str, key: &str, text: &str) {
+    pub(super) fn set_string(&mut self, table: &str, key: &str, text: &str) {
         self.set(table, key, quote(text));
     }
 
     /// Sets a list of strings.
-    pub(super) fn texts(&mut self, table: &str, key: &str, texts: &[String]) {
+    pub(super) fn set_string_list(&mut self, table: &str, key: &str, texts: &[String]) {
         let quoted: Vec<String> = texts.iter().map(|text| quote(text)).collect();
         let value = match &quoted[..] {
             [_, _, ..] if quoted.iter().map(String::len).sum::<usize>() > 80 => {
@@ -61,7 +61,7 @@ impl Toml {
     /// Replaces each absolute file path for which `place` returns a new one.
     pub(super) fn replace_paths(&mut self, mut place: impl FnMut(&Path) -> Option<PathBuf>) {
         for (key, value) in self.tables.iter_mut().flat_map(|(_, settings)| settings) {
-            let path = unquote(value).filter(|path| FILE_KEYS.contains(&key.as_str()) && path.starts_with('/'));
+            let path = unquote(value).filter(|path| PATH_SETTING_KEYS.contains(&key.as_str()) && path.starts_with('/'));
             if let Some(new) = path.and_then(|path| place(Path::new(&path))) {
                 *value = quote(&new.to_string_lossy());
             }
@@ -78,8 +78,8 @@ impl Toml {
         }
     }
 
-    /// The file's text, after the comment lines in `head`.
-    pub(super) fn finish(&self, head: &str) -> String {
+    /// Renders the file, starting with the lines of `head` as comments.
+    pub(super) fn render(&self, head: &str) -> String {
         let mut text: String = head.lines().map(|line| format!("# {line}\n")).collect();
         for (table, settings) in &self.tables {
             let _ = writeln!(text, "\n[{table}]");
@@ -91,7 +91,7 @@ impl Toml {
     }
 }
 
-/// A TOML string in which `${` is escaped.
+/// Formats `text` as a TOML string. `${` is escaped, so that the config loader does not expand it.
 pub(super) fn quote(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');
@@ -138,9 +138,9 @@ mod tests {
         let file = dir.path().join("nightjar.toml");
         for text in ["plain", "a \"b\" \\ c", "${HOME}", "$${X}", "tab\there", "ü", "$", "a${", "$$${A}${"] {
             let mut toml = Toml::default();
-            toml.text("auth", "jwt_issuer", text);
-            toml.texts("auth", "jwt_algorithms", &["HS256".to_owned()]);
-            std::fs::write(&file, toml.finish("one\ntwo")).unwrap();
+            toml.set_string("auth", "jwt_issuer", text);
+            toml.set_string_list("auth", "jwt_algorithms", &["HS256".to_owned()]);
+            std::fs::write(&file, toml.render("one\ntwo")).unwrap();
             let loaded = Config::load(&Sources { file: Some(file.clone()), ..Sources::default() }).unwrap();
             assert_eq!(loaded.config.auth.jwt_issuer.as_deref(), Some(text));
             assert_eq!(unquote(&quote(text)).as_deref(), Some(text));

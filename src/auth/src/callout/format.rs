@@ -1,7 +1,7 @@
 //! The requests and responses of the HTTP service, in Nightjar's format and those of other brokers.
 
 use super::{emqx, vernemq};
-use crate::assignment::{mount_point, required_mount_point};
+use crate::assignment::{parse_mount_point, read_required_mount_point};
 use crate::permissions::{add_filters, string_list};
 use crate::{ConnectionDetails, Credentials, Identity};
 use base64::Engine as _;
@@ -11,10 +11,10 @@ use nightjar_config::HttpFormat;
 use serde_json::{Map, Value};
 use std::sync::Arc;
 
-/// The decision of the service.
+/// The HTTP authentication service's decision about a login.
 #[derive(Clone, Debug)]
 pub(super) enum Verdict {
-    /// The identity has a user name only if the response has one.
+    /// The login is accepted. The identity has a user name only if the response contains one.
     Allow(Identity),
     Deny,
     UnknownUser,
@@ -30,8 +30,8 @@ impl Verdict {
     }
 }
 
-/// The fields of the request.
-pub(super) fn request(
+/// Builds the fields of the authentication request in the given format.
+pub(super) fn request_fields(
     format: HttpFormat,
     attempt: &Credentials<'_>,
     details: &ConnectionDetails,
@@ -87,7 +87,7 @@ pub(super) fn request(
 }
 
 /// Interprets a response. An error never repeats the body, which may echo the password.
-pub(super) fn verdict(
+pub(super) fn interpret_response(
     format: HttpFormat,
     mount_point_field: Option<&str>,
     status: u16,
@@ -98,10 +98,11 @@ pub(super) fn verdict(
     let form = || (format == HttpFormat::Emqx).then(|| emqx::parse_form(body));
     let response = serde_json::from_slice(body).ok().or_else(form);
     if response.is_none() && body.windows(10).any(|word| word == b"mountpoint") {
-        return Err(wrong_format("the mountpoint in valid JSON"));
+        return Err(wrong_format_error("the mountpoint in valid JSON"));
     }
     let mut verdict = parse_verdict(format, status, body, response.as_ref(), now)?;
-    // This applies to every format. Otherwise a wrong `auth.http_format` would merge the tenants.
+    // Read the mount point in every format. Otherwise a wrong `auth.http_format` would put all tenants in one topic
+    // tree.
     if let Verdict::Allow(identity) = &mut verdict
         && let Some(prefix) = assigned_mount_point(&response.unwrap_or_default(), mount_point_field)?
     {
@@ -112,11 +113,11 @@ pub(super) fn verdict(
 
 fn assigned_mount_point(response: &Value, configured: Option<&str>) -> Result<Option<Arc<str>>, String> {
     if let Some(path) = configured.or((!response["mount_point"].is_null()).then_some("mount_point")) {
-        return required_mount_point(response, path).map(Some).map_err(|cause| format!("{path}: {cause}"));
+        return read_required_mount_point(response, path).map(Some).map_err(|cause| format!("{path}: {cause}"));
     }
-    // EMQX 4 adds no slash.
-    let text = field(response, "mountpoint", Value::as_str)?.filter(|text| !text.is_empty());
-    text.map(mount_point).transpose().map_err(|cause| format!("mountpoint: {cause}"))
+    // As in EMQX 4, no slash is appended to `mountpoint`.
+    let text = optional_field(response, "mountpoint", Value::as_str)?.filter(|text| !text.is_empty());
+    text.map(parse_mount_point).transpose().map_err(|cause| format!("mountpoint: {cause}"))
 }
 
 fn parse_verdict(
@@ -130,14 +131,15 @@ fn parse_verdict(
     match (status, format) {
         // Earlier releases recommended `go-auth-status` for the services of EMQX 4.
         (200, Emqx4 | GoAuthStatus | Auto) if body == b"ignore" => return Ok(Verdict::UnknownUser),
-        // The service uses another format, in which status 200 does not imply approval.
+        // A refusal in the body means that the service uses another format, in which status 200 does not imply
+        // approval.
         (200, Emqx4) if response.is_some_and(is_refusal) => {
             return Ok(Verdict::Deny);
         }
         (200, Emqx4 | GoAuthStatus)
             if response.is_some_and(|json| json["modifiers"].is_object() || json["acl"].is_array()) =>
         {
-            return Err(wrong_format("no acl and no modifiers, which this format cannot enforce"));
+            return Err(wrong_format_error("no acl and no modifiers, which this format cannot enforce"));
         }
         (200, Emqx4) => return Ok(allow_if(true)),
         (400 | 429, Emqx4) | (204 | 404, Emqx4 | VerneMq) => return Ok(Verdict::Deny),
@@ -150,7 +152,7 @@ fn parse_verdict(
         (404, _) => return Ok(Verdict::NotFound),
         _ => return Err(format!("unexpected status {status}")),
     }
-    let response = response.ok_or_else(|| wrong_format("JSON"))?;
+    let response = response.ok_or_else(|| wrong_format_error("JSON"))?;
     let format = match (format, &response["result"]) {
         (Auto, _) if response.get("allow").is_some() => Nightjar,
         (Auto, Value::Null) => GoAuthJson,
@@ -159,8 +161,8 @@ fn parse_verdict(
         _ => format,
     };
     match format {
-        Emqx => emqx::verdict(response, now),
-        VerneMq => vernemq::verdict(response, now),
+        Emqx => emqx::parse_verdict(response, now),
+        VerneMq => vernemq::parse_verdict(response, now),
         GoAuthJson => go_auth_verdict(response),
         _ => nightjar_verdict(response, now),
     }
@@ -175,12 +177,12 @@ fn allow_if(is_allowed: bool) -> Verdict {
     if is_allowed { Verdict::Allow(Identity::default()) } else { Verdict::Deny }
 }
 
-pub(super) fn wrong_format(expected: &str) -> String {
+pub(super) fn wrong_format_error(expected: &str) -> String {
     format!("expected {expected}; check auth.http_format")
 }
 
 /// Reads an optional field. A value of another type is an error.
-pub(super) fn field<'v, T>(
+pub(super) fn optional_field<'v, T>(
     object: &'v Value,
     name: &str,
     read: impl FnOnce(&'v Value) -> Option<T>,
@@ -190,22 +192,22 @@ pub(super) fn field<'v, T>(
 }
 
 fn nightjar_verdict(response: &Value, now: Wall) -> Result<Verdict, String> {
-    if !response["allow"].as_bool().ok_or_else(|| wrong_format("\"allow\" to be true or false"))? {
+    if !response["allow"].as_bool().ok_or_else(|| wrong_format_error("\"allow\" to be true or false"))? {
         return Ok(Verdict::Deny);
     }
     let mut grants = None;
     for action in ["publish", "subscribe"] {
-        if let Some(filters) = field(response, action, Some)? {
+        if let Some(filters) = optional_field(response, action, Some)? {
             add_filters(grants.get_or_insert_default(), action, filters)
                 .map_err(|cause| format!("{action}: {cause}"))?;
         }
     }
-    let groups = field(response, "groups", |groups| string_list(groups).ok())?.unwrap_or_default();
+    let groups = optional_field(response, "groups", |groups| string_list(groups).ok())?.unwrap_or_default();
     Ok(Verdict::Allow(Identity {
         user: response["user"].as_str().map(Into::into),
         groups: groups.into_iter().map(Into::into).collect(),
         grants: grants.map(Arc::new),
-        expires: field(response, "expires_in", Value::as_u64)?.map(|seconds| now.plus_seconds(seconds)),
+        expires: optional_field(response, "expires_in", Value::as_u64)?.map(|seconds| now.plus_seconds(seconds)),
         ..Identity::default()
     }))
 }
@@ -213,5 +215,5 @@ fn nightjar_verdict(response: &Value, now: Wall) -> Result<Verdict, String> {
 fn go_auth_verdict(response: &Value) -> Result<Verdict, String> {
     // Go matches JSON field names case-insensitively.
     let ok = response.as_object().into_iter().flatten().find(|(name, _)| name.eq_ignore_ascii_case("ok"));
-    ok.and_then(|(_, ok)| ok.as_bool()).map(allow_if).ok_or_else(|| wrong_format("\"ok\" to be true or false"))
+    ok.and_then(|(_, ok)| ok.as_bool()).map(allow_if).ok_or_else(|| wrong_format_error("\"ok\" to be true or false"))
 }

@@ -23,16 +23,16 @@ use std::time::Duration;
 use ureq::Agent;
 
 /// The maximum number of queued requests per thread.
-const QUEUED_PER_THREAD: usize = 64;
+const MAX_QUEUED_PER_THREAD: usize = 64;
 /// Size limit for a response.
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
-const NOT_FOUND: &str = "the authentication service returned 404: auth.http_url is probably wrong";
+const NOT_FOUND_MESSAGE: &str = "the authentication service returned 404: auth.http_url is probably wrong";
 
-/// The HTTP service.
+/// The client of the HTTP authentication service, with its thread pool and verdict cache.
 pub(crate) struct Callout {
     endpoint: Arc<Endpoint>,
     pool: Arc<Pool>,
-    cache_millis: u64,
+    cache_ttl_millis: u64,
     /// The last verdict for each client.
     cache: Mutex<RecentMap<Digest, CachedVerdict>>,
     not_found_log: LogThrottle,
@@ -41,7 +41,7 @@ pub(crate) struct Callout {
 struct Endpoint {
     agent: Agent,
     url: String,
-    bearer: Option<String>,
+    authorization_header: Option<String>,
     format: HttpFormat,
     body: HttpBody,
     mount_point_field: Option<String>,
@@ -49,14 +49,14 @@ struct Endpoint {
 
 struct CachedVerdict {
     /// The fingerprint of the client ID.
-    client_id: u64,
+    client_id_fingerprint: u64,
     password: Digest,
     expires: Tick,
     verdict: Verdict,
 }
 
 impl Callout {
-    /// The service in the settings, if there is one.
+    /// Creates the client for `auth.http_url`. Returns `None` if that setting is absent.
     pub(crate) fn new(
         settings: &nightjar_config::internal::Auth,
         previous: Option<&Self>,
@@ -66,42 +66,43 @@ impl Callout {
         let hint = if url.contains('@') { "; set secrets in auth.http_token" } else { "" };
         http::check_url(url).map_err(|cause| error(cause + hint))?;
         let endpoint = Endpoint {
-            agent: http::agent(url, settings.http_timeout, "auth.http_ca", settings.http_ca.as_deref())?,
+            agent: http::build_agent(url, settings.http_timeout, "auth.http_ca", settings.http_ca.as_deref())?,
             url: url.clone(),
-            bearer: settings.http_token.as_ref().map(|token| format!("Bearer {}", token.reveal())),
+            authorization_header: settings.http_token.as_ref().map(|token| format!("Bearer {}", token.reveal())),
             format: settings.http_format,
             body: settings.http_body,
             mount_point_field: settings.http_mount_point_field.clone(),
         };
         let (threads, pool) = (settings.http_concurrency, previous.map(|previous| &previous.pool));
-        let pool = Pool::reuse_or_start(pool, "auth-http", threads, threads * QUEUED_PER_THREAD);
+        let pool = Pool::reuse_or_start(pool, "auth-http", threads, threads * MAX_QUEUED_PER_THREAD);
         Ok(Some(Self {
             endpoint: Arc::new(endpoint),
             pool: pool.map_err(|cause| error(cause.to_string()))?,
-            cache_millis: millis(settings.http_cache),
+            cache_ttl_millis: millis(settings.http_cache),
             cache: Mutex::new(RecentMap::new(settings.http_cache_size)),
             not_found_log: LogThrottle::new(Duration::from_secs(600)),
         }))
     }
 
-    /// Identifies the service, to notice a change of its URL.
+    /// A hash of the service's URL, used to detect that a reload has changed the URL.
     pub(crate) fn fingerprint(&self) -> u64 {
         fingerprint(&[self.endpoint.url.as_bytes()])
     }
 
-    /// Drops the cached verdicts for a client. If the broker assigned its identifier, it logged in with an empty one.
+    /// Drops the cached verdicts for `client_id`, and for the empty client ID: a client whose ID the broker assigned
+    /// has logged in with an empty one.
     pub(crate) fn forget(&self, client_id: &str) {
         let client_ids = [client_id, ""].map(|id| fingerprint(&[id.as_bytes()]));
-        self.cache.lock().retain(|cached| !client_ids.contains(&cached.client_id));
+        self.cache.lock().retain(|cached| !client_ids.contains(&cached.client_id_fingerprint));
     }
 
-    /// Whether the service also decides about clients without credentials, as it does with the broker whose format it
-    /// uses.
-    pub(crate) fn decides_anonymous(&self) -> bool {
+    /// Whether the service is also asked about clients without credentials. EMQX and VerneMQ do that, so services in
+    /// their formats expect it.
+    pub(crate) fn decides_anonymous_logins(&self) -> bool {
         matches!(self.endpoint.format, HttpFormat::Emqx | HttpFormat::Emqx4 | HttpFormat::VerneMq)
     }
 
-    /// Asks about a client without credentials. It stays anonymous unless the service names a user.
+    /// Asks the service about a client without credentials. The client stays anonymous unless the service names a user.
     pub(crate) async fn authenticate_anonymous(
         &self,
         attempt: &Credentials<'_>,
@@ -111,7 +112,7 @@ impl Callout {
     ) -> Result<Identity, Refusal> {
         let identity = match self.authenticate(attempt, details, &guess, clock).await? {
             MethodResult::Accepted(identity) => identity,
-            // Only EMQX 4 falls back to `allow_anonymous`.
+            // If the service does not know the client, only EMQX 4 falls back to its `allow_anonymous` setting.
             MethodResult::Unknown(None) if self.endpoint.format == HttpFormat::Emqx4 => Identity::default(),
             MethodResult::Unknown(Some(cause)) => return Err(Refusal::invalid(cause)),
             _ => {
@@ -124,7 +125,8 @@ impl Callout {
         Ok(Identity { method, proof: Proof::Service(self.fingerprint()), lacks_credentials: true, ..identity })
     }
 
-    /// An accepted identity has a user name only if the service returned one.
+    /// Checks credentials against the cache or the service. An accepted identity has a user name only if the service
+    /// returned one.
     pub(crate) async fn authenticate(
         &self,
         attempt: &Credentials<'_>,
@@ -135,15 +137,18 @@ impl Callout {
         guess.check()?;
         let client = cache_key(attempt, details);
         let password = digest(&[&client, attempt.password.unwrap_or_default()]);
-        let verdict = match self.cached(client, password, clock) {
+        let verdict = match self.cached_verdict(client, password, clock) {
             Some(verdict) => verdict,
             None => {
-                let expires = clock.tick().plus_millis(self.cache_millis);
-                let verdict = self.ask(format::request(self.endpoint.format, attempt, details), guess, clock).await?;
+                let expires = clock.tick().plus_millis(self.cache_ttl_millis);
+                let verdict = self
+                    .send_request(format::request_fields(self.endpoint.format, attempt, details), guess, clock)
+                    .await?;
                 let client_id = fingerprint(&[verdict.client_id().unwrap_or(attempt.client_id).as_bytes()]);
-                self.cache
-                    .lock()
-                    .insert(client, CachedVerdict { client_id, password, expires, verdict: verdict.clone() });
+                self.cache.lock().insert(
+                    client,
+                    CachedVerdict { client_id_fingerprint: client_id, password, expires, verdict: verdict.clone() },
+                );
                 verdict
             }
         };
@@ -160,11 +165,11 @@ impl Callout {
                 MethodResult::Rejected(Refusal::invalid("the authentication service refused the credentials"))
             }
             Verdict::UnknownUser => MethodResult::Unknown(None),
-            Verdict::NotFound => MethodResult::Unknown(Some(NOT_FOUND)),
+            Verdict::NotFound => MethodResult::Unknown(Some(NOT_FOUND_MESSAGE)),
         })
     }
 
-    fn cached(&self, client: Digest, password: Digest, clock: &Clock) -> Option<Verdict> {
+    fn cached_verdict(&self, client: Digest, password: Digest, clock: &Clock) -> Option<Verdict> {
         let mut cache = self.cache.lock();
         let cached = cache.get(client)?;
         let has_expired = |identity: &Identity| identity.expires.is_some_and(|expires| expires <= clock.now());
@@ -173,26 +178,27 @@ impl Callout {
         if cached.password == password && !is_stale {
             return Some(cached.verdict.clone());
         }
-        // Evict the entry. Otherwise the cache would answer guesses while the service is down, when failures are not
-        // counted.
+        // Evict the entry. Otherwise, while the service is down, an attacker could test passwords against the cache
+        // without throttling, because failed requests do not count as wrong guesses.
         cache.remove(client);
         None
     }
 
-    async fn ask(&self, fields: Map<String, Value>, guess: &Guess, clock: &Clock) -> Result<Verdict, Denied> {
+    async fn send_request(&self, fields: Map<String, Value>, guess: &Guess, clock: &Clock) -> Result<Verdict, Denied> {
         let (endpoint, guess) = (Arc::clone(&self.endpoint), guess.clone());
         // Check again, because the requests queued before this one may have reached a throttling limit.
         let job = move || guess.check().and_then(|()| endpoint.post(&fields).map_err(Denied::Unavailable));
         let (status, body) = self.pool.run(job).await.map_err(|_| Denied::Busy)??;
         if status == 404 && self.not_found_log.admit(clock.tick()).is_some() {
-            tracing::warn!(url = shown_address(&self.endpoint.url), "{NOT_FOUND}");
+            tracing::warn!(url = shown_address(&self.endpoint.url), "{NOT_FOUND_MESSAGE}");
         }
         let Endpoint { format, mount_point_field, .. } = &*self.endpoint;
-        format::verdict(*format, mount_point_field.as_deref(), status, &body, clock.now()).map_err(Denied::Unavailable)
+        format::interpret_response(*format, mount_point_field.as_deref(), status, &body, clock.now())
+            .map_err(Denied::Unavailable)
     }
 }
 
-/// Everything that identifies a client to the service, except the password.
+/// A digest of everything that identifies a client to the service, except the password.
 fn cache_key(attempt: &Credentials<'_>, details: &ConnectionDetails) -> Digest {
     let address = attempt.address.map(|address| address.to_string());
     let parts = [
@@ -211,7 +217,7 @@ impl Endpoint {
     fn post(&self, fields: &Map<String, Value>) -> Result<(u16, Vec<u8>), String> {
         let send = || {
             let mut request = self.agent.post(&self.url);
-            if let Some(bearer) = &self.bearer {
+            if let Some(bearer) = &self.authorization_header {
                 request = request.header("Authorization", bearer);
             }
             if matches!(self.format, HttpFormat::VerneMq | HttpFormat::Auto) {
@@ -225,7 +231,7 @@ impl Endpoint {
                 .send_form(fields.iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| (name, text(value))))
         };
         let response = match send() {
-            // The service may close an idle connection just as it is reused.
+            // Retry once, because the service may close an idle connection just as it is reused.
             Err(ureq::Error::Io(error)) if matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) => {
                 send()
             }

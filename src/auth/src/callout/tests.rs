@@ -1,4 +1,4 @@
-//! The cache, and responses that must not authenticate a client.
+//! Tests the verdict cache, and responses that must not authenticate a client.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::throttle::{Source, Throttle};
@@ -9,7 +9,7 @@ use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Starts a service that always sends `answer`. Returns its URL and a request counter.
-fn service(answer: &'static str) -> (String, Arc<AtomicUsize>) {
+fn start_service(answer: &'static str) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/auth", listener.local_addr().unwrap());
     let requests = Arc::new(AtomicUsize::new(0));
@@ -31,7 +31,7 @@ fn service(answer: &'static str) -> (String, Arc<AtomicUsize>) {
     (url, requests)
 }
 
-fn callout(url: &str) -> Callout {
+fn new_callout(url: &str) -> Callout {
     let settings = nightjar_config::internal::Auth {
         http_url: Some(url.to_owned()),
         http_timeout: Duration::from_millis(500),
@@ -40,7 +40,7 @@ fn callout(url: &str) -> Callout {
     Callout::new(&settings, None).unwrap().unwrap()
 }
 
-fn attempt<'a>(password: &'a [u8]) -> Credentials<'a> {
+fn credentials_with_password<'a>(password: &'a [u8]) -> Credentials<'a> {
     Credentials {
         client_id: "c1",
         user: Some("ann"),
@@ -53,10 +53,10 @@ fn attempt<'a>(password: &'a [u8]) -> Credentials<'a> {
     }
 }
 
-async fn ask(callout: &Callout, password: &[u8], clock: &Clock) -> Result<MethodResult, Denied> {
+async fn authenticate_password(callout: &Callout, password: &[u8], clock: &Clock) -> Result<MethodResult, Denied> {
     let throttle = Arc::new(Throttle::new(&nightjar_config::internal::Auth::default(), clock.clone(), None));
-    let guess = throttle.guess(Source { address: None, certificate: None, client_id: "" }, None, None);
-    callout.authenticate(&attempt(password), &ConnectionDetails::default(), &guess, clock).await
+    let guess = throttle.begin_attempt(Source { address: None, certificate: None, client_id: "" }, None, None);
+    callout.authenticate(&credentials_with_password(password), &ConnectionDetails::default(), &guess, clock).await
 }
 
 #[tokio::test]
@@ -64,19 +64,19 @@ async fn verdicts_of_the_service_are_cached() {
     let clock = Clock::manual(Wall(0));
     let body = r#"{"allow":true,"groups":["ops"],"publish":["up/#"],"expires_in":60}"#;
     let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
-    let (url, requests) = service(answer.leak());
-    let callout = callout(&url);
+    let (url, requests) = start_service(answer.leak());
+    let callout = new_callout(&url);
     for _ in 0..3 {
-        let MethodResult::Accepted(identity) = ask(&callout, b"pw", &clock).await.unwrap() else {
+        let MethodResult::Accepted(identity) = authenticate_password(&callout, b"pw", &clock).await.unwrap() else {
             panic!("the service allows it")
         };
         assert_eq!((identity.user.as_deref(), identity.expires), (None, Some(Wall(60_000))));
         assert!(identity.grants.is_some() && &*identity.groups[0] == "ops");
     }
     assert_eq!(requests.load(Ordering::SeqCst), 1);
-    ask(&callout, b"other", &clock).await.unwrap();
+    authenticate_password(&callout, b"other", &clock).await.unwrap();
     clock.advance(Duration::from_secs(60));
-    ask(&callout, b"other", &clock).await.unwrap();
+    authenticate_password(&callout, b"other", &clock).await.unwrap();
     assert_eq!(requests.load(Ordering::SeqCst), 3);
 }
 
@@ -97,8 +97,8 @@ async fn only_a_valid_response_authenticates() {
         ),
         ("garbage", false, false, false),
     ] {
-        let (url, _) = service(answer);
-        let result = ask(&callout(&url), b"canary", &clock).await;
+        let (url, _) = start_service(answer);
+        let result = authenticate_password(&new_callout(&url), b"canary", &clock).await;
         assert_eq!(matches!(result, Ok(MethodResult::Accepted(_))), yes, "{answer}");
         assert_eq!(matches!(result, Ok(MethodResult::Rejected(_))), no, "{answer}");
         assert_eq!(matches!(result, Ok(MethodResult::Unknown(_))), unknown, "{answer}");
@@ -107,6 +107,6 @@ async fn only_a_valid_response_authenticates() {
         }
     }
     let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let result = ask(&callout(&format!("http://{gone}/")), b"pw", &clock).await;
+    let result = authenticate_password(&new_callout(&format!("http://{gone}/")), b"pw", &clock).await;
     assert!(matches!(result, Err(Denied::Unavailable(_))));
 }

@@ -1,6 +1,6 @@
 //! Every hash format that a password can be verified against, including those that Nightjar never writes.
 
-use super::{Hash, MAX_ITERATIONS, UNKNOWN_FORMAT, decode};
+use super::{Hash, MAX_ITERATIONS, UNKNOWN_FORMAT_ERROR, decode_base64};
 use base64::engine::general_purpose::STANDARD;
 use ring::pbkdf2;
 use std::num::NonZeroU32;
@@ -38,7 +38,7 @@ impl StoredHash {
         match text.splitn(6, '$').collect::<Vec<_>>()[..] {
             ["", "2a" | "2b" | "2y", ..] => {
                 let parts: bcrypt::HashParts = text.parse().map_err(|_| "expected a bcrypt hash of 60 characters")?;
-                // Cost 16 already occupies a thread for seconds.
+                // Limit the cost, because verifying a hash of cost 16 already occupies a thread for seconds.
                 if !(4..=16).contains(&parts.get_cost()) {
                     return Err("expected a bcrypt cost of 4 to 16");
                 }
@@ -52,14 +52,14 @@ impl StoredHash {
                 };
                 let iterations = iterations.parse().ok().filter(|count: &NonZeroU32| count.get() <= MAX_ITERATIONS);
                 let iterations = iterations.ok_or("expected 1 to 10,000,000 iterations")?;
-                let hash = decode(&STANDARD, hash)?;
+                let hash = decode_base64(&STANDARD, hash)?;
                 if !(16..=256).contains(&hash.len()) {
                     return Err("expected a hash of 16 to 256 bytes");
                 }
                 Ok(Self(Format::GoAuth { algorithm, iterations, salt: salt.to_owned(), hash }))
             }
             _ => Hash::parse(text).map(Self::from).map_err(|error| match error {
-                UNKNOWN_FORMAT => {
+                UNKNOWN_FORMAT_ERROR => {
                     "expected a hash that begins with $argon2id$v=19$, $7$, $6$, $2a$, $2b$, $2y$, PBKDF2$ or $scram-sha-256$"
                 }
                 other => other,
@@ -74,9 +74,10 @@ impl StoredHash {
             Format::Native(hash) => hash.verify(password),
             Format::Bcrypt(text) => bcrypt::verify(password, text).unwrap_or(false),
             Format::GoAuth { algorithm, iterations, salt, hash } => {
-                // The encoding of the salt is a go-auth setting, which the hash does not record.
+                // Try the salt as base64 and as plain text: its encoding is a go-auth setting, which the hash does not
+                // record.
                 let matches = |salt: &[u8]| pbkdf2::verify(*algorithm, *iterations, salt, password, hash).is_ok();
-                decode(&STANDARD, salt).is_ok_and(|salt| matches(&salt)) || matches(salt.as_bytes())
+                decode_base64(&STANDARD, salt).is_ok_and(|salt| matches(&salt)) || matches(salt.as_bytes())
             }
         }
     }

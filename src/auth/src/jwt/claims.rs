@@ -2,17 +2,17 @@
 
 use super::LEEWAY_SECONDS;
 use crate::Identity;
-use crate::assignment::required_mount_point;
+use crate::assignment::read_required_mount_point;
 use crate::permissions::{add_acl, add_filters, find, is_superuser, string_list};
 use nightjar_base::Wall;
 use nightjar_policy::Grants;
 use serde_json::Value;
 use std::sync::{Arc, Once};
 
-/// The value of a setting whose claim is optional and has its conventional name.
+/// The value of a `jwt_*_claim` setting that means: use the claim with the conventional name, if the token has it.
 const AUTO: &str = "auto";
 
-/// Reads claims as the settings describe them.
+/// Extracts the user name, groups and permissions from a token's claims, according to the `auth.jwt_*` settings.
 pub(super) struct ClaimReader {
     settings: nightjar_config::internal::Auth,
     missing_groups_log: Once,
@@ -24,7 +24,8 @@ impl ClaimReader {
         Self { settings: settings.clone(), missing_groups_log: Once::new(), missing_permissions_log: Once::new() }
     }
 
-    /// The identity, or the reason for refusing the token. `is_from_provider`: the token's key was downloaded.
+    /// Builds the client's identity from `claims`, or returns the reason for refusing the token. `is_from_provider` is
+    /// true if the signing key was downloaded from an identity provider.
     pub(super) fn identity(&self, claims: &Value, client_id: &str, is_from_provider: bool) -> Result<Identity, String> {
         let settings = &self.settings;
         require_claim(claims, "issuer", "iss", settings.jwt_issuer.as_slice())?;
@@ -34,7 +35,7 @@ impl ClaimReader {
         let user =
             user.ok_or_else(|| format!("the token has no user name in the claim {name} (auth.jwt_user_claim)"))?;
         let binding = match settings.jwt_client_id_claim.as_deref() {
-            // In an OAuth access token, `client_id` names the application (RFC 9068 section 2.2).
+            // Ignore `client_id` in a provider's token: in OAuth it names the application (RFC 9068 section 2.2).
             Some(AUTO) => Some("client_id").filter(|name| !is_from_provider && claims.get(name).is_some()),
             other => other,
         };
@@ -56,7 +57,7 @@ impl ClaimReader {
             ..Identity::default()
         };
         if let Some(name) = &settings.jwt_mount_point_claim {
-            let prefix = required_mount_point(claims, name).map_err(|cause| invalid_claim(name, &cause))?;
+            let prefix = read_required_mount_point(claims, name).map_err(|cause| invalid_claim_error(name, &cause))?;
             identity.assignment_mut().mount_point = Some(prefix);
         }
         Ok(identity)
@@ -65,16 +66,17 @@ impl ClaimReader {
     fn groups(&self, claims: &Value) -> Result<Vec<Arc<str>>, String> {
         let name = self.settings.jwt_groups_claim.as_str();
         let groups = match (name, find(claims, name)) {
-            // A claim with the default name may be meant for another application.
+            // Tolerate a missing or malformed claim with the default name, since it may be meant for another
+            // application.
             ("groups", groups) => groups.and_then(|groups| string_list(groups).ok()).unwrap_or_default(),
             (_, None | Some(Value::Null)) => {
                 self.missing_groups_log
                     .call_once(|| tracing::warn!(claim = name, "a token lacks the configured groups claim"));
                 Vec::new()
             }
-            // RFC 8693 section 4.2.
+            // Scopes are one space-separated string (RFC 8693 section 4.2).
             ("scope" | "scp", Some(Value::String(scopes))) => scopes.split_whitespace().collect(),
-            (_, Some(groups)) => string_list(groups).map_err(|cause| invalid_claim(name, &cause))?,
+            (_, Some(groups)) => string_list(groups).map_err(|cause| invalid_claim_error(name, &cause))?,
         };
         Ok(groups.into_iter().map(Into::into).collect())
     }
@@ -87,15 +89,15 @@ impl ClaimReader {
         let acl_claim = self.settings.jwt_acl_claim.as_deref();
         let lists = [("publish", &*self.settings.jwt_publish_claim), ("subscribe", &self.settings.jwt_subscribe_claim)];
         let mut grants = None;
-        // The ACL comes first, because it may deny.
+        // Add the ACL before the lists of allowed filters, so that its deny rules take precedence.
         if let Some((name, acl)) = acl_claim.and_then(|name| Some((name, find(claims, name)?))) {
-            add_acl(grants.get_or_insert_default(), acl).map_err(|cause| invalid_claim(name, &cause))?;
+            add_acl(grants.get_or_insert_default(), acl).map_err(|cause| invalid_claim_error(name, &cause))?;
         }
         for (action, setting) in lists {
             let name = if setting == AUTO { action } else { setting };
             if let Some(filters) = find(claims, name) {
                 add_filters(grants.get_or_insert_default(), action, filters)
-                    .map_err(|cause| invalid_claim(name, &cause))?;
+                    .map_err(|cause| invalid_claim_error(name, &cause))?;
             }
         }
         let configured = acl_claim.or(lists.into_iter().map(|(_, name)| name).find(|name| *name != AUTO));
@@ -125,6 +127,6 @@ fn require_claim(claims: &Value, what: &str, name: &str, expected: &[String]) ->
     }
 }
 
-fn invalid_claim(name: &str, cause: &str) -> String {
+fn invalid_claim_error(name: &str, cause: &str) -> String {
     format!("the token's {name} claim is invalid: {cause}")
 }

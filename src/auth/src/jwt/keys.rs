@@ -16,11 +16,11 @@ pub(super) struct Key {
     /// The `kid` that tokens refer to.
     pub(super) id: Option<String>,
     pub(super) key: DecodingKey,
-    /// Identifies the key material.
+    /// A hash of the key material, used to detect that the key has been removed or replaced.
     pub(super) fingerprint: u64,
 }
 
-/// The keys that the configuration contains or names as files.
+/// The locally configured sources of verification keys: two files and a shared secret.
 pub(super) struct LocalKeys {
     pub(super) jwks: Option<PathBuf>,
     pub(super) public_key: Option<PathBuf>,
@@ -48,14 +48,15 @@ impl LocalKeys {
     }
 }
 
-/// The usable keys of a JWKS. Symmetric keys are used only if the set `is_private`, since any reader can sign with them.
+/// Parses the usable keys of a JWKS. Symmetric keys are accepted only if `is_private`, since anyone who can read them
+/// can sign tokens.
 pub(super) fn parse_key_set(set: &Value, is_private: bool) -> Result<Vec<Key>, String> {
     let set = set["keys"].as_array().ok_or("expected a JWKS, an object with a list of `keys`")?;
     let (mut keys, mut first_error) = (Vec::new(), None);
     for (number, jwk) in (1..).zip(set) {
         match parse_jwk(jwk, is_private) {
             Ok(key) => keys.push(key),
-            // Providers have keys for other purposes in the same set (RFC 7517 section 5).
+            // Skip unusable keys: providers put keys for other purposes in the same set (RFC 7517 section 5).
             Err(cause) => {
                 tracing::debug!(number, cause, "ignoring an unusable key in the JWKS");
                 first_error.get_or_insert_with(|| format!("key {number}: {cause}; "));
@@ -69,7 +70,7 @@ pub(super) fn parse_key_set(set: &Value, is_private: bool) -> Result<Vec<Key>, S
 }
 
 fn parse_jwk(json: &Value, is_private: bool) -> Result<Key, String> {
-    // The library's error may repeat a part of the key.
+    // Discard the library's error message, because it may quote part of the key.
     let jwk: Jwk = serde_json::from_value(json.clone()).map_err(|_| "the key is not supported")?;
     if jwk.common.public_key_use.as_ref().is_some_and(|purpose| *purpose != PublicKeyUse::Signature) {
         return Err("the key is not a signing key".to_owned());
@@ -78,7 +79,7 @@ fn parse_jwk(json: &Value, is_private: bool) -> Result<Key, String> {
         return Err("a symmetric key must not be published".to_owned());
     }
     let key = DecodingKey::from_jwk(&jwk).map_err(|error| error.to_string())?;
-    // A change of metadata must not disconnect the key's clients.
+    // Fingerprint only the key material, so that changed metadata does not disconnect clients that used the key.
     let material = ["k", "n", "e", "x", "y"].map(|member| json[member].as_str().unwrap_or_default().as_bytes());
     Ok(Key { id: jwk.common.key_id, key, fingerprint: fingerprint(&material) })
 }

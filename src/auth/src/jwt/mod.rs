@@ -42,13 +42,13 @@ pub fn is_token(text: &str) -> bool {
     names.is_some_and(|names| names.trim_ascii_start().starts_with(b"\""))
 }
 
-/// The accepted keys and required claims.
+/// Verifies tokens against the accepted keys and the required claims.
 pub(crate) struct Jwt {
-    local: LocalKeys,
+    local_key_sources: LocalKeys,
     local_keys: Mutex<Arc<[Key]>>,
     provider: Option<Provider>,
     algorithms: Vec<Algorithm>,
-    claims: ClaimReader,
+    claim_reader: ClaimReader,
     token_in: TokenIn,
 }
 
@@ -61,7 +61,7 @@ enum TokenError {
 }
 
 impl Jwt {
-    /// The keys in the settings; `None` if there are none.
+    /// Creates the verifier from the settings. Returns `None` if they specify neither keys nor a provider.
     pub(crate) fn new(
         settings: &nightjar_config::internal::Auth,
         previous: Option<&Self>,
@@ -79,12 +79,12 @@ impl Jwt {
         }
         signature::install();
         Ok(Some(Self {
-            local,
+            local_key_sources: local,
             local_keys: Mutex::new(local_keys),
             provider,
-            // The configuration has validated the names.
+            // No name fails to parse, because the algorithm names were validated when the configuration was loaded.
             algorithms: settings.jwt_algorithms.iter().flatten().filter_map(|name| name.parse().ok()).collect(),
-            claims: ClaimReader::new(settings),
+            claim_reader: ClaimReader::new(settings),
             token_in: settings.jwt_from,
         }))
     }
@@ -98,23 +98,23 @@ impl Jwt {
         if self.provider.is_some() && settings.jwt_issuer.is_none() {
             warnings.push("auth.jwt_issuer is not set: a provider may sign other tenants' tokens with the same keys");
         }
-        if self.has_unprotected_download() {
+        if self.downloads_keys_without_tls() {
             warnings.push("the JWT key set is downloaded without TLS, so it can be forged in transit: use https");
         }
         warnings
     }
 
-    pub(crate) fn has_unprotected_download(&self) -> bool {
+    pub(crate) fn downloads_keys_without_tls(&self) -> bool {
         self.provider.as_ref().map(Provider::url).is_some_and(|url| !http::is_https(url) && !http::is_loopback(url))
     }
 
     /// Whether clients send their token in the user name field.
-    pub(crate) fn is_in_user_name(&self) -> bool {
+    pub(crate) fn expects_token_in_user_name(&self) -> bool {
         self.token_in == TokenIn::Username
     }
 
     pub(crate) fn reload_key_files(&self) -> Result<(), Vec<FileError>> {
-        self.local.read().map(|keys| *self.local_keys.lock() = keys)
+        self.local_key_sources.read().map(|keys| *self.local_keys.lock() = keys)
     }
 
     pub(crate) fn use_cache_file(&self, path: &Path) {
@@ -134,13 +134,14 @@ impl Jwt {
         self.key_sets().any(|(keys, _)| keys.iter().any(|key| key.fingerprint == fingerprint))
     }
 
-    /// The current keys, and whether they were downloaded.
+    /// The local and the downloaded key set, each with a flag that is true for the downloaded one.
     fn key_sets(&self) -> impl Iterator<Item = (Arc<[Key]>, bool)> {
         let local = (Arc::clone(&self.local_keys.lock()), false);
         std::iter::once(local).chain(self.provider.iter().map(|provider| (provider.keys(), true)))
     }
 
-    /// Checks the token in the password or user name. Anything that is not a token is left to the next method.
+    /// Verifies the token in the password or user name. If that field holds no token, the next authentication method
+    /// decides.
     pub(crate) async fn authenticate(
         &self,
         user: Option<&str>,
@@ -150,7 +151,7 @@ impl Jwt {
     ) -> MethodResult {
         let (user, password) =
             (user.unwrap_or_default(), str::from_utf8(password.unwrap_or_default()).unwrap_or_default());
-        let (token, other_field) = if self.is_in_user_name() { (user, password) } else { (password, user) };
+        let (token, other_field) = if self.expects_token_in_user_name() { (user, password) } else { (password, user) };
         // A token that was read from a file often ends with a line break.
         let token = token.trim_ascii();
         let Some(header) = (token.len() <= MAX_TOKEN_BYTES).then(|| decode_header(token).ok()).flatten() else {
@@ -166,7 +167,8 @@ impl Jwt {
 
     fn verify(&self, token: &str, header: &Header, client_id: &str) -> Result<Identity, TokenError> {
         let invalid = |reason: &str| Err(TokenError::Invalid(format!("the token {reason}")));
-        // RFC 7515 section 4.1.11.
+        // A token with critical header extensions must be rejected unless they are understood (RFC 7515 section
+        // 4.1.11).
         if header.crit.is_some() {
             return invalid("requires a header extension (crit), and none is supported");
         }
@@ -184,7 +186,7 @@ impl Jwt {
             for key in keys.iter().filter(fits) {
                 match decode::<Value>(token, &key.key, &validation).map_err(jsonwebtoken::errors::Error::into_kind) {
                     Ok(token) => {
-                        let identity = self.claims.identity(&token.claims, client_id, is_from_provider);
+                        let identity = self.claim_reader.identity(&token.claims, client_id, is_from_provider);
                         return Ok(Identity {
                             proof: Proof::Key(key.fingerprint),
                             ..identity.map_err(TokenError::Invalid)?
@@ -207,7 +209,7 @@ impl Jwt {
         match (error, self.download_error()) {
             (TokenError::Invalid(reason), _) => Refusal::invalid(reason),
             (TokenError::Signature, _) => Refusal::invalid("the token's signature is invalid"),
-            // The token may well be valid, so the client should try again.
+            // The key set is unavailable, so the token may well be valid. Tell the client to try again.
             (TokenError::UnknownKey, Some(cause)) => Refusal {
                 reason: format!("the token has an unknown key, and the key set cannot be downloaded: {cause}"),
                 denied: Denied::Unavailable(cause),

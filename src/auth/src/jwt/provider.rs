@@ -13,15 +13,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The timeout of one request.
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// The minimum interval between downloads that tokens trigger, and between retries after a failure.
-const MIN_INTERVAL_MILLIS: u64 = 5_000;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The minimum interval between unscheduled downloads, which follow a token with an unknown key or a failed download.
+const MIN_DOWNLOAD_INTERVAL_MILLIS: u64 = 5_000;
 
 pub(super) struct Provider {
     source: Source,
-    refresh_millis: u64,
+    refresh_interval_millis: u64,
     /// The tick of the next scheduled download. A reload resets it.
-    next_refresh: AtomicU64,
+    next_refresh_tick: AtomicU64,
     /// Kept across reloads while the URL stays the same.
     state: Arc<Mutex<State>>,
     /// A semaphore with one permit, which the download thread holds while it runs.
@@ -43,13 +43,13 @@ struct State {
     has_changed: bool,
     /// Why the last download failed.
     error: Option<String>,
-    /// The tick from which an unscheduled download is allowed.
-    next_unscheduled: u64,
+    /// The earliest tick at which an unknown key or a failed download may trigger another download.
+    earliest_unscheduled_tick: u64,
     cache_file: Option<PathBuf>,
 }
 
 impl Provider {
-    /// The provider in the settings, if there is one. Makes no request.
+    /// Creates the provider from the settings, without downloading anything. Returns `None` if none is configured.
     pub(super) fn new(
         settings: &nightjar_config::internal::Auth,
         previous: Option<&Self>,
@@ -74,8 +74,8 @@ impl Provider {
         };
         Ok(Some(Self {
             source,
-            refresh_millis: millis(settings.jwt_refresh),
-            next_refresh: 0.into(),
+            refresh_interval_millis: millis(settings.jwt_refresh),
+            next_refresh_tick: 0.into(),
             state,
             download_permit,
         }))
@@ -105,8 +105,8 @@ impl Provider {
 
     /// Starts a download if one is due. Returns whether the keys have changed since the last call.
     pub(super) fn poll(&self, now: Tick) -> bool {
-        if now.0 >= self.next_refresh.load(Ordering::Relaxed) && self.start_download() {
-            self.next_refresh.store(now.0 + self.refresh_millis, Ordering::Relaxed);
+        if now.0 >= self.next_refresh_tick.load(Ordering::Relaxed) && self.start_download() {
+            self.next_refresh_tick.store(now.0 + self.refresh_interval_millis, Ordering::Relaxed);
         } else if self.error().is_some() {
             self.start_unscheduled_download(now);
         }
@@ -121,19 +121,20 @@ impl Provider {
 
     fn start_unscheduled_download(&self, now: Tick) {
         let mut state = self.state.lock();
-        // The first download does not count, so that a rotation right after the start is noticed.
+        // The first download is exempt from the rate limit, so that a key rotation right after startup is noticed.
         let is_first = state.keys.is_empty() && state.error.is_none();
-        if now.0 >= state.next_unscheduled && self.start_download() && !is_first {
-            state.next_unscheduled = now.0 + MIN_INTERVAL_MILLIS;
+        if now.0 >= state.earliest_unscheduled_tick && self.start_download() && !is_first {
+            state.earliest_unscheduled_tick = now.0 + MIN_DOWNLOAD_INTERVAL_MILLIS;
         }
     }
 
-    /// Returns false if a download is already in progress, or no thread can be started.
+    /// Starts downloading the key set on a new thread. Returns false if a download is already in progress, or no thread
+    /// can be started.
     fn start_download(&self) -> bool {
         let Ok(permit) = Arc::clone(&self.download_permit).try_acquire_owned() else { return false };
         let (source, state) = (self.source.clone(), Arc::clone(&self.state));
         let download = move || {
-            source.update(&state);
+            source.download_and_store(&state);
             drop(permit);
         };
         task::isolated_thread("auth-jwks", download).is_ok()
@@ -142,10 +143,10 @@ impl Provider {
 
 impl Source {
     fn agent(&self, url: &str) -> Result<ureq::Agent, FileError> {
-        http::agent(url, TIMEOUT, "auth.jwt_ca", self.ca.as_deref())
+        http::build_agent(url, REQUEST_TIMEOUT, "auth.jwt_ca", self.ca.as_deref())
     }
 
-    fn update(&self, state: &Mutex<State>) {
+    fn download_and_store(&self, state: &Mutex<State>) {
         let url = shown_address(&self.url);
         let (set, keys) = match self.download() {
             Ok(downloaded) => downloaded,
@@ -174,24 +175,26 @@ impl Source {
     }
 
     fn download(&self) -> Result<(Value, Vec<Key>), String> {
-        let mut set = self.get(&self.url)?;
+        let mut set = self.get_json(&self.url)?;
         match (&self.issuer, set["jwks_uri"].as_str()) {
             (None, None) => {}
             (None, Some(_)) => return Err("the URL has a discovery document; use auth.jwt_discovery".to_owned()),
             (Some(_), None) => return Err("the discovery document has no jwks_uri".to_owned()),
-            // OpenID Connect Discovery 1.0, section 4.3.
+            // The document must name the expected issuer (OpenID Connect Discovery 1.0, section 4.3).
             (Some(issuer), Some(_)) if set["issuer"] != **issuer => {
                 return Err(format!("auth.jwt_issuer must equal the provider's issuer, {}", set["issuer"]));
             }
             (Some(issuer), Some(url)) if http::is_https(issuer) && !http::is_https(url) => {
                 return Err("the jwks_uri of the discovery document does not use https".to_owned());
             }
-            (Some(_), Some(url)) => set = self.get(url).map_err(|cause| format!("{}: {cause}", shown_address(url)))?,
+            (Some(_), Some(url)) => {
+                set = self.get_json(url).map_err(|cause| format!("{}: {cause}", shown_address(url)))?
+            }
         }
         self.parse(&set).map(|keys| (set, keys))
     }
 
-    fn get(&self, url: &str) -> Result<Value, String> {
+    fn get_json(&self, url: &str) -> Result<Value, String> {
         http::check_url(url)?;
         let request = self.agent(url).map_err(|error| error.text)?.get(url).header("Accept", "application/json, */*");
         match http::read_response(request.call(), url, MAX_KEY_SET_BYTES)? {
@@ -205,18 +208,18 @@ impl Source {
         parse_key_set(set, http::is_loopback(&self.url))
     }
 
-    /// Ties the cache file to the URL, which may contain a secret.
-    fn id(&self) -> String {
+    /// A hash of the URL. The cache file records it instead of the URL, which may contain a secret.
+    fn url_fingerprint(&self) -> String {
         format!("{:016x}", fingerprint(&[self.url.as_bytes()]))
     }
 
     fn read_cache(&self, path: &Path) -> Option<Vec<Key>> {
         let set: Value = serde_json::from_str(&access::read_text(path).ok()?).ok()?;
-        self.parse(&set).ok().filter(|_| set["source"] == self.id())
+        self.parse(&set).ok().filter(|_| set["source"] == self.url_fingerprint())
     }
 
     fn write_cache(&self, path: &Path, set: &Value) -> std::io::Result<()> {
-        let text = json!({"source": self.id(), "keys": set["keys"]}).to_string();
+        let text = json!({"source": self.url_fingerprint(), "keys": set["keys"]}).to_string();
         if access::read_text(path).is_ok_and(|stored| stored == text) {
             return Ok(());
         }

@@ -13,9 +13,9 @@ static PROVIDER: CryptoProvider = CryptoProvider {
         if key.family() != algorithm.family() {
             return Err(ErrorKind::InvalidAlgorithm.into());
         }
-        Ok(Box::new(Signature { algorithm: *algorithm, key: key.clone() }))
+        Ok(Box::new(SignatureVerifier { algorithm: *algorithm, key: key.clone() }))
     },
-    // Only for converting private keys to JWKs.
+    // `key_utils` is needed only to convert private keys to JWKs, which the broker never does.
     key_utils: KeyUtils::new_unimplemented(),
 };
 
@@ -26,26 +26,26 @@ pub(super) fn install() {
 }
 
 /// Verifies one signature with the algorithm from the token's header.
-struct Signature {
+struct SignatureVerifier {
     algorithm: Algorithm,
     key: DecodingKey,
 }
 
-impl JwtVerifier for Signature {
+impl JwtVerifier for SignatureVerifier {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
     }
 }
 
-impl Verifier<Vec<u8>> for Signature {
+impl Verifier<Vec<u8>> for SignatureVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> std::result::Result<(), SignatureError> {
         let checked = match self.algorithm {
-            Algorithm::HS256 => self.verify_secret(hmac::HMAC_SHA256, message, signature),
-            Algorithm::HS384 => self.verify_secret(hmac::HMAC_SHA384, message, signature),
-            Algorithm::HS512 => self.verify_secret(hmac::HMAC_SHA512, message, signature),
-            Algorithm::ES256 => self.verify_public(&signature::ECDSA_P256_SHA256_FIXED, message, signature),
-            Algorithm::ES384 => self.verify_public(&signature::ECDSA_P384_SHA384_FIXED, message, signature),
-            Algorithm::EdDSA => self.verify_public(&signature::ED25519, message, signature),
+            Algorithm::HS256 => self.verify_hmac(hmac::HMAC_SHA256, message, signature),
+            Algorithm::HS384 => self.verify_hmac(hmac::HMAC_SHA384, message, signature),
+            Algorithm::HS512 => self.verify_hmac(hmac::HMAC_SHA512, message, signature),
+            Algorithm::ES256 => self.verify_with_public_key(&signature::ECDSA_P256_SHA256_FIXED, message, signature),
+            Algorithm::ES384 => self.verify_with_public_key(&signature::ECDSA_P384_SHA384_FIXED, message, signature),
+            Algorithm::EdDSA => self.verify_with_public_key(&signature::ED25519, message, signature),
             Algorithm::RS256 => self.verify_rsa(&signature::RSA_PKCS1_2048_8192_SHA256, message, signature),
             Algorithm::RS384 => self.verify_rsa(&signature::RSA_PKCS1_2048_8192_SHA384, message, signature),
             Algorithm::RS512 => self.verify_rsa(&signature::RSA_PKCS1_2048_8192_SHA512, message, signature),
@@ -58,31 +58,31 @@ impl Verifier<Vec<u8>> for Signature {
     }
 }
 
-impl Signature {
-    fn bytes(&self) -> Option<&[u8]> {
+impl SignatureVerifier {
+    fn key_bytes(&self) -> Option<&[u8]> {
         self.key.try_get_as_bytes().ok()
     }
 
-    fn verify_secret(&self, algorithm: hmac::Algorithm, message: &[u8], signature: &[u8]) -> Option<()> {
-        hmac::verify(&hmac::Key::new(algorithm, self.bytes()?), message, signature).ok()
+    fn verify_hmac(&self, algorithm: hmac::Algorithm, message: &[u8], signature: &[u8]) -> Option<()> {
+        hmac::verify(&hmac::Key::new(algorithm, self.key_bytes()?), message, signature).ok()
     }
 
-    fn verify_public(
+    fn verify_with_public_key(
         &self,
         algorithm: &'static dyn signature::VerificationAlgorithm,
         message: &[u8],
         signature: &[u8],
     ) -> Option<()> {
-        UnparsedPublicKey::new(algorithm, self.bytes()?).verify(message, signature).ok()
+        UnparsedPublicKey::new(algorithm, self.key_bytes()?).verify(message, signature).ok()
     }
 
-    /// Keys from a JWKS consist of modulus and exponent, keys from a PEM file are DER.
+    /// Verifies an RSA signature. A key from a JWKS consists of modulus and exponent; a key from a PEM file is DER.
     fn verify_rsa(&self, algorithm: &'static signature::RsaParameters, message: &[u8], signature: &[u8]) -> Option<()> {
         match self.key.kind() {
             DecodingKeyKind::RsaModulusExponent { n, e } => {
                 RsaPublicKeyComponents { n, e }.verify(algorithm, message, signature).ok()
             }
-            DecodingKeyKind::SecretOrDer(_) => self.verify_public(algorithm, message, signature),
+            DecodingKeyKind::SecretOrDer(_) => self.verify_with_public_key(algorithm, message, signature),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Signatures and claims.
+//! Tests the verification of token signatures and claims.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use nightjar_platform::clock::Clock;
@@ -11,7 +11,7 @@ const SECRET: &str = "a secret of some length";
 
 type Signer<'a> = &'a dyn Fn(&[u8]) -> Vec<u8>;
 
-fn jwt(settings: impl FnOnce(&mut nightjar_config::internal::Auth)) -> Jwt {
+fn jwt_with_settings(settings: impl FnOnce(&mut nightjar_config::internal::Auth)) -> Jwt {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret");
     std::fs::write(&file, SECRET).unwrap();
@@ -22,23 +22,23 @@ fn jwt(settings: impl FnOnce(&mut nightjar_config::internal::Auth)) -> Jwt {
     Jwt::new(&auth, None).unwrap().unwrap()
 }
 
-fn exp(seconds: i64) -> i64 {
+fn expiry_in(seconds: i64) -> i64 {
     i64::try_from(Clock::machine().now().0 / 1000).unwrap() + seconds
 }
 
-fn token(header: &Value, claims: &Value, sign: impl Fn(&[u8]) -> Vec<u8>) -> String {
+fn build_token(header: &Value, claims: &Value, sign: impl Fn(&[u8]) -> Vec<u8>) -> String {
     let encode = |part: &Value| URL_SAFE_NO_PAD.encode(part.to_string());
     let signed = format!("{}.{}", encode(header), encode(claims));
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(sign(signed.as_bytes())))
 }
 
-fn with_secret(name: &str, algorithm: hmac::Algorithm, secret: &str, claims: &Value) -> String {
+fn hmac_token(name: &str, algorithm: hmac::Algorithm, secret: &str, claims: &Value) -> String {
     let key = hmac::Key::new(algorithm, secret.as_bytes());
-    token(&json!({"alg": name}), claims, |signed| hmac::sign(&key, signed).as_ref().to_vec())
+    build_token(&json!({"alg": name}), claims, |signed| hmac::sign(&key, signed).as_ref().to_vec())
 }
 
 fn sign(claims: &Value) -> String {
-    with_secret("HS256", hmac::HMAC_SHA256, SECRET, claims)
+    hmac_token("HS256", hmac::HMAC_SHA256, SECRET, claims)
 }
 
 fn authenticate_token(jwt: &Jwt, token: &str) -> MethodResult {
@@ -48,8 +48,9 @@ fn authenticate_token(jwt: &Jwt, token: &str) -> MethodResult {
 
 #[test]
 fn claims_become_an_identity() {
-    let jwt = jwt(|_| {});
-    let claims = json!({"sub": "ann", "exp": exp(60), "groups": ["ops"], "publish": ["up/%c"], "client_id": "c1"});
+    let jwt = jwt_with_settings(|_| {});
+    let claims =
+        json!({"sub": "ann", "exp": expiry_in(60), "groups": ["ops"], "publish": ["up/%c"], "client_id": "c1"});
     let MethodResult::Accepted(identity) = authenticate_token(&jwt, &sign(&claims)) else {
         panic!("the token is valid")
     };
@@ -61,25 +62,25 @@ fn claims_become_an_identity() {
 
 #[test]
 fn invalid_tokens_are_refused() {
-    let jwt = jwt(|auth| {
+    let jwt = jwt_with_settings(|auth| {
         auth.jwt_issuer = Some("us".into());
         auth.jwt_audience.0 = vec!["web".into(), "mqtt".into()];
         auth.jwt_algorithms = Some(vec!["HS256".into()]);
     });
-    let good = json!({"sub": "ann", "exp": exp(60), "iss": "us", "aud": "mqtt"});
+    let good = json!({"sub": "ann", "exp": expiry_in(60), "iss": "us", "aud": "mqtt"});
     assert!(matches!(authenticate_token(&jwt, &sign(&good)), MethodResult::Accepted(_)));
     let with = |key: &str, value: Value| {
         let mut claims = good.clone();
         claims[key] = value;
         sign(&claims)
     };
-    let other_key = with_secret("HS256", hmac::HMAC_SHA256, "another", &good);
-    let other_hash = with_secret("HS512", hmac::HMAC_SHA512, SECRET, &good);
+    let other_key = hmac_token("HS256", hmac::HMAC_SHA256, "another", &good);
+    let other_hash = hmac_token("HS512", hmac::HMAC_SHA512, SECRET, &good);
     for token in [
-        with("exp", json!(exp(-120))),
+        with("exp", json!(expiry_in(-120))),
         with("exp", Value::Null),
         with("exp", json!("tomorrow")),
-        with("nbf", json!(exp(120))),
+        with("nbf", json!(expiry_in(120))),
         with("iss", json!("them")),
         with("aud", json!("http")),
         with("sub", json!("")),
@@ -95,7 +96,7 @@ fn invalid_tokens_are_refused() {
     assert!(matches!(authenticate_token(&jwt, "a password"), MethodResult::Unknown(None)));
     let extended = json!({"alg": "HS256", "crit": ["b64"], "b64": true});
     let key = hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes());
-    let extended = token(&extended, &good, |signed| hmac::sign(&key, signed).as_ref().to_vec());
+    let extended = build_token(&extended, &good, |signed| hmac::sign(&key, signed).as_ref().to_vec());
     assert!(matches!(authenticate_token(&jwt, &extended), MethodResult::Rejected(_)), "RFC 7515 section 4.1.11");
     let unsigned = "eyJhbGciOiJub25lIn0.eyJzdWIiOiJhbm4ifQ.";
     assert!(!matches!(authenticate_token(&jwt, unsigned), MethodResult::Accepted(_)));
@@ -124,8 +125,8 @@ fn every_supported_key_type_works() {
     let (path, public) = (dir.path().join("jwks.json"), dir.path().join("rsa.pub.pem"));
     std::fs::write(&path, set.to_string()).unwrap();
     std::fs::write(&public, include_bytes!("../test_keys/rsa.pub.pem")).unwrap();
-    let key_set_auth = jwt(|auth| (auth.jwt_secret, auth.jwt_jwks) = (None, Some(path)));
-    let pem_auth = jwt(|auth| (auth.jwt_secret, auth.jwt_public_key) = (None, Some(public)));
+    let key_set_auth = jwt_with_settings(|auth| (auth.jwt_secret, auth.jwt_jwks) = (None, Some(path)));
+    let pem_auth = jwt_with_settings(|auth| (auth.jwt_secret, auth.jwt_public_key) = (None, Some(public)));
     let sign_rsa = |padding: &'static dyn signature::RsaEncoding, message: &[u8]| {
         let mut signature = vec![0; rsa.public().modulus_len()];
         rsa.sign(padding, &random, message, &mut signature).unwrap();
@@ -135,7 +136,7 @@ fn every_supported_key_type_works() {
     let with_pss = |message: &[u8]| sign_rsa(&signature::RSA_PSS_SHA512, message);
     let with_ec = |message: &[u8]| ec.sign(&random, message).unwrap().as_ref().to_vec();
     let with_ed = |message: &[u8]| ed.sign(message).as_ref().to_vec();
-    let claims = json!({"sub": "ann", "exp": exp(60)});
+    let claims = json!({"sub": "ann", "exp": expiry_in(60)});
     let signers: [(&str, &str, Signer<'_>); 4] = [
         ("ed", "EdDSA", &with_ed),
         ("ec", "ES256", &with_ec),
@@ -143,16 +144,16 @@ fn every_supported_key_type_works() {
         ("rsa", "PS512", &with_pss),
     ];
     for (kid, algorithm, signer) in signers {
-        let signed = token(&json!({"alg": algorithm, "kid": kid}), &claims, signer);
+        let signed = build_token(&json!({"alg": algorithm, "kid": kid}), &claims, signer);
         assert!(matches!(authenticate_token(&key_set_auth, &signed), MethodResult::Accepted(_)), "{algorithm}");
         assert_eq!(
             matches!(authenticate_token(&pem_auth, &signed), MethodResult::Accepted(_)),
             kid == "rsa",
             "{algorithm}"
         );
-        let unknown = token(&json!({"alg": algorithm, "kid": "unknown"}), &claims, signer);
+        let unknown = build_token(&json!({"alg": algorithm, "kid": "unknown"}), &claims, signer);
         assert!(matches!(authenticate_token(&key_set_auth, &unknown), MethodResult::Rejected(_)), "{algorithm}");
-        let damaged = token(&json!({"alg": algorithm, "kid": kid}), &claims, |_| signer(b"something else"));
+        let damaged = build_token(&json!({"alg": algorithm, "kid": kid}), &claims, |_| signer(b"something else"));
         assert!(matches!(authenticate_token(&key_set_auth, &damaged), MethodResult::Rejected(_)), "{algorithm}");
     }
 }

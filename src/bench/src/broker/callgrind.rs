@@ -11,13 +11,16 @@ use std::{io, thread};
 
 /// The response timeout for a broker that runs under Valgrind.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a dump may take before the broker is assumed to be blocked in a system call.
+/// How long to wait for a Callgrind dump before waking the broker with a connection, in case it is blocked in a system
+/// call.
 const WAKE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// A script that runs the broker under Callgrind, with strace making every `prctl` call fail.
+///
 /// Under Valgrind 3.19, `prctl(PR_GET_AUXV)` returns Valgrind's own auxiliary vector, which crashes programs that use
 /// rustix. If the call fails, rustix reads `/proc/self/auxv`, which Valgrind emulates. strace cannot select calls by
-/// argument, so every `prctl` fails. With `-D`, the broker keeps the process ID of the recipe.
-const WRAPPER: &str = r#"#!/bin/sh
+/// argument. Its option `-D` lets the broker keep the process ID of the start script.
+const WRAPPER_SCRIPT: &str = r#"#!/bin/sh
 exec strace -D -f --seccomp-bpf -o /dev/null -e trace=prctl -e inject=prctl:error=EINVAL \
     valgrind -q --tool=callgrind --fair-sched=yes --trace-children=yes --vgdb-poll=500 \
     --vgdb-prefix="${0%/*}/vgdb" --callgrind-out-file="${0%/*}/callgrind.%p" "$COUNTED_PROGRAM" "$@"
@@ -32,7 +35,7 @@ pub(crate) fn is_available() -> bool {
 /// Writes a script that runs `$COUNTED_PROGRAM` under Callgrind, with its dumps in `directory`.
 pub(super) fn write_wrapper(directory: &Path) -> io::Result<PathBuf> {
     let path = directory.join("callgrind.sh");
-    fs::write(&path, WRAPPER)?;
+    fs::write(&path, WRAPPER_SCRIPT)?;
     fs::set_permissions(&path, Permissions::from_mode(0o755))?;
     Ok(path)
 }
@@ -40,9 +43,12 @@ pub(super) fn write_wrapper(directory: &Path) -> io::Result<PathBuf> {
 /// The instructions that all threads of `process`, which listens on `port`, have executed since it started.
 pub(super) fn instructions(directory: &Path, process: u32, port: u16) -> Option<u64> {
     request_dump(directory, process, port)?;
-    // Each dump resets the counters.
+    // Sum all dumps, because each dump resets Callgrind's counters.
     let dumps = (1..).map_while(|part| fs::read(directory.join(format!("callgrind.{process}.{part}"))).ok());
-    dumps.map(|dump| total(&String::from_utf8_lossy(&dump))).sum::<Option<u64>>().filter(|&sum| sum > 0)
+    dumps
+        .map(|dump| parse_instruction_total(&String::from_utf8_lossy(&dump)))
+        .sum::<Option<u64>>()
+        .filter(|&sum| sum > 0)
 }
 
 fn request_dump(directory: &Path, process: u32, port: u16) -> Option<()> {
@@ -56,7 +62,8 @@ fn request_dump(directory: &Path, process: u32, port: u16) -> Option<()> {
         if started_at.elapsed() > TIMEOUT {
             vgdb.kill().ok()?;
         } else if started_at.elapsed() > next_wake {
-            // Valgrind answers only while the broker runs, and vgdb cannot interrupt a process that strace traces.
+            // Wake the broker with a connection: Valgrind answers only while the broker runs, and vgdb cannot interrupt
+            // a process that strace traces.
             let _ = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, port).into(), WAKE_INTERVAL);
             next_wake += WAKE_INTERVAL;
         }
@@ -65,7 +72,7 @@ fn request_dump(directory: &Path, process: u32, port: u16) -> Option<()> {
     vgdb.wait().ok()?.success().then_some(())
 }
 
-fn total(dump: &str) -> Option<u64> {
+fn parse_instruction_total(dump: &str) -> Option<u64> {
     dump.lines().rev().find_map(|line| line.strip_prefix("totals:")?.trim().parse().ok())
 }
 
@@ -75,7 +82,10 @@ mod tests {
 
     #[test]
     fn only_a_complete_dump_has_a_total() {
-        assert_eq!(total("events: Ir\nfn=(1) main\n0 7\n\ntotals: 5000000000\n"), Some(5_000_000_000));
-        assert_eq!(total("events: Ir\nsummary: 7\nfn=(1) main\n"), None);
+        assert_eq!(
+            parse_instruction_total("events: Ir\nfn=(1) main\n0 7\n\ntotals: 5000000000\n"),
+            Some(5_000_000_000)
+        );
+        assert_eq!(parse_instruction_total("events: Ir\nsummary: 7\nfn=(1) main\n"), None);
     }
 }

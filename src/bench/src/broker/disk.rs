@@ -7,11 +7,11 @@ use std::path::Path;
 /// The unit of `st_blocks` and of the device's counters, whatever the device's own sector size.
 const SECTOR_BYTES: u64 = 512;
 
-/// The counters of a whole block device, so they include the writes of other programs.
+/// The write counters of a whole block device, which include the writes of other programs.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct DeviceCounters {
     pub(crate) written_bytes: u64,
-    /// Zero for a partition, and for a device without a write cache.
+    /// The number of cache flushes. It is always zero for a partition, and for a device without a write cache.
     pub(crate) flushes: u64,
 }
 
@@ -26,7 +26,7 @@ impl DeviceCounters {
         Self::parse(&fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?)
     }
 
-    /// The fields are listed in the kernel's `Documentation/block/stat.rst`.
+    /// Parses a block device's `stat` line, whose fields are listed in the kernel's `Documentation/block/stat.rst`.
     fn parse(line: &str) -> Option<Self> {
         let field = |number: usize| line.split_whitespace().nth(number - 1)?.parse::<u64>().ok();
         Some(Self { written_bytes: field(7)? * SECTOR_BYTES, flushes: field(16).unwrap_or(0) })

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 const CLUSTER_SIZE: usize = 3;
 /// How long a checkpoint, a node replacement or the recovery of a large backlog may take.
 const LONG_OPERATION_TIMEOUT: Duration = Duration::from_secs(1200);
-/// The interval between checks that make the broker work, such as reading its metrics.
+/// The polling interval for checks that cost the broker CPU time, such as reading its metrics.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The Raft role of a node.
@@ -25,12 +25,12 @@ pub(crate) enum Role {
     Follower,
 }
 
-/// How a broker is run, in addition to its setup.
+/// Options for running a broker that are independent of its [`Setup`].
 #[derive(Clone, Copy, Default)]
 pub(crate) struct RunConditions {
     pub(crate) slow_disk: bool,
     pub(crate) counts_instructions: bool,
-    /// Replaces the broker's default, for loads that wait for a checkpoint.
+    /// Replaces the broker's default checkpoint interval, for loads that wait for a checkpoint.
     pub(crate) checkpoint_interval: Option<Duration>,
 }
 
@@ -47,23 +47,25 @@ pub(crate) struct Instance {
     journal_metric: Option<String>,
     /// The HTTP path of the readiness check.
     ready_path: Option<String>,
-    /// The broker to which the bridge connects. Its CPU and memory are not measured.
+    /// The remote broker to which this broker's bridge connects. The remote's CPU and memory are not measured.
     remote: Option<Box<Instance>>,
     start_timeout: Duration,
     certificate: Option<Certificate>,
-    /// The processes whose CPU and memory are measured, including their descendants. Empty if they are unknown.
-    processes: Vec<u32>,
-    launches: Vec<LaunchConfig>,
+    /// The IDs of the processes whose CPU and memory are measured, along with their descendants. Empty for an external
+    /// broker without a given PID.
+    process_ids: Vec<u32>,
+    launch_configs: Vec<LaunchConfig>,
     nodes: Vec<Node>,
     /// The run's temporary directory, removed after the nodes have exited. `None` for an external broker.
     directory: Option<TempDir>,
     counts_instructions: bool,
-    /// Off by default, because reading the counters syncs the file system.
+    /// Whether to measure disk usage and writes. Off by default, because reading the device counters syncs the file
+    /// system.
     pub(crate) measures_disk: bool,
 }
 
 impl Instance {
-    pub(super) fn running(address: SocketAddr, process: Option<u32>) -> Self {
+    pub(super) fn already_running(address: SocketAddr, process: Option<u32>) -> Self {
         let processes = process.into_iter().collect();
         Self {
             addresses: vec![address],
@@ -75,8 +77,8 @@ impl Instance {
             remote: None,
             start_timeout: START_STOP_TIMEOUT,
             certificate: None,
-            processes,
-            launches: Vec::new(),
+            process_ids: processes,
+            launch_configs: Vec::new(),
             nodes: Vec::new(),
             directory: None,
             counts_instructions: false,
@@ -92,9 +94,10 @@ impl Instance {
     ) -> Result<Self, Fault> {
         let directory = tempfile::tempdir_in(path::absolute(parent_directory)?)?;
         let certificate = (setup == Setup::Tls).then(Certificate::new).transpose()?;
-        let launches = launches(recipe, setup, conditions, certificate.as_ref(), directory.path())?;
-        let address = (Ipv4Addr::LOCALHOST, launches[0].port).into();
-        let mut instance = Self { certificate, launches, directory: Some(directory), ..Self::running(address, None) };
+        let launch_configs = build_launch_configs(recipe, setup, conditions, certificate.as_ref(), directory.path())?;
+        let address = (Ipv4Addr::LOCALHOST, launch_configs[0].port).into();
+        let mut instance =
+            Self { certificate, launch_configs, directory: Some(directory), ..Self::already_running(address, None) };
         instance.leader_metric =
             recipe.metadata_value("leader-metric").filter(|_| setup.is_cluster()).map(str::to_owned);
         instance.syncs_metric = recipe.metadata_value("syncs-metric").map(str::to_owned);
@@ -104,7 +107,7 @@ impl Instance {
         instance.ready_path = recipe.metadata_value("ready-path").map(str::to_owned);
         if setup == Setup::Bridge {
             let remote = Self::start(recipe, Setup::Remote, RunConditions::default(), parent_directory)?;
-            instance.launches[0].variables.push(("REMOTE_PORT", remote.launches[0].port.to_string()));
+            instance.launch_configs[0].variables.push(("REMOTE_PORT", remote.launch_configs[0].port.to_string()));
             instance.remote = Some(Box::new(remote));
             instance.start_timeout = LONG_OPERATION_TIMEOUT;
         }
@@ -114,13 +117,14 @@ impl Instance {
 
     /// Directs new connections to a node with this role. Without a role, uses all nodes in turn, starting with the
     /// leader.
-    pub(crate) fn place_clients(&mut self, role: Option<Role>) -> Result<(), Fault> {
-        self.addresses = self.launches.iter().map(|launch| (Ipv4Addr::LOCALHOST, launch.port).into()).collect();
+    pub(crate) fn direct_clients_to(&mut self, role: Option<Role>) -> Result<(), Fault> {
+        self.addresses = self.launch_configs.iter().map(|launch| (Ipv4Addr::LOCALHOST, launch.port).into()).collect();
         let Some(metric) = &self.leader_metric else { return Ok(()) };
-        let leads = |launch: &LaunchConfig| metrics::read(launch.admin_port, metric).is_some_and(|value| value > 0.0);
+        let leads =
+            |launch: &LaunchConfig| metrics::read_metric(launch.admin_port, metric).is_some_and(|value| value > 0.0);
         let started_at = Instant::now();
         let leader = loop {
-            match self.launches.iter().position(leads) {
+            match self.launch_configs.iter().position(leads) {
                 Some(leader) => break leader,
                 None if started_at.elapsed() < START_STOP_TIMEOUT => thread::sleep(POLL_INTERVAL),
                 None => return Err(Fault::Process { what: "reports no leader", output_tail: String::new() }),
@@ -137,18 +141,18 @@ impl Instance {
 
     /// Keeps new connections away from one follower, and returns its index.
     pub(crate) fn reserve_follower(&mut self) -> Result<usize, Fault> {
-        self.place_clients(None)?;
+        self.direct_clients_to(None)?;
         let port = self.addresses.pop().map(|address| address.port());
-        Ok(self.launches.iter().position(|launch| Some(launch.port) == port).expect("each address has a node"))
+        Ok(self.launch_configs.iter().position(|launch| Some(launch.port) == port).expect("each address has a node"))
     }
 
     /// Kills a node, restarts it without data, and waits until it serves clients. It then gets all new connections.
     pub(crate) fn replace_node(&mut self, index: usize) -> Result<(), Fault> {
         drop(self.nodes.remove(index));
-        let launch = &self.launches[index];
+        let launch = &self.launch_configs[index];
         fs::remove_dir_all(&launch.directory)?;
         self.nodes.insert(index, Node::start(launch)?);
-        self.processes[index] = self.nodes[index].process();
+        self.process_ids[index] = self.nodes[index].process_id();
         let address = (Ipv4Addr::LOCALHOST, launch.port).into();
         self.addresses = vec![address];
         self.wait_until("did not replace its node", || self.nodes[index].listens() && self.probe(address).is_ok())
@@ -157,13 +161,14 @@ impl Instance {
     /// Waits until each node has completed a checkpoint that started after this call. Clients must keep writing.
     pub(crate) fn wait_for_checkpoint(&self) -> Result<(), Fault> {
         let metric = self.checkpoints_metric.as_ref().expect("brokers without the metric are skipped");
-        // The first to complete may have started earlier. In a cluster, the second may be that of the control group.
+        // The first checkpoint to complete may have started before this call. In a cluster, the second may be that of
+        // the control Raft group instead of the data.
         let needed = if self.node_count() > 1 { 3.0 } else { 2.0 };
-        let mut initial = vec![None; self.launches.len()];
+        let mut initial = vec![None; self.launch_configs.len()];
         self.wait_until("reports no checkpoint", || {
             let mut is_done = true;
-            for (launch, initial) in self.launches.iter().zip(&mut initial) {
-                is_done &= metrics::read(launch.admin_port, metric)
+            for (launch, initial) in self.launch_configs.iter().zip(&mut initial) {
+                is_done &= metrics::read_metric(launch.admin_port, metric)
                     .is_some_and(|completed| completed >= *initial.get_or_insert(completed) + needed);
             }
             is_done
@@ -185,10 +190,12 @@ impl Instance {
     /// Returns a closure that checks the readiness of all nodes that currently get new connections.
     pub(crate) fn readiness_check(&self) -> Option<impl Fn() -> bool + use<>> {
         let path = self.ready_path.clone()?;
-        let serving =
-            self.launches.iter().filter(|launch| self.addresses.iter().any(|address| address.port() == launch.port));
+        let serving = self
+            .launch_configs
+            .iter()
+            .filter(|launch| self.addresses.iter().any(|address| address.port() == launch.port));
         let ports: Vec<u16> = serving.map(|launch| launch.admin_port).collect();
-        Some(move || ports.iter().all(|&port| metrics::is_ok(port, &path)))
+        Some(move || ports.iter().all(|&port| metrics::responds_ok(port, &path)))
     }
 
     pub(crate) fn take_remote(&mut self) -> Option<Box<Self>> {
@@ -196,15 +203,16 @@ impl Instance {
     }
 
     pub(crate) fn node_count(&self) -> usize {
-        self.launches.len()
+        self.launch_configs.len()
     }
 
     /// Starts the nodes on their existing data, and waits until each serves clients.
     pub(crate) fn start_nodes(&mut self) -> Result<(), Fault> {
-        self.nodes = self.launches.iter().map(Node::start).collect::<io::Result<_>>()?;
-        for (node, launch) in self.nodes.iter().zip(&self.launches) {
+        self.nodes = self.launch_configs.iter().map(Node::start).collect::<io::Result<_>>()?;
+        for (node, launch) in self.nodes.iter().zip(&self.launch_configs) {
             node.wait_until_listening(self.start_timeout)?;
-            // A node of a cluster listens before the cluster has formed.
+            // Listening is not enough: a cluster node listens before the cluster has formed, so probe until it serves
+            // clients.
             let started_at = Instant::now();
             while let Err(fault) = self.probe((Ipv4Addr::LOCALHOST, launch.port).into()) {
                 self.check_alive()?;
@@ -214,21 +222,25 @@ impl Instance {
                 thread::sleep(POLL_INTERVAL);
             }
         }
-        self.processes = self.nodes.iter().map(Node::process).collect();
+        self.process_ids = self.nodes.iter().map(Node::process_id).collect();
         Ok(())
     }
 
     /// Checks that the broker serves clients: connects, subscribes and disconnects.
     pub(super) fn probe(&self, address: SocketAddr) -> Result<(), Fault> {
         let mut network = Network::new(vec![address], self.certificate.as_ref())?;
-        // A new identifier each time, because another node may still be removing the previous session.
-        static PROBES: AtomicU32 = AtomicU32::new(0);
-        packet::connect(network.open(0)?, &format!("bench-probe{}", PROBES.fetch_add(1, Ordering::Relaxed)), true);
+        // Use a new client ID for each probe, because another node may still be removing the previous probe's session.
+        static PROBE_COUNT: AtomicU32 = AtomicU32::new(0);
+        packet::write_connect(
+            network.open(0)?,
+            &format!("bench-probe{}", PROBE_COUNT.fetch_add(1, Ordering::Relaxed)),
+            true,
+        );
         let mut is_served = false;
         while !is_served {
             network.wait(|_, received, reply| {
                 match received {
-                    Packet::ConnAck { .. } => packet::subscribe(reply, &["bench/probe".to_owned()], 1),
+                    Packet::ConnAck { .. } => packet::write_subscribe(reply, &["bench/probe".to_owned()], 1),
                     _ => is_served = true,
                 }
                 Ok(())
@@ -248,7 +260,7 @@ impl Instance {
     }
 
     pub(crate) fn check_alive(&self) -> Result<(), Fault> {
-        if self.is_external() && !self.processes.iter().all(|&id| usage::is_alive(id)) {
+        if self.is_external() && !self.process_ids.iter().all(|&id| usage::is_alive(id)) {
             return Err(Fault::Process { what: "has ended", output_tail: String::new() });
         }
         self.nodes.iter().try_for_each(Node::check_alive)
@@ -260,7 +272,7 @@ impl Instance {
     }
 
     /// Creates an empty set of client connections to this broker.
-    pub(crate) fn network(&self) -> Result<Network, Fault> {
+    pub(crate) fn new_network(&self) -> Result<Network, Fault> {
         let mut network = Network::new(self.addresses.clone(), self.certificate.as_ref())?;
         if self.counts_instructions {
             network.timeout = callgrind::TIMEOUT;
@@ -277,20 +289,20 @@ impl Instance {
     }
 
     /// The total number of syncs that the nodes report in their metrics.
-    pub(crate) fn syncs(&self) -> Option<f64> {
+    pub(crate) fn sync_count(&self) -> Option<f64> {
         let metric = self.syncs_metric.as_ref().filter(|_| self.measures_disk && !self.nodes.is_empty())?;
-        self.launches.iter().map(|launch| metrics::read(launch.admin_port, metric)).sum()
+        self.launch_configs.iter().map(|launch| metrics::read_metric(launch.admin_port, metric)).sum()
     }
 
     /// The total number of journal bytes that the nodes report in their metrics.
     pub(crate) fn journal_bytes(&self) -> Option<f64> {
         let metric = self.journal_metric.as_ref()?;
-        self.launches.iter().map(|launch| metrics::read(launch.admin_port, metric)).sum()
+        self.launch_configs.iter().map(|launch| metrics::read_metric(launch.admin_port, metric)).sum()
     }
 
     /// The first node's response to a request of the admin API, if it succeeds.
     pub(crate) fn admin_response(&self, path: &str) -> Option<String> {
-        metrics::successful_response(self.launches.first()?.admin_port, path)
+        metrics::successful_response(self.launch_configs.first()?.admin_port, path)
     }
 
     pub(crate) fn allocated_bytes(&self) -> Option<u64> {
@@ -298,20 +310,21 @@ impl Instance {
     }
 
     /// The instructions since the broker last started, if they are counted.
-    pub(crate) fn instructions(&self) -> Option<u64> {
-        let launch = self.launches.first().filter(|_| self.counts_instructions)?;
-        callgrind::instructions(&launch.run_directory, self.nodes.first()?.process(), launch.port)
+    pub(crate) fn instruction_count(&self) -> Option<u64> {
+        let launch = self.launch_configs.first().filter(|_| self.counts_instructions)?;
+        callgrind::instructions(&launch.run_directory, self.nodes.first()?.process_id(), launch.port)
     }
 
     pub(crate) fn usage(&self) -> Option<Usage> {
         // List the descendants on every call, because a broker may start processes while it runs.
-        let all: Vec<u32> = self.processes.iter().flat_map(|&id| usage::with_descendants(id)).collect();
+        let all: Vec<u32> = self.process_ids.iter().flat_map(|&id| usage::with_descendants(id)).collect();
         (!all.is_empty()).then(|| Usage::of(&all))
     }
 }
 
-/// Assigns each node its ports, its directory, and the environment variables that recipes read.
-fn launches(
+/// Builds each node's launch configuration: its ports, its directory, and the environment variables for its start
+/// script.
+fn build_launch_configs(
     recipe: &Recipe,
     setup: Setup,
     conditions: RunConditions,
@@ -319,9 +332,9 @@ fn launches(
     directory: &Path,
 ) -> io::Result<Vec<LaunchConfig>> {
     let nodes = if setup.is_cluster() { CLUSTER_SIZE } else { 1 };
-    let cluster_ports = (0..nodes).map(|_| Ok(port::free()?.to_string())).collect::<io::Result<Vec<_>>>()?;
+    let cluster_ports = (0..nodes).map(|_| Ok(port::find_free_port()?.to_string())).collect::<io::Result<Vec<_>>>()?;
     let mut common = vec![("SETUP", setup.to_string()), ("CLUSTER_PORTS", cluster_ports.join(" "))];
-    common.push(("SHARED_PORT", port::free()?.to_string()));
+    common.push(("SHARED_PORT", port::find_free_port()?.to_string()));
     common.extend(conditions.checkpoint_interval.map(|interval| ("CHECKPOINT_MS", interval.as_millis().to_string())));
     if let Some(program) = recipe.program.as_ref().map(|program| program.display().to_string()) {
         if conditions.counts_instructions {
@@ -340,11 +353,11 @@ fn launches(
         }
     }
     let launch = |cluster_port: String| {
-        let admin_port = port::free()?;
+        let admin_port = port::find_free_port()?;
         let own = [("CLUSTER_PORT", cluster_port.clone()), ("ADMIN_PORT", admin_port.to_string())];
         Ok(LaunchConfig {
             script: recipe.script.clone(),
-            port: port::free()?,
+            port: port::find_free_port()?,
             admin_port,
             slow_disk: conditions.slow_disk,
             directory: directory.join(&cluster_port),
@@ -367,7 +380,7 @@ mod tests {
         shell.args(["-c", "echo; read -r _; cat; true"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut shell = shell.spawn().expect("there is a shell");
         let (mut input, mut output) = shell.stdin.take().zip(shell.stdout.take()).expect("they are piped");
-        let instance = Instance::running((Ipv4Addr::LOCALHOST, 0).into(), Some(shell.id()));
+        let instance = Instance::already_running((Ipv4Addr::LOCALHOST, 0).into(), Some(shell.id()));
         let mut memory_after_a_line = || {
             output.read_exact(&mut [0]).expect("it prints a line");
             instance.usage().expect("its process is known").memory

@@ -4,24 +4,24 @@ use crate::client::RESPONSE_TIMEOUT;
 use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 
-/// The token that the recipe sets for `Setup::Streams`.
+/// The admin API token that Nightjar's start script configures for `Setup::Streams`.
 const READ_TOKEN: &str = "benchmark-read-token";
 
 /// The value of a metric without labels. `None` if the node does not answer or lacks the metric.
-pub(super) fn read(port: u16, name: &str) -> Option<f64> {
-    get(port, "/metrics")?.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+pub(super) fn read_metric(port: u16, name: &str) -> Option<f64> {
+    http_get(port, "/metrics")?.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
 /// Whether the node answers `path` with status 200.
-pub(super) fn is_ok(port: u16, path: &str) -> bool {
+pub(super) fn responds_ok(port: u16, path: &str) -> bool {
     successful_response(port, path).is_some()
 }
 
 pub(super) fn successful_response(port: u16, path: &str) -> Option<String> {
-    get(port, path).filter(|response| response.split(' ').nth(1) == Some("200"))
+    http_get(port, path).filter(|response| response.split(' ').nth(1) == Some("200"))
 }
 
-fn get(port: u16, path: &str) -> Option<String> {
+fn http_get(port: u16, path: &str) -> Option<String> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).ok()?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
     // An HTTP/1.0 response is not chunked, and ends with the connection.

@@ -16,7 +16,7 @@ pub(crate) use recipe::Setup;
 pub(crate) use usage::Usage;
 
 use crate::fault::Fault;
-use node::DOES_NOT_LISTEN;
+use node::NOT_LISTENING_MESSAGE;
 use recipe::Recipe;
 use std::cell::RefCell;
 use std::net::{SocketAddr, ToSocketAddrs as _};
@@ -28,12 +28,12 @@ pub(crate) struct Broker {
     pub(crate) name: String,
     source: Source,
     /// The setups in which the broker never started to listen. They are not retried, because each attempt takes two
-    /// minutes.
+    /// minutes to time out.
     failed_setups: RefCell<Vec<Setup>>,
 }
 
 enum Source {
-    /// The benchmark starts the broker on loopback for each run.
+    /// The benchmark starts the broker on loopback for each run, using this start script.
     Recipe(Recipe),
     /// An external broker that is already running at the address that the user specified.
     Running { address: SocketAddr, process: Option<u32> },
@@ -54,7 +54,7 @@ impl Broker {
 
     fn installed() -> Result<Vec<Self>, String> {
         let mut brokers = Vec::new();
-        for name in recipe::names() {
+        for name in recipe::built_in_names() {
             match Self::parse(name) {
                 Ok(broker) => brokers.push(broker),
                 Err(why) if recipe::program_override(name).is_some() => {
@@ -71,7 +71,7 @@ impl Broker {
     }
 
     fn parse(argument: &str) -> Result<Self, String> {
-        // The path of a recipe may itself contain `=`.
+        // The path of a recipe file may itself contain `=`, so do not split the name of an existing file.
         let halves = argument.split_once('=').filter(|_| !Path::new(argument).is_file());
         let (what, program_or_pid) =
             halves.map_or((argument, None), |(what, program_or_pid)| (what, Some(program_or_pid)));
@@ -83,15 +83,16 @@ impl Broker {
             name.to_socket_addrs().map_err(|error| format!("{what}: {error}; expected mqtt://HOST:PORT"))?;
         // `localhost` resolves to both IPv4 and IPv6, and most brokers listen on IPv4.
         let address = addresses.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| format!("{what} has no address"))?;
-        let process = program_or_pid.map(|id| usage::process(id).ok_or_else(|| format!("there is no process `{id}`")));
+        let process = program_or_pid
+            .map(|id| usage::parse_live_process_id(id).ok_or_else(|| format!("there is no process `{id}`")));
         let process = process.transpose()?;
         if let Some(id) = process.filter(|&id| !port::is_held_by(address.port(), id)) {
-            if port::is_visible(id) {
+            if port::can_inspect_process(id) {
                 return Err(format!("{what}: process {id} does not listen on port {}", address.port()));
             }
             eprintln!("warning: cannot check that process {id} is the broker at {name}");
         }
-        Instance::running(address, None).probe(address).map_err(|fault| format!("{what}: {fault}"))?;
+        Instance::already_running(address, None).probe(address).map_err(|fault| format!("{what}: {fault}"))?;
         Ok(Self::new(name.to_owned(), Source::Running { address, process }))
     }
 
@@ -125,11 +126,11 @@ impl Broker {
                 Err(Fault::Process { what: "did not listen on $PORT in an earlier row", output_tail: String::new() })
             }
             Source::Recipe(recipe) => Instance::start(recipe, setup, conditions, directory).inspect_err(|fault| {
-                if !conditions.slow_disk && matches!(fault, Fault::Process { what: DOES_NOT_LISTEN, .. }) {
+                if !conditions.slow_disk && matches!(fault, Fault::Process { what: NOT_LISTENING_MESSAGE, .. }) {
                     self.failed_setups.borrow_mut().push(setup);
                 }
             }),
-            Source::Running { address, process } => Ok(Instance::running(*address, *process)),
+            Source::Running { address, process } => Ok(Instance::already_running(*address, *process)),
         }
     }
 }

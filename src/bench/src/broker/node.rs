@@ -1,4 +1,4 @@
-//! One broker node started from a recipe: a process group that never outlives the benchmark.
+//! One broker node, started by a recipe (a shell script) in a process group that never outlives the benchmark.
 
 use super::{port, slow_disk};
 use crate::fault::Fault;
@@ -14,13 +14,13 @@ use std::{io, thread};
 pub(super) const START_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The polling interval while waiting for a broker.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// After this delay, the benchmark prints what it is waiting for.
-const NOTICE_DELAY: Duration = Duration::from_secs(3);
-pub(super) const DOES_NOT_LISTEN: &str = "does not listen on $PORT";
+/// If waiting for the broker takes longer than this, the benchmark prints what it is waiting for.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
+pub(super) const NOT_LISTENING_MESSAGE: &str = "does not listen on $PORT";
 
-/// A script that kills the node and deletes its data when standard input closes, which happens however the benchmark
-/// exits.
-const WATCHDOG: &str = r#"read -r _; kill -s KILL -- "-$1"; sleep 1; rm -rf "$2""#;
+/// A script that kills the node and deletes its data when standard input closes, which happens no matter how the
+/// benchmark exits.
+const WATCHDOG_SCRIPT: &str = r#"read -r _; kill -s KILL -- "-$1"; sleep 1; rm -rf "$2""#;
 
 /// The parameters for starting or restarting a node.
 pub(super) struct LaunchConfig {
@@ -35,11 +35,11 @@ pub(super) struct LaunchConfig {
 }
 
 pub(super) struct Node {
-    /// The process group leader. It is reaped last, so that its process ID cannot be reused until then.
-    leader: Child,
+    /// The leader of the node's process group. It is reaped last, so that its process ID cannot be reused until then.
+    group_leader: Child,
     watchdog: Child,
     port: u16,
-    log: PathBuf,
+    log_path: PathBuf,
 }
 
 impl Node {
@@ -59,24 +59,24 @@ impl Node {
             .env("PORT", launch.port.to_string());
         let mut leader = recipe.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn()?;
 
-        let mut watchdog = shell(WATCHDOG, false);
+        let mut watchdog = shell(WATCHDOG_SCRIPT, false);
         watchdog.arg(leader.id().to_string()).arg(&launch.run_directory);
         match watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
-            Ok(watchdog) => Ok(Self { leader, watchdog, port: launch.port, log }),
+            Ok(watchdog) => Ok(Self { group_leader: leader, watchdog, port: launch.port, log_path: log }),
             Err(error) => leader.kill().and(leader.wait()).and(Err(error)),
         }
     }
 
-    pub(super) fn process(&self) -> u32 {
-        self.leader.id()
+    pub(super) fn process_id(&self) -> u32 {
+        self.group_leader.id()
     }
 
     pub(super) fn listens(&self) -> bool {
-        port::is_held_by(self.port, self.leader.id())
+        port::is_held_by(self.port, self.group_leader.id())
     }
 
     pub(super) fn wait_until_listening(&self, timeout: Duration) -> Result<(), Fault> {
-        self.wait_until(DOES_NOT_LISTEN, timeout, || {
+        self.wait_until(NOT_LISTENING_MESSAGE, timeout, || {
             self.check_alive()?;
             Ok(self.listens())
         })
@@ -84,17 +84,17 @@ impl Node {
 
     /// Sends SIGTERM, and waits until the node has exited.
     pub(super) fn stop(&self) -> Result<(), Fault> {
-        kill_process_group(Pid::from_child(&self.leader), Signal::TERM)?;
+        kill_process_group(Pid::from_child(&self.group_leader), Signal::TERM)?;
         self.wait_until("does not stop", START_STOP_TIMEOUT, || Ok(self.has_exited()))
     }
 
     pub(super) fn check_alive(&self) -> Result<(), Fault> {
-        if self.has_exited() { Err(self.fault("has ended")) } else { Ok(()) }
+        if self.has_exited() { Err(self.fault_with_output("has ended")) } else { Ok(()) }
     }
 
     fn has_exited(&self) -> bool {
         let without_reaping = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        !matches!(waitid(WaitId::Pid(Pid::from_child(&self.leader)), without_reaping), Ok(None))
+        !matches!(waitid(WaitId::Pid(Pid::from_child(&self.group_leader)), without_reaping), Ok(None))
     }
 
     fn wait_until(
@@ -105,12 +105,12 @@ impl Node {
     ) -> Result<(), Fault> {
         let (started_at, mut notice_printed) = (Instant::now(), false);
         while !done()? {
-            if !notice_printed && started_at.elapsed() > NOTICE_DELAY {
+            if !notice_printed && started_at.elapsed() > WAIT_NOTICE_DELAY {
                 eprintln!("  the broker {timeout_message} yet; it has {} s", timeout.as_secs());
                 notice_printed = true;
             }
             if started_at.elapsed() > timeout {
-                return Err(self.fault(timeout_message));
+                return Err(self.fault_with_output(timeout_message));
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -118,8 +118,8 @@ impl Node {
     }
 
     /// Builds a fault that includes the last lines of the broker's output.
-    fn fault(&self, what: &'static str) -> Fault {
-        let log = String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned();
+    fn fault_with_output(&self, what: &'static str) -> Fault {
+        let log = String::from_utf8_lossy(&fs::read(&self.log_path).unwrap_or_default()).into_owned();
         let lines: Vec<&str> = log.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
         Fault::Process { what, output_tail: lines[lines.len().saturating_sub(3)..].join(" / ") }
     }
@@ -128,8 +128,8 @@ impl Node {
 impl Drop for Node {
     /// Sends SIGKILL. Errors are ignored, because they mean that the process has already exited.
     fn drop(&mut self) {
-        let _ = kill_process_group(Pid::from_child(&self.leader), Signal::KILL);
+        let _ = kill_process_group(Pid::from_child(&self.group_leader), Signal::KILL);
         let _ = self.watchdog.kill().and_then(|()| self.watchdog.wait());
-        let _ = self.leader.wait();
+        let _ = self.group_leader.wait();
     }
 }

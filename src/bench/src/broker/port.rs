@@ -6,23 +6,26 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::{fs, io, process};
 
-/// Below the ephemeral port range of Linux, so that no client connection takes a port before the broker listens.
+/// The ports for brokers. They are below Linux's ephemeral range, so that no client connection takes one before the
+/// broker listens.
 const PORTS: Range<u32> = 20_000..32_000;
 
 /// Finds an unused port. Consecutive calls return different ports.
-pub(super) fn free() -> io::Result<u16> {
-    static TRIED: AtomicU32 = AtomicU32::new(0);
+pub(super) fn find_free_port() -> io::Result<u16> {
+    static TRIED_PORT_COUNT: AtomicU32 = AtomicU32::new(0);
     // Concurrent benchmarks start their search at different ports.
     let first = process::id().wrapping_mul(101);
-    let next = |_| PORTS.start + first.wrapping_add(TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32;
+    let next =
+        |_| PORTS.start + first.wrapping_add(TRIED_PORT_COUNT.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32;
     let found =
         PORTS.map(next).map(|port| port as u16).find(|&port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok());
     found.ok_or_else(|| io::Error::other("no port is free"))
 }
 
-/// Whether `process` or a descendant listens on `port`. Another program may have taken the port, and must get no load.
+/// Whether `process` or a descendant listens on `port`. If another program has taken the port, the benchmark must not
+/// send load to it.
 pub(super) fn is_held_by(port: u16, process: u32) -> bool {
-    let sockets = listeners(port);
+    let sockets = listening_sockets(port);
     // Return early: this runs 100 times per second while a broker starts, and listing descendants is expensive.
     if sockets.is_empty() {
         return false;
@@ -34,21 +37,22 @@ pub(super) fn is_held_by(port: u16, process: u32) -> bool {
 }
 
 /// Whether [`is_held_by`] can inspect `process`. It cannot for another user's process or another network namespace.
-pub(super) fn is_visible(process: u32) -> bool {
+pub(super) fn can_inspect_process(process: u32) -> bool {
     let own = fs::read_link("/proc/self/ns/net").ok();
     let shares_network = |id| own.is_some() && fs::read_link(format!("/proc/{id}/ns/net")).ok() == own;
     usage::with_descendants(process).into_iter().all(shares_network)
 }
 
 /// The sockets that listen on `port`, as `/proc/PID/fd` names them.
-fn listeners(port: u16) -> Vec<String> {
+fn listening_sockets(port: u16) -> Vec<String> {
     use io::BufRead as _;
     const LISTEN: &str = "0A";
     let mut sockets = Vec::new();
     for table in ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().flat_map(fs::File::open) {
         for line in io::BufReader::new(table).lines().map_while(Result::ok).skip(1) {
             let fields: Vec<&str> = line.split_whitespace().collect();
-            // The table lists listeners first, followed by up to 100,000 connections that need not be read.
+            // Stop at the first socket that is not listening: listeners come first, followed by up to 100,000
+            // connections.
             let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { break };
             if local.ends_with(&format!(":{port:04X}")) {
                 sockets.push(format!("socket:[{inode}]"));
@@ -64,7 +68,7 @@ mod tests {
 
     #[test]
     fn a_port_is_held_by_the_process_that_listens() {
-        let port = free().expect("a free port");
+        let port = find_free_port().expect("a free port");
         assert!(!is_held_by(port, process::id()));
         let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("it is free");
         assert!(is_held_by(port, process::id()));

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use std::{env, fmt, fs, thread};
 use tempfile::NamedTempFile;
 
-/// How long a program may take to print its version. A wrapper script that drops the option would run forever.
+/// How long a program may take to print its version. A wrapper script that does not pass on the version option would
+/// run forever.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-const BUILT_IN: [(&str, &str); 6] = [
+const BUILT_IN_RECIPES: [(&str, &str); 6] = [
     ("nightjar", include_str!("../../recipes/nightjar.sh")),
     ("mosquitto", include_str!("../../recipes/mosquitto.sh")),
     ("flashmq", include_str!("../../recipes/flashmq.sh")),
@@ -31,13 +32,13 @@ pub(crate) enum Setup {
     Restart,
     /// Three nodes.
     Cluster,
-    /// Like `Cluster`, and a node that restarts with an empty directory replaces its predecessor.
+    /// Like `Cluster`, and a node that restarts with an empty data directory can take its old place in the cluster.
     Replace,
     /// Like `Restart`, with a bridge to `$REMOTE_PORT`.
     Bridge,
-    /// The remote of `Bridge`: like `Restart`, without queue limits.
+    /// The remote broker for `Bridge`: like `Restart`, without queue limits.
     Remote,
-    /// Like `Remote`, with streams and a token for their queries.
+    /// Like `Remote`, but the broker records messages in streams, and has an admin token for querying them.
     Streams,
 }
 
@@ -71,8 +72,8 @@ pub(super) struct Recipe {
 }
 
 /// The names of the built-in recipes, starting with Nightjar.
-pub(super) fn names() -> impl Iterator<Item = &'static str> {
-    BUILT_IN.iter().map(|(name, _)| *name)
+pub(super) fn built_in_names() -> impl Iterator<Item = &'static str> {
+    BUILT_IN_RECIPES.iter().map(|(name, _)| *name)
 }
 
 /// The user's override of the default program, from a variable such as `MOSQUITTO_BIN` (`NATS_BIN` for `nats-server`).
@@ -85,12 +86,12 @@ pub(super) fn program_override(default_program: &str) -> Option<String> {
 impl Recipe {
     /// Loads a built-in recipe by name, or a recipe file by path. `program` overrides the recipe's default program.
     pub(super) fn load(name: &str, program: Option<&str>) -> Result<Self, String> {
-        let script = match BUILT_IN.iter().find(|(known, _)| *known == name) {
+        let script = match BUILT_IN_RECIPES.iter().find(|(known, _)| *known == name) {
             Some((_, script)) => (*script).to_owned(),
             None => fs::read_to_string(name).map_err(|error| {
                 format!(
                     "`{name}` is neither one of {} nor a recipe file: {error}",
-                    names().collect::<Vec<_>>().join(", ")
+                    built_in_names().collect::<Vec<_>>().join(", ")
                 )
             })?,
         };
@@ -105,7 +106,7 @@ impl Recipe {
         let program = program.map(|program| {
             find_executable(&program).ok_or_else(|| format!("no executable `{program}` was found{hint}"))
         });
-        // A tab would shift the columns of `runs.tsv`.
+        // Replace control characters in the name, because a tab would shift the columns of `runs.tsv`.
         let name = metadata_value(&script, "name").unwrap_or(name).replace(char::is_control, " ");
         Ok(Self { name, program: program.transpose()?, script })
     }
@@ -141,7 +142,7 @@ impl Recipe {
             }
             thread::sleep(POLL_INTERVAL);
         }
-        version_in(&String::from_utf8_lossy(&fs::read(output.path()).ok()?)).map(str::to_owned)
+        find_version(&String::from_utf8_lossy(&fs::read(output.path()).ok()?)).map(str::to_owned)
     }
 }
 
@@ -151,7 +152,7 @@ fn metadata_value<'s>(script: &'s str, key: &str) -> Option<&'s str> {
 }
 
 /// The first word that looks like a version.
-fn version_in(text: &str) -> Option<&str> {
+fn find_version(text: &str) -> Option<&str> {
     let mut words = text.split_whitespace().map(|word| word.trim_start_matches('v'));
     words.find(|word| word.starts_with(|first: char| first.is_ascii_digit()) && word.contains('.'))
 }
@@ -197,9 +198,9 @@ mod tests {
 
     #[test]
     fn the_version_is_found_among_other_words() {
-        assert_eq!(version_in("mosquitto version 2.1.2\n\nmosquitto is an MQTT v5.0 broker."), Some("2.1.2"));
-        assert_eq!(version_in("broker v1.4"), Some("1.4"));
-        assert_eq!(version_in("usage: broker [-p 1883]"), None);
+        assert_eq!(find_version("mosquitto version 2.1.2\n\nmosquitto is an MQTT v5.0 broker."), Some("2.1.2"));
+        assert_eq!(find_version("broker v1.4"), Some("1.4"));
+        assert_eq!(find_version("usage: broker [-p 1883]"), None);
     }
 
     #[test]

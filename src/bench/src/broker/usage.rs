@@ -11,10 +11,10 @@ const TICK: Duration = Duration::from_millis(10);
 #[derive(Default)]
 pub(crate) struct Usage {
     /// User and system time of each live thread, from `schedstat`, which counts nanoseconds.
-    threads: HashMap<u32, Duration>,
+    thread_cpu_times: HashMap<u32, Duration>,
     /// User and system time in ticks, including threads and children that have exited.
-    ticks: u32,
-    processes: u32,
+    cpu_ticks: u32,
+    process_count: u32,
     /// Resident bytes.
     pub(crate) memory: u64,
     /// The sum of the highest resident size that each process has had.
@@ -29,16 +29,17 @@ impl Usage {
         let mut usage = Self::default();
         for id in processes {
             for thread in numeric_entries(&format!("/proc/{id}/task")) {
-                let nanoseconds = first_number(&read(&format!("/proc/{id}/task/{thread}/schedstat")));
-                usage.threads.insert(thread, Duration::from_nanos(nanoseconds));
+                let nanoseconds = first_number(&read_proc_file(&format!("/proc/{id}/task/{thread}/schedstat")));
+                usage.thread_cpu_times.insert(thread, Duration::from_nanos(nanoseconds));
             }
             if let Some(stat) = Stat::of(*id) {
-                usage.ticks += stat.ticks;
+                usage.cpu_ticks += stat.cpu_ticks;
                 usage.page_faults += stat.page_faults;
             }
-            usage.processes += 1;
-            usage.read_bytes += read(&format!("/proc/{id}/io")).strip_prefix("rchar:").map_or(0, first_number);
-            let status = read(&format!("/proc/{id}/status"));
+            usage.process_count += 1;
+            usage.read_bytes +=
+                read_proc_file(&format!("/proc/{id}/io")).strip_prefix("rchar:").map_or(0, first_number);
+            let status = read_proc_file(&format!("/proc/{id}/status"));
             let bytes = |field| status.split_once(field).map_or(0, |(_, rest)| first_number(rest)) * 1024;
             usage.memory += bytes("VmRSS:");
             usage.peak_memory += bytes("VmHWM:");
@@ -48,25 +49,27 @@ impl Usage {
 
     /// The CPU time used between two snapshots.
     pub(crate) fn cpu_since(&self, before: &Self) -> Duration {
-        let earlier = |thread| before.threads.get(thread).copied().unwrap_or_default();
-        let precise: Duration = self.threads.iter().map(|(thread, time)| time.saturating_sub(earlier(thread))).sum();
-        let coarse = TICK * self.ticks.saturating_sub(before.ticks);
-        // User and system time are each rounded to a tick. Any larger difference is due to threads that have exited.
-        if coarse > precise + TICK * 2 * self.processes { coarse } else { precise }
+        let earlier = |thread| before.thread_cpu_times.get(thread).copied().unwrap_or_default();
+        let precise: Duration =
+            self.thread_cpu_times.iter().map(|(thread, time)| time.saturating_sub(earlier(thread))).sum();
+        let coarse = TICK * self.cpu_ticks.saturating_sub(before.cpu_ticks);
+        // Prefer the per-thread times. The tick count is off by up to two ticks per process; if it is larger by more
+        // than that, threads have exited and only it includes their time.
+        if coarse > precise + TICK * 2 * self.process_count { coarse } else { precise }
     }
 }
 
 /// The fields of `/proc/PID/stat` that are needed; see proc_pid_stat(5).
 #[derive(Debug, PartialEq)]
 struct Stat {
-    parent: u32,
+    parent_id: u32,
     page_faults: u64,
-    ticks: u32,
+    cpu_ticks: u32,
 }
 
 impl Stat {
     fn of(process: u32) -> Option<Self> {
-        Self::parse(&read(&format!("/proc/{process}/stat")))
+        Self::parse(&read_proc_file(&format!("/proc/{process}/stat")))
     }
 
     fn parse(line: &str) -> Option<Self> {
@@ -74,23 +77,24 @@ impl Stat {
         let from_third: Vec<&str> = line.rsplit_once(") ")?.1.split(' ').collect();
         let field = |number: usize| from_third.get(number - 3)?.parse::<u32>().ok();
         let page_faults = from_third.get(10 - 3)?.parse().ok()?;
-        Some(Self { parent: field(4)?, page_faults, ticks: (14..=17).map(field).sum::<Option<u32>>()? })
+        Some(Self { parent_id: field(4)?, page_faults, cpu_ticks: (14..=17).map(field).sum::<Option<u32>>()? })
     }
 }
 
 /// Parses a process ID. Returns `None` unless the process is alive.
-pub(super) fn process(id: &str) -> Option<u32> {
+pub(super) fn parse_live_process_id(id: &str) -> Option<u32> {
     id.parse().ok().filter(|&id| is_alive(id))
 }
 
-/// Detects an exited process by its missing `VmRSS`, which also works before it is reaped.
+/// Whether the process is running. An exited process has no `VmRSS`, even before it is reaped.
 pub(super) fn is_alive(process: u32) -> bool {
-    read(&format!("/proc/{process}/status")).contains("VmRSS:")
+    read_proc_file(&format!("/proc/{process}/status")).contains("VmRSS:")
 }
 
 /// Lists a process and all its descendants.
 pub(super) fn with_descendants(process: u32) -> Vec<u32> {
-    let parents: Vec<(u32, u32)> = numeric_entries("/proc").filter_map(|id| Some((id, Stat::of(id)?.parent))).collect();
+    let parents: Vec<(u32, u32)> =
+        numeric_entries("/proc").filter_map(|id| Some((id, Stat::of(id)?.parent_id))).collect();
     let (mut family, mut unvisited) = (Vec::new(), vec![process]);
     while let Some(member) = unvisited.pop() {
         family.push(member);
@@ -106,7 +110,7 @@ fn numeric_entries(directory: &str) -> impl Iterator<Item = u32> + use<> {
 }
 
 /// Reads a file of `/proc`. Returns an empty string if the process or thread has exited.
-fn read(file: &str) -> String {
+fn read_proc_file(file: &str) -> String {
     fs::read_to_string(file).unwrap_or_default()
 }
 
@@ -120,7 +124,7 @@ mod tests {
 
     fn usage(threads: &[(u32, u64)], ticks: u32) -> Usage {
         let threads = threads.iter().map(|&(id, micros)| (id, Duration::from_micros(micros))).collect();
-        Usage { threads, ticks, processes: 1, ..Usage::default() }
+        Usage { thread_cpu_times: threads, cpu_ticks: ticks, process_count: 1, ..Usage::default() }
     }
 
     #[test]
@@ -138,6 +142,6 @@ mod tests {
     #[test]
     fn stat_parser_accepts_spaces_and_parentheses_in_the_name() {
         let line = "42 (a) b (c) S 7 42 42 0 -1 4194304 100 0 0 0 30 12 5 5 20 0 1 0";
-        assert_eq!(Stat::parse(line), Some(Stat { parent: 7, page_faults: 100, ticks: 52 }));
+        assert_eq!(Stat::parse(line), Some(Stat { parent_id: 7, page_faults: 100, cpu_ticks: 52 }));
     }
 }

@@ -1,4 +1,4 @@
-//! The client connections of a load, and their event loop. Each load numbers its clients from 0.
+//! The client connections of a load (a benchmark workload), and their event loop. Clients are numbered from 0.
 
 use super::connection::Connection;
 use super::packet::{self, Packet};
@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 /// How long a broker may stay silent while a response is outstanding.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long clients stay connected after their last message, to detect duplicates.
-const LINGER: Duration = Duration::from_millis(100);
+const LINGER_TIME: Duration = Duration::from_millis(100);
 /// The longest time that one iteration of the event loop blocks, so that loads can check their deadlines.
-const MAX_TURN_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
-const TIMER: u64 = u64::MAX;
+const MAX_POLL_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
+const TIMER_TOKEN: u64 = u64::MAX;
 const MAX_EVENTS: usize = 1024;
-const READ_SIZE: usize = 256 * 1024;
+const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 pub(crate) struct Network {
     /// The addresses of the broker's nodes, used in round-robin order. The first gets the next connection.
@@ -33,12 +33,12 @@ pub(crate) struct Network {
     /// Wakes the event loop more precisely than epoll's millisecond timeout.
     timer: OwnedFd,
     connections: Vec<Option<Connection>>,
-    /// Clients whose output the next iteration flushes.
-    unsent: Vec<u32>,
+    /// The clients whose output the next iteration of the event loop flushes.
+    clients_to_flush: Vec<u32>,
     events: Vec<Event>,
     buffer: Vec<u8>,
     /// The number of closed connections that had resumed a TLS session.
-    pub(crate) resumed: u32,
+    pub(crate) resumed_tls_count: u32,
     /// The start of the current period in which the load has neither sent nor received a packet.
     quiet_since: Option<Instant>,
     /// How long [`Self::wait`] tolerates silence.
@@ -49,24 +49,24 @@ impl Network {
     pub(crate) fn new(addresses: Vec<SocketAddr>, certificate: Option<&Certificate>) -> Result<Self, Fault> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
-        epoll::add(&epoll, &timer, EventData::new_u64(TIMER), EventFlags::IN | EventFlags::ET)?;
+        epoll::add(&epoll, &timer, EventData::new_u64(TIMER_TOKEN), EventFlags::IN | EventFlags::ET)?;
         Ok(Self {
             addresses,
             tls: certificate.map(Connector::new),
             epoll,
             timer,
             connections: Vec::new(),
-            unsent: Vec::new(),
+            clients_to_flush: Vec::new(),
             events: Vec::with_capacity(MAX_EVENTS),
-            buffer: vec![0; READ_SIZE],
-            resumed: 0,
+            buffer: vec![0; READ_BUFFER_BYTES],
+            resumed_tls_count: 0,
             quiet_since: None,
             timeout: RESPONSE_TIMEOUT,
         })
     }
 
     /// Makes each client resume the TLS session of its previous connection.
-    pub(crate) fn resume_tls(&mut self) {
+    pub(crate) fn enable_tls_resumption(&mut self) {
         if let Some(tls) = &mut self.tls {
             tls.resumption_configs = Some(HashMap::new());
         }
@@ -88,9 +88,9 @@ impl Network {
     pub(crate) fn output(&mut self, client: u32) -> &mut Vec<u8> {
         self.quiet_since = None;
         let connection = self.connections[client as usize].as_mut().expect("loads write to connected clients");
-        // With a non-empty buffer, the client is already in `unsent` or is waiting for the socket to become writable.
+        // With a non-empty buffer, the client is already in `clients_to_flush`, or its socket is not writable.
         if connection.output.is_empty() {
-            self.unsent.push(client);
+            self.clients_to_flush.push(client);
         }
         &mut connection.output
     }
@@ -98,12 +98,12 @@ impl Network {
     /// Sends DISCONNECT, and closes the connection.
     pub(crate) fn disconnect(&mut self, client: u32) -> Result<(), Fault> {
         let mut connection = self.connections[client as usize].take().expect("loads disconnect connected clients");
-        self.resumed += u32::from(connection.is_resumed());
+        self.resumed_tls_count += u32::from(connection.is_resumed());
         connection.output.extend(packet::DISCONNECT);
         connection.finish()
     }
 
-    /// Makes the next [`Self::turn`] return by `deadline`.
+    /// Makes the next [`Self::poll_once`] return by `deadline`.
     pub(crate) fn wake_at(&self, deadline: Instant) -> Result<(), Fault> {
         // A zero delay would disarm the timer.
         let delay = deadline.saturating_duration_since(Instant::now()).max(Duration::from_nanos(1));
@@ -113,12 +113,12 @@ impl Network {
         Ok(())
     }
 
-    /// Like [`Self::turn`], but fails if the broker has been silent for longer than `timeout`.
+    /// Like [`Self::poll_once`], but fails if the broker has been silent for longer than `timeout`.
     pub(crate) fn wait(
         &mut self,
         handler: impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
-        self.turn(handler)?;
+        self.poll_once(handler)?;
         if self.quiet_since.get_or_insert_with(Instant::now).elapsed() > self.timeout {
             Err(Fault::ResponseTimeout)
         } else {
@@ -131,37 +131,37 @@ impl Network {
         &mut self,
         mut handler: impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
-        let end = Instant::now() + LINGER;
+        let end = Instant::now() + LINGER_TIME;
         while Instant::now() < end {
-            self.turn(&mut handler)?;
+            self.poll_once(&mut handler)?;
         }
         Ok(())
     }
 
     /// Runs one iteration of the event loop: flushes output, waits for input, and calls `handler` with the client, the
     /// packet and the client's output buffer for each received packet.
-    pub(crate) fn turn(
+    pub(crate) fn poll_once(
         &mut self,
         mut handler: impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
-        for client in self.unsent.drain(..) {
+        for client in self.clients_to_flush.drain(..) {
             self.connections[client as usize].as_mut().map_or(Ok(()), Connection::flush)?;
         }
         let mut events = mem::take(&mut self.events);
-        match epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&MAX_TURN_WAIT)) {
+        match epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&MAX_POLL_WAIT)) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
         for Event { flags, data, .. } in events.drain(..) {
-            if data.u64() != TIMER {
-                self.serve(data.u64() as u32, flags, &mut handler)?;
+            if data.u64() != TIMER_TOKEN {
+                self.handle_socket_event(data.u64() as u32, flags, &mut handler)?;
             }
         }
         self.events = events;
         Ok(())
     }
 
-    fn serve(
+    fn handle_socket_event(
         &mut self,
         client: u32,
         flags: EventFlags,
@@ -170,11 +170,11 @@ impl Network {
         let Some(connection) = &mut self.connections[client as usize] else { return Ok(()) };
         let mut readable = flags.contains(EventFlags::IN);
         while readable {
-            // EOF gets no event of its own if it arrives together with data.
+            // After a hang-up, read until EOF, which gets no event of its own if it arrives together with data.
             readable = connection.read(&mut self.buffer)? || flags.contains(EventFlags::RDHUP);
             let mut rest = connection.input.as_slice();
             while let Some((first, body)) = packet::split_packet(&mut rest)? {
-                if let Some(packet) = packet::receive(first, body, &mut connection.output)? {
+                if let Some(packet) = packet::decode_and_acknowledge(first, body, &mut connection.output)? {
                     self.quiet_since = None;
                     handler(client, packet, &mut connection.output)?;
                 }
@@ -182,7 +182,7 @@ impl Network {
             connection.input.drain(..connection.input.len() - rest.len());
         }
         // Flush again: there may be replies, TLS handshake data, or earlier output for which the socket now has room.
-        self.unsent.push(client);
+        self.clients_to_flush.push(client);
         Ok(())
     }
 }

@@ -16,8 +16,9 @@ pub(crate) const PINGREQ: [u8; 2] = [0xC0, 0];
 pub(super) const DISCONNECT: [u8; 2] = [0xE0, 0];
 
 /// The Keep Alive in seconds. It exceeds the duration of any load, so that only the ping loads have to send PINGREQ.
-const KEEP_ALIVE: u16 = 600;
-/// The topic prefix of all loads. A subscriber of `#` may also receive other topics, which are ignored.
+const KEEP_ALIVE_SECONDS: u16 = 600;
+/// The prefix of all topics that the benchmark publishes to. Messages on other topics, which a subscriber of `#` may
+/// receive, are ignored.
 const TOPIC_PREFIX: &[u8] = b"bench/";
 
 /// A received packet that is passed to the load.
@@ -40,7 +41,7 @@ pub(crate) enum Packet<'b> {
 
 impl Packet<'_> {
     /// The fault to report if the load did not expect this packet.
-    pub(crate) fn unexpected(&self) -> Fault {
+    pub(crate) fn unexpected_fault(&self) -> Fault {
         if matches!(self, Self::Retained(_)) { Fault::LeftoverRetained } else { Fault::UnexpectedMessage }
     }
 }
@@ -69,37 +70,37 @@ impl Publish<'_> {
     }
 }
 
-pub(crate) fn connect(out: &mut Vec<u8>, client_id: &str, clean_session: bool) {
-    fixed_header(out, CONNECT, 12 + client_id.len());
-    string(out, "MQTT");
+pub(crate) fn write_connect(out: &mut Vec<u8>, client_id: &str, clean_session: bool) {
+    write_fixed_header(out, CONNECT, 12 + client_id.len());
+    write_string(out, "MQTT");
     out.extend([4, u8::from(clean_session) << 1]);
-    out.extend(KEEP_ALIVE.to_be_bytes());
-    string(out, client_id);
+    out.extend(KEEP_ALIVE_SECONDS.to_be_bytes());
+    write_string(out, client_id);
 }
 
-pub(crate) fn subscribe(out: &mut Vec<u8>, filters: &[String], qos: u8) {
-    fixed_header(out, SUBSCRIBE, 2 + filters.iter().map(|filter| filter.len() + 3).sum::<usize>());
-    // No PUBLISH is in flight meanwhile, so any identifier is free.
+pub(crate) fn write_subscribe(out: &mut Vec<u8>, filters: &[String], qos: u8) {
+    write_fixed_header(out, SUBSCRIBE, 2 + filters.iter().map(|filter| filter.len() + 3).sum::<usize>());
+    // Any packet identifier is free, because a client has no PUBLISH in flight while it subscribes.
     out.extend(u16::MAX.to_be_bytes());
     for filter in filters {
-        string(out, filter);
+        write_string(out, filter);
         out.push(qos);
     }
 }
 
 /// Encodes a PUBLISH whose payload is `start`, padded to `size` bytes with `padding`.
 #[inline]
-pub(crate) fn publish(out: &mut Vec<u8>, head: Publish<'_>, start: &[u8], padding: u8, size: usize) {
+pub(crate) fn write_publish(out: &mut Vec<u8>, head: Publish<'_>, start: &[u8], padding: u8, size: usize) {
     let id = head.id().to_be_bytes();
     let id: &[u8] = if head.qos > 0 { &id } else { &[] };
-    fixed_header(out, PUBLISH | head.qos << 1 | u8::from(head.retain), 2 + head.topic.len() + id.len() + size);
-    string(out, head.topic);
+    write_fixed_header(out, PUBLISH | head.qos << 1 | u8::from(head.retain), 2 + head.topic.len() + id.len() + size);
+    write_string(out, head.topic);
     out.extend_from_slice(id);
     out.extend_from_slice(start);
     out.resize(out.len() + size - start.len(), padding);
 }
 
-fn fixed_header(out: &mut Vec<u8>, first: u8, mut length: usize) {
+fn write_fixed_header(out: &mut Vec<u8>, first: u8, mut length: usize) {
     out.push(first);
     while length > 0x7F {
         out.push(length as u8 | 0x80);
@@ -108,7 +109,7 @@ fn fixed_header(out: &mut Vec<u8>, first: u8, mut length: usize) {
     out.push(length as u8);
 }
 
-fn string(out: &mut Vec<u8>, text: &str) {
+fn write_string(out: &mut Vec<u8>, text: &str) {
     out.extend((text.len() as u16).to_be_bytes());
     out.extend_from_slice(text.as_bytes());
 }
@@ -131,10 +132,14 @@ pub(super) fn split_packet<'b>(input: &mut &'b [u8]) -> Result<Option<(u8, &'b [
 
 /// Decodes a packet, and writes the acknowledgement that its QoS requires to `reply`.
 #[inline]
-pub(super) fn receive<'b>(first: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Result<Option<Packet<'b>>, Fault> {
+pub(super) fn decode_and_acknowledge<'b>(
+    first: u8,
+    body: &'b [u8],
+    reply: &mut Vec<u8>,
+) -> Result<Option<Packet<'b>>, Fault> {
     match (first, body) {
         _ if first & 0xF0 == PUBLISH => {
-            let message = receive_publish((first >> 1) & 3, body, reply).ok_or(Fault::Malformed)?;
+            let message = decode_and_acknowledge_publish((first >> 1) & 3, body, reply).ok_or(Fault::Malformed)?;
             let packet = if first & 1 == 1 { Packet::Retained(message) } else { Packet::Publish(message) };
             Ok(message.topic.starts_with(TOPIC_PREFIX).then_some(packet))
         }
@@ -158,7 +163,7 @@ pub(super) fn receive<'b>(first: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Res
     }
 }
 
-fn receive_publish<'b>(qos: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Option<Message<'b>> {
+fn decode_and_acknowledge_publish<'b>(qos: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Option<Message<'b>> {
     let (length, rest) = body.split_first_chunk()?;
     let (topic, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
     if qos == 0 {
@@ -173,15 +178,15 @@ fn receive_publish<'b>(qos: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Option<M
 mod tests {
     use super::*;
 
-    fn published(topic: &str, size: usize) -> Vec<u8> {
+    fn encoded_publish(topic: &str, size: usize) -> Vec<u8> {
         let mut out = Vec::new();
-        publish(&mut out, Publish { topic, qos: 1, retain: false, number: 65_535 }, b"x", 0, size);
+        write_publish(&mut out, Publish { topic, qos: 1, retain: false, number: 65_535 }, b"x", 0, size);
         out
     }
 
     #[test]
     fn split_packet_returns_only_complete_packets() {
-        let bytes = published("bench/a", 20_000);
+        let bytes = encoded_publish("bench/a", 20_000);
         for length in [0, 1, 2, 3, 4, bytes.len() - 1] {
             assert!(matches!(split_packet(&mut &bytes[..length]), Ok(None)), "{length}");
         }
@@ -195,8 +200,8 @@ mod tests {
     fn a_message_on_an_unrelated_topic_is_acknowledged_and_ignored() {
         let ours = Message { topic: b"bench/a", qos: 1, payload: b"x\0" };
         for (topic, expected) in [("bench/a", Some(Packet::Publish(ours))), ("home/a", None)] {
-            let (bytes, mut reply) = (published(topic, 2), Vec::new());
-            assert_eq!(receive(bytes[0], &bytes[2..], &mut reply).expect("it is well formed"), expected);
+            let (bytes, mut reply) = (encoded_publish(topic, 2), Vec::new());
+            assert_eq!(decode_and_acknowledge(bytes[0], &bytes[2..], &mut reply).expect("it is well formed"), expected);
             assert_eq!(reply, [PUBACK, 2, 0, 1]);
         }
     }
@@ -204,8 +209,8 @@ mod tests {
     #[test]
     fn a_refusal_is_a_fault() {
         assert!(
-            matches!(receive(CONNACK, &[0, 5], &mut Vec::new()), Err(Fault::Refused(why)) if why.contains("password"))
+            matches!(decode_and_acknowledge(CONNACK, &[0, 5], &mut Vec::new()), Err(Fault::Refused(why)) if why.contains("password"))
         );
-        assert!(matches!(receive(SUBACK, &[0, 1, 1, 0x80], &mut Vec::new()), Err(Fault::Refused(_))));
+        assert!(matches!(decode_and_acknowledge(SUBACK, &[0, 1, 1, 0x80], &mut Vec::new()), Err(Fault::Refused(_))));
     }
 }

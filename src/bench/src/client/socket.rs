@@ -1,4 +1,4 @@
-//! Opens client sockets. On loopback, it spreads them over many source addresses.
+//! Opens client sockets, spreading loopback connections over many source addresses.
 //!
 //! Linux has about 28,000 ephemeral ports for connections from one address to one port, and a closed connection keeps
 //! its port for a while. That is too few, so loopback clients choose their source address. They also choose their port,
@@ -10,10 +10,10 @@ use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-const ADDRESSES: u32 = 250;
+const SOURCE_ADDRESS_COUNT: u32 = 250;
 /// The first source port, above the ephemeral port range of Linux.
-const FIRST_PORT: u32 = 61_000;
-const SOURCES: u32 = ADDRESSES * (65_536 - FIRST_PORT);
+const FIRST_SOURCE_PORT: u32 = 61_000;
+const SOURCE_ENDPOINT_COUNT: u32 = SOURCE_ADDRESS_COUNT * (65_536 - FIRST_SOURCE_PORT);
 
 /// Starts a non-blocking connect.
 pub(super) fn connect(address: SocketAddr) -> io::Result<TcpStream> {
@@ -21,14 +21,18 @@ pub(super) fn connect(address: SocketAddr) -> io::Result<TcpStream> {
         return connect_from(None, address);
     }
     let is_taken = |error: &io::Error| matches!(error.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable);
-    let mut attempts = (0..SOURCES).map(|_| connect_from(Some(next_source()), address));
+    let mut attempts = (0..SOURCE_ENDPOINT_COUNT).map(|_| connect_from(Some(next_source_address()), address));
     attempts.find(|attempt| !attempt.as_ref().is_err_and(is_taken)).unwrap_or(Err(ErrorKind::AddrNotAvailable.into()))
 }
 
-fn next_source() -> SocketAddr {
-    static USED: AtomicU32 = AtomicU32::new(0);
-    let number = USED.fetch_add(1, Ordering::Relaxed) % SOURCES;
-    (Ipv4Addr::new(127, 0, 0, 1 + (number % ADDRESSES) as u8), (FIRST_PORT + number / ADDRESSES) as u16).into()
+fn next_source_address() -> SocketAddr {
+    static USED_SOURCE_COUNT: AtomicU32 = AtomicU32::new(0);
+    let number = USED_SOURCE_COUNT.fetch_add(1, Ordering::Relaxed) % SOURCE_ENDPOINT_COUNT;
+    (
+        Ipv4Addr::new(127, 0, 0, 1 + (number % SOURCE_ADDRESS_COUNT) as u8),
+        (FIRST_SOURCE_PORT + number / SOURCE_ADDRESS_COUNT) as u16,
+    )
+        .into()
 }
 
 fn connect_from(source: Option<SocketAddr>, address: SocketAddr) -> io::Result<TcpStream> {

@@ -8,8 +8,9 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
-const NAME: &str = "localhost";
-/// The session cache size of one client. rustls counts eight tickets per server, and needs room for several servers.
+const SERVER_NAME: &str = "localhost";
+/// The size of one client's TLS session cache. rustls reserves eight tickets per server, and needs room for several
+/// servers.
 const TICKET_CACHE_SIZE: usize = 32;
 
 /// A self-signed ECDSA P-256 certificate, generated for one run.
@@ -21,7 +22,7 @@ pub(crate) struct Certificate {
 
 impl Certificate {
     pub(crate) fn new() -> Result<Self, Fault> {
-        let made = rcgen::generate_simple_self_signed([NAME.to_owned()]).map_err(io::Error::other)?;
+        let made = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
         let mut roots = RootCertStore::empty();
         roots.add(made.cert.der().clone())?;
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
@@ -53,7 +54,8 @@ impl Connector {
                 Arc::new(config)
             }),
         };
-        let mut tls = ClientConnection::new(Arc::clone(config), ServerName::try_from(NAME).expect("a host name"))?;
+        let mut tls =
+            ClientConnection::new(Arc::clone(config), ServerName::try_from(SERVER_NAME).expect("a host name"))?;
         // The loads limit their own output, so rustls needs no buffer limit.
         tls.set_buffer_limit(None);
         Ok(tls)

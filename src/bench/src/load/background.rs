@@ -12,7 +12,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use std::{panic, thread};
 
-/// How often the traffic checks whether the work has finished.
+/// How often the thread that runs the traffic checks whether the measured work has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const READINESS_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -22,14 +22,15 @@ pub(super) struct BackgroundTraffic {
 }
 
 impl BackgroundTraffic {
-    /// The clients tolerate a stall of up to `timeout`.
+    /// Connects the traffic's clients. They tolerate a broker that stalls for up to `timeout`.
     pub(super) fn connect(broker: &Instance, traffic: Traffic, timeout: Duration) -> Result<Self, Fault> {
         let (mut network, flow) = traffic.connect(broker)?;
         network.timeout = timeout;
-        Ok(Self { network, flow: flow.timing_acknowledgements() })
+        Ok(Self { network, flow: flow.with_acknowledgement_timing() })
     }
 
-    /// Measures `work`, which consists of `count` units. The latencies are those of the traffic.
+    /// Runs and measures `work`, which consists of `count` units, while the traffic continues. The reported latencies
+    /// are those of the traffic.
     pub(super) fn measure(
         &mut self,
         broker: &mut Instance,
@@ -43,8 +44,8 @@ impl BackgroundTraffic {
         let check = broker.readiness_check();
         let readiness = thread::scope(|scope| {
             let (running, finished) = mpsc::channel();
-            let watcher = scope.spawn(move || check.map(|check| watch(check, &finished)));
-            // In its own thread, so that the work does not delay the clients that are timed.
+            let watcher = scope.spawn(move || check.map(|check| watch_readiness(check, &finished)));
+            // Run the work in its own thread, so that it does not delay the clients whose latency is measured.
             let worker = scope.spawn(|| work(broker));
             loop {
                 flow.run_for(network, POLL_INTERVAL)?;
@@ -54,14 +55,14 @@ impl BackgroundTraffic {
                 }
             }
         })?;
-        flow.settle(network)?;
+        flow.drain_and_verify(network)?;
         let (unready, ready_p50) = readiness.unzip();
         let measurement = Measurement {
-            unready,
-            ready_p50: ready_p50.flatten(),
+            failed_readiness_checks: unready,
+            readiness_check_p50: ready_p50.flatten(),
             ..meter.stop_with_elapsed(broker, unit, count.into())
         };
-        Ok(measurement.with_latencies(&flow.latencies).with_acknowledgements(&flow.acknowledgements))
+        Ok(measurement.with_latencies(&flow.latencies).with_acknowledgements(&flow.acknowledgement_latencies))
     }
 }
 
@@ -70,7 +71,7 @@ fn join<T>(thread: thread::ScopedJoinHandle<'_, T>) -> T {
 }
 
 /// Checks readiness until `finished` is closed. Returns the number of failed checks, and the median duration of a check.
-fn watch(is_ready: impl Fn() -> bool, finished: &mpsc::Receiver<()>) -> (f64, Option<f64>) {
+fn watch_readiness(is_ready: impl Fn() -> bool, finished: &mpsc::Receiver<()>) -> (f64, Option<f64>) {
     let (mut failures, mut durations) = (0, Latencies::new());
     loop {
         let started_at = Instant::now();

@@ -17,21 +17,21 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Each publisher has at most `window` messages in flight.
+    /// Connects the publishers. Each will have at most `window` messages in flight.
     pub(super) fn connect(broker: &Instance, publishers: u32, window: u32) -> Result<Self, Fault> {
-        let mut network = broker.network()?;
+        let mut network = broker.new_network()?;
         clients::connect(&mut network, 0..publishers)?;
         Ok(Self { network, in_flight: vec![InFlight::default(); publishers as usize], window })
     }
 
-    /// Tolerates backpressure for this long.
+    /// Sets how long the broker may withhold acknowledgements before the run fails.
     pub(super) fn with_timeout(mut self, timeout: Duration) -> Self {
         self.network.timeout = timeout;
         self
     }
 
     /// Waits for room in the window of `publisher`, and returns the buffer to which the caller must write the message.
-    pub(super) fn next(&mut self, publisher: u32, head: Publish<'_>) -> Result<&mut Vec<u8>, Fault> {
+    pub(super) fn wait_for_slot(&mut self, publisher: u32, head: Publish<'_>) -> Result<&mut Vec<u8>, Fault> {
         while self.in_flight[publisher as usize].count == self.window {
             self.wait()?;
         }

@@ -13,11 +13,13 @@ use crate::units::count;
 use std::fmt;
 use std::time::Duration;
 
-const SIZE: usize = 1_000;
-/// Concurrent connections share their syncs, which a million sessions need to finish in minutes.
+const PAYLOAD_BYTES: usize = 1_000;
+/// The maximum number of clients that connect at once. They share the broker's disk syncs, without which a million
+/// sessions would not finish in minutes.
 const MAX_CONCURRENCY: u32 = 1_500;
-/// Generous, because a long stall is what this load measures and must not invalidate the run.
-const TIMEOUT: Duration = Duration::from_secs(300);
+/// How long the broker may stay silent. It is generous, because this load measures stalls, which must not invalidate
+/// the run.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Broadcast {
@@ -31,11 +33,12 @@ pub(crate) struct Broadcast {
 impl Broadcast {
     pub(super) fn run(self, broker: &mut Instance) -> Result<Vec<Measurement>, Fault> {
         broker.measures_disk = true;
-        broker.place_clients(None)?;
-        self.visit(broker, Action::SubscribeToBroadcast)?;
+        broker.direct_clients_to(None)?;
+        self.run_for_each_session(broker, Action::SubscribeToBroadcast)?;
         let replaced = (self.setup == Setup::Replace).then(|| broker.reserve_follower()).transpose()?;
-        let mut background = BackgroundTraffic::connect(broker, self.traffic, TIMEOUT)?;
-        // This result is discarded: writing the new sessions must not count as a cost of the broadcast.
+        let mut background = BackgroundTraffic::connect(broker, self.traffic, STALL_TIMEOUT)?;
+        // Wait until the new sessions are checkpointed, and discard that measurement: it is not a cost of the
+        // broadcast.
         background.measure(broker, "session", self.sessions, |broker| broker.wait_for_checkpoint())?;
 
         let mut parts = vec![background.measure(broker, "recipient", self.sessions, |broker| {
@@ -45,12 +48,12 @@ impl Broadcast {
         if let Some(node) = replaced {
             let part =
                 background.measure(broker, "copied session", self.sessions, |broker| broker.replace_node(node))?;
-            parts.push(part.after_replacement());
+            parts.push(part.without_node_totals());
         }
         drop(background);
 
         let meter = Meter::start(broker);
-        self.visit(broker, Action::CollectBroadcast { messages: self.messages, size: SIZE })?;
+        self.run_for_each_session(broker, Action::CollectBroadcast { messages: self.messages, size: PAYLOAD_BYTES })?;
         parts.push(meter.stop_with_elapsed(broker, "resumed session", self.sessions.into()));
         Ok(parts)
     }
@@ -59,19 +62,19 @@ impl Broadcast {
         self.sessions.min(MAX_CONCURRENCY)
     }
 
-    fn visit(self, broker: &Instance, action: Action) -> Result<(), Fault> {
-        let mut network = broker.network()?;
-        network.timeout = TIMEOUT;
-        // The lower client identifiers belong to the traffic.
-        let first = self.traffic.subscribers();
+    fn run_for_each_session(self, broker: &Instance, action: Action) -> Result<(), Fault> {
+        let mut network = broker.new_network()?;
+        network.timeout = STALL_TIMEOUT;
+        // Start after the client IDs that the background traffic's subscribers use.
+        let first = self.traffic.subscriber_count();
         visits::run(&mut network, action, self.concurrency(), first..first + self.sessions).map(drop)
     }
 
     fn publish(self, broker: &Instance) -> Result<(), Fault> {
-        let mut batch = Batch::connect(broker, 1, 1)?.with_timeout(TIMEOUT);
+        let mut batch = Batch::connect(broker, 1, 1)?.with_timeout(STALL_TIMEOUT);
         for number in 0..self.messages {
             let head = Publish { topic: BROADCAST_TOPIC, qos: 1, retain: false, number };
-            Stamp::untimed(0, number).publish(batch.next(0, head)?, head, SIZE);
+            Stamp::untimed(0, number).publish(batch.wait_for_slot(0, head)?, head, PAYLOAD_BYTES);
         }
         batch.finish()
     }
@@ -83,6 +86,10 @@ impl fmt::Display for Broadcast {
         let nodes = if setup.is_cluster() { "three nodes: " } else { "" };
         let then = if setup == Setup::Replace { ", then a node is replaced" } else { "" };
         let sessions = count(self.sessions);
-        write!(formatter, "{nodes}{traffic}; {sessions} offline sessions get {messages} × {} KB{then}", SIZE / 1_000)
+        write!(
+            formatter,
+            "{nodes}{traffic}; {sessions} offline sessions get {messages} × {} KB{then}",
+            PAYLOAD_BYTES / 1_000
+        )
     }
 }

@@ -32,26 +32,26 @@ pub(super) fn run(
     handshake: Handshake,
     duration: Duration,
 ) -> Result<Measurement, Fault> {
-    let mut network = broker.network()?;
+    let mut network = broker.new_network()?;
     if handshake == Handshake::Resumed {
-        network.resume_tls();
+        network.enable_tls_resumption();
     }
-    // Each visit uses a new client ID, so that it never takes over a connection that is still closing.
+    // Each connection uses a new client ID, so that it never takes over one that is still closing.
     let mut devices = 0..;
-    // Use each client slot once, so that it gets a TLS session ticket.
+    // Connect once from each of the `concurrency` clients first, so that each has a TLS session ticket.
     visits::run(&mut network, Action::Echo, concurrency, devices.by_ref().take(concurrency as usize))?;
-    visits::run(&mut network, Action::Echo, concurrency, during(WARM_UP, &mut devices))?;
+    visits::run(&mut network, Action::Echo, concurrency, take_for_duration(WARM_UP, &mut devices))?;
 
-    let (meter, resumed_before) = (Meter::start(broker), network.resumed);
-    let latencies = visits::run(&mut network, Action::Echo, concurrency, during(duration, &mut devices))?;
+    let (meter, resumed_before) = (Meter::start(broker), network.resumed_tls_count);
+    let latencies = visits::run(&mut network, Action::Echo, concurrency, take_for_duration(duration, &mut devices))?;
     let measurement = meter.stop(broker, "visit", latencies.count() as f64).with_latencies(&latencies);
-    if handshake == Handshake::Resumed && u64::from(network.resumed - resumed_before) < latencies.count() {
+    if handshake == Handshake::Resumed && u64::from(network.resumed_tls_count - resumed_before) < latencies.count() {
         return Err(Fault::NotResumed);
     }
     Ok(measurement)
 }
 
-fn during(duration: Duration, devices: impl Iterator<Item = u32>) -> impl Iterator<Item = u32> {
+fn take_for_duration(duration: Duration, devices: impl Iterator<Item = u32>) -> impl Iterator<Item = u32> {
     let end = Instant::now() + duration;
     devices.take_while(move |_| Instant::now() < end)
 }

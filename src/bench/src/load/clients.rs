@@ -5,7 +5,7 @@ use crate::fault::Fault;
 use std::ops::Range;
 
 /// The maximum number of concurrent handshakes. It is below the listen backlog of every broker.
-pub(super) const MAX_HANDSHAKES: u32 = 64;
+pub(super) const MAX_CONCURRENT_HANDSHAKES: u32 = 64;
 
 /// The client ID of a subscriber, which also identifies its session.
 pub(super) fn subscriber_id(number: u32) -> String {
@@ -14,10 +14,10 @@ pub(super) fn subscriber_id(number: u32) -> String {
 
 /// Connects clients with clean sessions and without subscriptions.
 pub(super) fn connect(network: &mut Network, clients: Range<u32>) -> Result<(), Fault> {
-    handshakes(network, clients, |client| (format!("bench-p{client}"), true), |_, _| false)
+    perform_handshakes(network, clients, |client| (format!("bench-p{client}"), true), |_, _| false)
 }
 
-/// Connects `0..count`, and subscribes each to its filters.
+/// Connects the clients `0..count`, and subscribes each to the filters that `filters` returns for it.
 pub(super) fn subscribe(
     network: &mut Network,
     count: u32,
@@ -26,14 +26,15 @@ pub(super) fn subscribe(
     filters: impl Fn(u32) -> Vec<String>,
 ) -> Result<(), Fault> {
     let subscribe = |client, out: &mut Vec<u8>| {
-        packet::subscribe(out, &filters(client), qos);
+        packet::write_subscribe(out, &filters(client), qos);
         true
     };
-    handshakes(network, 0..count, |client| (subscriber_id(client), !persistent), subscribe)
+    perform_handshakes(network, 0..count, |client| (subscriber_id(client), !persistent), subscribe)
 }
 
-/// `identity` returns the client ID and the Clean Session flag. `subscribe` returns whether it sent a SUBSCRIBE.
-fn handshakes(
+/// Connects `clients`, a limited number at a time. `identity` returns a client's ID and Clean Session flag. `subscribe`
+/// is called after CONNACK, and returns whether it sent a SUBSCRIBE.
+fn perform_handshakes(
     network: &mut Network,
     mut clients: Range<u32>,
     identity: impl Fn(u32) -> (String, bool),
@@ -41,16 +42,16 @@ fn handshakes(
 ) -> Result<(), Fault> {
     let mut unfinished = 0;
     while unfinished > 0 || !clients.is_empty() {
-        for client in clients.by_ref().take(MAX_HANDSHAKES as usize - unfinished) {
+        for client in clients.by_ref().take(MAX_CONCURRENT_HANDSHAKES as usize - unfinished) {
             let (id, clean_session) = identity(client);
-            packet::connect(network.open(client)?, &id, clean_session);
+            packet::write_connect(network.open(client)?, &id, clean_session);
             unfinished += 1;
         }
         network.wait(|client, received, reply| {
             match received {
                 Packet::ConnAck { .. } if subscribe(client, reply) => {}
                 Packet::ConnAck { .. } | Packet::SubAck if unfinished > 0 => unfinished -= 1,
-                _ => return Err(received.unexpected()),
+                _ => return Err(received.unexpected_fault()),
             }
             Ok(())
         })?;

@@ -1,4 +1,4 @@
-//! The loads for three nodes. They also count syncs and time acknowledgements.
+//! The workloads for a three-node cluster. They also count disk syncs and measure PUBACK latency.
 
 use super::churn::{self, Handshake};
 use super::meter::Measurement;
@@ -10,8 +10,8 @@ use crate::units::count;
 use std::fmt;
 use std::time::Duration;
 
-/// The warm-up at full load, as a multiple of the measured time, so that a short trial run stays short.
-const FULL_LOAD_WARM_UP: u32 = 16;
+/// The warm-up time at full load, as a multiple of the measured time, so that a short trial run stays short.
+const FULL_LOAD_WARM_UP_FACTOR: u32 = 16;
 const MAX_WARM_UP: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy)]
@@ -31,14 +31,14 @@ pub(crate) enum Cluster {
 impl Cluster {
     pub(super) fn run(self, broker: &mut Instance, duration: Duration) -> Result<Measurement, Fault> {
         broker.measures_disk = true;
-        broker.place_clients(if let Self::At(role, _) = self { Some(role) } else { None })?;
+        broker.direct_clients_to(if let Self::At(role, _) = self { Some(role) } else { None })?;
         match self {
             Self::Spread(traffic) | Self::At(_, traffic) | Self::SlowDisk(traffic) => {
-                // Only a full load makes the journal grow.
-                let factor = if matches!(traffic.pace, Pace::InFlight(2..)) { FULL_LOAD_WARM_UP } else { 1 };
+                // Warm up for longer only at full load, because only then does the broker's journal grow.
+                let factor = if matches!(traffic.pace, Pace::InFlight(2..)) { FULL_LOAD_WARM_UP_FACTOR } else { 1 };
                 let (network, flow) = traffic.connect(broker)?;
                 let warm_up = MAX_WARM_UP.min(duration * factor);
-                traffic.measure(broker, network, flow.timing_acknowledgements(), warm_up, duration)
+                traffic.measure(broker, network, flow.with_acknowledgement_timing(), warm_up, duration)
             }
             Self::Churn { concurrency } => churn::run(broker, concurrency, Handshake::None, duration),
             Self::Downloads { clients, clean, traffic } => downloads::run(broker, clients, clean, traffic),
@@ -55,11 +55,11 @@ impl Cluster {
         }
     }
 
-    pub(super) fn connections(self) -> u32 {
+    pub(super) fn connection_count(self) -> u32 {
         match self {
-            Self::Spread(traffic) | Self::At(_, traffic) | Self::SlowDisk(traffic) => traffic.connections(),
+            Self::Spread(traffic) | Self::At(_, traffic) | Self::SlowDisk(traffic) => traffic.connection_count(),
             Self::Churn { concurrency } => concurrency,
-            Self::Downloads { clients, traffic, .. } => clients + traffic.connections(),
+            Self::Downloads { clients, traffic, .. } => clients + traffic.connection_count(),
         }
     }
 }
@@ -82,7 +82,7 @@ impl fmt::Display for Cluster {
                     formatter,
                     "{traffic}; {} {kind} sessions fetch {} MB each",
                     count(clients),
-                    downloads::SIZE / 1_000_000
+                    downloads::PAYLOAD_BYTES / 1_000_000
                 )
             }
         }

@@ -11,62 +11,65 @@ use crate::client::packet::{self, Publish};
 use crate::fault::Fault;
 use std::time::Duration;
 
-pub(super) const SIZE: usize = 16_000_000;
+pub(super) const PAYLOAD_BYTES: usize = 16_000_000;
 pub(super) const FIRMWARE_SIZE: usize = 1_000_000;
 const TOPIC: &str = "bench/firmware";
-/// Generous, because a long stall is what this load measures and must not invalidate the run.
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the broker may stay silent. It is generous, because this load measures stalls, which must not invalidate
+/// the run.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(broker: &mut Instance, clients: u32, clean: bool, traffic: Traffic) -> Result<Measurement, Fault> {
-    store(broker, SIZE)?;
-    BackgroundTraffic::connect(broker, traffic, TIMEOUT)?
-        .measure(broker, "download", clients, |broker| fetch(broker, clients, clean, SIZE))
+    publish_retained(broker, PAYLOAD_BYTES)?;
+    BackgroundTraffic::connect(broker, traffic, STALL_TIMEOUT)?
+        .measure(broker, "download", clients, |broker| fetch_retained(broker, clients, clean, PAYLOAD_BYTES))
 }
 
-/// Downloads without other traffic, so that they cause all writes. The second part has the journal writes per node.
-pub(super) fn firmware(broker: &mut Instance, clients: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
+/// Measures downloads without other traffic, so that they cause all disk writes. Returns one measurement per download,
+/// and one of the journal writes per node.
+pub(super) fn run_firmware(broker: &mut Instance, clients: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
     broker.measures_disk = true;
-    broker.place_clients(None)?;
-    store(broker, FIRMWARE_SIZE)?;
+    broker.direct_clients_to(None)?;
+    publish_retained(broker, FIRMWARE_SIZE)?;
     let before = broker.journal_bytes();
     let meter = Meter::start(broker);
-    fetch(broker, clients, false, FIRMWARE_SIZE)?;
+    fetch_retained(broker, clients, false, FIRMWARE_SIZE)?;
     let downloads =
         Measurement { memory_each: None, ..meter.stop_after_settling(broker, "download", clients.into(), settle) };
     let nodes = broker.node_count() as f64;
     let journal = Measurement {
         unit: "node's journal",
         count: Some(nodes),
-        disk: downloads.disk,
-        written_each: before.zip(broker.journal_bytes()).map(|(before, after)| (after - before) / nodes),
+        disk_bytes: downloads.disk_bytes,
+        written_bytes_each: before.zip(broker.journal_bytes()).map(|(before, after)| (after - before) / nodes),
         ..Measurement::default()
     };
     Ok(vec![downloads, journal])
 }
 
-/// Publishes at every node, because RabbitMQ does not replicate retained messages.
-fn store(broker: &Instance, size: usize) -> Result<(), Fault> {
+/// Publishes the retained message at every node, because RabbitMQ does not replicate retained messages.
+fn publish_retained(broker: &Instance, size: usize) -> Result<(), Fault> {
     let nodes = broker.node_count() as u32;
-    let mut batch = Batch::connect(broker, nodes, 1)?.with_timeout(TIMEOUT);
+    let mut batch = Batch::connect(broker, nodes, 1)?.with_timeout(STALL_TIMEOUT);
     let head = Publish { topic: TOPIC, qos: 1, retain: true, number: 0 };
     (0..nodes).try_for_each(|publisher| {
-        Stamp::untimed(0, 0).publish(batch.next(publisher, head)?, head, size);
+        Stamp::untimed(0, 0).publish(batch.wait_for_slot(publisher, head)?, head, size);
         batch.finish()
     })
 }
 
-/// Persistent sessions are the expensive case: a broker may copy the message to their queues.
-fn fetch(broker: &Instance, clients: u32, clean: bool, size: usize) -> Result<(), Fault> {
-    let mut network = broker.network()?;
-    network.timeout = TIMEOUT;
+/// Makes each client subscribe and receive the retained message. Persistent sessions are the expensive case, because a
+/// broker may copy the message to their queues.
+fn fetch_retained(broker: &Instance, clients: u32, clean: bool, size: usize) -> Result<(), Fault> {
+    let mut network = broker.new_network()?;
+    network.timeout = STALL_TIMEOUT;
     for client in 0..clients {
-        packet::connect(network.open(client)?, &format!("bench-d{client}"), clean);
+        packet::write_connect(network.open(client)?, &format!("bench-d{client}"), clean);
     }
     let mut has_message = vec![false; clients as usize];
     while has_message.contains(&false) {
         network.wait(|client, received, reply| {
             match received {
-                Packet::ConnAck { .. } => packet::subscribe(reply, &[TOPIC.to_owned()], 1),
+                Packet::ConnAck { .. } => packet::write_subscribe(reply, &[TOPIC.to_owned()], 1),
                 Packet::SubAck => {}
                 Packet::Retained(message) if !has_message[client as usize] => {
                     Stamp::read(message, 1, size)?;

@@ -11,7 +11,7 @@ use crate::fault::Fault;
 
 pub(super) const FILTERS_PER_CLIENT: u32 = 100;
 /// The maximum number of messages that are published but not yet delivered.
-const IN_FLIGHT: u64 = 200;
+const MAX_IN_FLIGHT: u64 = 200;
 
 /// Returns one of a client's filters, and a topic that matches only this filter.
 fn filter_and_topic(client: u32, number: u32) -> (String, String) {
@@ -25,7 +25,7 @@ fn filter_and_topic(client: u32, number: u32) -> (String, String) {
 }
 
 pub(super) fn run(broker: &Instance, count: u32) -> Result<Vec<Measurement>, Fault> {
-    let (mut network, publisher, all) = (broker.network()?, count, count * FILTERS_PER_CLIENT);
+    let (mut network, publisher, all) = (broker.new_network()?, count, count * FILTERS_PER_CLIENT);
     let filters = |client| (0..FILTERS_PER_CLIENT).map(|number| filter_and_topic(client, number).0).collect();
     let meter = Meter::start(broker);
     clients::subscribe(&mut network, count, false, 0, filters)?;
@@ -34,25 +34,25 @@ pub(super) fn run(broker: &Instance, count: u32) -> Result<Vec<Measurement>, Fau
     clients::connect(&mut network, publisher..publisher + 1)?;
     let meter = Meter::start(broker);
     let (mut ledger, mut wait_result, mut sent) = (Ledger::default(), Ok(()), 0);
-    while wait_result.is_ok() && ledger.arrived < all.into() {
-        while sent < all && u64::from(sent) < ledger.arrived + IN_FLIGHT {
+    while wait_result.is_ok() && ledger.distinct_received < all.into() {
+        while sent < all && u64::from(sent) < ledger.distinct_received + MAX_IN_FLIGHT {
             let (client, number) = (sent % count, sent / count);
             let head = Publish { topic: &filter_and_topic(client, number).1, qos: 0, retain: false, number: sent };
             Stamp::untimed(client, number).publish(network.output(publisher), head, stamp::SIZE);
             sent += 1;
         }
-        wait_result = network.wait(|client, received, _| receive(client, received, &mut ledger));
+        wait_result = network.wait(|client, received, _| record_delivery(client, received, &mut ledger));
         wait_result = wait_result.and_then(|()| ledger.check_progress());
     }
     let publishing = meter.stop_with_elapsed(broker, "message", all.into());
     wait_result =
-        wait_result.and_then(|()| network.linger(|client, received, _| receive(client, received, &mut ledger)));
+        wait_result.and_then(|()| network.linger(|client, received, _| record_delivery(client, received, &mut ledger)));
     ledger.check_deliveries(sent.into(), wait_result)?;
     Ok(vec![subscribing, publishing])
 }
 
-fn receive(client: u32, received: Packet<'_>, ledger: &mut Ledger) -> Result<(), Fault> {
-    let Packet::Publish(message) = received else { return Err(received.unexpected()) };
+fn record_delivery(client: u32, received: Packet<'_>, ledger: &mut Ledger) -> Result<(), Fault> {
+    let Packet::Publish(message) = received else { return Err(received.unexpected_fault()) };
     let stamp = Stamp::read(message, 0, stamp::SIZE)?;
     if stamp.source != client || stamp.number >= FILTERS_PER_CLIENT {
         return Err(Fault::UnexpectedMessage);

@@ -15,7 +15,8 @@ use crate::fault::Fault;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// A fixed-rate publisher does not wait for acknowledgements, but it needs a free packet identifier.
+/// The in-flight limit of a fixed-rate publisher, which does not wait for acknowledgements but needs a free packet
+/// identifier.
 const MAX_IN_FLIGHT: u32 = u16::MAX as u32;
 /// How far [`Flow::run_for`] may exceed its duration while it waits for the first delivery.
 const FIRST_DELIVERY_GRACE: Duration = Duration::from_secs(3);
@@ -23,7 +24,7 @@ const FIRST_DELIVERY_GRACE: Duration = Duration::from_secs(3);
 #[derive(Default)]
 struct Publisher {
     topic: String,
-    sent: u32,
+    sent_count: u32,
     in_flight: InFlight,
     /// The send times of in-flight messages, if acknowledgements are timed. Acknowledgements arrive in order
     /// [MQTT-4.6.0-2].
@@ -32,23 +33,24 @@ struct Publisher {
     undelivered: u64,
 }
 
-/// Running traffic. In the network, subscribers have the lowest client numbers and publishers follow.
+/// The state of running traffic. Subscribers have the lowest client numbers in the [`Network`], followed by publishers.
 pub(super) struct Flow {
     traffic: Traffic,
     publishers: Vec<Publisher>,
     /// The send schedule of a fixed-rate load.
     schedule: Option<Schedule>,
-    /// For a windowed load: the publishers that may have room again, after an acknowledgement or a delivery.
+    /// With `Pace::InFlight`, the publishers whose window may have room again after an acknowledgement or a delivery.
     ready_publishers: Vec<u32>,
     ledger: Ledger,
     pub(super) latencies: Latencies,
-    /// Off by default, because reading the clock for each acknowledgement slows the clients down at high rates.
+    /// Whether to measure acknowledgement latency. Off by default, because reading the clock for each acknowledgement
+    /// slows the clients down at high rates.
     times_acknowledgements: bool,
-    pub(super) acknowledgements: Latencies,
+    pub(super) acknowledgement_latencies: Latencies,
     /// When the measurement began.
     measured_from: Duration,
-    /// How long the clients were paused while the meter started.
-    pause: Duration,
+    /// How long the clients were paused by `Meter::start`.
+    meter_start_pause: Duration,
 }
 
 impl Flow {
@@ -62,56 +64,58 @@ impl Flow {
             ledger: Ledger::default(),
             latencies: Latencies::new(),
             times_acknowledgements: false,
-            acknowledgements: Latencies::new(),
+            acknowledgement_latencies: Latencies::new(),
             measured_from: Duration::ZERO,
-            pause: Duration::ZERO,
+            meter_start_pause: Duration::ZERO,
         }
     }
 
-    pub(super) fn timing_acknowledgements(self) -> Self {
+    pub(super) fn with_acknowledgement_timing(self) -> Self {
         Self { times_acknowledgements: true, ..self }
     }
 
-    /// Ends the warm-up. Starting a meter can take long, which must cause neither a burst nor high latencies.
+    /// Ends the warm-up and starts measuring. Starting the meter can be slow, so the schedule and latencies are
+    /// corrected for that pause.
     pub(super) fn start_meter(&mut self, broker: &Instance) -> Meter {
         let started_at = Instant::now();
         let meter = Meter::start(broker);
-        self.pause = started_at.elapsed();
+        self.meter_start_pause = started_at.elapsed();
         if let Some(schedule) = &mut self.schedule {
-            schedule.postpone(self.pause);
+            schedule.postpone(self.meter_start_pause);
         }
-        (self.latencies, self.acknowledgements) = (Latencies::new(), Latencies::new());
+        (self.latencies, self.acknowledgement_latencies) = (Latencies::new(), Latencies::new());
         self.measured_from = stamp::now();
         meter
     }
 
     /// Runs for `duration`, and longer if no message has arrived by then.
     pub(super) fn run_for(&mut self, network: &mut Network, duration: Duration) -> Result<(), Fault> {
-        let (end, before) = (Instant::now() + duration, self.ledger.arrived);
-        let may_end = |ledger: &Ledger| if ledger.arrived > before { end } else { end + FIRST_DELIVERY_GRACE };
+        let (end, before) = (Instant::now() + duration, self.ledger.distinct_received);
+        let may_end =
+            |ledger: &Ledger| if ledger.distinct_received > before { end } else { end + FIRST_DELIVERY_GRACE };
         while Instant::now() < may_end(&self.ledger) {
             match self.traffic.pace {
                 Pace::InFlight(window) => self.fill_windows(network, window),
                 Pace::PerSecond(_) => self.send_due_messages(network)?,
             }
-            network.turn(self.receiver())?;
+            network.poll_once(self.packet_handler())?;
         }
         Ok(())
     }
 
     /// Waits for all outstanding acknowledgements and deliveries, then checks for loss, duplicates and reordering.
-    pub(super) fn settle(&mut self, network: &mut Network) -> Result<(), Fault> {
+    pub(super) fn drain_and_verify(&mut self, network: &mut Network) -> Result<(), Fault> {
         let mut wait_result = Ok(());
         while wait_result.is_ok() && self.publishers.iter().any(|one| one.in_flight.count > 0 || one.undelivered > 0) {
-            wait_result = network.wait(self.receiver()).and_then(|()| self.ledger.check_progress());
+            wait_result = network.wait(self.packet_handler()).and_then(|()| self.ledger.check_progress());
         }
-        wait_result = wait_result.and_then(|()| network.linger(self.receiver()));
-        let sent: u64 = self.publishers.iter().map(|publisher| u64::from(publisher.sent)).sum();
-        self.ledger.check_deliveries(sent * self.traffic.shape.copies(), wait_result)
+        wait_result = wait_result.and_then(|()| network.linger(self.packet_handler()));
+        let sent: u64 = self.publishers.iter().map(|publisher| u64::from(publisher.sent_count)).sum();
+        self.ledger.check_deliveries(sent * self.traffic.shape.deliveries_per_message(), wait_result)
     }
 
     fn fill_windows(&mut self, network: &mut Network, window: u32) {
-        let copies = self.traffic.shape.copies();
+        let copies = self.traffic.shape.deliveries_per_message();
         let max_undelivered = u64::from(if self.traffic.qos == 0 { window } else { 2 * window }) * copies;
         let has_room = |one: &Publisher| one.in_flight.count < window && one.undelivered + copies <= max_undelivered;
         let (mut ready_publishers, now) = (std::mem::take(&mut self.ready_publishers), stamp::now());
@@ -126,40 +130,40 @@ impl Flow {
     fn send_due_messages(&mut self, network: &mut Network) -> Result<(), Fault> {
         let (now, publishers) = (Instant::now(), self.traffic.publishers);
         self.ready_publishers.clear();
-        while let Some(number) = self.schedule.as_mut().and_then(|schedule| schedule.take(now, publishers)) {
+        while let Some(number) = self.schedule.as_mut().and_then(|schedule| schedule.take_due_client(now, publishers)) {
             if self.publishers[number as usize].in_flight.count == MAX_IN_FLIGHT {
                 return Err(Fault::RateNotMet);
             }
             self.send(network, number, stamp::now());
         }
-        self.schedule.as_ref().map_or(Ok(()), |schedule| network.wake_at(schedule.next()))
+        self.schedule.as_ref().map_or(Ok(()), |schedule| network.wake_at(schedule.next_due_at()))
     }
 
     fn send(&mut self, network: &mut Network, source: u32, now: Duration) {
         let (Traffic { qos, size, shape, .. }, publisher) = (self.traffic, &mut self.publishers[source as usize]);
-        let head = Publish { topic: &publisher.topic, qos, retain: false, number: publisher.sent };
-        let stamp = Stamp { source, number: publisher.sent, sent: now };
-        stamp.publish(network.output(self.traffic.subscribers() + source), head, size);
-        publisher.sent += 1;
+        let head = Publish { topic: &publisher.topic, qos, retain: false, number: publisher.sent_count };
+        let stamp = Stamp { source, number: publisher.sent_count, sent: now };
+        stamp.publish(network.output(self.traffic.subscriber_count() + source), head, size);
+        publisher.sent_count += 1;
         publisher.in_flight.add(head);
         if self.times_acknowledgements {
             publisher.sent_at.push_back(now);
         }
-        publisher.undelivered += shape.copies();
+        publisher.undelivered += shape.deliveries_per_message();
     }
 
     /// Returns the packet handler for one event loop iteration. It reads the clock once per client, because a client's
     /// packets are read together.
-    fn receiver(&mut self) -> impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault> {
+    fn packet_handler(&mut self) -> impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault> {
         let (mut last_client, mut now) = (None, Duration::ZERO);
         move |client, received, _| {
             let Traffic { qos, size, .. } = self.traffic;
-            let publisher = match (&received, client.checked_sub(self.traffic.subscribers())) {
+            let publisher = match (&received, client.checked_sub(self.traffic.subscriber_count())) {
                 (_, Some(publisher)) => {
                     let Publisher { in_flight, sent_at, .. } = &mut self.publishers[publisher as usize];
                     in_flight.remove(&received, qos)?;
                     if let Some(sent) = sent_at.pop_front().filter(|sent| *sent >= self.measured_from) {
-                        self.acknowledgements.add(stamp::now().saturating_sub(sent));
+                        self.acknowledgement_latencies.add(stamp::now().saturating_sub(sent));
                     }
                     publisher
                 }
@@ -167,9 +171,9 @@ impl Flow {
                     if last_client.replace(client) != Some(client) {
                         now = stamp::now();
                     }
-                    self.delivered(client, Stamp::read(message, qos, size)?, now)?
+                    self.record_delivery(client, Stamp::read(message, qos, size)?, now)?
                 }
-                _ => return Err(received.unexpected()),
+                _ => return Err(received.unexpected_fault()),
             };
             if self.ready_publishers.last() != Some(&publisher) {
                 self.ready_publishers.push(publisher);
@@ -180,15 +184,15 @@ impl Flow {
 
     /// Records a delivery, and returns the index of its publisher.
     #[inline]
-    fn delivered(&mut self, subscriber: u32, stamp: Stamp, now: Duration) -> Result<u32, Fault> {
+    fn record_delivery(&mut self, subscriber: u32, stamp: Stamp, now: Duration) -> Result<u32, Fault> {
         let Traffic { shape, publishers, .. } = self.traffic;
-        let publisher = self.publishers.get_mut(stamp.source as usize).filter(|one| stamp.number < one.sent);
+        let publisher = self.publishers.get_mut(stamp.source as usize).filter(|one| stamp.number < one.sent_count);
         let publisher = publisher.ok_or(Fault::UnexpectedMessage)?;
         let (stream, lane) =
             shape.stream_and_lane(publishers, stamp.source, subscriber).ok_or(Fault::UnexpectedMessage)?;
         if self.ledger.record_in_order(stream, lane, stamp.number) {
             publisher.undelivered -= 1;
-            let pause = if stamp.sent < self.measured_from { self.pause } else { Duration::ZERO };
+            let pause = if stamp.sent < self.measured_from { self.meter_start_pause } else { Duration::ZERO };
             self.latencies.add(now.saturating_sub(stamp.sent + pause));
         }
         Ok(stamp.source)

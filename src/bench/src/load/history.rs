@@ -13,24 +13,24 @@ use crate::units::count;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-const SIZE: usize = 100;
-const IN_FLIGHT: u32 = 1_000;
-const SEEKS: u32 = 200;
+const PAYLOAD_BYTES: usize = 100;
+const MAX_IN_FLIGHT: u32 = 1_000;
+const SEEK_COUNT: u32 = 200;
 /// The number of messages to scan while other traffic runs, regardless of the stream's size.
 const SCANNED_MESSAGES: u32 = 10_000_000;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// No message has this topic, so a query reads the whole stream.
-const SCAN: &str = "/api/v1/stream-messages?filter=bench/history/none";
+const SCAN_QUERY_PATH: &str = "/api/v1/stream-messages?filter=bench/history/none";
 
 #[derive(Clone, Copy)]
 pub(crate) enum History {
-    /// An offline session gets the messages, for comparison.
+    /// A baseline without a stream: the messages are queued for an offline session.
     Queue { messages: u32 },
-    /// A stream records the messages, and is then searched and scanned beside other traffic.
+    /// A stream records the messages, and is then searched and scanned, also while other traffic runs.
     Stream { messages: u32, traffic: Traffic },
-    /// A stream at its size limit gets this many messages, four times.
+    /// A stream with a size limit receives four rounds of this many messages.
     Full { messages: u32 },
-    /// The load `home-qos0`, recorded.
+    /// The load of the `home-qos0` benchmark, recorded in a stream.
     Home,
 }
 
@@ -44,13 +44,13 @@ impl History {
         broker.measures_disk = true;
         match self {
             Self::Queue { messages } => {
-                visits::run(&mut broker.network()?, Action::Subscribe, 1, 0..1)?;
-                Ok(vec![store(broker, &visits::topic(0), "queued message", messages, settle)?])
+                visits::run(&mut broker.new_network()?, Action::Subscribe, 1, 0..1)?;
+                Ok(vec![measure_storing(broker, &visits::topic(0), "queued message", messages, settle)?])
             }
-            Self::Stream { messages, traffic } => stream(broker, messages, traffic, settle),
+            Self::Stream { messages, traffic } => run_stream(broker, messages, traffic, settle),
             Self::Full { messages } => ["message, part 1", "message, part 2", "message, part 3", "message, part 4"]
                 .into_iter()
-                .map(|unit| store(broker, "bench/capped/0", unit, messages, settle))
+                .map(|unit| measure_storing(broker, "bench/capped/0", unit, messages, settle))
                 .collect(),
             Self::Home => storage::Storage::Home { qos: 0 }.run(broker, duration, settle),
         }
@@ -66,17 +66,17 @@ impl History {
     }
 }
 
-fn store(
+fn measure_storing(
     broker: &Instance,
     topic: &str,
     unit: &'static str,
     messages: u32,
     settle: Duration,
 ) -> Result<Measurement, Fault> {
-    let (mut batch, meter) = (Batch::connect(broker, 1, IN_FLIGHT)?, Meter::start(broker));
+    let (mut batch, meter) = (Batch::connect(broker, 1, MAX_IN_FLIGHT)?, Meter::start(broker));
     for number in 0..messages {
         let head = Publish { topic, qos: 1, retain: false, number };
-        Stamp::untimed(0, number).publish(batch.next(0, head)?, head, SIZE);
+        Stamp::untimed(0, number).publish(batch.wait_for_slot(0, head)?, head, PAYLOAD_BYTES);
     }
     batch.finish()?;
     Ok(meter.stop_after_settling(broker, unit, messages.into(), settle))
@@ -86,39 +86,45 @@ fn query(broker: &Instance, path: &str) -> Result<String, Fault> {
     broker.admin_response(path).ok_or(Fault::Refused("a query"))
 }
 
-fn scan(broker: &Instance) -> Result<(), Fault> {
-    let mut response = query(broker, SCAN)?;
+fn scan_stream(broker: &Instance) -> Result<(), Fault> {
+    let mut response = query(broker, SCAN_QUERY_PATH)?;
     while let Some((cursor, _)) = response.split_once(r#""next":""#).and_then(|(_, rest)| rest.split_once('"')) {
-        response = query(broker, &format!("{SCAN}&cursor={cursor}"))?;
+        response = query(broker, &format!("{SCAN_QUERY_PATH}&cursor={cursor}"))?;
     }
     Ok(())
 }
 
-fn stream(broker: &mut Instance, messages: u32, traffic: Traffic, settle: Duration) -> Result<Vec<Measurement>, Fault> {
+fn run_stream(
+    broker: &mut Instance,
+    messages: u32,
+    traffic: Traffic,
+    settle: Duration,
+) -> Result<Vec<Measurement>, Fault> {
     let started_at = Instant::now();
-    let recorded = store(broker, "bench/history/0", "recorded message", messages, settle)?;
+    let recorded = measure_storing(broker, "bench/history/0", "recorded message", messages, settle)?;
     let recording = Duration::from_secs_f64(recorded.elapsed_seconds.unwrap_or_default());
-    // Queries of a running stream mostly read the tables, so the messages must not be in memory.
+    // Restart the broker, so that queries read the messages from disk, as they mostly do in production.
     broker.stop_nodes()?;
     broker.start_nodes()?;
 
     let meter = Meter::start(broker);
-    for seek in 0..SEEKS {
-        let ago = started_at.elapsed().saturating_sub(recording * (seek * 73 % SEEKS) / (SEEKS + 10)).as_millis();
+    for seek in 0..SEEK_COUNT {
+        let ago =
+            started_at.elapsed().saturating_sub(recording * (seek * 73 % SEEK_COUNT) / (SEEK_COUNT + 10)).as_millis();
         if !query(broker, &format!("/api/v1/stream-messages?stream=history&from=-{ago}ms"))?.contains("\"offset\"") {
             return Err(Fault::Refused("to return recorded messages"));
         }
     }
-    let seeks = meter.stop_with_elapsed(broker, "first page", SEEKS.into());
+    let seeks = meter.stop_with_elapsed(broker, "first page", SEEK_COUNT.into());
 
     let meter = Meter::start(broker);
-    scan(broker)?;
+    scan_stream(broker)?;
     let scanned = meter.stop_with_elapsed(broker, "scanned message", messages.into());
 
     let (mut background, scans) =
-        (BackgroundTraffic::connect(broker, traffic, TIMEOUT)?, SCANNED_MESSAGES.div_ceil(messages));
-    let busy =
-        background.measure(broker, "scan beside traffic", scans, |broker| (0..scans).try_for_each(|_| scan(broker)))?;
+        (BackgroundTraffic::connect(broker, traffic, STALL_TIMEOUT)?, SCANNED_MESSAGES.div_ceil(messages));
+    let busy = background
+        .measure(broker, "scan beside traffic", scans, |broker| (0..scans).try_for_each(|_| scan_stream(broker)))?;
     let pause = Duration::from_secs_f64(busy.elapsed_seconds.unwrap_or_default());
     let idle = background.measure(broker, "pause beside traffic", 1, |_| {
         std::thread::sleep(pause);
@@ -130,11 +136,19 @@ fn stream(broker: &mut Instance, messages: u32, traffic: Traffic, settle: Durati
 impl fmt::Display for History {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::Queue { messages } => write!(formatter, "an offline session gets {} × {SIZE} B", count(messages)),
-            Self::Stream { messages, .. } => {
-                write!(formatter, "a stream records {} × {SIZE} B, and is searched and scanned", count(messages))
+            Self::Queue { messages } => {
+                write!(formatter, "an offline session gets {} × {PAYLOAD_BYTES} B", count(messages))
             }
-            Self::Full { messages } => write!(formatter, "a stream of 64 MiB gets 4 × {} × {SIZE} B", count(messages)),
+            Self::Stream { messages, .. } => {
+                write!(
+                    formatter,
+                    "a stream records {} × {PAYLOAD_BYTES} B, and is searched and scanned",
+                    count(messages)
+                )
+            }
+            Self::Full { messages } => {
+                write!(formatter, "a stream of 64 MiB gets 4 × {} × {PAYLOAD_BYTES} B", count(messages))
+            }
             Self::Home => write!(formatter, "{}, recorded in a stream", storage::Storage::Home { qos: 0 }),
         }
     }

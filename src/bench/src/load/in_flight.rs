@@ -7,7 +7,8 @@ use crate::fault::Fault;
 #[derive(Clone, Default)]
 pub(super) struct InFlight {
     pub(super) count: u32,
-    /// The sum of their packet identifiers. It detects a wrong identifier regardless of the acknowledgement order.
+    /// The sum of the unacknowledged packet identifiers. It reveals a wrong identifier regardless of the
+    /// acknowledgement order.
     id_sum: u16,
 }
 
@@ -23,13 +24,13 @@ impl InFlight {
     /// Checks that `received` acknowledges an in-flight message at `sent_qos`, and removes that message.
     #[inline]
     pub(super) fn remove(&mut self, received: &Packet<'_>, sent_qos: u8) -> Result<(), Fault> {
-        let &Packet::Acknowledged { qos, id } = received else { return Err(received.unexpected()) };
-        self.count = self.count.checked_sub(1).ok_or(Fault::Acknowledgement)?;
+        let &Packet::Acknowledged { qos, id } = received else { return Err(received.unexpected_fault()) };
+        self.count = self.count.checked_sub(1).ok_or(Fault::UnexpectedAcknowledgement)?;
         self.id_sum = self.id_sum.wrapping_sub(id);
         if qos != sent_qos {
-            return Err(Fault::Changed("the QoS"));
+            return Err(Fault::MessageAltered("the QoS"));
         }
-        if self.count == 0 && self.id_sum != 0 { Err(Fault::Acknowledgement) } else { Ok(()) }
+        if self.count == 0 && self.id_sum != 0 { Err(Fault::UnexpectedAcknowledgement) } else { Ok(()) }
     }
 }
 
@@ -47,9 +48,9 @@ mod tests {
     #[test]
     fn each_message_is_acknowledged_once_at_its_qos_in_any_order() {
         assert!(acknowledge(2, &[1, 2]).is_ok() && acknowledge(2, &[2, 1]).is_ok());
-        assert!(matches!(acknowledge(1, &[1, 2]), Err(Fault::Changed(_))));
+        assert!(matches!(acknowledge(1, &[1, 2]), Err(Fault::MessageAltered(_))));
         for ids in [&[0, 0][..], &[1, 1], &[1, 2, 2]] {
-            assert!(matches!(acknowledge(2, ids), Err(Fault::Acknowledgement)), "{ids:?}");
+            assert!(matches!(acknowledge(2, ids), Err(Fault::UnexpectedAcknowledgement)), "{ids:?}");
         }
     }
 }

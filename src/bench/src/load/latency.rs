@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-/// Each doubling of the time has 2⁶ buckets, so a quantile is off by less than 1 %.
-const PRECISION: u32 = 6;
-const BUCKETS: usize = 64 << PRECISION;
+/// The histogram has 2⁶ buckets for each doubling of the latency, so a quantile is off by less than 1 %.
+const PRECISION_BITS: u32 = 6;
+const BUCKET_COUNT: usize = 64 << PRECISION_BITS;
 
 pub(super) struct Latencies(Vec<u64>);
 
 impl Latencies {
     pub(super) fn new() -> Self {
-        Self(vec![0; BUCKETS])
+        Self(vec![0; BUCKET_COUNT])
     }
 
     pub(super) fn add(&mut self, latency: Duration) {
         let nanoseconds = latency.as_nanos() as u64;
-        let shift = (nanoseconds | 1).ilog2().saturating_sub(PRECISION);
-        self.0[((shift as usize) << PRECISION) + (nanoseconds >> shift) as usize] += 1;
+        let shift = (nanoseconds | 1).ilog2().saturating_sub(PRECISION_BITS);
+        self.0[((shift as usize) << PRECISION_BITS) + (nanoseconds >> shift) as usize] += 1;
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -30,8 +30,8 @@ impl Latencies {
             below += count;
             below >= rank
         })?;
-        let shift = (bucket >> PRECISION).saturating_sub(1);
-        let middle = (bucket - (shift << PRECISION)) as f64 + 0.5;
+        let shift = (bucket >> PRECISION_BITS).saturating_sub(1);
+        let middle = (bucket - (shift << PRECISION_BITS)) as f64 + 0.5;
         Some(middle * (1_u64 << shift) as f64 / 1e9)
     }
 }

@@ -9,33 +9,35 @@ use std::time::Instant;
 #[derive(Default)]
 pub(super) struct Ledger {
     /// For each stream, a bitmap of the received sequence numbers.
-    seen: Vec<Vec<u64>>,
+    received_bitmaps: Vec<Vec<u64>>,
     /// For each lane, the highest received sequence number.
-    highest: Vec<u32>,
+    highest_per_lane: Vec<u32>,
     /// The number of distinct messages received.
-    pub(super) arrived: u64,
+    pub(super) distinct_received: u64,
     repeated: u64,
     reordered: u64,
-    /// After the first duplicate: the latest value of `arrived`, and the time when it last changed.
-    progress: Option<(u64, Instant)>,
+    /// The latest value of `distinct_received`, and when it last changed. Tracked only after the first duplicate.
+    last_progress: Option<(u64, Instant)>,
 }
 
 impl Ledger {
     /// Records a message that may arrive in any order. Returns false for a duplicate.
     #[inline]
     pub(super) fn record(&mut self, stream: u32, number: u32) -> bool {
-        let (word, bit) = (get_or_grow(get_or_grow(&mut self.seen, stream), number / 64), 1 << (number % 64));
+        let (word, bit) =
+            (get_or_grow(get_or_grow(&mut self.received_bitmaps, stream), number / 64), 1 << (number % 64));
         let is_new = *word & bit == 0;
         *word |= bit;
-        *if is_new { &mut self.arrived } else { &mut self.repeated } += 1;
+        *if is_new { &mut self.distinct_received } else { &mut self.repeated } += 1;
         is_new
     }
 
-    /// Records a message that must arrive in order within its lane. Returns false for a duplicate.
+    /// Records a message that must arrive in order at its subscriber, which `lane` identifies. Returns false for a
+    /// duplicate.
     #[inline]
     pub(super) fn record_in_order(&mut self, stream: u32, lane: u32, number: u32) -> bool {
         let is_new = self.record(stream, number);
-        let highest = get_or_grow(&mut self.highest, lane);
+        let highest = get_or_grow(&mut self.highest_per_lane, lane);
         self.reordered += u64::from(is_new && number < *highest);
         *highest = number.max(*highest);
         is_new
@@ -43,14 +45,14 @@ impl Ledger {
 
     /// Times out if the broker sends only duplicates, which the network's silence timeout does not detect.
     pub(super) fn check_progress(&mut self) -> Result<(), Fault> {
-        match self.progress {
+        match self.last_progress {
             _ if self.repeated == 0 => {}
-            Some((arrived, since)) if arrived == self.arrived => {
+            Some((arrived, since)) if arrived == self.distinct_received => {
                 if since.elapsed() > RESPONSE_TIMEOUT {
                     return Err(Fault::ResponseTimeout);
                 }
             }
-            _ => self.progress = Some((self.arrived, Instant::now())),
+            _ => self.last_progress = Some((self.distinct_received, Instant::now())),
         }
         Ok(())
     }
@@ -59,7 +61,7 @@ impl Ledger {
     /// as lost.
     pub(super) fn check_deliveries(&self, expected: u64, wait_result: Result<(), Fault>) -> Result<(), Fault> {
         let Self { repeated, reordered, .. } = *self;
-        let lost = expected.saturating_sub(self.arrived);
+        let lost = expected.saturating_sub(self.distinct_received);
         match wait_result {
             Ok(()) | Err(Fault::ResponseTimeout) if lost + repeated + reordered > 0 => {
                 Err(Fault::Delivery { expected, lost, repeated, reordered })
@@ -81,7 +83,7 @@ mod tests {
     use super::*;
 
     /// Counts the lost, duplicated and reordered messages of a four-message stream, given (lane, number) arrivals.
-    fn faults(arrivals: &[(u32, u32)]) -> [u64; 3] {
+    fn count_delivery_faults(arrivals: &[(u32, u32)]) -> [u64; 3] {
         let mut ledger = Ledger::default();
         for &(lane, number) in arrivals {
             ledger.record_in_order(5, lane, 62 + number);
@@ -94,21 +96,21 @@ mod tests {
 
     #[test]
     fn losses_duplicates_and_reordering_are_counted_separately() {
-        assert_eq!(faults(&[(0, 0), (0, 1), (0, 2), (0, 3)]), [0, 0, 0]);
-        assert_eq!(faults(&[(0, 0), (0, 1), (0, 3)]), [1, 0, 0]);
-        assert_eq!(faults(&[(0, 0), (0, 1), (0, 2), (0, 0), (0, 3)]), [0, 1, 0]);
-        assert_eq!(faults(&[(0, 0), (0, 2), (0, 1), (0, 3)]), [0, 0, 1]);
+        assert_eq!(count_delivery_faults(&[(0, 0), (0, 1), (0, 2), (0, 3)]), [0, 0, 0]);
+        assert_eq!(count_delivery_faults(&[(0, 0), (0, 1), (0, 3)]), [1, 0, 0]);
+        assert_eq!(count_delivery_faults(&[(0, 0), (0, 1), (0, 2), (0, 0), (0, 3)]), [0, 1, 0]);
+        assert_eq!(count_delivery_faults(&[(0, 0), (0, 2), (0, 1), (0, 3)]), [0, 0, 1]);
     }
 
     #[test]
     fn a_duplicate_does_not_hide_a_lost_message() {
-        assert_eq!(faults(&[(0, 0), (0, 1), (0, 1), (0, 3)]), [1, 1, 0]);
+        assert_eq!(count_delivery_faults(&[(0, 0), (0, 1), (0, 1), (0, 3)]), [1, 1, 0]);
     }
 
     #[test]
     fn shared_subscribers_may_interleave_but_not_receive_duplicates() {
-        assert_eq!(faults(&[(0, 1), (0, 3), (1, 0), (1, 2)]), [0, 0, 0]);
-        assert_eq!(faults(&[(0, 1), (0, 3), (1, 0), (1, 1), (1, 2)]), [0, 1, 0]);
+        assert_eq!(count_delivery_faults(&[(0, 1), (0, 3), (1, 0), (1, 2)]), [0, 0, 0]);
+        assert_eq!(count_delivery_faults(&[(0, 1), (0, 3), (1, 0), (1, 1), (1, 2)]), [0, 1, 0]);
     }
 
     #[test]

@@ -1,16 +1,17 @@
-//! Measures the broker's cost for one part of a load.
+//! Measures the broker's resource usage during one phase of a workload.
 
 use super::latency::Latencies;
 use crate::broker::{DeviceCounters, Instance, Usage};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The figures of one part of one run. Times are in seconds. Without the broker's process, CPU and memory are unknown.
+/// The results of one part (phase) of one run. Times are in seconds. CPU and memory are `None` if the broker's process
+/// is unknown.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Measurement {
     /// The unit of work, such as "message" or "connect".
     pub(crate) unit: &'static str,
-    pub(crate) cpu_each: Option<f64>,
+    pub(crate) cpu_seconds_each: Option<f64>,
     pub(crate) per_second: Option<f64>,
     /// The elapsed time of a fixed amount of work. `None` for a steady load.
     pub(crate) elapsed_seconds: Option<f64>,
@@ -18,44 +19,45 @@ pub(crate) struct Measurement {
     pub(crate) p99: Option<f64>,
     /// Resident bytes at the end.
     pub(crate) memory: Option<f64>,
-    /// The growth of resident memory per unit that the broker keeps.
+    /// The growth of resident memory per unit of work, for work that adds state to the broker.
     pub(crate) memory_each: Option<f64>,
-    /// The number of units.
+    /// The number of units of work, such as messages or connects.
     pub(crate) count: Option<f64>,
     pub(crate) page_faults_each: Option<f64>,
-    /// Disk space at the end. Only loads that measure the disk have this figure and the next two.
-    pub(crate) disk: Option<f64>,
-    /// Bytes that the block device has written.
-    pub(crate) written_each: Option<f64>,
+    /// Disk space in bytes at the end. Only loads that measure the disk have this field and the next two.
+    pub(crate) disk_bytes: Option<f64>,
+    /// Bytes that the block device has written, per unit of work.
+    pub(crate) written_bytes_each: Option<f64>,
     pub(crate) flushes_each: Option<f64>,
-    /// Syncs of all nodes, if the broker counts them.
+    /// Disk syncs of all nodes per unit of work, if the broker counts them.
     pub(crate) syncs_each: Option<f64>,
     /// The time from PUBLISH to PUBACK. Only cluster loads have it.
     pub(crate) puback_p50: Option<f64>,
     pub(crate) puback_max: Option<f64>,
-    /// User-space instructions, with `--instructions`.
+    /// User-space instructions per unit of work. Counted only with `--instructions`.
     pub(crate) instructions_each: Option<f64>,
-    /// Bytes that the broker's `read` calls have returned, from the page cache or not.
-    pub(crate) read_each: Option<f64>,
-    /// Failed readiness checks, and the median duration of a check. Only loads with unrelated traffic have them.
-    pub(crate) unready: Option<f64>,
-    pub(crate) ready_p50: Option<f64>,
+    /// Bytes per unit of work that the broker's `read` calls have returned, including those from the page cache.
+    pub(crate) read_bytes_each: Option<f64>,
+    /// The number of failed readiness checks, and the median duration of a check. Only loads with background traffic
+    /// have them.
+    pub(crate) failed_readiness_checks: Option<f64>,
+    pub(crate) readiness_check_p50: Option<f64>,
 }
 
 impl Measurement {
-    /// Discards the figures that Valgrind distorts.
+    /// Keeps only the instruction count, because Valgrind distorts all other results.
     pub(crate) fn instructions_only(self) -> Self {
         Self { unit: self.unit, count: self.count, instructions_each: self.instructions_each, ..Self::default() }
     }
 
     /// Discards the totals over all nodes, because the counters of a replaced node restart at zero.
-    pub(super) fn after_replacement(self) -> Self {
-        Self { syncs_each: None, page_faults_each: None, read_each: None, memory_each: None, ..self }
+    pub(super) fn without_node_totals(self) -> Self {
+        Self { syncs_each: None, page_faults_each: None, read_bytes_each: None, memory_each: None, ..self }
     }
 
-    /// The figure by which brokers are compared.
+    /// The cost per unit of work by which brokers are compared: instructions if they were counted, otherwise CPU time.
     pub(crate) fn cost_each(&self) -> Option<f64> {
-        self.instructions_each.or(self.cpu_each)
+        self.instructions_each.or(self.cpu_seconds_each)
     }
 
     pub(super) fn with_latencies(self, latencies: &Latencies) -> Self {
@@ -68,20 +70,20 @@ impl Measurement {
 }
 
 pub(super) struct Meter {
-    device: Option<DeviceCounters>,
-    syncs: Option<f64>,
-    before: Option<Usage>,
-    instructions: Option<u64>,
+    initial_device_counters: Option<DeviceCounters>,
+    initial_syncs: Option<f64>,
+    initial_usage: Option<Usage>,
+    initial_instructions: Option<u64>,
     started_at: Instant,
 }
 
 impl Meter {
     pub(super) fn start(broker: &Instance) -> Self {
         Self {
-            device: broker.device_counters(),
-            syncs: broker.syncs(),
-            before: broker.usage(),
-            instructions: broker.instructions(),
+            initial_device_counters: broker.device_counters(),
+            initial_syncs: broker.sync_count(),
+            initial_usage: broker.usage(),
+            initial_instructions: broker.instruction_count(),
             started_at: Instant::now(),
         }
     }
@@ -89,10 +91,10 @@ impl Meter {
     /// Starts with zero counters, for a broker that is about to be started.
     pub(super) fn start_from_zero(broker: &Instance) -> Self {
         Self {
-            device: broker.device_counters(),
-            syncs: None,
-            before: Some(Usage::default()),
-            instructions: Some(0),
+            initial_device_counters: broker.device_counters(),
+            initial_syncs: None,
+            initial_usage: Some(Usage::default()),
+            initial_instructions: Some(0),
             started_at: Instant::now(),
         }
     }
@@ -107,8 +109,8 @@ impl Meter {
         Measurement { memory_each: None, ..self.stop_with_memory(broker, unit, count) }
     }
 
-    /// Ends the measurement of stored data. The rate excludes `settle`, but CPU and memory include the work that the
-    /// broker defers until then.
+    /// Waits for `settle`, then ends the measurement. The rate excludes that wait, but CPU and memory include the
+    /// writes that the broker defers until then.
     pub(super) fn stop_after_settling(
         self,
         broker: &Instance,
@@ -128,16 +130,16 @@ impl Meter {
     /// Ends the measurement of work that adds state to the broker. Also reports the memory per unit.
     pub(super) fn stop_with_memory(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
         let elapsed_seconds = self.started_at.elapsed().as_secs_f64();
-        let instructions = self.instructions.and_then(|before| broker.instructions()?.checked_sub(before));
-        let usages = self.before.zip(broker.usage());
-        let syncs = self.syncs.zip(broker.syncs());
-        let device = self.device.zip(broker.device_counters());
+        let instructions = self.initial_instructions.and_then(|before| broker.instruction_count()?.checked_sub(before));
+        let usages = self.initial_usage.zip(broker.usage());
+        let syncs = self.initial_syncs.zip(broker.sync_count());
+        let device = self.initial_device_counters.zip(broker.device_counters());
         // An external broker reuses memory that it freed earlier, so its growth per unit would be too low.
         let is_new = !broker.is_external();
         let figure = |of: &dyn Fn(&Usage, &Usage) -> f64| usages.as_ref().map(|(before, after)| of(before, after));
         Measurement {
             unit,
-            cpu_each: figure(&|before, after| after.cpu_since(before).as_secs_f64() / count),
+            cpu_seconds_each: figure(&|before, after| after.cpu_since(before).as_secs_f64() / count),
             per_second: Some(count / elapsed_seconds),
             elapsed_seconds: Some(elapsed_seconds),
             memory: figure(&|_, after| after.memory as f64),
@@ -147,9 +149,10 @@ impl Meter {
             page_faults_each: figure(&|before, after| {
                 after.page_faults.saturating_sub(before.page_faults) as f64 / count
             }),
-            read_each: figure(&|before, after| after.read_bytes.saturating_sub(before.read_bytes) as f64 / count),
-            disk: broker.allocated_bytes().map(|bytes| bytes as f64),
-            written_each: device.map(|(before, after)| (after.written_bytes - before.written_bytes) as f64 / count),
+            read_bytes_each: figure(&|before, after| after.read_bytes.saturating_sub(before.read_bytes) as f64 / count),
+            disk_bytes: broker.allocated_bytes().map(|bytes| bytes as f64),
+            written_bytes_each: device
+                .map(|(before, after)| (after.written_bytes - before.written_bytes) as f64 / count),
             flushes_each: device.map(|(before, after)| (after.flushes - before.flushes) as f64 / count),
             syncs_each: syncs.map(|(before, after)| (after - before) / count),
             instructions_each: instructions.map(|instructions| instructions as f64 / count),

@@ -63,8 +63,8 @@ pub(crate) enum Load {
 }
 
 impl Load {
-    /// Measures a steady load for `duration`, and any other load until it completes. Parts that store data are measured
-    /// for an additional `settle`.
+    /// Runs and measures the load: a steady one for `duration`, any other until it completes. After storing data,
+    /// measuring continues for `settle` to include deferred writes.
     pub(crate) fn run(
         self,
         broker: &mut Instance,
@@ -72,7 +72,7 @@ impl Load {
         settle: Duration,
     ) -> Result<Vec<Measurement>, Fault> {
         match self {
-            Self::Idle => Ok(vec![idle(broker, duration)]),
+            Self::Idle => Ok(vec![measure_idle(broker, duration)]),
             Self::Traffic(traffic) => Ok(vec![traffic.run(broker, duration)?]),
             Self::Cluster(cluster) => Ok(vec![cluster.run(broker, duration)?]),
             Self::Churn { concurrency, handshake } => Ok(vec![churn::run(broker, concurrency, handshake, duration)?]),
@@ -83,7 +83,7 @@ impl Load {
             Self::Retained { topics } => retained::run(broker, topics, settle),
             Self::Filters { clients } => filters::run(broker, clients),
             Self::Broadcast(broadcast) => broadcast.run(broker),
-            Self::Firmware { clients } => downloads::firmware(broker, clients, settle),
+            Self::Firmware { clients } => downloads::run_firmware(broker, clients, settle),
             Self::Outage { messages } => outage::run(broker, messages),
         }
     }
@@ -108,9 +108,9 @@ impl Load {
         }
     }
 
-    /// Scales the load by ten but keeps a fixed rate. A higher rate would batch more messages per read, and so hide the
-    /// cost of the additional clients.
-    pub(crate) fn grown(self) -> Self {
+    /// Scales the load by ten, but leaves a fixed message rate unchanged. A higher rate would batch more messages per
+    /// read, and so hide the cost of the additional clients.
+    pub(crate) fn scaled_tenfold(self) -> Self {
         match (self, self.scaled(10.0)) {
             (Self::Traffic(once), Self::Traffic(grown)) => Self::Traffic(Traffic { pace: once.pace, ..grown }),
             (Self::Cluster(Cluster::Spread(once) | Cluster::SlowDisk(once)), Self::Cluster(mut grown)) => {
@@ -143,13 +143,13 @@ impl Load {
     }
 
     /// The approximate number of concurrent connections.
-    pub(crate) fn connections(self) -> u64 {
+    pub(crate) fn connection_count(self) -> u64 {
         u64::from(match self {
-            Self::Cluster(cluster) => cluster.connections(),
-            Self::Traffic(traffic) | Self::Storage(Storage::Warm(traffic)) => traffic.connections(),
+            Self::Cluster(cluster) => cluster.connection_count(),
+            Self::Traffic(traffic) | Self::Storage(Storage::Warm(traffic)) => traffic.connection_count(),
             Self::Churn { concurrency: clients, .. } | Self::Pings { clients } | Self::Filters { clients } => clients,
-            Self::Queues(_) => clients::MAX_HANDSHAKES,
-            Self::Broadcast(broadcast) => broadcast.concurrency() + broadcast.traffic.connections(),
+            Self::Queues(_) => clients::MAX_CONCURRENT_HANDSHAKES,
+            Self::Broadcast(broadcast) => broadcast.concurrency() + broadcast.traffic.connection_count(),
             Self::Firmware { clients } => clients,
             Self::Idle | Self::Retained { .. } | Self::Outage { .. } | Self::Storage(_) | Self::History(_) => 0,
         })
@@ -166,7 +166,7 @@ impl fmt::Display for Load {
                 write!(formatter, "connect, subscribe, publish, leave; {} at once{handshake}", count(concurrency))
             }
             Self::Pings { clients } => {
-                write!(formatter, "{} connections that ping every {} s", count(clients), pings::INTERVAL)
+                write!(formatter, "{} connections that ping every {} s", count(clients), pings::PING_INTERVAL_SECONDS)
             }
             Self::Queues(queues) => write!(formatter, "{queues}"),
             Self::Storage(storage) => write!(formatter, "{storage}"),
@@ -180,9 +180,11 @@ impl fmt::Display for Load {
                 formatter,
                 "a bridge queues {} × {} B and delivers them after kill -9; memory is the peak",
                 count(messages),
-                outage::SIZE
+                outage::PAYLOAD_BYTES
             ),
-            Self::Retained { topics } => write!(formatter, "{} retained topics, {} B", count(topics), retained::SIZE),
+            Self::Retained { topics } => {
+                write!(formatter, "{} retained topics, {} B", count(topics), retained::PAYLOAD_BYTES)
+            }
             Self::Filters { clients } => {
                 write!(formatter, "{} clients with {} filters each", count(clients), filters::FILTERS_PER_CLIENT)
             }
@@ -190,7 +192,7 @@ impl fmt::Display for Load {
     }
 }
 
-fn idle(broker: &Instance, duration: Duration) -> Measurement {
+fn measure_idle(broker: &Instance, duration: Duration) -> Measurement {
     thread::sleep(WARM_UP);
     let meter = Meter::start(broker);
     thread::sleep(duration);

@@ -8,25 +8,26 @@ use crate::broker::Instance;
 use crate::fault::Fault;
 use std::time::Duration;
 
-pub(super) const SIZE: usize = 300;
-const IN_FLIGHT: u32 = 1_000;
-/// Covers backpressure and the bridge's longest reconnect delay.
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const PAYLOAD_BYTES: usize = 300;
+const MAX_IN_FLIGHT: u32 = 1_000;
+/// How long the brokers may stay silent. It covers backpressure and the bridge's longest reconnect delay.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn run(broker: &mut Instance, messages: u32) -> Result<Vec<Measurement>, Fault> {
     broker.measures_disk = true;
     let mut remote = broker.take_remote().expect("the bridge setup has a remote");
-    // The session holds the messages that the bridge forwards before the subscriber has reconnected.
-    visits::run(&mut remote.network()?, Action::Subscribe, 1, 0..1)?;
+    // Create a session at the remote broker, to hold the messages that the bridge forwards before the subscriber
+    // reconnects.
+    visits::run(&mut remote.new_network()?, Action::Subscribe, 1, 0..1)?;
     remote.stop_nodes()?;
     let stop = |meter: Meter, broker: &Instance, unit| {
         let measurement = meter.stop_with_elapsed(broker, unit, messages.into());
         Measurement { memory: broker.usage().map(|usage| usage.peak_memory as f64), ..measurement }
     };
 
-    let mut batch = Batch::connect(broker, 1, IN_FLIGHT)?.with_timeout(TIMEOUT);
+    let mut batch = Batch::connect(broker, 1, MAX_IN_FLIGHT)?.with_timeout(STALL_TIMEOUT);
     let meter = Meter::start(broker);
-    enqueue(&mut batch, 0..messages, SIZE)?;
+    enqueue(&mut batch, 0..messages, PAYLOAD_BYTES)?;
     let queued = stop(meter, broker, "queued message");
 
     broker.kill_nodes();
@@ -36,9 +37,9 @@ pub(super) fn run(broker: &mut Instance, messages: u32) -> Result<Vec<Measuremen
 
     let meter = Meter::start(broker);
     remote.start_nodes()?;
-    let mut network = remote.network()?;
-    network.timeout = TIMEOUT;
-    let collected = visits::run(&mut network, Action::Collect { messages, size: SIZE }, 1, 0..1);
+    let mut network = remote.new_network()?;
+    network.timeout = STALL_TIMEOUT;
+    let collected = visits::run(&mut network, Action::Collect { messages, size: PAYLOAD_BYTES }, 1, 0..1);
     remote.check_alive().and(collected)?;
     Ok(vec![queued, started, stop(meter, broker, "forwarded message")])
 }

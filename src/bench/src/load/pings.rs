@@ -10,20 +10,21 @@ use crate::fault::Fault;
 use std::time::{Duration, Instant};
 
 /// Seconds between a client's pings. Below the response timeout, so that a run with one client does not time out.
-pub(super) const INTERVAL: u32 = 10;
+pub(super) const PING_INTERVAL_SECONDS: u32 = 10;
 
 pub(super) fn run(broker: &Instance, count: u32, duration: Duration) -> Result<Vec<Measurement>, Fault> {
-    let mut network = broker.network()?;
+    let mut network = broker.new_network()?;
     let meter = Meter::start(broker);
     clients::connect(&mut network, 0..count)?;
     let connecting = meter.stop_with_memory(broker, "connect", count.into());
 
     let meter = Meter::start(broker);
-    let (mut schedule, end) = (Schedule::new(f64::from(count) / f64::from(INTERVAL)), Instant::now() + duration);
+    let (mut schedule, end) =
+        (Schedule::new(f64::from(count) / f64::from(PING_INTERVAL_SECONDS)), Instant::now() + duration);
     let (mut sent_at, mut unanswered, mut latencies) = (vec![None; count as usize], 0, Latencies::new());
     while unanswered > 0 || Instant::now() < end {
         let now = Instant::now();
-        while let Some(client) = schedule.take(now.min(end), count) {
+        while let Some(client) = schedule.take_due_client(now.min(end), count) {
             if sent_at[client as usize].replace(now).is_some() {
                 return Err(Fault::RateNotMet);
             }
@@ -31,7 +32,7 @@ pub(super) fn run(broker: &Instance, count: u32, duration: Duration) -> Result<V
             unanswered += 1;
         }
         if now < end {
-            network.wake_at(schedule.next())?;
+            network.wake_at(schedule.next_due_at())?;
         }
         network.wait(|client, received, _| {
             let sent = sent_at[client as usize].take().filter(|_| received == Packet::PingResp);

@@ -1,7 +1,7 @@
 //! Queues messages for offline persistent sessions, then resumes the sessions and receives the messages.
 
 use super::batch::Batch;
-use super::clients::MAX_HANDSHAKES;
+use super::clients::MAX_CONCURRENT_HANDSHAKES;
 use super::meter::{Measurement, Meter};
 use super::stamp::Stamp;
 use super::visits::{self, Action};
@@ -12,10 +12,10 @@ use crate::units::count;
 use std::fmt;
 use std::time::Duration;
 
-const SIZE: usize = 256;
+const PAYLOAD_BYTES: usize = 256;
 const PUBLISHERS: u32 = 20;
-const IN_FLIGHT: u32 = 50;
-/// A broker may block publishers while it writes several hundred thousand sessions.
+const MAX_IN_FLIGHT: u32 = 50;
+/// How long the broker may block publishers, which it may do while it writes several hundred thousand sessions to disk.
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy)]
@@ -44,9 +44,9 @@ impl Queues {
 
     fn queue_and_resume(self, broker: &mut Instance, settle: Duration) -> Result<Vec<Measurement>, Fault> {
         let messages = f64::from(self.sessions) * f64::from(self.messages);
-        visits::run(&mut broker.network()?, Action::Subscribe, MAX_HANDSHAKES, 0..self.sessions)?;
+        visits::run(&mut broker.new_network()?, Action::Subscribe, MAX_CONCURRENT_HANDSHAKES, 0..self.sessions)?;
 
-        let mut batch = Batch::connect(broker, PUBLISHERS, IN_FLIGHT)?.with_timeout(BACKPRESSURE_TIMEOUT);
+        let mut batch = Batch::connect(broker, PUBLISHERS, MAX_IN_FLIGHT)?.with_timeout(BACKPRESSURE_TIMEOUT);
         let meter = Meter::start(broker);
         self.publish(&mut batch)?;
         // Kill without a delay, to check that a message is durable as soon as it is acknowledged.
@@ -64,9 +64,10 @@ impl Queues {
             parts.push(meter.stop_with_elapsed(broker, "message at the start", messages));
         }
 
-        let (mut network, action) = (broker.network()?, Action::Collect { messages: self.messages, size: SIZE });
+        let (mut network, action) =
+            (broker.new_network()?, Action::Collect { messages: self.messages, size: PAYLOAD_BYTES });
         let meter = Meter::start(broker);
-        visits::run(&mut network, action, MAX_HANDSHAKES, 0..self.sessions)?;
+        visits::run(&mut network, action, MAX_CONCURRENT_HANDSHAKES, 0..self.sessions)?;
         parts.push(meter.stop_with_elapsed(broker, "collected message", messages));
         Ok(parts)
     }
@@ -79,7 +80,7 @@ impl Queues {
             for (session, topic) in (0..).zip(&topics) {
                 let publisher = session % PUBLISHERS;
                 let head = Publish { topic, qos: 1, retain: false, number: published[publisher as usize] };
-                Stamp::untimed(session, number).publish(batch.next(publisher, head)?, head, SIZE);
+                Stamp::untimed(session, number).publish(batch.wait_for_slot(publisher, head)?, head, PAYLOAD_BYTES);
                 published[publisher as usize] += 1;
             }
         }
@@ -96,6 +97,6 @@ impl fmt::Display for Queues {
         };
         let (sessions, messages) = (count(self.sessions), count(self.messages));
         let subject = if self.sessions == 1 { "session returns" } else { "sessions return" };
-        write!(formatter, "{sessions} {subject}{after}, each for {messages} × {SIZE} B, QoS 1")
+        write!(formatter, "{sessions} {subject}{after}, each for {messages} × {PAYLOAD_BYTES} B, QoS 1")
     }
 }

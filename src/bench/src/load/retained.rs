@@ -11,59 +11,66 @@ use crate::client::packet::{self, Publish};
 use crate::fault::Fault;
 use std::time::Duration;
 
-pub(super) const SIZE: usize = 64;
-const IN_FLIGHT: u32 = 100;
+pub(super) const PAYLOAD_BYTES: usize = 64;
+const MAX_IN_FLIGHT: u32 = 100;
 
 pub(super) fn run(broker: &Instance, topics: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
-    let mut batch = Batch::connect(broker, 1, IN_FLIGHT)?;
+    let mut batch = Batch::connect(broker, 1, MAX_IN_FLIGHT)?;
     let meter = Meter::start(broker);
-    publish(&mut batch, topics, |out, head| Stamp::untimed(0, head.number).publish(out, head, SIZE))?;
+    publish_to_each_topic(&mut batch, topics, |out, head| {
+        Stamp::untimed(0, head.number).publish(out, head, PAYLOAD_BYTES)
+    })?;
     let storing = meter.stop_after_settling(broker, "stored topic", topics.into(), settle);
 
-    let reading = read(broker, topics);
+    let reading = measure_reading(broker, topics);
     if broker.is_external() {
         // An empty message removes the retained one [MQTT-3.3.1-10].
-        publish(&mut batch, topics, |out, head| packet::publish(out, head, &[], 0, 0))?;
+        publish_to_each_topic(&mut batch, topics, |out, head| packet::write_publish(out, head, &[], 0, 0))?;
     }
     Ok(vec![storing, reading?])
 }
 
-fn publish(batch: &mut Batch, topics: u32, write: impl Fn(&mut Vec<u8>, Publish<'_>)) -> Result<(), Fault> {
+fn publish_to_each_topic(
+    batch: &mut Batch,
+    topics: u32,
+    write: impl Fn(&mut Vec<u8>, Publish<'_>),
+) -> Result<(), Fault> {
     for number in 0..topics {
         let topic = format!("bench/retained/{}/{}/value", number / 1000, number % 1000);
         let head = Publish { topic: &topic, qos: 1, retain: true, number };
-        write(batch.next(0, head)?, head);
+        write(batch.wait_for_slot(0, head)?, head);
     }
     batch.finish()
 }
 
-fn read(broker: &Instance, topics: u32) -> Result<Measurement, Fault> {
-    /// Differs from the publisher's client number, because the number is part of the client ID.
+fn measure_reading(broker: &Instance, topics: u32) -> Result<Measurement, Fault> {
+    /// The subscriber's client number. It differs from the publisher's, because the number is part of the client ID.
     const READER: u32 = 1;
-    let mut network = broker.network()?;
+    let mut network = broker.new_network()?;
     clients::connect(&mut network, READER..READER + 1)?;
 
     let meter = Meter::start(broker);
-    packet::subscribe(network.output(READER), &["bench/retained/#".to_owned()], 0);
+    packet::write_subscribe(network.output(READER), &["bench/retained/#".to_owned()], 0);
     let (mut ledger, mut wait_result) = (Ledger::default(), Ok(()));
-    while wait_result.is_ok() && ledger.arrived < topics.into() {
-        wait_result = network.wait(|_, received, _| receive(received, topics, &mut ledger));
+    while wait_result.is_ok() && ledger.distinct_received < topics.into() {
+        wait_result = network.wait(|_, received, _| record_delivery(received, topics, &mut ledger));
         wait_result = wait_result.and_then(|()| ledger.check_progress());
     }
     let reading = meter.stop_with_elapsed(broker, "read topic", topics.into());
-    wait_result = wait_result.and_then(|()| network.linger(|_, received, _| receive(received, topics, &mut ledger)));
+    wait_result =
+        wait_result.and_then(|()| network.linger(|_, received, _| record_delivery(received, topics, &mut ledger)));
     ledger.check_deliveries(topics.into(), wait_result)?;
     Ok(reading)
 }
 
-fn receive(received: Packet<'_>, topics: u32, ledger: &mut Ledger) -> Result<(), Fault> {
+fn record_delivery(received: Packet<'_>, topics: u32, ledger: &mut Ledger) -> Result<(), Fault> {
     match received {
         Packet::SubAck => {}
         Packet::Retained(message) => {
-            let number = Some(Stamp::read(message, 0, SIZE)?.number).filter(|number| *number < topics);
+            let number = Some(Stamp::read(message, 0, PAYLOAD_BYTES)?.number).filter(|number| *number < topics);
             ledger.record(0, number.ok_or(Fault::LeftoverRetained)?);
         }
-        Packet::Publish(_) => return Err(Fault::Changed("the flag RETAIN")),
+        Packet::Publish(_) => return Err(Fault::MessageAltered("the flag RETAIN")),
         _ => return Err(Fault::UnexpectedMessage),
     }
     Ok(())

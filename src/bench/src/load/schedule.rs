@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 pub(super) struct Schedule {
     started_at: Instant,
     per_second: f64,
-    taken: u64,
+    taken_events: u64,
 }
 
 impl Schedule {
     pub(super) fn new(per_second: f64) -> Self {
-        Self { started_at: Instant::now(), per_second, taken: 0 }
+        Self { started_at: Instant::now(), per_second, taken_events: 0 }
     }
 
     pub(super) fn postpone(&mut self, by: Duration) {
@@ -18,14 +18,14 @@ impl Schedule {
     }
 
     /// When the next event is due.
-    pub(super) fn next(&self) -> Instant {
-        self.started_at + Duration::from_secs_f64(self.taken as f64 / self.per_second)
+    pub(super) fn next_due_at(&self) -> Instant {
+        self.started_at + Duration::from_secs_f64(self.taken_events as f64 / self.per_second)
     }
 
     /// If an event is due at `now`, consumes it and returns the next of `clients` in round-robin order.
-    pub(super) fn take(&mut self, now: Instant, clients: u32) -> Option<u32> {
-        let client = (self.next() <= now).then_some((self.taken % u64::from(clients)) as u32)?;
-        self.taken += 1;
+    pub(super) fn take_due_client(&mut self, now: Instant, clients: u32) -> Option<u32> {
+        let client = (self.next_due_at() <= now).then_some((self.taken_events % u64::from(clients)) as u32)?;
+        self.taken_events += 1;
         Some(client)
     }
 }
@@ -38,6 +38,6 @@ mod tests {
     fn overdue_events_are_all_returned() {
         let mut schedule = Schedule::new(10.0);
         let late = schedule.started_at + Duration::from_millis(350);
-        assert_eq!(std::iter::from_fn(|| schedule.take(late, 3)).collect::<Vec<_>>(), [0, 1, 2, 0]);
+        assert_eq!(std::iter::from_fn(|| schedule.take_due_client(late, 3)).collect::<Vec<_>>(), [0, 1, 2, 0]);
     }
 }

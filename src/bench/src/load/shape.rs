@@ -19,7 +19,7 @@ pub(super) fn topic(publisher: u32) -> String {
 }
 
 impl Shape {
-    pub(super) fn subscribers(self, publishers: u32) -> u32 {
+    pub(super) fn subscriber_count(self, publishers: u32) -> u32 {
         match self {
             Self::Pairs => publishers,
             Self::Dashboard => publishers + 1,
@@ -39,7 +39,7 @@ impl Shape {
     }
 
     /// The number of deliveries per message.
-    pub(super) fn copies(self) -> u64 {
+    pub(super) fn deliveries_per_message(self) -> u64 {
         match self {
             Self::Pairs | Self::FanIn | Self::Shared { .. } => 1,
             Self::Dashboard => 2,
@@ -47,7 +47,8 @@ impl Shape {
         }
     }
 
-    /// The stream and the lane of a delivery, for the ledger. None if the message is not for this subscriber.
+    /// The sequence in which [`Ledger`](super::ledger::Ledger) checks a delivery for completeness (stream), and the one
+    /// in which it checks order (lane). `None` if the message is not for this subscriber.
     pub(super) fn stream_and_lane(self, publishers: u32, publisher: u32, subscriber: u32) -> Option<(u32, u32)> {
         let stream = match self {
             Self::Dashboard if subscriber == publishers => publishers + publisher,
@@ -71,10 +72,11 @@ mod tests {
         for (shape, publishers) in
             [(Shape::Pairs, 3), (Shape::Dashboard, 3), (Shape::FanIn, 3), (fan_out, 1), (shared, 3)]
         {
-            let routes = (0..publishers).flat_map(|from| (0..shape.subscribers(publishers)).map(move |to| (from, to)));
+            let routes =
+                (0..publishers).flat_map(|from| (0..shape.subscriber_count(publishers)).map(move |to| (from, to)));
             let (streams, lanes): (BTreeSet<_>, Vec<_>) =
                 routes.filter_map(|(from, to)| shape.stream_and_lane(publishers, from, to)).unzip();
-            assert_eq!(streams.len() as u64, u64::from(publishers) * shape.copies());
+            assert_eq!(streams.len() as u64, u64::from(publishers) * shape.deliveries_per_message());
             assert_eq!(lanes.iter().collect::<BTreeSet<_>>().len(), lanes.len());
         }
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Stamp {
-    /// Identifies the message's sequence, for example by its publisher.
+    /// The ID of the message sequence that this message belongs to, for example its publisher's number.
     pub(super) source: u32,
     /// The sequence number, starting at 0.
     pub(super) number: u32,
@@ -26,8 +26,8 @@ const TIME_MASK: u64 = (1 << 48) - 1;
 
 /// The time since the first call. It wraps around after 78 hours.
 pub(super) fn now() -> Duration {
-    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
-    Duration::from_nanos(FIRST.elapsed().as_nanos() as u64 & TIME_MASK)
+    static FIRST_CALL_AT: LazyLock<Instant> = LazyLock::new(Instant::now);
+    Duration::from_nanos(FIRST_CALL_AT.elapsed().as_nanos() as u64 & TIME_MASK)
 }
 
 impl Stamp {
@@ -42,7 +42,7 @@ impl Stamp {
         let (position, time) = (u64::from(self.source) << 32 | u64::from(self.number), self.sent.as_nanos() as u64);
         let sum = checksum(head.topic.as_bytes(), position, time);
         let bits = u128::from(position) << 64 | u128::from(time << 16 | u64::from(sum));
-        packet::publish(out, head, &bits.to_be_bytes(), padding(sum), size);
+        packet::write_publish(out, head, &bits.to_be_bytes(), padding_byte(sum), size);
     }
 
     /// Validates the QoS, size and checksum of a message, and returns its stamp.
@@ -52,18 +52,19 @@ impl Stamp {
         let bits = u128::from_be_bytes(*stamp);
         let (position, time, sum) = ((bits >> 64) as u64, bits as u64 >> 16, bits as u16);
         // No early exit, so that the compiler can vectorize the loop.
-        let differences = rest.iter().fold(0, |all, byte| all | (byte ^ padding(sum)));
+        let differences = rest.iter().fold(0, |all, byte| all | (byte ^ padding_byte(sum)));
         if message.payload.len() != size || differences != 0 || sum != checksum(message.topic, position, time) {
             return Err(Fault::UnexpectedMessage);
         }
         if message.qos != qos {
-            return Err(Fault::Changed("the QoS"));
+            return Err(Fault::MessageAltered("the QoS"));
         }
         Ok(Self { source: (position >> 32) as u32, number: position as u32, sent: Duration::from_nanos(time) })
     }
 }
 
-/// Uses only one multiplication per eight bytes, because the clients share their cores with the broker.
+/// Computes the checksum of a stamp and its topic. It uses only one multiplication per eight bytes, because the clients
+/// share their cores with the broker.
 #[inline]
 fn checksum(topic: &[u8], position: u64, time: u64) -> u16 {
     let mix = |sum: u64, word: u64| {
@@ -78,7 +79,7 @@ fn checksum(topic: &[u8], position: u64, time: u64) -> u16 {
 }
 
 /// The padding byte. It is never zero, so that an unwritten buffer is detected.
-fn padding(checksum: u16) -> u8 {
+fn padding_byte(checksum: u16) -> u8 {
     checksum as u8 | 1
 }
 

@@ -16,17 +16,17 @@ use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Long enough for the journal to reach its full size under load.
+/// The warm-up of `Storage::Warm`: long enough for the broker's journal to reach its full size under load.
 const WARM_UP: Duration = Duration::from_secs(15);
 const BACKLOG_MESSAGE_SIZE: usize = 10_000;
 const ABANDONED_MESSAGE_SIZE: usize = 16;
-const READING_SIZE: usize = 300;
-const IN_FLIGHT: u32 = 100;
-/// The largest file system that `Refill` fills.
+const SENSOR_MESSAGE_SIZE: usize = 300;
+const MAX_IN_FLIGHT: u32 = 100;
+/// The size of the largest file system that `Storage::Refill` may fill.
 pub(crate) const MAX_REFILL_BYTES: u64 = 1 << 30;
 const HOME_TOPICS: u32 = 2_000;
 const HOME_MESSAGE_SIZE: usize = 300;
-const HOME_RATE: u32 = 5;
+const HOME_MESSAGES_PER_SECOND: u32 = 5;
 
 #[derive(Clone, Copy)]
 pub(crate) enum Storage {
@@ -38,9 +38,9 @@ pub(crate) enum Storage {
     Restarts { messages: u32 },
     /// An empty node replaces a follower of a cluster with a backlog.
     Snapshot { messages: u32 },
-    /// A session that never returns gets this many messages, four times.
+    /// An offline session that never reconnects receives four rounds of this many messages.
     Abandoned { messages: u32 },
-    /// A few retained messages a second. At QoS 1 the subscriber has a persistent session.
+    /// Home automation: a few retained messages per second. At QoS 1 the subscriber has a persistent session.
     Home { qos: u8 },
     /// Traffic after a long warm-up.
     Warm(Traffic),
@@ -55,12 +55,12 @@ impl Storage {
     ) -> Result<Vec<Measurement>, Fault> {
         broker.measures_disk = true;
         match self {
-            Self::Refill => refill(broker),
-            Self::Backlog { messages } => backlog(broker, messages, settle),
-            Self::Restarts { messages } => restarts(broker, messages),
-            Self::Snapshot { messages } => snapshot(broker, messages, settle),
-            Self::Abandoned { messages } => abandoned(broker, messages, settle),
-            Self::Home { qos } => home(broker, qos, duration.max(MINUTE), settle),
+            Self::Refill => run_refill(broker),
+            Self::Backlog { messages } => run_backlog(broker, messages, settle),
+            Self::Restarts { messages } => run_restarts(broker, messages),
+            Self::Snapshot { messages } => run_snapshot(broker, messages, settle),
+            Self::Abandoned { messages } => run_abandoned(broker, messages, settle),
+            Self::Home { qos } => run_home(broker, qos, duration.max(MINUTE), settle),
             Self::Warm(traffic) => {
                 traffic.run(broker, WARM_UP)?;
                 Ok(vec![traffic.run(broker, duration.max(WARM_UP))?])
@@ -80,8 +80,8 @@ impl Storage {
     }
 }
 
-fn visit(broker: &Instance, action: Action) -> Result<(), Fault> {
-    visits::run(&mut broker.network()?, action, 1, 0..1).map(drop)
+fn run_single_client(broker: &Instance, action: Action) -> Result<(), Fault> {
+    visits::run(&mut broker.new_network()?, action, 1, 0..1).map(drop)
 }
 
 /// Publishes messages for the offline session, and waits for their acknowledgements.
@@ -89,43 +89,43 @@ pub(super) fn enqueue(batch: &mut Batch, numbers: Range<u32>, size: usize) -> Re
     let topic = visits::topic(0);
     for number in numbers {
         let head = Publish { topic: &topic, qos: 1, retain: false, number };
-        Stamp::untimed(0, number).publish(batch.next(0, head)?, head, size);
+        Stamp::untimed(0, number).publish(batch.wait_for_slot(0, head)?, head, size);
     }
     batch.finish()
 }
 
-fn refill(broker: &mut Instance) -> Result<Vec<Measurement>, Fault> {
+fn run_refill(broker: &mut Instance) -> Result<Vec<Measurement>, Fault> {
     let mut parts = Vec::new();
-    visit(broker, Action::Subscribe)?;
+    run_single_client(broker, Action::Subscribe)?;
     for unit in ["message of the first fill", "message of the second fill", "message of a fill after a restart"] {
         if parts.len() == 2 {
             broker.stop_nodes()?;
             broker.start_nodes()?;
         }
-        let (mut batch, meter, mut sent) = (Batch::connect(broker, 1, IN_FLIGHT)?, Meter::start(broker), 0);
-        // A broker that keeps its queues in memory never fills the disk.
+        let (mut batch, meter, mut sent) = (Batch::connect(broker, 1, MAX_IN_FLIGHT)?, Meter::start(broker), 0);
+        // Limit the total size, because a broker that keeps its queues in memory never fills the disk.
         while u64::from(sent) * (BACKLOG_MESSAGE_SIZE as u64) < MAX_REFILL_BYTES {
-            sent += IN_FLIGHT;
-            match enqueue(&mut batch, sent - IN_FLIGHT..sent, BACKLOG_MESSAGE_SIZE) {
+            sent += MAX_IN_FLIGHT;
+            match enqueue(&mut batch, sent - MAX_IN_FLIGHT..sent, BACKLOG_MESSAGE_SIZE) {
                 Err(Fault::ResponseTimeout) => break,
                 other => other?,
             }
         }
         parts.push(meter.stop_with_elapsed(broker, unit, sent.into()));
         // The publisher is still connected, so its last messages are accepted as soon as there is space.
-        visit(broker, Action::Collect { messages: sent, size: BACKLOG_MESSAGE_SIZE })?;
+        run_single_client(broker, Action::Collect { messages: sent, size: BACKLOG_MESSAGE_SIZE })?;
     }
     Ok(parts)
 }
 
-fn backlog(broker: &mut Instance, messages: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
-    visit(broker, Action::Subscribe)?;
+fn run_backlog(broker: &mut Instance, messages: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
+    run_single_client(broker, Action::Subscribe)?;
     let meter = Meter::start(broker);
-    enqueue(&mut Batch::connect(broker, 1, IN_FLIGHT)?, 0..messages, BACKLOG_MESSAGE_SIZE)?;
+    enqueue(&mut Batch::connect(broker, 1, MAX_IN_FLIGHT)?, 0..messages, BACKLOG_MESSAGE_SIZE)?;
     let stored = meter.stop_after_settling(broker, "queued message", messages.into(), settle);
 
     let meter = Meter::start(broker);
-    visit(broker, Action::Collect { messages, size: BACKLOG_MESSAGE_SIZE })?;
+    run_single_client(broker, Action::Collect { messages, size: BACKLOG_MESSAGE_SIZE })?;
     let delivered = meter.stop_after_settling(broker, "delivered message", messages.into(), MINUTE);
 
     broker.stop_nodes()?;
@@ -134,9 +134,9 @@ fn backlog(broker: &mut Instance, messages: u32, settle: Duration) -> Result<Vec
     Ok(vec![stored, delivered, meter.stop_after_settling(broker, "start", 1.0, Duration::from_secs(2))])
 }
 
-fn restarts(broker: &mut Instance, messages: u32) -> Result<Vec<Measurement>, Fault> {
-    visit(broker, Action::Subscribe)?;
-    enqueue(&mut Batch::connect(broker, 1, IN_FLIGHT)?, 0..messages, READING_SIZE)?;
+fn run_restarts(broker: &mut Instance, messages: u32) -> Result<Vec<Measurement>, Fault> {
+    run_single_client(broker, Action::Subscribe)?;
+    enqueue(&mut Batch::connect(broker, 1, MAX_IN_FLIGHT)?, 0..messages, SENSOR_MESSAGE_SIZE)?;
     let mut parts = Vec::new();
     for unit in ["message at the first start", "message at the second start"] {
         broker.stop_nodes()?;
@@ -144,60 +144,63 @@ fn restarts(broker: &mut Instance, messages: u32) -> Result<Vec<Measurement>, Fa
         broker.start_nodes()?;
         parts.push(meter.stop_with_elapsed(broker, unit, messages.into()));
     }
-    visit(broker, Action::Collect { messages, size: READING_SIZE })?;
+    run_single_client(broker, Action::Collect { messages, size: SENSOR_MESSAGE_SIZE })?;
     Ok(parts)
 }
 
-fn snapshot(broker: &mut Instance, messages: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
+fn run_snapshot(broker: &mut Instance, messages: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
     let follower = broker.reserve_follower()?;
-    visit(broker, Action::Subscribe)?;
-    enqueue(&mut Batch::connect(broker, 1, IN_FLIGHT)?, 0..messages, READING_SIZE)?;
+    run_single_client(broker, Action::Subscribe)?;
+    enqueue(&mut Batch::connect(broker, 1, MAX_IN_FLIGHT)?, 0..messages, SENSOR_MESSAGE_SIZE)?;
     thread::sleep(settle);
     let meter = Meter::start(broker);
     broker.replace_node(follower)?;
-    let copied = meter.stop_after_settling(broker, "copied message", messages.into(), settle).after_replacement();
-    visit(broker, Action::Collect { messages, size: READING_SIZE })?;
+    let copied = meter.stop_after_settling(broker, "copied message", messages.into(), settle).without_node_totals();
+    run_single_client(broker, Action::Collect { messages, size: SENSOR_MESSAGE_SIZE })?;
     Ok(vec![copied])
 }
 
-fn abandoned(broker: &Instance, messages: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
-    visit(broker, Action::Subscribe)?;
+fn run_abandoned(broker: &Instance, messages: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
+    run_single_client(broker, Action::Subscribe)?;
     let quarter = |unit| {
         let meter = Meter::start(broker);
-        enqueue(&mut Batch::connect(broker, 1, IN_FLIGHT)?, 0..messages, ABANDONED_MESSAGE_SIZE)?;
+        enqueue(&mut Batch::connect(broker, 1, MAX_IN_FLIGHT)?, 0..messages, ABANDONED_MESSAGE_SIZE)?;
         Ok(meter.stop_after_settling(broker, unit, messages.into(), settle))
     };
     ["message, part 1", "message, part 2", "message, part 3", "message, part 4"].into_iter().map(quarter).collect()
 }
 
-fn home(broker: &mut Instance, qos: u8, duration: Duration, settle: Duration) -> Result<Vec<Measurement>, Fault> {
-    let mut home = Home { network: broker.network()?, qos, sent: 0 };
+fn run_home(broker: &mut Instance, qos: u8, duration: Duration, settle: Duration) -> Result<Vec<Measurement>, Fault> {
+    let mut home = Home { network: broker.new_network()?, qos, sent_count: 0 };
     clients::subscribe(&mut home.network, 1, qos > 0, qos, |_| vec!["bench/home/#".to_owned()])?;
     clients::connect(&mut home.network, Home::PUBLISHER..Home::PUBLISHER + 1)?;
     (0..HOME_TOPICS).try_for_each(|_| home.publish())?;
     thread::sleep(settle);
 
-    let messages = duration.as_secs() as u32 * HOME_RATE;
-    let (meter, mut schedule) = (Meter::start(broker), Schedule::new(HOME_RATE.into()));
+    let messages = duration.as_secs() as u32 * HOME_MESSAGES_PER_SECOND;
+    let (meter, mut schedule) = (Meter::start(broker), Schedule::new(HOME_MESSAGES_PER_SECOND.into()));
     for _ in 0..messages {
-        while schedule.take(Instant::now(), 1).is_none() {
-            home.network.turn(|_, packet, _| Err(packet.unexpected()))?;
+        while schedule.take_due_client(Instant::now(), 1).is_none() {
+            home.network.poll_once(|_, packet, _| Err(packet.unexpected_fault()))?;
         }
         home.publish()?;
     }
     let steady = meter.stop(broker, "message", messages.into());
 
-    // Stopping writes the broker's deferred data, as a periodic checkpoint does.
+    // Measure the shutdown too: it writes the broker's deferred data, as a periodic checkpoint does.
     let meter = Meter::start(broker);
     broker.stop_nodes()?;
-    Ok(vec![steady, Measurement { cpu_each: None, memory: None, ..meter.stop_with_elapsed(broker, "stop", 1.0) }])
+    Ok(vec![
+        steady,
+        Measurement { cpu_seconds_each: None, memory: None, ..meter.stop_with_elapsed(broker, "stop", 1.0) },
+    ])
 }
 
 /// A publisher and a subscriber of retained topics.
 struct Home {
     network: Network,
     qos: u8,
-    sent: u32,
+    sent_count: u32,
 }
 
 impl Home {
@@ -205,13 +208,13 @@ impl Home {
 
     /// Publishes one message, and waits until it is delivered and acknowledged.
     fn publish(&mut self) -> Result<(), Fault> {
-        // Updates do not come in the order in which the topics were created.
-        let stride = if self.sent < HOME_TOPICS { 1 } else { 733 };
-        let topic = format!("bench/home/{}", self.sent * stride % HOME_TOPICS);
-        let (qos, stamp) = (self.qos, Stamp::untimed(0, self.sent));
-        let head = Publish { topic: &topic, qos, retain: true, number: self.sent };
+        // After the first pass, use a prime stride, so that topics are not updated in the order of their creation.
+        let stride = if self.sent_count < HOME_TOPICS { 1 } else { 733 };
+        let topic = format!("bench/home/{}", self.sent_count * stride % HOME_TOPICS);
+        let (qos, stamp) = (self.qos, Stamp::untimed(0, self.sent_count));
+        let head = Publish { topic: &topic, qos, retain: true, number: self.sent_count };
         stamp.publish(self.network.output(Self::PUBLISHER), head, HOME_MESSAGE_SIZE);
-        self.sent += 1;
+        self.sent_count += 1;
         let (mut is_delivered, mut is_acknowledged) = (false, qos == 0);
         while !(is_delivered && is_acknowledged) {
             self.network.wait(|_, packet, _| {
@@ -237,10 +240,14 @@ impl fmt::Display for Storage {
                 write!(formatter, "{} × 10 KB are queued and delivered; a restart a minute later", count(messages))
             }
             Self::Restarts { messages } => {
-                write!(formatter, "two restarts with {} × {READING_SIZE} B queued", count(messages))
+                write!(formatter, "two restarts with {} × {SENSOR_MESSAGE_SIZE} B queued", count(messages))
             }
             Self::Snapshot { messages } => {
-                write!(formatter, "three nodes: one is replaced with {} × {READING_SIZE} B queued", count(messages))
+                write!(
+                    formatter,
+                    "three nodes: one is replaced with {} × {SENSOR_MESSAGE_SIZE} B queued",
+                    count(messages)
+                )
             }
             Self::Abandoned { messages } => {
                 write!(formatter, "an offline session gets 4 × {} × {ABANDONED_MESSAGE_SIZE} B", count(messages))
@@ -249,7 +256,7 @@ impl fmt::Display for Storage {
                 let topics = count(HOME_TOPICS);
                 write!(
                     formatter,
-                    "{HOME_RATE} retained messages/s on {topics} topics, {HOME_MESSAGE_SIZE} B, QoS {qos}"
+                    "{HOME_MESSAGES_PER_SECOND} retained messages/s on {topics} topics, {HOME_MESSAGE_SIZE} B, QoS {qos}"
                 )
             }
             Self::Warm(traffic) => write!(formatter, "{traffic}; after {} s of warm-up", WARM_UP.as_secs()),

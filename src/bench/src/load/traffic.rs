@@ -13,8 +13,9 @@ use std::time::Duration;
 
 /// The fraction of a fixed rate that a broker must deliver.
 const MIN_RATE_FRACTION: f64 = 0.9;
-/// This many seconds of messages may also be missing, so that one stall does not invalidate a short run.
-const STALL_SECONDS: f64 = 0.1;
+/// An additional shortfall that is tolerated, in seconds' worth of messages, so that one stall does not invalidate a
+/// short run.
+const TOLERATED_STALL_SECONDS: f64 = 0.1;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Traffic {
@@ -38,12 +39,12 @@ pub(crate) enum Pace {
 }
 
 impl Traffic {
-    pub(super) fn subscribers(self) -> u32 {
-        self.shape.subscribers(self.publishers)
+    pub(super) fn subscriber_count(self) -> u32 {
+        self.shape.subscriber_count(self.publishers)
     }
 
-    pub(super) fn connections(self) -> u32 {
-        self.publishers + self.subscribers()
+    pub(super) fn connection_count(self) -> u32 {
+        self.publishers + self.subscriber_count()
     }
 
     pub(super) fn scaled(self, times: impl Fn(u32) -> u32) -> Self {
@@ -57,7 +58,7 @@ impl Traffic {
     }
 
     pub(super) fn run(self, broker: &Instance, duration: Duration) -> Result<Measurement, Fault> {
-        let sessions = if self.persistent { self.subscribers() } else { 0 };
+        let sessions = if self.persistent { self.subscriber_count() } else { 0 };
         visits::delete_sessions(broker, sessions)?;
         let outcome =
             self.connect(broker).and_then(|(network, flow)| self.measure(broker, network, flow, WARM_UP, duration));
@@ -66,7 +67,7 @@ impl Traffic {
     }
 
     pub(super) fn connect(self, broker: &Instance) -> Result<(Network, Flow), Fault> {
-        let (mut network, subscribers) = (broker.network()?, self.subscribers());
+        let (mut network, subscribers) = (broker.new_network()?, self.subscriber_count());
         let filters = |subscriber| vec![self.shape.filter(self.publishers, subscriber)];
         clients::subscribe(&mut network, subscribers, self.persistent, self.qos, filters)?;
         clients::connect(&mut network, subscribers..subscribers + self.publishers)?;
@@ -86,22 +87,22 @@ impl Traffic {
         flow.run_for(&mut network, duration)?;
         let delivered = flow.latencies.count();
         let measurement = meter.stop(broker, "message", delivered as f64).with_latencies(&flow.latencies);
-        let measurement = measurement.with_acknowledgements(&flow.acknowledgements);
-        flow.settle(&mut network)?;
+        let measurement = measurement.with_acknowledgements(&flow.acknowledgement_latencies);
+        flow.drain_and_verify(&mut network)?;
         if delivered < self.min_delivered(duration) { Err(Fault::RateNotMet) } else { Ok(measurement) }
     }
 
     /// The minimum number of deliveries for a valid result.
     fn min_delivered(self, duration: Duration) -> u64 {
         let Pace::PerSecond(rate) = self.pace else { return 1 };
-        let messages = f64::from(rate) * (MIN_RATE_FRACTION * duration.as_secs_f64() - STALL_SECONDS);
-        (messages as u64 * self.shape.copies()).max(1)
+        let messages = f64::from(rate) * (MIN_RATE_FRACTION * duration.as_secs_f64() - TOLERATED_STALL_SECONDS);
+        (messages as u64 * self.shape.deliveries_per_message()).max(1)
     }
 }
 
 impl fmt::Display for Traffic {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (publishers, subscribers) = (count(self.publishers), count(self.subscribers()));
+        let (publishers, subscribers) = (count(self.publishers), count(self.subscriber_count()));
         let pairs = if self.publishers == 1 { "pair" } else { "pairs" };
         match self.shape {
             Shape::Pairs => write!(formatter, "{publishers} {pairs}"),

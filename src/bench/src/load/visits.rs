@@ -10,20 +10,20 @@ use crate::client::{Network, Packet};
 use crate::fault::Fault;
 use std::time::Instant;
 
-/// The action that a client performs during its visit.
+/// What a short-lived client does between connecting and disconnecting.
 #[derive(Clone, Copy)]
 pub(super) enum Action {
     /// Subscribes to its topic, publishes to it at QoS 0, and gets the message.
     Echo,
     /// Creates a persistent session that is subscribed to the client's topic at QoS 1.
     Subscribe,
-    /// Resumes that session, and receives this many queued messages of this size.
+    /// Resumes the session that `Subscribe` created, and receives this many queued messages of this size.
     Collect { messages: u32, size: usize },
     /// Like `Subscribe`, with [`BROADCAST_TOPIC`].
     SubscribeToBroadcast,
-    /// Like `Collect`, for messages from source 0 that all sessions receive.
+    /// Like `Collect`, for the broadcast messages that all sessions receive.
     CollectBroadcast { messages: u32, size: usize },
-    /// Deletes that session by connecting with Clean Session.
+    /// Deletes the client's persistent session by connecting with Clean Session.
     DeleteSession,
 }
 
@@ -33,15 +33,16 @@ pub(super) fn topic(device: u32) -> String {
     format!("bench/device/{device}")
 }
 
-/// A visit in progress.
+/// A short-lived connection in progress.
 struct Visit {
     device: u32,
     started_at: Instant,
-    received: u32,
+    received_count: u32,
     is_done: bool,
 }
 
-/// Runs one visit for each of `devices`, `concurrency` at a time. Returns the durations of the visits.
+/// Connects each of `devices`, performs `action` and disconnects, with `concurrency` connections at a time. Returns the
+/// durations of the connections.
 pub(super) fn run(
     network: &mut Network,
     action: Action,
@@ -60,10 +61,10 @@ pub(super) fn run(
             if slot.is_none()
                 && let Some(device) = devices.next()
             {
-                *slot = Some(Visit { device, started_at: Instant::now(), received: 0, is_done: false });
+                *slot = Some(Visit { device, started_at: Instant::now(), received_count: 0, is_done: false });
                 let clean_session = matches!(action, Action::Echo | Action::DeleteSession);
-                packet::connect(network.open(client)?, &subscriber_id(device), clean_session);
-                expected += u64::from(action.messages());
+                packet::write_connect(network.open(client)?, &subscriber_id(device), clean_session);
+                expected += u64::from(action.expected_messages());
             }
         }
         if slots.iter().all(Option::is_none) {
@@ -80,17 +81,17 @@ pub(super) fn run(
     }
 }
 
-/// Deletes the sessions `0..count` at an external broker. Before a run, this removes the leftovers of an interrupted
-/// run.
+/// Deletes the sessions of the clients `0..count` if the broker is external. Called before a run, it removes the
+/// leftovers of an interrupted run.
 pub(super) fn delete_sessions(broker: &Instance, count: u32) -> Result<(), Fault> {
     if broker.is_external() {
-        run(&mut broker.network()?, Action::DeleteSession, clients::MAX_HANDSHAKES, 0..count)?;
+        run(&mut broker.new_network()?, Action::DeleteSession, clients::MAX_CONCURRENT_HANDSHAKES, 0..count)?;
     }
     Ok(())
 }
 
 impl Action {
-    fn messages(self) -> u32 {
+    fn expected_messages(self) -> u32 {
         match self {
             Self::Echo => 1,
             Self::Collect { messages, .. } | Self::CollectBroadcast { messages, .. } => messages,
@@ -108,18 +109,18 @@ impl Visit {
         ledger: &mut Ledger,
     ) -> Result<(), Fault> {
         match (action, received) {
-            (Action::Echo, Packet::ConnAck { .. }) => packet::subscribe(reply, &[topic(self.device)], 0),
+            (Action::Echo, Packet::ConnAck { .. }) => packet::write_subscribe(reply, &[topic(self.device)], 0),
             (Action::Echo, Packet::SubAck) => {
                 let head = Publish { topic: &topic(self.device), qos: 0, retain: false, number: 0 };
                 Stamp::untimed(self.device, 0).publish(reply, head, stamp::SIZE);
             }
             (Action::Echo, Packet::Publish(message)) => {
-                self.receive(Stamp::read(message, 0, stamp::SIZE)?, 1, ledger)?
+                self.record_delivery(Stamp::read(message, 0, stamp::SIZE)?, 1, ledger)?
             }
 
-            (Action::Subscribe, Packet::ConnAck { .. }) => packet::subscribe(reply, &[topic(self.device)], 1),
+            (Action::Subscribe, Packet::ConnAck { .. }) => packet::write_subscribe(reply, &[topic(self.device)], 1),
             (Action::SubscribeToBroadcast, Packet::ConnAck { .. }) => {
-                packet::subscribe(reply, &[BROADCAST_TOPIC.to_owned()], 1)
+                packet::write_subscribe(reply, &[BROADCAST_TOPIC.to_owned()], 1)
             }
             (Action::Subscribe | Action::SubscribeToBroadcast, Packet::SubAck)
             | (Action::DeleteSession, Packet::ConnAck { .. }) => self.is_done = true,
@@ -129,26 +130,26 @@ impl Visit {
                 return Err(Fault::SessionLost);
             }
             (Action::Collect { messages, size }, Packet::Publish(message)) => {
-                self.receive(Stamp::read(message, 1, size)?, messages, ledger)?;
+                self.record_delivery(Stamp::read(message, 1, size)?, messages, ledger)?;
             }
             (Action::CollectBroadcast { messages, size }, Packet::Publish(message)) => {
                 let stamp = Stamp::read(message, 1, size)?;
                 if stamp.source != 0 {
                     return Err(Fault::UnexpectedMessage);
                 }
-                self.receive(Stamp { source: self.device, ..stamp }, messages, ledger)?;
+                self.record_delivery(Stamp { source: self.device, ..stamp }, messages, ledger)?;
             }
             _ => return Err(Fault::UnexpectedMessage),
         }
         Ok(())
     }
 
-    fn receive(&mut self, stamp: Stamp, expected_count: u32, ledger: &mut Ledger) -> Result<(), Fault> {
+    fn record_delivery(&mut self, stamp: Stamp, expected_count: u32, ledger: &mut Ledger) -> Result<(), Fault> {
         if stamp.source != self.device || stamp.number >= expected_count {
             return Err(Fault::UnexpectedMessage);
         }
-        self.received += u32::from(ledger.record_in_order(self.device, self.device, stamp.number));
-        self.is_done = self.received == expected_count;
+        self.received_count += u32::from(ledger.record_in_order(self.device, self.device, stamp.number));
+        self.is_done = self.received_count == expected_count;
         Ok(())
     }
 }

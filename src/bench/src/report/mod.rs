@@ -33,7 +33,7 @@ impl Report {
         Self {
             caption: format!(
                 "{runs}; steady loads for {seconds} s; {cores} cores, Linux {kernel}.\n{storing}{}",
-                settings()
+                describe_setting_overrides()
             ),
             counts_instructions: options.instructions,
             rows: Vec::new(),
@@ -45,7 +45,7 @@ impl Report {
     }
 
     pub(crate) fn first_broker_failed(&self) -> bool {
-        self.rows.iter().any(|row| matches!(row.series[0].outcome, Outcome::Void(_)))
+        self.rows.iter().any(|row| matches!(row.series[0].outcome, Outcome::Invalid(_)))
     }
 
     pub(crate) fn table(&self) -> String {
@@ -60,7 +60,7 @@ impl Report {
 }
 
 /// Lists the environment variables that override Nightjar settings. Secrets are masked, because results get shared.
-fn settings() -> String {
+fn describe_setting_overrides() -> String {
     let line = |(name, value): (OsString, OsString)| {
         let name = name.to_str().filter(|name| name.starts_with("NIGHTJAR_") && name.contains("__"))?;
         let is_secret = ["TOKEN", "PASSWORD", "SECRET", "KEY", "URL", "HEADER"].iter().any(|word| name.contains(word));
@@ -71,7 +71,7 @@ fn settings() -> String {
 
 /// Summarizes a run for the progress output.
 pub(crate) fn summary(parts: &[Measurement]) -> String {
-    let part = |part: &Measurement| match (part.cpu_each, part.per_second) {
+    let part = |part: &Measurement| match (part.cpu_seconds_each, part.per_second) {
         (Some(cpu), _) => format!("{} a {}", units::time(cpu), part.unit),
         (None, Some(rate)) => format!("{}/s", units::rounded(rate)),
         (None, None) => match part.instructions_each {

@@ -1,11 +1,11 @@
-//! The runs of a row, with their medians and ratios.
+//! The runs of one benchmark, with their medians and ratios.
 
 use crate::load::Measurement;
 use crate::rows::Goal;
 
-/// All runs of one row.
+/// All runs of one benchmark, for all brokers.
 pub(crate) struct Results {
-    pub(crate) row: &'static str,
+    pub(crate) name: &'static str,
     /// The description of the load.
     pub(crate) load: String,
     pub(crate) goal: Option<Goal>,
@@ -20,10 +20,10 @@ pub(crate) struct Series {
 }
 
 pub(crate) enum Outcome {
-    /// For each round, the measurement of each part of the load.
+    /// For each round, one measurement per part (phase) of the load.
     Measured(Vec<Vec<Measurement>>),
-    /// One run had this fault, which invalidates all runs of the broker.
-    Void(String),
+    /// One run failed with this error, which invalidates all runs of the broker.
+    Invalid(String),
     Skipped(String),
 }
 
@@ -56,7 +56,8 @@ impl Series {
 }
 
 impl Results {
-    /// The unit of each part of the load. If no broker was measured, returns a single empty name.
+    /// The unit of work, such as "message", of each part of the load. If no broker was measured, returns one empty
+    /// string.
     pub(super) fn units(&self) -> Vec<&'static str> {
         let run = self.series.iter().find_map(|series| series.runs().first());
         run.map_or(vec![""], |parts| parts.iter().map(|part| part.unit).collect())
@@ -72,7 +73,7 @@ impl Results {
         (min.is_finite() && max.is_finite()).then_some(Ratio { of_medians, min, max })
     }
 
-    /// The target for the ratio to `other`, if the row has one for this part and broker.
+    /// The highest acceptable cost ratio to the broker `other`, if the benchmark sets one for this part of the load.
     pub(super) fn goal(&self, part: usize, other: &Series) -> Option<f64> {
         let goal = self.goal.filter(|_| part == 0)?;
         goal.baselines.iter().any(|name| other.broker.starts_with(name)).then_some(goal.ratio)
@@ -86,14 +87,15 @@ pub(super) mod tests {
     /// Results for Nightjar, for the broker that the goal refers to, and for a broker that lost a message.
     pub(in crate::report) fn example() -> Results {
         let measured = |broker: &str, micros: &[f64]| {
-            let run =
-                |micros| vec![Measurement { unit: "message", cpu_each: Some(micros / 1e6), ..Default::default() }];
+            let run = |micros| {
+                vec![Measurement { unit: "message", cpu_seconds_each: Some(micros / 1e6), ..Default::default() }]
+            };
             Series { broker: broker.to_owned(), outcome: Outcome::Measured(micros.iter().map(run).collect()) }
         };
-        let void = Series { broker: "<a|b>".to_owned(), outcome: Outcome::Void("1 lost".to_owned()) };
+        let void = Series { broker: "<a|b>".to_owned(), outcome: Outcome::Invalid("1 lost".to_owned()) };
         let series = vec![measured("Nightjar", &[1.0, 8.0, 3.0]), measured("other 2.1", &[4.0, 4.0, 2.0]), void];
         Results {
-            row: "steady",
+            name: "steady",
             load: "20 pairs".to_owned(),
             goal: Some(Goal { ratio: 0.8, baselines: &["other"] }),
             series,
@@ -104,7 +106,7 @@ pub(super) mod tests {
     fn ratio_to_a_zero_cost_is_none() {
         let mut results = example();
         let Outcome::Measured(runs) = &mut results.series[1].outcome else { panic!("it was measured") };
-        runs[0][0].cpu_each = Some(0.0);
+        runs[0][0].cpu_seconds_each = Some(0.0);
         assert_eq!(results.ratio(0, &results.series[1]), None);
     }
 

@@ -2,18 +2,18 @@
 
 use super::results::Results;
 
-const HEAD: &str = "row\tunit\tbroker\tround\tcpu_seconds_each\tper_second\ttook_seconds\tp50_seconds\tp99_seconds\t\
+const COLUMN_HEADERS: &str = "row\tunit\tbroker\tround\tcpu_seconds_each\tper_second\ttook_seconds\tp50_seconds\tp99_seconds\t\
                     memory_bytes\tmemory_bytes_each\tcount\tpage_faults_each\tdisk_bytes\twritten_bytes_each\t\
                     flushes_each\tsyncs_each\tpuback_p50_seconds\tpuback_max_seconds\tinstructions_each\t\
                     read_bytes_each\tfailed_readiness_checks\treadiness_p50_seconds\n";
 
 pub(super) fn tsv(rows: &[Results]) -> String {
-    let mut text = HEAD.to_owned();
-    for (row, series) in rows.iter().flat_map(|row| row.series.iter().map(move |series| (row.row, series))) {
+    let mut text = COLUMN_HEADERS.to_owned();
+    for (row, series) in rows.iter().flat_map(|row| row.series.iter().map(move |series| (row.name, series))) {
         for (round, parts) in (1..).zip(series.runs()) {
             for run in parts {
                 let figures = [
-                    run.cpu_each,
+                    run.cpu_seconds_each,
                     run.per_second,
                     run.elapsed_seconds,
                     run.p50,
@@ -22,16 +22,16 @@ pub(super) fn tsv(rows: &[Results]) -> String {
                     run.memory_each,
                     run.count,
                     run.page_faults_each,
-                    run.disk,
-                    run.written_each,
+                    run.disk_bytes,
+                    run.written_bytes_each,
                     run.flushes_each,
                     run.syncs_each,
                     run.puback_p50,
                     run.puback_max,
                     run.instructions_each,
-                    run.read_each,
-                    run.unready,
-                    run.ready_p50,
+                    run.read_bytes_each,
+                    run.failed_readiness_checks,
+                    run.readiness_check_p50,
                 ];
                 let figures = figures.map(|figure| figure.map(|value| format!("{value:.4e}")).unwrap_or_default());
                 text += &format!("{row}\t{}\t{}\t{round}\t{}\n", run.unit, series.broker, figures.join("\t"));

@@ -3,7 +3,8 @@
 use super::results::{Outcome, Results, Series};
 use crate::units::{bytes, count, rounded, time, whole};
 
-const HEAD: [&str; 9] = ["row", "for each", "broker", "CPU", "ratio", "goal", "a second", "p50, p99", "memory"];
+const COLUMN_HEADERS: [&str; 9] =
+    ["row", "for each", "broker", "CPU", "ratio", "goal", "a second", "p50, p99", "memory"];
 
 const LEGEND: &str = "**CPU** is the broker's user and system time. The **ratio** is the median CPU of the first broker \
                       divided by that of this one, with the range of the per-round ratios in parentheses. Missed goals \
@@ -13,7 +14,7 @@ const INSTRUCTIONS_LEGEND: &str = "**Instructions** are those of the broker in u
                                    **ratio** is the median count of the first broker divided by that of this one, with \
                                    the range of the per-round ratios in parentheses.";
 
-const DISK_HEAD: [&str; 11] =
+const DISK_COLUMN_HEADERS: [&str; 11] =
     ["row", "for each", "broker", "count", "written", "flushes", "syncs", "disk", "PUBACK p50, max", "read", "unready"];
 
 const DISK_LEGEND: &str = "**Written** and **flushes** are counted at the block device, so they include other programs. \
@@ -22,13 +23,13 @@ const DISK_LEGEND: &str = "**Written** and **flushes** are counted at the block 
                            **Read** includes the page cache. **Unready** counts failed readiness checks.";
 
 pub(super) fn markdown(caption: &str, rows: &[Results], counts_instructions: bool) -> String {
-    let mut lines = vec![HEAD.map(str::to_owned), HEAD.map(|_| "---".to_owned())];
+    let mut lines = vec![COLUMN_HEADERS.map(str::to_owned), COLUMN_HEADERS.map(|_| "---".to_owned())];
     for row in rows {
         for (part, unit) in row.units().into_iter().enumerate() {
             for (index, series) in row.series.iter().enumerate() {
-                let mut line = figures(row, part, series, index > 0);
+                let mut line = result_cells(row, part, series, index > 0);
                 if index == 0 {
-                    line[0] = if part == 0 { format!("`{}`", row.row) } else { String::new() };
+                    line[0] = if part == 0 { format!("`{}`", row.name) } else { String::new() };
                     line[1] = unit.to_owned();
                 }
                 lines.push(line);
@@ -40,43 +41,43 @@ pub(super) fn markdown(caption: &str, rows: &[Results], counts_instructions: boo
         lines[0][3] = "instructions".to_owned();
         let lines: Vec<_> =
             lines.into_iter().map(|[row, unit, broker, cost, ratio, ..]| [row, unit, broker, cost, ratio]).collect();
-        return format!("{caption} {INSTRUCTIONS_LEGEND}\n\n{}\n{notes}", aligned(&lines));
+        return format!("{caption} {INSTRUCTIONS_LEGEND}\n\n{}\n{notes}", format_aligned_table(&lines));
     }
-    format!("{caption} {LEGEND}\n\n{}\n{}{notes}", aligned(&lines), disk_table(rows))
+    format!("{caption} {LEGEND}\n\n{}\n{}{notes}", format_aligned_table(&lines), disk_table(rows))
 }
 
-/// A second table for the rows that measure the disk. Empty if there are none.
+/// Formats a second table for the benchmarks that measure the disk. Empty if there are none.
 fn disk_table(rows: &[Results]) -> String {
-    let mut lines = vec![DISK_HEAD.map(str::to_owned), DISK_HEAD.map(|_| "---".to_owned())];
+    let mut lines = vec![DISK_COLUMN_HEADERS.map(str::to_owned), DISK_COLUMN_HEADERS.map(|_| "---".to_owned())];
     for row in rows {
         for (part, unit) in row.units().into_iter().enumerate() {
             lines.extend(row.series.iter().filter_map(|series| {
                 let puback = series.median(part, |run| run.puback_p50).zip(series.median(part, |run| run.puback_max));
                 Some([
-                    format!("`{}`", row.row),
+                    format!("`{}`", row.name),
                     unit.to_owned(),
-                    escaped(&series.broker),
+                    escape_markdown(&series.broker),
                     series.median(part, |run| run.count).map(|number| count(number as u32))?,
-                    series.median(part, |run| run.written_each).map(bytes).unwrap_or_default(),
+                    series.median(part, |run| run.written_bytes_each).map(bytes).unwrap_or_default(),
                     series.median(part, |run| run.flushes_each).map(rounded).unwrap_or_default(),
                     series.median(part, |run| run.syncs_each).map(rounded).unwrap_or_default(),
-                    series.median(part, |run| run.disk).map(bytes)?,
+                    series.median(part, |run| run.disk_bytes).map(bytes)?,
                     puback.map(|(p50, max)| format!("{}, {}", time(p50), time(max))).unwrap_or_default(),
-                    series.median(part, |run| run.read_each).map(bytes).unwrap_or_default(),
-                    series.median(part, |run| run.unready).map(whole).unwrap_or_default(),
+                    series.median(part, |run| run.read_bytes_each).map(bytes).unwrap_or_default(),
+                    series.median(part, |run| run.failed_readiness_checks).map(whole).unwrap_or_default(),
                 ])
             }));
         }
     }
-    if lines.len() > 2 { format!("{DISK_LEGEND}\n\n{}\n", aligned(&lines)) } else { String::new() }
+    if lines.len() > 2 { format!("{DISK_LEGEND}\n\n{}\n", format_aligned_table(&lines)) } else { String::new() }
 }
 
 /// The table cells for one broker.
-fn figures(row: &Results, part: usize, series: &Series, is_compared: bool) -> [String; 9] {
+fn result_cells(row: &Results, part: usize, series: &Series, is_compared: bool) -> [String; 9] {
     let instructions = series.median(part, |run| run.instructions_each).map(whole);
     let cost = match series.outcome {
-        Outcome::Measured(_) => instructions.or(series.median(part, |run| run.cpu_each).map(time)),
-        Outcome::Void(_) => Some("void".to_owned()),
+        Outcome::Measured(_) => instructions.or(series.median(part, |run| run.cpu_seconds_each).map(time)),
+        Outcome::Invalid(_) => Some("void".to_owned()),
         Outcome::Skipped(_) => Some("skipped".to_owned()),
     };
     let ratio = row.ratio(part, series).filter(|_| is_compared);
@@ -95,12 +96,12 @@ fn figures(row: &Results, part: usize, series: &Series, is_compared: bool) -> [S
     let latency = latency.map(|(p50, p99)| format!("{}, {}", time(p50), time(p99)));
     let each = series.median(part, |run| run.memory_each).map(|each| format!(", {} each", bytes(each)));
     let memory = series.median(part, |run| run.memory).map(|memory| bytes(memory) + &each.unwrap_or_default());
-    let broker = Some(escaped(&series.broker));
+    let broker = Some(escape_markdown(&series.broker));
     [None, None, broker, cost, ratio, goal, rate, latency, memory].map(Option::unwrap_or_default)
 }
 
 /// Formats a table with aligned columns, so that it is also readable in a terminal.
-fn aligned<const N: usize>(lines: &[[String; N]]) -> String {
+fn format_aligned_table<const N: usize>(lines: &[[String; N]]) -> String {
     let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..N).map(width).collect();
     let cells =
@@ -112,18 +113,20 @@ fn aligned<const N: usize>(lines: &[[String; N]]) -> String {
 fn notes(row: &Results) -> String {
     let note = |series: &Series| match &series.outcome {
         Outcome::Measured(_) => None,
-        Outcome::Void(why) => Some(format!("  - {} is void: {}\n", escaped(&series.broker), escaped(why))),
-        Outcome::Skipped(why) => Some(format!("  - {} is skipped: {why}\n", escaped(&series.broker))),
+        Outcome::Invalid(why) => {
+            Some(format!("  - {} is void: {}\n", escape_markdown(&series.broker), escape_markdown(why)))
+        }
+        Outcome::Skipped(why) => Some(format!("  - {} is skipped: {why}\n", escape_markdown(&series.broker))),
     };
     let unchecked_goal = row.goal.filter(|_| row.series.iter().all(|series| row.goal(0, series).is_none()));
     let unchecked_goal =
         unchecked_goal.map(|goal| format!("  - its goal needs {} beside it\n", goal.baselines.join(" or ")));
     let notes: String = row.series.iter().filter_map(note).chain(unchecked_goal).collect();
-    format!("- `{}`: {}\n{notes}", row.row, row.load.replace('\n', " "))
+    format!("- `{}`: {}\n{notes}", row.name, row.load.replace('\n', " "))
 }
 
 /// Escapes text from a recipe or a broker, so that Markdown shows it literally.
-fn escaped(text: &str) -> String {
+fn escape_markdown(text: &str) -> String {
     let text = text.replace(char::is_control, " ");
     ['\\', '|', '<', '*', '['].iter().fold(text, |text, &sign| text.replace(sign, &format!("\\{sign}")))
 }

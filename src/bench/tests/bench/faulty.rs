@@ -6,8 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 const CONNACK: [u8; 4] = [0x20, 2, 0, 0];
-/// The number of topics in the `retained` row at the scale of these tests.
-pub(crate) const RETAINED: usize = 2_000;
+/// The number of topics in the `retained` benchmark at the scale of these tests.
+pub(crate) const RETAINED_TOPIC_COUNT: usize = 2_000;
 
 /// The fault that the broker applies to the third message.
 #[derive(Clone, Copy)]
@@ -40,7 +40,7 @@ fn serve(listener: &TcpListener, fault: InjectedFault) -> Option<()> {
     let mut publisher = accept(listener)?;
 
     for number in 1.. {
-        let mut message = read(&mut publisher)?;
+        let mut message = read_packet(&mut publisher)?;
         if message[0] & 6 != 0 {
             acknowledge(&mut publisher, &message)?;
         }
@@ -49,7 +49,7 @@ fn serve(listener: &TcpListener, fault: InjectedFault) -> Option<()> {
             (InjectedFault::Lose | InjectedFault::LoseAndResend, 3) => message.clear(),
             (InjectedFault::Repeat, 3) => message = message.repeat(2),
             (InjectedFault::LoseAndResend, 4) => resend(&subscriber, &message),
-            (InjectedFault::Reorder, 3) => message = [read(&mut publisher)?, message].concat(),
+            (InjectedFault::Reorder, 3) => message = [read_packet(&mut publisher)?, message].concat(),
             (InjectedFault::Lengthen, 3) => {
                 message[1] += 1;
                 message.push(0);
@@ -75,16 +75,16 @@ fn resend(subscriber: &BufReader<TcpStream>, message: &[u8]) {
     });
 }
 
-/// Starts a broker that stores retained messages. It sends all of them to the subscriber once for each of these fixed
-/// header bytes, at intervals of 30 ms.
-pub(crate) fn start_retaining(first_bytes: &'static [u8]) -> SocketAddr {
+/// Starts a broker that stores retained messages. For each byte in `first_bytes`, it sends all stored messages to the
+/// subscriber with that byte as their packet type and flags, then waits 30 ms.
+pub(crate) fn start_retaining_broker(first_bytes: &'static [u8]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {
         let _probe = accept_subscriber(&listener)?;
         let mut publisher = accept(&listener)?;
         let mut stored = Vec::new();
-        while stored.len() < RETAINED {
+        while stored.len() < RETAINED_TOPIC_COUNT {
             stored.push(receive_and_downgrade(&mut publisher)?);
         }
         let mut subscriber = accept_subscriber(&listener)?;
@@ -101,7 +101,7 @@ pub(crate) fn start_retaining(first_bytes: &'static [u8]) -> SocketAddr {
 
 /// Reads and acknowledges a QoS 1 message, and returns it downgraded to QoS 0.
 fn receive_and_downgrade(publisher: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
-    let mut message = read(publisher)?;
+    let mut message = read_packet(publisher)?;
     acknowledge(publisher, &message)?;
     lower_qos(&mut message);
     Some(message)
@@ -124,20 +124,20 @@ fn end_of_topic(message: &[u8]) -> usize {
 
 fn accept_subscriber(listener: &TcpListener) -> Option<BufReader<TcpStream>> {
     let mut client = accept(listener)?;
-    let subscribe = read(&mut client)?;
+    let subscribe = read_packet(&mut client)?;
     client.get_mut().write_all(&[0x90, 3, subscribe[2], subscribe[3], *subscribe.last()?]).ok()?;
     Some(client)
 }
 
 fn accept(listener: &TcpListener) -> Option<BufReader<TcpStream>> {
     let mut client = BufReader::new(listener.accept().ok()?.0);
-    read(&mut client)?;
+    read_packet(&mut client)?;
     client.get_mut().write_all(&CONNACK).ok()?;
     Some(client)
 }
 
 /// Reads one packet, which must be shorter than 128 bytes.
-fn read(client: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
+fn read_packet(client: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
     let mut packet = vec![0; 2];
     client.read_exact(&mut packet).ok()?;
     packet.resize(2 + usize::from(packet[1]), 0);

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 const BENCH: &str = env!("CARGO_BIN_EXE_nightjar-bench");
 
 /// The command for one short round at a small scale, with its output in `directory`.
-fn bench(directory: &TempDir, arguments: &[&str]) -> Command {
+fn bench_command(directory: &TempDir, arguments: &[&str]) -> Command {
     let mut command = Command::new(BENCH);
     command.args(["--rounds", "1", "--out"]).arg(directory.path()).args(arguments);
     for (option, value) in [("--scale", "0.02"), ("--seconds", "0.1"), ("--settle", "0")] {
@@ -33,7 +33,7 @@ fn run_to_end(mut command: Command) -> (i32, String) {
 }
 
 /// The argument of `--broker` for the Nightjar that was built with these tests.
-fn nightjar() -> String {
+fn nightjar_broker_argument() -> String {
     let program = env::var_os("NIGHTJAR_BIN").map_or(Path::new(BENCH).with_file_name("nightjar"), PathBuf::from);
     assert!(program.is_file(), "{} is missing: run `cargo build` first", program.display());
     format!("nightjar={}", program.display())
@@ -52,7 +52,8 @@ fn each_kind_of_load_measures_nightjar() {
     let rows = "devices pairs-qos2 fan-out-qos0 shared crash retained filters idle pings-10k tls-resumed dashboard large \
                 cluster-sessions";
     let (rows, directory): (Vec<&str>, _) = (rows.split(' ').collect(), TempDir::new().unwrap());
-    let (code, printed) = run_to_end(bench(&directory, &[&rows[..], &["--broker", &nightjar()]].concat()));
+    let (code, printed) =
+        run_to_end(bench_command(&directory, &[&rows[..], &["--broker", &nightjar_broker_argument()]].concat()));
     assert_eq!(code, 0, "{printed}");
 
     let read = |name| fs::read_to_string(directory.path().join(name)).unwrap();
@@ -69,8 +70,10 @@ fn each_kind_of_load_measures_nightjar() {
 #[test]
 fn cluster_rows_count_syncs_and_time_acknowledgements() {
     let directory = TempDir::new().unwrap();
-    let (code, printed) =
-        run_to_end(bench(&directory, &["cluster-follower", "--seconds", "1", "--broker", &nightjar()]));
+    let (code, printed) = run_to_end(bench_command(
+        &directory,
+        &["cluster-follower", "--seconds", "1", "--broker", &nightjar_broker_argument()],
+    ));
     assert_eq!(code, 0, "{printed}");
     let runs = fs::read_to_string(directory.path().join("runs.tsv")).unwrap();
     let (head, run) = runs.trim_end().split_once('\n').unwrap();
@@ -83,7 +86,8 @@ fn cluster_rows_count_syncs_and_time_acknowledgements() {
 #[test]
 fn storage_rows_report_disk_space_and_do_not_fill_a_large_disk() {
     let directory = TempDir::new().unwrap();
-    let (code, printed) = run_to_end(bench(&directory, &["abandoned", "refill", "--broker", &nightjar()]));
+    let (code, printed) =
+        run_to_end(bench_command(&directory, &["abandoned", "refill", "--broker", &nightjar_broker_argument()]));
     assert!(code == 0 && printed.contains("| written") && printed.contains("is skipped: fills the disk"), "{printed}");
     let runs = fs::read_to_string(directory.path().join("runs.tsv")).unwrap();
     let column = runs.split('\t').position(|name| name == "disk_bytes").unwrap();
@@ -96,19 +100,22 @@ fn deferred_work_counts_towards_cpu_but_not_towards_the_rate() {
     let directory = TempDir::new().unwrap();
     let recipe = directory.path().join("busy.sh");
     fs::write(&recipe, format!("while :; do :; done &\n{}", include_str!("../../recipes/nightjar.sh"))).unwrap();
-    let broker = nightjar().replacen("nightjar", recipe.to_str().unwrap(), 1);
+    let broker = nightjar_broker_argument().replacen("nightjar", recipe.to_str().unwrap(), 1);
     let started_at = Instant::now();
-    let (code, printed) = run_to_end(bench(&directory, &["retained", "--settle", "3", "--broker", &broker]));
+    let (code, printed) = run_to_end(bench_command(&directory, &["retained", "--settle", "3", "--broker", &broker]));
     assert_eq!(code, 0, "{printed}");
 
     let runs = fs::read_to_string(directory.path().join("runs.tsv")).unwrap();
     let fields: Vec<&str> = runs.lines().nth(1).unwrap().split('\t').collect();
     let (cpu_each, took): (f64, f64) = (fields[4].parse().unwrap(), fields[6].parse().unwrap());
-    assert!(cpu_each * faulty::RETAINED as f64 > 0.2 && took + 3.0 < started_at.elapsed().as_secs_f64(), "{runs}");
+    assert!(
+        cpu_each * faulty::RETAINED_TOPIC_COUNT as f64 > 0.2 && took + 3.0 < started_at.elapsed().as_secs_f64(),
+        "{runs}"
+    );
 }
 
 /// The values in one column of `runs.tsv`, without the empty ones.
-fn column(directory: &TempDir, name: &str) -> Vec<f64> {
+fn read_tsv_column(directory: &TempDir, name: &str) -> Vec<f64> {
     let runs = fs::read_to_string(directory.path().join("runs.tsv")).unwrap();
     let index = runs.lines().next().unwrap().split('\t').position(|head| head == name).expect(name);
     runs.lines().filter_map(|line| line.split('\t').nth(index)?.parse().ok()).collect()
@@ -117,32 +124,34 @@ fn column(directory: &TempDir, name: &str) -> Vec<f64> {
 #[test]
 fn instructions_are_counted_for_each_interval() {
     let directory = TempDir::new().unwrap();
-    let (code, printed) = run_to_end(bench(&directory, &["crash", "--instructions", "--broker", &nightjar()]));
+    let (code, printed) =
+        run_to_end(bench_command(&directory, &["crash", "--instructions", "--broker", &nightjar_broker_argument()]));
     assert!(code == 0 && printed.contains("| instructions | ratio |"), "{printed}");
     if printed.contains("is skipped: needs Valgrind") {
         nightjar_test_support::missing("Valgrind and strace");
     }
-    let counts = column(&directory, "instructions_each");
+    let counts = read_tsv_column(&directory, "instructions_each");
     assert!(counts.len() == 3 && counts.iter().all(|&count| count > 100.0), "{printed}");
-    assert!(column(&directory, "cpu_seconds_each").is_empty());
+    assert!(read_tsv_column(&directory, "cpu_seconds_each").is_empty());
 }
 
 #[test]
 fn rows_that_cannot_count_instructions_are_skipped() {
     let directory = TempDir::new().unwrap();
     let running = format!("mqtt://{}", faulty::start(InjectedFault::None));
-    let mut command = bench(&directory, &["idle", "cluster-light", "--instructions"]);
-    command.args(["--broker", &nightjar(), "--broker", &running]).env("PATH", directory.path());
+    let mut command = bench_command(&directory, &["idle", "cluster-light", "--instructions"]);
+    command.args(["--broker", &nightjar_broker_argument(), "--broker", &running]).env("PATH", directory.path());
     let (code, printed) = run_to_end(command);
     for reason in ["needs Valgrind", "does not support cluster", "must start the broker"] {
         assert!(code == 0 && printed.contains(reason), "{reason}: {printed}");
     }
 }
 
-/// Runs a row against Nightjar at the smallest scale.
+/// Runs one benchmark against Nightjar at the smallest scale, and returns the output directory.
 fn run_smallest(row: &str) -> TempDir {
     let directory = TempDir::new().unwrap();
-    let (code, printed) = run_to_end(bench(&directory, &[row, "--scale", "0.001", "--broker", &nightjar()]));
+    let (code, printed) =
+        run_to_end(bench_command(&directory, &[row, "--scale", "0.001", "--broker", &nightjar_broker_argument()]));
     assert!(code == 0 && !printed.contains("void"), "{printed}");
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3, "the brokers' data is removed");
     directory
@@ -151,47 +160,50 @@ fn run_smallest(row: &str) -> TempDir {
 #[test]
 fn a_broadcast_times_other_publishers() {
     let directory = run_smallest("broadcast");
-    assert_eq!(column(&directory, "count"), [200.0; 2]);
-    assert_eq!(column(&directory, "puback_max_seconds").len(), 1);
-    assert_eq!(column(&directory, "failed_readiness_checks"), [0.0]);
+    assert_eq!(read_tsv_column(&directory, "count"), [200.0; 2]);
+    assert_eq!(read_tsv_column(&directory, "puback_max_seconds").len(), 1);
+    assert_eq!(read_tsv_column(&directory, "failed_readiness_checks"), [0.0]);
 }
 
 #[test]
 fn a_replaced_node_delivers_the_broadcast() {
     let directory = run_smallest("cluster-fleet");
-    assert_eq!(column(&directory, "count"), [1_000.0; 3]);
-    assert_eq!(column(&directory, "puback_max_seconds").len(), 2);
+    assert_eq!(read_tsv_column(&directory, "count"), [1_000.0; 3]);
+    assert_eq!(read_tsv_column(&directory, "puback_max_seconds").len(), 2);
 }
 
 #[test]
 fn restarts_report_their_reads() {
-    let reads = column(&run_smallest("backlog-restarts"), "read_bytes_each");
+    let reads = read_tsv_column(&run_smallest("backlog-restarts"), "read_bytes_each");
     assert!(reads.len() == 2 && reads[0] > 300.0, "{reads:?}");
 }
 
 #[test]
 fn a_replaced_node_delivers_the_backlog() {
-    assert_eq!(column(&run_smallest("cluster-snapshot"), "count"), [500.0]);
+    assert_eq!(read_tsv_column(&run_smallest("cluster-snapshot"), "count"), [500.0]);
 }
 
 #[test]
 fn firmware_downloads_report_journal_writes() {
-    assert!(column(&run_smallest("cluster-firmware"), "written_bytes_each").pop().unwrap() > 0.0);
+    assert!(read_tsv_column(&run_smallest("cluster-firmware"), "written_bytes_each").pop().unwrap() > 0.0);
 }
 
 #[test]
 fn a_bridge_delivers_its_backlog_after_a_kill() {
     let directory = run_smallest("weekend");
-    assert_eq!(column(&directory, "count"), [20_000.0; 3]);
-    assert!(column(&directory, "memory_bytes")[2] > 1e6);
+    assert_eq!(read_tsv_column(&directory, "count"), [20_000.0; 3]);
+    assert!(read_tsv_column(&directory, "memory_bytes")[2] > 1e6);
 }
 
-/// Runs a row against the broker at `address`.
+/// Runs the benchmark program against the broker at `address`. Returns its exit code and output.
 fn run_against(address: SocketAddr, arguments: &[&str]) -> (i32, String) {
-    run_to_end(bench(&TempDir::new().unwrap(), &[arguments, &["--broker", &format!("mqtt://{address}")]].concat()))
+    run_to_end(bench_command(
+        &TempDir::new().unwrap(),
+        &[arguments, &["--broker", &format!("mqtt://{address}")]].concat(),
+    ))
 }
 
-fn assert_void((code, printed): (i32, String), why: &str) {
+fn assert_invalid_run((code, printed): (i32, String), why: &str) {
     assert!(code == 1 && printed.contains("| void") && printed.contains(why), "{why}: {printed}");
 }
 
@@ -200,7 +212,7 @@ fn a_correct_broker_has_a_valid_result() {
     for (address, row) in [
         (faulty::start(InjectedFault::None), "pairs-qos0"),
         (faulty::start(InjectedFault::None), "steady"),
-        (faulty::start_retaining(&[0x31]), "retained"),
+        (faulty::start_retaining_broker(&[0x31]), "retained"),
     ] {
         let (code, printed) = run_against(address, &[row]);
         assert!(code == 0 && !printed.contains("void"), "{printed}");
@@ -218,18 +230,18 @@ fn one_fault_invalidates_the_row() {
         (InjectedFault::ChangeTopic, "pairs-qos0", "a message arrived damaged"),
         (InjectedFault::LowerQos, "pairs-qos1", "changed the QoS"),
     ] {
-        assert_void(run_against(faulty::start(fault), &[row]), why);
+        assert_invalid_run(run_against(faulty::start(fault), &[row]), why);
     }
 }
 
 #[test]
 fn duplicates_do_not_prolong_the_wait_for_a_lost_message() {
-    assert_void(run_against(faulty::start(InjectedFault::LoseAndResend), &["steady"]), "1 lost");
+    assert_invalid_run(run_against(faulty::start(InjectedFault::LoseAndResend), &["steady"]), "1 lost");
 }
 
 #[test]
 fn a_broker_that_falls_behind_a_rate_is_void() {
-    assert_void(
+    assert_invalid_run(
         run_against(faulty::start(InjectedFault::SlowDown), &["steady", "--seconds", "0.5"]),
         "does not keep up",
     );
@@ -237,15 +249,18 @@ fn a_broker_that_falls_behind_a_rate_is_void() {
 
 #[test]
 fn retained_messages_must_arrive_once_with_the_retain_flag() {
-    assert_void(run_against(faulty::start_retaining(&[0x31, 0x31]), &["retained"]), "of 2000 messages, 0 lost");
-    assert_void(run_against(faulty::start_retaining(&[0x30]), &["retained"]), "the flag RETAIN");
+    assert_invalid_run(
+        run_against(faulty::start_retaining_broker(&[0x31, 0x31]), &["retained"]),
+        "of 2000 messages, 0 lost",
+    );
+    assert_invalid_run(run_against(faulty::start_retaining_broker(&[0x30]), &["retained"]), "the flag RETAIN");
 }
 
 #[test]
 fn an_external_broker_must_respond_and_match_the_given_pid() {
     let directory = TempDir::new().unwrap();
     let with = |id: u32| {
-        run_to_end(bench(
+        run_to_end(bench_command(
             &directory,
             &["idle", "--broker", &format!("mqtt://{}={id}", faulty::start(InjectedFault::None))],
         ))
@@ -267,7 +282,7 @@ fn an_external_broker_must_respond_and_match_the_given_pid() {
 #[test]
 fn a_missing_program_override_is_an_error() {
     let directory = TempDir::new().unwrap();
-    let mut command = bench(&directory, &["idle"]);
+    let mut command = bench_command(&directory, &["idle"]);
     command.env("NIGHTJAR_BIN", directory.path().join("missing"));
     let (code, printed) = run_to_end(command);
     assert!(code == 2 && printed.contains("NIGHTJAR_BIN: no executable"), "{printed}");
@@ -276,7 +291,7 @@ fn a_missing_program_override_is_an_error() {
 #[test]
 fn results_list_setting_overrides_and_mask_secrets() {
     let directory = TempDir::new().unwrap();
-    let mut command = bench(&directory, &["steady", "--growth", "--broker", &nightjar()]);
+    let mut command = bench_command(&directory, &["steady", "--growth", "--broker", &nightjar_broker_argument()]);
     command.env("NIGHTJAR_NODE__WORKERS", "1").env("NIGHTJAR_ADMIN__TOKEN", "sixteen-characters-or-more");
     let (code, printed) = run_to_end(command);
     assert!(code == 0 && printed.contains("`NIGHTJAR_NODE__WORKERS=1`") && !printed.contains("sixteen"), "{printed}");
@@ -289,7 +304,7 @@ fn recipes_may_have_crlf_line_endings_and_special_characters() {
     let recipe = directory.path().join("a=b.sh");
     fs::write(&recipe, "# name: a\tb\r\n\r\necho '<b>'\r\n").unwrap();
     let recipe = recipe.to_str().unwrap();
-    let (_, printed) = run_to_end(bench(&directory, &["idle", "--broker", recipe, "--broker", recipe]));
+    let (_, printed) = run_to_end(bench_command(&directory, &["idle", "--broker", recipe, "--broker", recipe]));
     assert!(printed.contains("a b (b.sh) (2) is void: the broker has ended: \\<b>\n"), "{printed}");
 }
 
@@ -298,7 +313,8 @@ fn the_output_of_a_failed_recipe_is_reported() {
     let directory = TempDir::new().unwrap();
     let recipe = directory.path().join("broken.sh");
     fs::write(&recipe, "# name: broken\necho no such option >&2\n").unwrap();
-    let (code, printed) = run_to_end(bench(&directory, &["idle", "tls-full", "--broker", recipe.to_str().unwrap()]));
+    let (code, printed) =
+        run_to_end(bench_command(&directory, &["idle", "tls-full", "--broker", recipe.to_str().unwrap()]));
     assert!(code == 1 && printed.contains("broken is void: the broker has ended: no such option"), "{printed}");
     assert!(printed.contains("broken is skipped: needs a recipe with the setup `tls`"), "{printed}");
 }
@@ -308,7 +324,7 @@ fn a_broker_does_not_outlive_a_benchmark_that_is_killed() {
     let directory = TempDir::new().unwrap();
     let (recipe, id) = (directory.path().join("slow.sh"), directory.path().join("id"));
     fs::write(&recipe, format!("sleep 1\necho $$ >'{}'\nexec sleep 60\n", id.display())).unwrap();
-    let mut command = bench(&directory, &["idle", "--broker", recipe.to_str().unwrap()]);
+    let mut command = bench_command(&directory, &["idle", "--broker", recipe.to_str().unwrap()]);
     let mut running = command.stderr(Stdio::null()).spawn().unwrap();
     wait_until("the recipe runs", || fs::read_to_string(&id).is_ok_and(|id| id.ends_with('\n')));
     running.kill().and_then(|()| running.wait()).unwrap();

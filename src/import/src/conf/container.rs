@@ -8,11 +8,11 @@ pub(crate) const CONTAINER_DIR: &str = "/mosquitto";
 
 /// Locates the container's files relative to its config file.
 pub(crate) struct Container {
-    /// The host path of `/mosquitto/config`. `/mosquitto` is this directory or its parent.
-    config: PathBuf,
+    /// The host directory that is mounted as `/mosquitto/config`. Either it or its parent corresponds to `/mosquitto`.
+    config_dir: PathBuf,
     /// Mosquitto's working directory. If it is unknown, this is empty, and the current directory applies.
-    working: PathBuf,
-    found: RefCell<Option<PathBuf>>,
+    working_dir: PathBuf,
+    first_located_dir: RefCell<Option<PathBuf>>,
 }
 
 impl Container {
@@ -21,37 +21,37 @@ impl Container {
     pub(crate) fn of(conf: &Path, working: &Path) -> Self {
         let conf = std::path::absolute(conf).unwrap_or_else(|_| conf.to_owned());
         let config = conf.parent().unwrap_or(Path::new("/")).to_owned();
-        Self { config, working: working.to_owned(), found: RefCell::default() }
+        Self { config_dir: config, working_dir: working.to_owned(), first_located_dir: RefCell::default() }
     }
 
     /// Resolves a possibly relative path as mosquitto does.
     pub(crate) fn resolve(&self, path: &str) -> PathBuf {
-        self.working.join(path)
+        self.working_dir.join(path)
     }
 
     /// The host path for `value`, if it is a container path that can be located. Returns other values unchanged.
     pub(crate) fn host_path(&self, value: String) -> String {
-        // In its container mosquitto runs in `/`.
+        // Resolve a relative path against `/`, which is mosquitto's working directory in the container.
         let whole = Path::new("/").join(&value);
         let Some(inside) = whole.strip_prefix(CONTAINER_DIR).ok().filter(|_| !self.resolve(&value).exists()) else {
             return value;
         };
-        let beside_config = inside.strip_prefix("config").ok().map(|rest| self.config.join(rest));
-        // Skip `/mosquitto` itself, which would match any directory.
-        let below = self.config.ancestors().take(2).filter(|_| inside != Path::new("")).map(|dir| dir.join(inside));
+        let beside_config = inside.strip_prefix("config").ok().map(|rest| self.config_dir.join(rest));
+        // Do not map `/mosquitto` itself: the path below it is empty, so it would exist under any directory.
+        let below = self.config_dir.ancestors().take(2).filter(|_| inside != Path::new("")).map(|dir| dir.join(inside));
         match beside_config.into_iter().chain(below).find(|path| path.exists()) {
             Some(path) => {
-                let dir = path.parent().unwrap_or(&self.config).to_owned();
-                self.found.borrow_mut().get_or_insert(dir);
+                let dir = path.parent().unwrap_or(&self.config_dir).to_owned();
+                self.first_located_dir.borrow_mut().get_or_insert(dir);
                 path.to_string_lossy().into_owned()
             }
             None => value,
         }
     }
 
-    /// The directory of the first container file that was located.
-    pub(crate) fn found(self) -> Option<PathBuf> {
-        self.found.into_inner()
+    /// The host directory of the first container path that `host_path` has located.
+    pub(crate) fn into_located_dir(self) -> Option<PathBuf> {
+        self.first_located_dir.into_inner()
     }
 }
 
@@ -77,6 +77,6 @@ mod tests {
         for other in ["/mosquitto/config/none", "/mosquittos/data", "mosquitto", "1883 0.0.0.0"] {
             assert_eq!(here(other), other);
         }
-        assert_eq!(container.found().unwrap(), top.join("config"));
+        assert_eq!(container.into_located_dir().unwrap(), top.join("config"));
     }
 }

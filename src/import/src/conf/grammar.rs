@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// File and line.
+/// The file and line number of an option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Location {
     pub(crate) file: Arc<Path>,
@@ -21,15 +21,15 @@ impl fmt::Display for Location {
     }
 }
 
-/// An option in a file.
+/// A line of a config file that holds an option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Line {
     pub(crate) location: Location,
     pub(crate) name: String,
     /// The text after the name, trimmed.
     pub(crate) rest: String,
-    /// The files that an `include_dir` adds.
-    pub(crate) included: Vec<Vec<Line>>,
+    /// For an `include_dir` line, the lines of each included file.
+    pub(crate) included_lines: Vec<Vec<Line>>,
 }
 
 /// An error and its location.
@@ -68,7 +68,7 @@ fn read_file(path: &Path, main: bool, container: &Container, errors: &mut Vec<Co
         if is_path_option(&line.name) {
             line.rest = container.host_path(line.rest);
         }
-        // mosquitto ignores the option in included files.
+        // Like mosquitto, follow `include_dir` only in the main file.
         if line.name == "include_dir" && main {
             read_includes(&mut line, container, errors);
         }
@@ -85,7 +85,7 @@ fn parse_line(text: &str, location: Location) -> Option<Line> {
     }
     let (name, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
     let rest = rest.trim_matches([' ', '\t']).to_owned();
-    Some(Line { location, name: name.to_owned(), rest, included: Vec::new() })
+    Some(Line { location, name: name.to_owned(), rest, included_lines: Vec::new() })
 }
 
 fn read_includes(line: &mut Line, container: &Container, errors: &mut Vec<ConfError>) {
@@ -94,7 +94,7 @@ fn read_includes(line: &mut Line, container: &Container, errors: &mut Vec<ConfEr
         return refuse("include_dir: expected a directory, found nothing".to_owned());
     }
     match included_files(&container.resolve(&line.rest)) {
-        Ok(files) => line.included = files.iter().map(|path| read_file(path, false, container, errors)).collect(),
+        Ok(files) => line.included_lines = files.iter().map(|path| read_file(path, false, container, errors)).collect(),
         Err(what) => refuse(format!("include_dir: {}: {what}", line.rest)),
     }
 }
@@ -109,12 +109,12 @@ fn included_files(dir: &Path) -> Result<Vec<PathBuf>, String> {
             names.push(name);
         }
     }
-    names.sort_by(|one, other| mosquitto_order(one.as_encoded_bytes(), other.as_encoded_bytes()));
+    names.sort_by(|one, other| compare_like_mosquitto(one.as_encoded_bytes(), other.as_encoded_bytes()));
     Ok(names.into_iter().map(|name| dir.join(name)).collect())
 }
 
 /// Compares file names as mosquitto does: alphabetically, with each upper-case letter just before its lower-case form.
-fn mosquitto_order(one: &[u8], other: &[u8]) -> std::cmp::Ordering {
+fn compare_like_mosquitto(one: &[u8], other: &[u8]) -> std::cmp::Ordering {
     let pair = |&byte: &u8| (byte.to_ascii_uppercase(), byte);
     one.iter().map(pair).cmp(other.iter().map(pair))
 }
@@ -165,9 +165,9 @@ mod tests {
         fs::write(&path, format!("port 1\ninclude_dir {}\nport 2\n", inner.display())).unwrap();
         let (lines, errors) = read_all(&path);
         assert_eq!(lines.len(), 3);
-        let users: Vec<_> = lines[1].included.iter().flatten().map(|line| &*line.rest).collect();
+        let users: Vec<_> = lines[1].included_lines.iter().flatten().map(|line| &*line.rest).collect();
         assert_eq!(users[..6], ["A.conf", "a.conf", "ab.conf", "B.conf", "b.conf", "C.conf"]);
         assert_eq!(errors, [""; 0]);
-        assert!(lines[1].included.iter().flatten().all(|line| line.included.is_empty()));
+        assert!(lines[1].included_lines.iter().flatten().all(|line| line.included_lines.is_empty()));
     }
 }

@@ -2,7 +2,7 @@
 
 use super::container::Container;
 use super::grammar::{ConfError, Line, Location, read};
-use super::table::{self, Definition, REPEATED, Scope, ValueKind};
+use super::table::{self, Definition, REPEATABLE_OPTIONS, Scope, ValueKind};
 use nightjar_config::access;
 use nightjar_telemetry::escape;
 use std::collections::HashMap;
@@ -32,8 +32,8 @@ impl ConfOption {
         if let Value::Text(text) = &self.value { text } else { "" }
     }
 
-    /// Whether this option makes mosquitto open port 1883 if it precedes the first `listener`. False unless known to be
-    /// true.
+    /// Whether this option is known to make mosquitto open the default listener (port 1883) when it precedes the first
+    /// `listener` line.
     fn opens_default_listener(&self) -> bool {
         match (self.definition.canonical_name, &self.value) {
             ("port" | "bind_address" | "bind_interface" | "socket_domain" | "mount_point" | "psk_hint", _)
@@ -62,16 +62,17 @@ pub(crate) struct Conf {
     pub(crate) global: OptionGroup,
     pub(crate) listeners: Vec<OptionGroup>,
     pub(crate) bridges: Vec<OptionGroup>,
-    /// The listener that exists without a `listener` line.
+    /// The index in `listeners` of the default listener, which options above the first `listener` line create.
     pub(crate) default_listener: Option<usize>,
     /// Options of a default listener that mosquitto does not open.
-    pub(crate) unused: OptionGroup,
-    /// Whether the security options of the unused default listener apply to the loopback listener, as in some versions.
+    pub(crate) unopened_listener_options: OptionGroup,
+    /// Whether the security options of the unopened default listener apply to the loopback listener instead, as they do
+    /// in some mosquitto versions.
     pub(crate) secures_local_listener: bool,
     /// Mosquitto's working directory; empty if it is unknown.
     pub(crate) working_dir: PathBuf,
     /// Whether security options are set for each listener.
-    pub(crate) per_listener: bool,
+    pub(crate) has_per_listener_settings: bool,
     /// The host directory of the container's files, if the configuration uses container paths.
     pub(crate) container_dir: Option<PathBuf>,
 }
@@ -81,7 +82,8 @@ pub(crate) struct Conf {
 struct CurrentSection {
     listener: Option<usize>,
     bridge: Option<usize>,
-    /// Whether `port` or `bind_address` has followed a `listener`.
+    /// Whether `port` or `bind_address` has followed a `listener` line. mosquitto 2.0 and 2.1 then assign the next
+    /// options to different listeners.
     is_ambiguous: bool,
 }
 
@@ -94,7 +96,7 @@ impl Conf {
         let mut conf = Self { working_dir: working_dir.to_owned(), ..Self::default() };
         conf.add_lines(lines, &mut errors);
         conf.drop_unused_default_listener();
-        conf.container_dir = container.found();
+        conf.container_dir = container.into_located_dir();
         if errors.is_empty() { Ok(conf) } else { Err(errors) }
     }
 
@@ -104,7 +106,7 @@ impl Conf {
             if errors.len() >= access::MAX_COUNTED_ERRORS {
                 return;
             }
-            let included = std::mem::take(&mut line.included);
+            let included = std::mem::take(&mut line.included_lines);
             let location = line.location.clone();
             if let Err(what) = self.add_option(line, &mut current) {
                 errors.push(ConfError { location: Some(location), what });
@@ -124,21 +126,27 @@ impl Conf {
         let value = parse_value(definition.kind, &rest).map_err(|expected| {
             format!(
                 "{name}: expected {expected}, found {}",
-                if rest.is_empty() { "nothing".into() } else { shown_value(definition, &rest) }
+                if rest.is_empty() { "nothing".into() } else { value_for_error_message(definition, &rest) }
             )
         })?;
         if definition.name == "per_listener_settings" {
             let is_on = value == Value::Flag(true);
-            if self.per_listener && !is_on && self.options.iter().any(|one| one.definition.scope == Scope::Security) {
+            if self.has_per_listener_settings
+                && !is_on
+                && self.options.iter().any(|one| one.definition.scope == Scope::Security)
+            {
                 return Err(format!(
                     "{name}: expected one value: when true is followed by false, mosquitto ignores the password and \
                      ACL files in between"
                 ));
             }
-            self.per_listener = is_on;
+            self.has_per_listener_settings = is_on;
         }
         let number = self.options.len();
-        let scope = if definition.scope == Scope::Security && self.per_listener && definition.name != "global_plugin" {
+        let scope = if definition.scope == Scope::Security
+            && self.has_per_listener_settings
+            && definition.name != "global_plugin"
+        {
             Scope::Listener
         } else {
             definition.scope
@@ -201,8 +209,9 @@ impl Conf {
         Ok(&mut self.listeners[at])
     }
 
-    /// Options above the first `listener` line belong to mosquitto's default listener. Mosquitto opens it only if they
-    /// differ from the defaults and some line names a port or an address. Otherwise, this removes it.
+    /// Removes the default listener if mosquitto would not open it. Options above the first `listener` line belong to
+    /// that listener, and mosquitto opens it only if they differ from the defaults and some line names a port or an
+    /// address.
     fn drop_unused_default_listener(&mut self) {
         let Some(at) = self.default_listener else { return };
         let has_address =
@@ -210,40 +219,47 @@ impl Conf {
         let is_local_only = !self.options.iter().any(has_address);
         let own = || self.indices(&self.listeners[at]).map(|at| &self.options[at]);
         let is_opened = own().any(ConfOption::opens_default_listener);
-        // In this case, 2.0.11 applies the security options to loopback clients, and 2.0.20 accepts all of them.
-        self.secures_local_listener =
-            is_local_only && self.per_listener && (is_opened || own().any(|option| option.name == "password_file"));
+        // If no line names a port or address, mosquitto 2.0.11 applies these security options to loopback clients,
+        // while 2.0.20 accepts all loopback clients. Follow the stricter version.
+        self.secures_local_listener = is_local_only
+            && self.has_per_listener_settings
+            && (is_opened || own().any(|option| option.name == "password_file"));
         if is_opened && !is_local_only {
             return;
         }
-        self.unused = self.listeners.remove(at);
+        self.unopened_listener_options = self.listeners.remove(at);
         self.default_listener = None;
         if self.secures_local_listener {
             let is_security = |at: &mut usize| self.options[*at].definition.scope == Scope::Security;
-            self.global.0.extend(self.unused.0.extract_if(.., is_security));
-            self.per_listener = false;
+            self.global.0.extend(self.unopened_listener_options.0.extract_if(.., is_security));
+            self.has_per_listener_settings = false;
         }
     }
 
     /// Indices of all options in a group with this name, in order.
-    pub(crate) fn all<'c>(&'c self, group: &'c OptionGroup, name: &'c str) -> impl Iterator<Item = usize> + use<'c> {
+    pub(crate) fn indices_named<'c>(
+        &'c self,
+        group: &'c OptionGroup,
+        name: &'c str,
+    ) -> impl Iterator<Item = usize> + use<'c> {
         group.0.iter().copied().filter(move |&at| self.options[at].definition.canonical_name == name)
     }
 
-    /// All options of a group.
+    /// The indices of all options in a group.
     pub(crate) fn indices<'c>(&'c self, group: &'c OptionGroup) -> impl Iterator<Item = usize> + use<'c> {
         group.0.iter().copied()
     }
 
-    /// The option of a group with this name; the last one if there are several.
-    pub(crate) fn last(&self, group: &OptionGroup, name: &str) -> Option<usize> {
-        self.all(group, name).last()
+    /// The index of the group's option with this name; of the last one if there are several.
+    pub(crate) fn last_index_of(&self, group: &OptionGroup, name: &str) -> Option<usize> {
+        self.indices_named(group, name).last()
     }
 
-    /// Options that a later one in the same group replaces, each with the later one.
-    pub(crate) fn replaced(&self, group: &OptionGroup) -> Vec<(usize, usize)> {
+    /// The options that a later option in the same group overrides, as index pairs (overridden, overriding).
+    pub(crate) fn overridden_options(&self, group: &OptionGroup) -> Vec<(usize, usize)> {
         let name = |at: usize| self.options[at].definition.canonical_name;
-        let single = |&at: &usize| !REPEATED.contains(&name(at)) && self.options[at].definition.outcome.is_none();
+        let single =
+            |&at: &usize| !REPEATABLE_OPTIONS.contains(&name(at)) && self.options[at].definition.outcome.is_none();
         let last: HashMap<&str, usize> = self.indices(group).map(|at| (name(at), at)).collect();
         let successor = |at: usize| Some(last[name(at)]).filter(|&last| last != at);
         self.indices(group).filter(single).filter_map(|at| Some((at, successor(at)?))).collect()
@@ -251,7 +267,7 @@ impl Conf {
 
     /// The value of a boolean option.
     pub(crate) fn flag(&self, group: &OptionGroup, name: &str) -> Option<bool> {
-        match self.options[self.last(group, name)?].value {
+        match self.options[self.last_index_of(group, name)?].value {
             Value::Flag(flag) => Some(flag),
             _ => None,
         }
@@ -259,7 +275,7 @@ impl Conf {
 
     /// The value of a number option.
     pub(crate) fn number(&self, group: &OptionGroup, name: &str) -> Option<i64> {
-        match self.options[self.last(group, name)?].value {
+        match self.options[self.last_index_of(group, name)?].value {
             Value::Number(number) => Some(number),
             _ => None,
         }
@@ -267,7 +283,7 @@ impl Conf {
 
     /// The value of a text option.
     pub(crate) fn text(&self, group: &OptionGroup, name: &str) -> Option<&str> {
-        self.last(group, name).map(|at| self.options[at].text())
+        self.last_index_of(group, name).map(|at| self.options[at].text())
     }
 }
 
@@ -308,8 +324,8 @@ pub(crate) fn parse_number(text: &str) -> Option<i64> {
     if digits.is_empty() { Some(0) } else { digits.parse::<i64>().ok()?.checked_mul(sign) }
 }
 
-/// An invalid value for an error message. Secrets are not shown.
-fn shown_value(definition: &Definition, rest: &str) -> String {
+/// Formats an invalid value for an error message, hiding it if it is a secret.
+fn value_for_error_message(definition: &Definition, rest: &str) -> String {
     match definition.canonical_name {
         "remote_password" | "local_password" | "bridge_psk" | "bridge_identity" | "plugin_opt_*" => {
             "another".to_owned()
@@ -402,6 +418,6 @@ mod tests {
     fn the_last_of_two_options_counts() {
         let conf = conf("sys_interval 1\nsys_interval 2\nlog_type error\nlog_type debug\n").unwrap();
         assert_eq!(conf.number(&conf.global, "sys_interval"), Some(2));
-        assert_eq!(conf.replaced(&conf.global), [(0, 1)]);
+        assert_eq!(conf.overridden_options(&conf.global), [(0, 1)]);
     }
 }

@@ -1,4 +1,5 @@
-//! All options of mosquitto 2.0 and 2.1: their scope, their type, and their outcome if it is always the same.
+//! All options of mosquitto 2.0 and 2.1, with their scope and type. If an option's entry in the import report never
+//! depends on its value, that outcome is here too.
 
 use crate::report::OptionOutcome;
 
@@ -13,7 +14,7 @@ pub(crate) enum Scope {
     Security,
     /// The preceding bridge.
     Bridge,
-    /// The preceding plugin, or the one that it names.
+    /// The preceding plugin, or the plugin that the option names.
     Plugin,
 }
 
@@ -22,7 +23,7 @@ pub(crate) enum Scope {
 pub(crate) enum ValueKind {
     /// `true` or `false`.
     Flag,
-    /// A whole number. Text after it is ignored.
+    /// An integer between these bounds, inclusive. Text after it is ignored.
     Number(i64, i64),
     /// The rest of the line.
     Text,
@@ -43,7 +44,7 @@ pub(crate) struct Definition {
 }
 
 impl Definition {
-    const fn canonical_name(self, canonical_name: &'static str) -> Self {
+    const fn alias_of(self, canonical_name: &'static str) -> Self {
         Self { canonical_name, ..self }
     }
 
@@ -77,7 +78,7 @@ pub(crate) fn is_path_option(name: &str) -> bool {
     ["file", "path", "_dir", "_location"].iter().any(|end| name.ends_with(end))
 }
 
-const COUNT: ValueKind = ValueKind::Number(0, i32::MAX as i64);
+const NON_NEGATIVE_I32: ValueKind = ValueKind::Number(0, i32::MAX as i64);
 const ANY_I32: ValueKind = ValueKind::Number(i32::MIN as i64, i32::MAX as i64);
 const U16: ValueKind = ValueKind::Number(0, 65_535);
 const NO_PLUGINS: &str = "Nightjar has no plugins. For authentication, use a password file, JWTs (auth.jwt_*), client \
@@ -97,11 +98,11 @@ pub(crate) const TABLE: &[Definition] = &[
     option("accept_protocol_versions", Listener, Text),
     option("acl_file", Security, Text),
     option("address", Bridge, Text),
-    option("addresses", Bridge, Text).canonical_name("address"),
+    option("addresses", Bridge, Text).alias_of("address"),
     option("allow_anonymous", Security, Flag),
     option("allow_duplicate_messages", Global, Flag),
     option("allow_zero_length_clientid", Security, Flag),
-    option("auth_plugin", Security, Text).canonical_name("plugin").unsupported(NO_PLUGINS),
+    option("auth_plugin", Security, Text).alias_of("plugin").unsupported(NO_PLUGINS),
     option("auth_plugin_deny_special_chars", Plugin, Flag).unsupported(NO_PLUGINS),
     option("auto_id_prefix", Security, Text),
     option("autosave_interval", Global, ANY_I32).changed(ALWAYS_ON_DISK),
@@ -147,7 +148,7 @@ pub(crate) const TABLE: &[Definition] = &[
     option("ciphers", Listener, Text).unsupported(FIXED_CIPHERS),
     option("ciphers_tls1.3", Listener, Text).unsupported(FIXED_CIPHERS),
     option("cleansession", Bridge, Flag),
-    option("clientid", Bridge, Text).canonical_name("remote_clientid"),
+    option("clientid", Bridge, Text).alias_of("remote_clientid"),
     option("clientid_prefixes", Global, Text)
         .unsupported("all listeners are omitted: restrict client IDs with access rules (`allow client NAME* to ...`)"),
     option("connection", Bridge, Text),
@@ -159,7 +160,7 @@ pub(crate) const TABLE: &[Definition] = &[
     option("enable_proxy_protocol", Listener, ValueKind::Number(1, 2)),
     option("global_max_clients", Global, ANY_I32),
     option("global_max_connections", Global, ANY_I32),
-    option("global_plugin", Global, Text).canonical_name("plugin").unsupported(NO_PLUGINS),
+    option("global_plugin", Global, Text).alias_of("plugin").unsupported(NO_PLUGINS),
     option("http_dir", Listener, Text)
         .unsupported("use a web server for static files; the dashboard is at admin.address"),
     option("idle_timeout", Bridge, ANY_I32),
@@ -190,7 +191,7 @@ pub(crate) const TABLE: &[Definition] = &[
     option("max_queued_messages", Global, ANY_I32),
     option("max_topic_alias", Listener, U16),
     option("max_topic_alias_broker", Listener, U16),
-    option("maximum_qos", Listener, ValueKind::Number(0, 2)).canonical_name("max_qos"),
+    option("maximum_qos", Listener, ValueKind::Number(0, 2)).alias_of("max_qos"),
     option("memory_limit", Global, ValueKind::Number(0, i64::MAX)),
     option("message_size_limit", Global, ValueKind::Number(0, 268_435_455)),
     option("mount_point", Listener, Text),
@@ -198,7 +199,7 @@ pub(crate) const TABLE: &[Definition] = &[
     option("notifications", Bridge, Flag),
     option("notifications_local_only", Bridge, Flag),
     option("packet_buffer_size", Global, U16).changed("not needed: buffers grow on demand"),
-    option("password", Bridge, Text).canonical_name("remote_password"),
+    option("password", Bridge, Text).alias_of("remote_password"),
     option("password_file", Security, Text),
     option("per_listener_settings", Global, Flag),
     option("persistence", Global, Flag),
@@ -221,9 +222,9 @@ pub(crate) const TABLE: &[Definition] = &[
     option("require_certificate", Listener, Flag),
     option("restart_timeout", Bridge, Text),
     option("retain_available", Global, Flag),
-    option("retain_expiry_interval", Global, COUNT)
+    option("retain_expiry_interval", Global, NON_NEGATIVE_I32)
         .unsupported("publishers set the expiry of each message (MQTT 5 Message Expiry Interval)"),
-    option("retained_persistence", Global, Flag).canonical_name("persistence"),
+    option("retained_persistence", Global, Flag).alias_of("persistence"),
     option("retry_interval", Global, Text).changed("messages are retransmitted only when a client reconnects"),
     option("round_robin", Bridge, Flag),
     option("set_tcp_nodelay", Global, Flag),
@@ -242,14 +243,14 @@ pub(crate) const TABLE: &[Definition] = &[
     option("use_subject_as_username", Listener, Flag),
     option("use_username_as_clientid", Listener, Flag),
     option("user", Global, Text).unsupported("start Nightjar as the intended user (User= in the systemd unit)"),
-    option("username", Bridge, Text).canonical_name("remote_username"),
+    option("username", Bridge, Text).alias_of("remote_username"),
     option("websockets_headers_size", Global, U16).changed("not needed: request headers have a built-in size limit"),
     option("websockets_log_level", Global, ANY_I32).unsupported("log.level applies to all log messages"),
     option("websockets_origin", Listener, Text),
 ];
 
 /// Options that can be repeated, each with its own effect.
-pub(crate) const REPEATED: &[&str] = &[
+pub(crate) const REPEATABLE_OPTIONS: &[&str] = &[
     "include_dir",
     "listener",
     "connection",
@@ -278,6 +279,6 @@ mod tests {
     fn the_table_is_sorted_without_duplicates() {
         assert!(TABLE.windows(2).all(|pair| pair[0].name < pair[1].name));
         assert!(TABLE.iter().all(|definition| find(definition.canonical_name).is_some()));
-        assert!(REPEATED.iter().all(|name| find(name).is_some()));
+        assert!(REPEATABLE_OPTIONS.iter().all(|name| find(name).is_some()));
     }
 }

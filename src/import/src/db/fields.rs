@@ -2,7 +2,7 @@
 
 use nightjar_mqtt::{Frame, PacketType, PublishProperties, Version, decode_publish_from_server};
 
-/// An error and its offset in the file.
+/// A format error in the database, and its offset in the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Damage {
     pub(crate) offset: u64,
@@ -15,11 +15,11 @@ pub(super) struct ForwardedProperties {
     /// The encoded valid properties, without the length prefix.
     pub(super) block: Vec<u8>,
     /// The error for each invalid property.
-    pub(super) refused: Vec<String>,
+    pub(super) invalid_property_errors: Vec<String>,
 }
 
 /// Prefixes encoded properties with their length, as in a packet.
-pub(super) fn with_length(block: &[u8]) -> Vec<u8> {
+pub(super) fn with_length_prefix(block: &[u8]) -> Vec<u8> {
     let mut whole = Vec::new();
     let mut length = block.len();
     while length >= 0x80 {
@@ -44,8 +44,8 @@ impl<'b> Fields<'b> {
         Self { bytes, offset }
     }
 
-    /// An error at the next field.
-    pub(super) fn damage(&self, what: impl Into<String>) -> Damage {
+    /// Creates an error located at the next unread field.
+    pub(super) fn error_here(&self, what: impl Into<String>) -> Damage {
         Damage { offset: self.offset, what: what.into() }
     }
 
@@ -56,7 +56,7 @@ impl<'b> Fields<'b> {
     pub(super) fn bytes(&mut self, length: usize, what: &str) -> Result<&'b [u8], Damage> {
         let Some((field, rest)) = self.bytes.split_at_checked(length) else {
             return Err(
-                self.damage(format!("{what}: expected {length} bytes, found {} in its chunk", self.bytes.len()))
+                self.error_here(format!("{what}: expected {length} bytes, found {} in its chunk", self.bytes.len()))
             );
         };
         self.bytes = rest;
@@ -81,7 +81,7 @@ impl<'b> Fields<'b> {
         self.array(what).map(u32::from_be_bytes)
     }
 
-    /// Stored in the byte order of the machine that wrote the file.
+    /// Reads a little-endian integer. mosquitto writes 64-bit numbers in the host's byte order, unlike shorter ones.
     pub(super) fn u64(&mut self, what: &str) -> Result<u64, Damage> {
         self.array(what).map(u64::from_le_bytes)
     }
@@ -93,32 +93,33 @@ impl<'b> Fields<'b> {
         text.ok_or(Damage { offset: location, what: format!("{what}: expected text in UTF-8") })
     }
 
-    /// The remaining bytes as properties of a message. mosquitto stores some that MQTT forbids.
-    pub(super) fn forwarded(&mut self) -> Result<ForwardedProperties, Damage> {
+    /// Reads the remaining bytes as a message's properties, and keeps those that are forwarded to subscribers.
+    /// Properties that MQTT forbids but mosquitto stores are dropped and reported.
+    pub(super) fn read_forwarded_properties(&mut self) -> Result<ForwardedProperties, Damage> {
         let decode = |fields: &mut Fields<'_>| {
             let (mut whole, mut scratch) = (Vec::new(), Vec::new());
             fields.properties(&mut whole).map(|properties| properties.forwarded(&mut scratch).to_vec())
         };
         let mut rest = *self;
         let damage = match decode(self) {
-            Ok(block) => return Ok(ForwardedProperties { block, refused: Vec::new() }),
+            Ok(block) => return Ok(ForwardedProperties { block, invalid_property_errors: Vec::new() }),
             Err(damage) => damage,
         };
         while rest.u8("length of properties")? & 0x80 != 0 {}
         let mut found = ForwardedProperties::default();
         while rest.len() > 0 {
-            let one = rest.next_property().ok_or_else(|| damage.clone())?;
-            match decode(&mut Fields::new(&with_length(one), 0)) {
+            let one = rest.read_next_property().ok_or_else(|| damage.clone())?;
+            match decode(&mut Fields::new(&with_length_prefix(one), 0)) {
                 Ok(valid) => found.block.extend(valid),
-                Err(why) => found.refused.push(why.what.trim_start_matches("properties: ").to_owned()),
+                Err(why) => found.invalid_property_errors.push(why.what.trim_start_matches("properties: ").to_owned()),
             }
         }
         // If every property is valid by itself, the block has a duplicate or a wrong length.
-        if found.refused.is_empty() { Err(damage) } else { Ok(found) }
+        if found.invalid_property_errors.is_empty() { Err(damage) } else { Ok(found) }
     }
 
     /// The bytes of the next property of a message (v5 section 3.3.2.3), without validating its value.
-    fn next_property(&mut self) -> Option<&'b [u8]> {
+    fn read_next_property(&mut self) -> Option<&'b [u8]> {
         let all = self.bytes;
         let (fixed, with_lengths) = match self.u8("property").ok()? {
             0x01 => (1, 0),
@@ -134,8 +135,8 @@ impl<'b> Fields<'b> {
         Some(&all[..all.len() - self.len()])
     }
 
-    /// The remaining bytes as properties of a PUBLISH. They have the format of MQTT, so they are wrapped into a PUBLISH
-    /// in `scratch` and decoded as such.
+    /// Reads the remaining bytes as the properties of a PUBLISH. To reuse the MQTT decoder, this wraps them in a
+    /// PUBLISH packet in `scratch`.
     pub(super) fn properties<'s>(&mut self, scratch: &'s mut Vec<u8>) -> Result<PublishProperties<'s>, Damage> {
         let location = self.offset;
         let block = self.bytes(self.bytes.len(), "properties")?;
@@ -155,10 +156,10 @@ impl<'b> Fields<'b> {
     }
 
     /// Checks that there are no more bytes.
-    pub(super) fn end(&self, what: &str) -> Result<(), Damage> {
+    pub(super) fn expect_end(&self, what: &str) -> Result<(), Damage> {
         if self.bytes.is_empty() {
             return Ok(());
         }
-        Err(self.damage(format!("{what}: expected its chunk to end, found {} more bytes", self.bytes.len())))
+        Err(self.error_here(format!("{what}: expected its chunk to end, found {} more bytes", self.bytes.len())))
     }
 }

@@ -34,27 +34,31 @@ pub(crate) struct Database {
     /// The format version, 5 or 6; 0 for SQLite.
     pub(crate) version: u32,
     /// Whether mosquitto was stopping when it wrote the file, so that nothing is missing.
-    pub(crate) complete: bool,
+    pub(crate) is_complete: bool,
     /// Messages by their number.
     pub(crate) messages: HashMap<u64, Arc<Message>>,
     /// Sessions, in the order of the file.
     pub(crate) clients: Vec<Client>,
     /// Numbers of retained messages.
     pub(crate) retained: Vec<u64>,
-    /// Records of clients without a session in the file.
+    /// The number of records that belong to a client without a session in the file.
     pub(crate) orphans: u64,
     /// Descriptions of the first records that were repaired or skipped because they are well-formed but invalid in
     /// MQTT.
-    pub(crate) invalid: Vec<String>,
-    /// The number of further such records.
-    pub(crate) more_invalid: u64,
+    pub(crate) invalid_record_notes: Vec<String>,
+    /// The number of repaired or skipped records that are only counted, not described.
+    pub(crate) undescribed_invalid_count: u64,
 }
 
 impl Database {
     /// Notes a record that is well-formed but invalid in MQTT.
     fn note_invalid(&mut self, what: String) {
         const MAX_DESCRIBED: usize = 100;
-        if self.invalid.len() < MAX_DESCRIBED { self.invalid.push(what) } else { self.more_invalid += 1 }
+        if self.invalid_record_notes.len() < MAX_DESCRIBED {
+            self.invalid_record_notes.push(what)
+        } else {
+            self.undescribed_invalid_count += 1
+        }
     }
 
     /// Builds a message from its stored fields. Returns `None` if the topic is invalid.
@@ -63,13 +67,13 @@ impl Database {
         let topic = topic::validate_name(name);
         let topic =
             topic.map_err(|why| self.note_invalid(format!("a message on {} is skipped: {why}", shown()))).ok()?;
-        for why in properties.refused {
+        for why in properties.invalid_property_errors {
             self.note_invalid(format!("a message on {} is imported without an invalid property: {why}", shown()));
         }
         Some(Message::new(topic, &properties.block, payload))
     }
 
-    /// Returns whether a subscription's filter is valid, and notes it if not.
+    /// Returns whether a subscription's filter is valid. An invalid one is noted for the report.
     fn check_filter(&mut self, client: &str, filter: &str) -> bool {
         let Err(why) = topic::parse_filter(filter) else { return true };
         self.note_invalid(format!("the subscription of {} to {} is skipped: {why}", escape(client), escape(filter)));
@@ -77,7 +81,7 @@ impl Database {
     }
 }
 
-/// A session.
+/// A client's session, as mosquitto stored it.
 #[derive(Debug, Default)]
 pub(crate) struct Client {
     pub(crate) id: String,
@@ -98,7 +102,7 @@ pub(crate) struct Client {
 /// A message to or from a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClientMessage {
-    /// The message's number.
+    /// The key of the message in [`Database::messages`].
     pub(crate) message: u64,
     pub(crate) packet_id: u16,
     pub(crate) qos: QoS,
@@ -106,14 +110,14 @@ pub(crate) struct ClientMessage {
     pub(crate) retain: bool,
     /// Whether the message was sent before.
     pub(crate) dup: bool,
-    /// The subscription identifier to send with it.
+    /// The subscription identifier to send with the message.
     pub(crate) identifier: Option<u32>,
 }
 
-/// The delivery state. The numbers are mosquitto's.
+/// The delivery state of a message. The numbers in parentheses are mosquitto's state codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryState {
-    /// Not sent yet, but counted in the window (1, 2, 4).
+    /// Not sent yet, but already counted as in flight (1, 2, 4).
     Publish,
     /// Sent, waiting for PUBACK or PUBREC (3, 5).
     Sent,

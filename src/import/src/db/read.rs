@@ -9,15 +9,15 @@ use std::io::{ErrorKind, Read};
 use std::sync::Arc;
 
 const MAGIC: &[u8; 15] = b"\0\xb5\0mosquitto db";
-const CONFIGURATION: u32 = 1;
-const MESSAGE: u32 = 2;
-const CLIENT_MESSAGE: u32 = 3;
-const RETAINED: u32 = 4;
-const SUBSCRIPTION: u32 = 5;
-const CLIENT: u32 = 6;
+const CONFIGURATION_CHUNK: u32 = 1;
+const MESSAGE_CHUNK: u32 = 2;
+const CLIENT_MESSAGE_CHUNK: u32 = 3;
+const RETAINED_CHUNK: u32 = 4;
+const SUBSCRIPTION_CHUNK: u32 = 5;
+const CLIENT_CHUNK: u32 = 6;
 /// mosquitto's size limit for payloads.
 const MAX_PAYLOAD_BYTES: usize = 268_435_455;
-/// The largest packet, and room for the client ID and user name that are stored with it.
+/// The size limit for a chunk: the largest packet, plus room for the client ID and user name that are stored with it.
 const MAX_CHUNK_BYTES: usize = 257 << 20;
 
 /// Why a database cannot be read.
@@ -38,14 +38,19 @@ impl From<Damage> for ReadError {
 /// Reads the database in `source`, which has `size` bytes.
 pub(crate) fn read(source: &mut dyn Read, size: u64) -> Result<Database, ReadError> {
     let mut reader = Reader { source, size, offset: 0, buffer: Vec::new() };
-    let version = reader.header()?;
+    let version = reader.read_header()?;
     let database = Database { version, ..Database::default() };
-    let mut building = Builder { database, client_indexes: HashMap::new(), leftover_length: None, configured: false };
-    while let Some((kind, offset)) = reader.chunk()? {
+    let mut building = Builder {
+        database,
+        client_indexes: HashMap::new(),
+        next_garbage_name_length: None,
+        has_configuration_chunk: false,
+    };
+    while let Some((kind, offset)) = reader.read_chunk()? {
         let mut fields = Fields::new(&reader.buffer, offset);
         building.add_chunk(kind, &mut fields)?;
     }
-    if !building.configured {
+    if !building.has_configuration_chunk {
         let what = "expected a configuration chunk, found the end of the file".to_owned();
         return Err(Damage { offset: size, what }.into());
     }
@@ -61,7 +66,7 @@ struct Reader<'s> {
 
 impl Reader<'_> {
     /// Reads `length` bytes into the buffer.
-    fn fill(&mut self, length: usize, what: &str) -> Result<(), ReadError> {
+    fn fill_buffer(&mut self, length: usize, what: &str) -> Result<(), ReadError> {
         let left = self.size.saturating_sub(self.offset);
         let damage = |found: u64| {
             let what = format!("{what}: expected {length} bytes, found {found} up to the end of the file");
@@ -85,16 +90,16 @@ impl Reader<'_> {
     }
 
     /// Reads the file header, and returns the format version.
-    fn header(&mut self) -> Result<u32, ReadError> {
-        self.fill(23, "header")?;
+    fn read_header(&mut self) -> Result<u32, ReadError> {
+        self.fill_buffer(23, "header")?;
         let mut fields = Fields::new(&self.buffer, 0);
         if fields.bytes(15, "header")? != MAGIC {
             let what = "expected mosquitto's database signature".to_owned();
             return Err(Damage { offset: 0, what }.into());
         }
-        // A checksum that mosquitto never uses.
+        // Skip the checksum field, which mosquitto never uses.
         fields.u32("checksum")?;
-        let location = fields.damage("");
+        let location = fields.error_here("");
         match fields.u32("format")? {
             version @ (5 | 6) => Ok(version),
             older @ 2..=4 => {
@@ -109,70 +114,71 @@ impl Reader<'_> {
     }
 
     /// Reads the next chunk into the buffer. Returns its kind and the offset of its content.
-    fn chunk(&mut self) -> Result<Option<(u32, u64)>, ReadError> {
+    fn read_chunk(&mut self) -> Result<Option<(u32, u64)>, ReadError> {
         if self.offset >= self.size {
             return Ok(None);
         }
-        self.fill(8, "chunk header")?;
+        self.fill_buffer(8, "chunk header")?;
         let mut fields = Fields::new(&self.buffer, self.offset - 8);
         let (kind, length) = (fields.u32("kind")?, fields.u32("length")?);
         let start = self.offset;
-        self.fill(usize::try_from(length).unwrap_or(usize::MAX), chunk_name(kind))?;
+        self.fill_buffer(usize::try_from(length).unwrap_or(usize::MAX), chunk_name(kind))?;
         Ok(Some((kind, start)))
     }
 }
 
 fn chunk_name(kind: u32) -> &'static str {
     match kind {
-        CONFIGURATION => "configuration",
-        MESSAGE => "message",
-        CLIENT_MESSAGE => "client message",
-        RETAINED => "retained message",
-        SUBSCRIPTION => "subscription",
-        CLIENT => "client",
+        CONFIGURATION_CHUNK => "configuration",
+        MESSAGE_CHUNK => "message",
+        CLIENT_MESSAGE_CHUNK => "client message",
+        RETAINED_CHUNK => "retained message",
+        SUBSCRIPTION_CHUNK => "subscription",
+        CLIENT_CHUNK => "client",
         _ => "chunk of unknown kind",
     }
 }
 
 struct Builder {
     database: Database,
-    /// The index of each client in the list.
+    /// The index of each client in `database.clients`, by client ID.
     client_indexes: HashMap<String, usize>,
-    /// The bogus name length that the next client would have if it has no user name. See [`Self::user_name`].
-    leftover_length: Option<u16>,
+    /// The garbage user name length that old mosquitto versions would write for the next client if it has no user name.
+    /// See [`Self::decode_user_name`].
+    next_garbage_name_length: Option<u16>,
     /// Whether there was a configuration chunk, which mosquitto always writes.
-    configured: bool,
+    has_configuration_chunk: bool,
 }
 
 impl Builder {
     fn add_chunk(&mut self, kind: u32, fields: &mut Fields<'_>) -> Result<(), Damage> {
         match kind {
-            CONFIGURATION => self.configuration(fields),
-            MESSAGE => self.message(fields),
-            CLIENT_MESSAGE => self.client_message(fields),
-            RETAINED => {
+            CONFIGURATION_CHUNK => self.add_configuration(fields),
+            MESSAGE_CHUNK => self.add_message(fields),
+            CLIENT_MESSAGE_CHUNK => self.add_client_message(fields),
+            RETAINED_CHUNK => {
                 self.database.retained.push(fields.u64("message number")?);
-                fields.end(chunk_name(kind))
+                fields.expect_end(chunk_name(kind))
             }
-            SUBSCRIPTION => self.subscription(fields),
-            CLIENT => self.client(fields),
+            SUBSCRIPTION_CHUNK => self.add_subscription(fields),
+            CLIENT_CHUNK => self.add_client(fields),
             // mosquitto ignores unknown kinds, but no version writes any, so the file must be damaged.
-            other => Err(fields.damage(format!("expected a chunk of kind 1 to 6, found {other}"))),
+            other => Err(fields.error_here(format!("expected a chunk of kind 1 to 6, found {other}"))),
         }
     }
 
-    fn configuration(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
-        self.configured = true;
+    fn add_configuration(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
+        self.has_configuration_chunk = true;
         fields.u64("last message number")?;
-        self.database.complete = fields.u8("shutdown")? != 0;
+        self.database.is_complete = fields.u8("shutdown")? != 0;
         let size = fields.u8("size of numbers")?;
         if size != 8 {
-            return Err(fields.damage(format!("expected numbers of 8 bytes, found {size}")));
+            return Err(fields.error_here(format!("expected numbers of 8 bytes, found {size}")));
         }
-        skip_padding(fields, &[6, 2], CONFIGURATION)
+        skip_padding(fields, &[6, 2], CONFIGURATION_CHUNK)
     }
 
-    fn message(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
+    fn add_message(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
         let number = fields.u64("message number")?;
         let expires = fields.u64("expiry time")?.cast_signed();
         let payload = fields.u32("payload length")? as usize;
@@ -187,12 +193,14 @@ impl Builder {
         let topic = fields.bytes(topic.into(), "topic")?;
         if payload > MAX_PAYLOAD_BYTES {
             return Err(
-                fields.damage(format!("expected a payload of at most {MAX_PAYLOAD_BYTES} bytes, found {payload}"))
+                fields.error_here(format!("expected a payload of at most {MAX_PAYLOAD_BYTES} bytes, found {payload}"))
             );
         }
         let payload = fields.bytes(payload, "payload")?;
-        let location = fields.damage("");
-        let Some(mut message) = self.database.build_message(topic, fields.forwarded()?, payload) else { return Ok(()) };
+        let location = fields.error_here("");
+        let Some(mut message) = self.database.build_message(topic, fields.read_forwarded_properties()?, payload) else {
+            return Ok(());
+        };
         message.qos = qos;
         message.retain = retain;
         message.expires = expiry_time(expires);
@@ -204,18 +212,18 @@ impl Builder {
 
     /// Decodes the user name in a client chunk. For a client without a name, mosquitto 2.0.0 to 2.0.15 write leftovers
     /// of the previous client: its name length, byte-swapped each time, and that many bytes of memory.
-    fn user_name(&mut self, bytes: &[u8]) -> Option<String> {
+    fn decode_user_name(&mut self, bytes: &[u8]) -> Option<String> {
         let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
         let name = std::str::from_utf8(bytes).ok().filter(|name| !name.contains(char::is_control));
-        if name.is_none() || self.leftover_length == Some(length) {
-            self.leftover_length = Some(length.swap_bytes());
+        if name.is_none() || self.next_garbage_name_length == Some(length) {
+            self.next_garbage_name_length = Some(length.swap_bytes());
             return None;
         }
-        self.leftover_length = None;
+        self.next_garbage_name_length = None;
         name.filter(|name| !name.is_empty()).map(str::to_owned)
     }
 
-    fn client(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
+    fn add_client(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
         let expiry_time = fields.u64("expiry time")?.cast_signed();
         let expiry = fields.u32("expiry interval")?;
         fields.u16("last packet identifier")?;
@@ -225,19 +233,19 @@ impl Builder {
         if self.database.version == 6 {
             client.port = fields.u16("port")?;
             user = fields.u16("user name length")?;
-            // Padding by the compiler: 4 bytes, or none on machines without alignment of 8-byte numbers.
+            // Skip the padding of mosquitto's C struct: 4 bytes, or none on machines that do not align 8-byte numbers.
             let tail = fields.len().saturating_sub(usize::from(id) + usize::from(user));
             if tail != 0 && tail != 4 {
-                return Err(fields.damage(format!(
+                return Err(fields.error_here(format!(
                     "client: expected its chunk to end after the client ID and user name, found {tail} more bytes"
                 )));
             }
             fields.bytes(tail, "padding")?;
         }
-        let location = fields.damage("");
+        let location = fields.error_here("");
         client.id = fields.text(id, "client identifier")?.to_owned();
-        client.user = self.user_name(fields.bytes(user.into(), "user name")?);
-        fields.end(chunk_name(CLIENT))?;
+        client.user = self.decode_user_name(fields.bytes(user.into(), "user name")?);
+        fields.expect_end(chunk_name(CLIENT_CHUNK))?;
         if client.id.is_empty() {
             self.database.orphans += 1;
             return Ok(());
@@ -249,12 +257,12 @@ impl Builder {
         Ok(())
     }
 
-    fn client_message(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
+    fn add_client_message(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
         let message = fields.u64("message number")?;
         let packet_id = fields.u16("packet identifier")?;
         let id = fields.u16("client identifier length")?;
         let qos = read_qos(fields)?;
-        let location = fields.damage("");
+        let location = fields.error_here("");
         let state = fields.u8("state")?;
         let flags = fields.u8("flags")?;
         let outgoing = match fields.u8("direction")? {
@@ -283,17 +291,17 @@ impl Builder {
         Ok(())
     }
 
-    fn subscription(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
+    fn add_subscription(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
         let identifier = fields.u32("subscription identifier")?;
         let (id, filter) = (fields.u16("client identifier length")?, fields.u16("topic filter length")?);
         let qos = read_qos(fields)?;
         let bits = fields.u8("options")?;
-        let location = fields.damage("");
+        let location = fields.error_here("");
         let fixed = fields.len().saturating_sub(usize::from(id) + usize::from(filter));
-        skip_padding_of(fields, fixed, &[2])?;
+        skip_padding_bytes(fields, fixed, &[2])?;
         let client = fields.text(id, "client identifier")?;
         let filter = fields.text(filter, "topic filter")?.to_owned();
-        fields.end(chunk_name(SUBSCRIPTION))?;
+        fields.expect_end(chunk_name(SUBSCRIPTION_CHUNK))?;
         if identifier > 268_435_455 {
             return Err(Damage {
                 what: format!("expected a subscription identifier up to 268435455, found {identifier}"),
@@ -313,7 +321,7 @@ impl Builder {
 }
 
 fn read_qos(fields: &mut Fields<'_>) -> Result<QoS, Damage> {
-    let location = fields.damage("");
+    let location = fields.error_here("");
     match fields.u8("QoS")? {
         bits @ 0..=2 => Ok(QoS::from_bits(bits).unwrap_or_default()),
         other => Err(Damage { what: format!("expected QoS 0, 1 or 2, found {other}"), ..location }),
@@ -352,16 +360,16 @@ pub(super) fn parse_state(number: u8, outgoing: bool) -> Option<DeliveryState> {
     })
 }
 
-/// Skips the compiler's padding at the end of a chunk.
+/// Skips the padding of mosquitto's C struct at the end of a chunk. Its length must be one of `sizes`.
 fn skip_padding(fields: &mut Fields<'_>, sizes: &[usize], kind: u32) -> Result<(), Damage> {
     let left = fields.len();
-    skip_padding_of(fields, left, sizes)?;
-    fields.end(chunk_name(kind))
+    skip_padding_bytes(fields, left, sizes)?;
+    fields.expect_end(chunk_name(kind))
 }
 
-fn skip_padding_of(fields: &mut Fields<'_>, left: usize, sizes: &[usize]) -> Result<(), Damage> {
+fn skip_padding_bytes(fields: &mut Fields<'_>, left: usize, sizes: &[usize]) -> Result<(), Damage> {
     if sizes.contains(&left) {
         return fields.bytes(left, "padding").map(drop);
     }
-    Err(fields.damage(format!("found {left} unexpected bytes before the strings at the end of the chunk")))
+    Err(fields.error_here(format!("found {left} unexpected bytes before the strings at the end of the chunk")))
 }

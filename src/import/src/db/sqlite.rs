@@ -1,7 +1,7 @@
 //! Reads the database of mosquitto 2.1's SQLite plugin. It runs the `sqlite3` program, because compiling the library
 //! would take a third of a clean build.
 
-use super::fields::{Fields, with_length};
+use super::fields::{Fields, with_length_prefix};
 use super::read::{expiry_time, parse_state, subscription_options};
 use super::{Client, ClientMessage, Database};
 use nightjar_mqtt::QoS;
@@ -20,13 +20,15 @@ pub(crate) const HEADER: &[u8; 16] = b"SQLite format 3\0";
 /// # Errors
 /// Returns a one-line description of the problem.
 pub(crate) fn read(path: &Path) -> Result<Database, String> {
-    let mut database = Database { complete: true, ..Database::default() };
+    let mut database = Database { is_complete: true, ..Database::default() };
     let messages =
         "SELECT store_id, expiry_time, qos, retain, hex(topic), hex(payload), hex(properties) FROM base_msgs";
     query(path, messages, |row| {
         let (number, expires) = (row.number::<i64>(0)?.cast_unsigned(), row.number::<i64>(1)?);
         let (name, payload, properties) = (row.bytes(4)?, row.bytes(5)?, row.bytes(6)?);
-        let properties = Fields::new(&property_block(&properties), 0).forwarded().map_err(|damage| damage.what)?;
+        let properties = Fields::new(&encode_json_properties(&properties), 0)
+            .read_forwarded_properties()
+            .map_err(|damage| damage.what)?;
         let Some(mut message) = database.build_message(&name, properties, &payload) else { return Ok(()) };
         (message.qos, message.retain) = (row.qos(2)?, row.number::<u8>(3)? != 0);
         message.expires = expiry_time(expires);
@@ -38,7 +40,7 @@ pub(crate) fn read(path: &Path) -> Result<Database, String> {
     query(path, clients, |row| {
         let id = row.text(3)?;
         let user = Some(row.text(4)?).filter(|user| !user.is_empty());
-        // The interval is stored as a signed number.
+        // The session expiry interval is unsigned, but the plugin stores it as a signed number.
         let expiry = row.number::<i64>(1)? as u32;
         indexes.insert(id.clone(), database.clients.len());
         let (expiry_time, port) = (row.number(0)?, row.number(2)?);
@@ -90,7 +92,7 @@ pub(crate) fn read(path: &Path) -> Result<Database, String> {
     Ok(database)
 }
 
-/// A row of numbers and hexadecimal texts.
+/// One output row of `sqlite3`. Each column is a number or hex-encoded bytes.
 struct Row<'l>(Vec<&'l str>);
 
 impl Row<'_> {
@@ -98,7 +100,7 @@ impl Row<'_> {
         self.0.get(column).copied().ok_or_else(|| format!("expected more than {column} columns"))
     }
 
-    /// A number; 0 for NULL.
+    /// Parses a numeric column. NULL gives 0.
     fn number<T: std::str::FromStr + Default>(&self, column: usize) -> Result<T, String> {
         let text = self.field(column)?;
         if text.is_empty() { Ok(T::default()) } else { text.parse().map_err(|_| format!("invalid number: {text}")) }
@@ -156,7 +158,7 @@ fn query(path: &Path, sql: &str, mut each: impl FnMut(&Row<'_>) -> Result<(), St
 
 /// Converts mosquitto's JSON properties to the PUBLISH encoding. Keeps only the properties that are forwarded to
 /// subscribers.
-fn property_block(json: &[u8]) -> Vec<u8> {
+fn encode_json_properties(json: &[u8]) -> Vec<u8> {
     let list: Vec<Value> = serde_json::from_slice(json).unwrap_or_default();
     let mut block = Vec::new();
     for property in &list {
@@ -179,5 +181,5 @@ fn property_block(json: &[u8]) -> Vec<u8> {
             _ => {}
         }
     }
-    with_length(&block)
+    with_length_prefix(&block)
 }

@@ -20,18 +20,18 @@ impl Writer {
         let mut writer = Self { version, bytes };
         let mut chunk = 77_u64.to_le_bytes().to_vec();
         chunk.extend([1, 8, 0, 0, 0, 0, 0, 0]);
-        writer.chunk(1, &chunk);
+        writer.write_chunk(1, &chunk);
         writer
     }
 
-    pub(crate) fn chunk(&mut self, kind: u32, content: &[u8]) {
+    pub(crate) fn write_chunk(&mut self, kind: u32, content: &[u8]) {
         self.bytes.extend(kind.to_be_bytes());
         self.bytes.extend(u32::try_from(content.len()).unwrap().to_be_bytes());
         self.bytes.extend(content);
     }
 
-    /// A message; `properties` without their length field.
-    pub(crate) fn message(
+    /// Writes a message chunk. `properties` excludes the length prefix.
+    pub(crate) fn write_message(
         &mut self,
         number: u64,
         topic: &str,
@@ -39,11 +39,11 @@ impl Writer {
         (qos, retain): (u8, bool),
         properties: &[u8],
     ) {
-        self.message_until(number, topic, payload, (qos, retain, 0), properties);
+        self.write_expiring_message(number, topic, payload, (qos, retain, 0), properties);
     }
 
-    /// A message that expires.
-    pub(crate) fn message_until(
+    /// Writes a message chunk with an expiry time.
+    pub(crate) fn write_expiring_message(
         &mut self,
         number: u64,
         topic: &str,
@@ -66,14 +66,14 @@ impl Writer {
             chunk.push(u8::try_from(properties.len()).unwrap());
             chunk.extend(properties);
         }
-        self.chunk(2, &chunk);
+        self.write_chunk(2, &chunk);
     }
 
-    pub(crate) fn client(&mut self, id: &str, user: &str, expiry: u32, ends: i64) {
-        self.client_with_user(id, user.as_bytes(), expiry, ends);
+    pub(crate) fn write_client(&mut self, id: &str, user: &str, expiry: u32, ends: i64) {
+        self.write_client_with_raw_user(id, user.as_bytes(), expiry, ends);
     }
 
-    fn client_with_user(&mut self, id: &str, user: &[u8], expiry: u32, ends: i64) {
+    fn write_client_with_raw_user(&mut self, id: &str, user: &[u8], expiry: u32, ends: i64) {
         let mut chunk = ends.to_le_bytes().to_vec();
         chunk.extend(expiry.to_be_bytes());
         chunk.extend(9_u16.to_be_bytes());
@@ -87,11 +87,12 @@ impl Writer {
         if self.version == 6 {
             chunk.extend(user);
         }
-        self.chunk(6, &chunk);
+        self.write_chunk(6, &chunk);
     }
 
-    /// A message to (direction 1) or from (0) a client. `flags` is 16 times the retain flag, plus DUP.
-    pub(crate) fn client_message(
+    /// Writes a chunk for a message to (direction 1) or from (direction 0) a client. `flags` is 16 times the retain
+    /// flag, plus DUP.
+    pub(crate) fn write_client_message(
         &mut self,
         id: &str,
         number: u64,
@@ -107,21 +108,21 @@ impl Writer {
         if identifier != 0 {
             chunk.extend([2, 0x0b, identifier]);
         }
-        self.chunk(3, &chunk);
+        self.write_chunk(3, &chunk);
     }
 
-    pub(crate) fn subscription(&mut self, id: &str, filter: &str, qos: u8, options: u8, identifier: u32) {
+    pub(crate) fn write_subscription(&mut self, id: &str, filter: &str, qos: u8, options: u8, identifier: u32) {
         let mut chunk = identifier.to_be_bytes().to_vec();
         chunk.extend(u16::try_from(id.len()).unwrap().to_be_bytes());
         chunk.extend(u16::try_from(filter.len()).unwrap().to_be_bytes());
         chunk.extend([qos, options, 0, 0]);
         chunk.extend(id.as_bytes());
         chunk.extend(filter.as_bytes());
-        self.chunk(5, &chunk);
+        self.write_chunk(5, &chunk);
     }
 
-    pub(crate) fn retained(&mut self, number: u64) {
-        self.chunk(4, &number.to_le_bytes());
+    pub(crate) fn write_retained(&mut self, number: u64) {
+        self.write_chunk(4, &number.to_le_bytes());
     }
 
     pub(crate) fn database(&self) -> Database {
@@ -136,23 +137,23 @@ fn read_bytes(bytes: &[u8]) -> Result<Database, Damage> {
     })
 }
 
-/// A database with one of everything.
+/// Builds a database that has every kind of chunk.
 fn sample_database(version: u32) -> Writer {
     let mut writer = Writer::new(version);
-    writer.message(1, "a/b", b"one", (1, false), &[]);
+    writer.write_message(1, "a/b", b"one", (1, false), &[]);
     // Content type, user property and message expiry. The last one is not forwarded.
-    writer.message_until(2, "a/c", b"", (2, true, 2_000), b"\x03\0\x01t\x26\0\x01k\0\x01v\x02\0\0\0\x09");
-    writer.client("ann-1", "ann", 3_600, 5_000);
-    writer.client_message("ann-1", 1, 7, [1, 3, 0x11, 1], 5);
-    writer.client_message("ann-1", 2, 8, [2, 9, 0, 1], 0);
-    writer.client_message("ann-1", 1, 9, [1, 11, 0, 1], 0);
-    writer.client_message("ann-1", 2, 4, [2, 7, 0, 0], 0);
-    writer.client("bob", "", u32::MAX, 0);
-    writer.client_message("nobody", 1, 1, [1, 11, 0, 1], 0);
-    writer.subscription("ann-1", "a/#", 2, 0x2c, 5);
-    writer.subscription("bob", "$SYS/broker/#", 0, 0x10, 0);
-    writer.subscription("nobody", "x", 0, 0, 0);
-    writer.retained(2);
+    writer.write_expiring_message(2, "a/c", b"", (2, true, 2_000), b"\x03\0\x01t\x26\0\x01k\0\x01v\x02\0\0\0\x09");
+    writer.write_client("ann-1", "ann", 3_600, 5_000);
+    writer.write_client_message("ann-1", 1, 7, [1, 3, 0x11, 1], 5);
+    writer.write_client_message("ann-1", 2, 8, [2, 9, 0, 1], 0);
+    writer.write_client_message("ann-1", 1, 9, [1, 11, 0, 1], 0);
+    writer.write_client_message("ann-1", 2, 4, [2, 7, 0, 0], 0);
+    writer.write_client("bob", "", u32::MAX, 0);
+    writer.write_client_message("nobody", 1, 1, [1, 11, 0, 1], 0);
+    writer.write_subscription("ann-1", "a/#", 2, 0x2c, 5);
+    writer.write_subscription("bob", "$SYS/broker/#", 0, 0x10, 0);
+    writer.write_subscription("nobody", "x", 0, 0, 0);
+    writer.write_retained(2);
     writer
 }
 
@@ -161,7 +162,7 @@ fn leftovers_of_user_names_are_ignored() {
     let mut writer = Writer::new(6);
     let memory = [&b"ann\0"[..], &[0xe0; 1_000]].concat();
     for (id, user) in [("first", &b"ann"[..]), ("second", &memory[..0x300]), ("third", b"ann"), ("fourth", b"eve!")] {
-        writer.client_with_user(id, user, u32::MAX, 0);
+        writer.write_client_with_raw_user(id, user, u32::MAX, 0);
     }
     let users: Vec<_> = writer.database().clients.into_iter().map(|client| client.user).collect();
     assert_eq!(users, [Some("ann".to_owned()), None, None, Some("eve!".to_owned())]);
@@ -171,7 +172,7 @@ fn leftovers_of_user_names_are_ignored() {
 fn formats_5_and_6_are_read() {
     for version in [5, 6] {
         let database = sample_database(version).database();
-        assert_eq!((database.version, database.complete, database.orphans), (version, true, 2));
+        assert_eq!((database.version, database.is_complete, database.orphans), (version, true, 2));
         assert_eq!(database.retained, [2]);
         let message = &database.messages[&2];
         assert_eq!((message.topic(), message.qos, message.retain), ("a/c", QoS::ExactlyOnce, true));
@@ -212,7 +213,7 @@ fn chunks_without_padding_are_read() {
     chunk(6, b"\0\0\0\0\0\0\0\0\xff\xff\xff\xff\0\0\0\x01\0\0\0\x01cu");
     let database = read_bytes(&bytes).unwrap();
     assert_eq!(
-        (&*database.clients[0].id, database.clients[0].user.as_deref(), database.complete),
+        (&*database.clients[0].id, database.clients[0].user.as_deref(), database.is_complete),
         ("c", Some("u"), false)
     );
 }
@@ -224,7 +225,7 @@ fn a_truncated_database_is_refused() {
         let mut whole = 0;
         for length in 0..bytes.len() {
             match read_bytes(&bytes[..length]) {
-                // Cut between two chunks, the file looks complete.
+                // A file that is cut exactly between two chunks looks complete.
                 Ok(_) => whole += 1,
                 Err(damage) => assert!(damage.offset <= length as u64, "{length}: {damage:?}"),
             }
@@ -246,29 +247,29 @@ fn damage_is_reported_with_its_offset() {
     assert!(refused(&at(22, 4)).what.contains("found 4: start and stop mosquitto 2"), "an older format");
     assert_eq!(refused(&at(22, 7)), Damage { offset: 19, what: "expected format 5 or 6, found 7".to_owned() });
     assert_eq!(refused(&at(26, 9)), Damage { offset: 31, what: "expected a chunk of kind 1 to 6, found 9".to_owned() });
-    // The length of the first chunk, with the largest value.
+    // Corrupt the most significant byte of the first chunk's length.
     let damage = refused(&at(27, 0xff));
     assert!(damage.offset == 31 && damage.what.contains("expected 4278190096 bytes"), "{damage:?}");
     assert!(refused(&at(40, 4)).what.contains("expected numbers of 8 bytes"));
     let assert_damage = |build: &dyn Fn(&mut Writer), what: &str| {
         let mut writer = Writer::new(6);
-        writer.client("c", "", 1, 1);
-        writer.message(1, "a", b"", (0, false), &[]);
+        writer.write_client("c", "", 1, 1);
+        writer.write_message(1, "a", b"", (0, false), &[]);
         build(&mut writer);
         let damage = refused(&writer.bytes);
         assert!(damage.what.contains(what), "{what}: {damage:?}");
     };
-    assert_damage(&|writer| writer.message(2, "a", b"", (3, false), &[]), "expected QoS 0, 1 or 2, found 3");
-    assert_damage(&|writer| writer.message(1, "a", b"", (0, false), &[]), "duplicate message number 1");
-    assert_damage(&|writer| writer.message(2, "a", b"", (0, false), &[0x7f]), "properties: ");
-    assert_damage(&|writer| writer.client("c", "", 1, 1), "duplicate client \"c\"");
-    assert_damage(&|writer| writer.client_message("c", 1, 1, [1, 12, 0, 1], 0), "expected a state from 1 to 11");
-    assert_damage(&|writer| writer.client_message("c", 1, 1, [1, 7, 0, 1], 0), "expected a state");
-    assert_damage(&|writer| writer.client_message("c", 1, 1, [1, 11, 0, 2], 0), "expected direction 0 or 1");
-    assert_damage(&|writer| writer.subscription("c", "a", 0, 0, u32::MAX), "subscription identifier");
-    assert_damage(&|writer| writer.chunk(4, &[0; 9]), "expected its chunk to end");
+    assert_damage(&|writer| writer.write_message(2, "a", b"", (3, false), &[]), "expected QoS 0, 1 or 2, found 3");
+    assert_damage(&|writer| writer.write_message(1, "a", b"", (0, false), &[]), "duplicate message number 1");
+    assert_damage(&|writer| writer.write_message(2, "a", b"", (0, false), &[0x7f]), "properties: ");
+    assert_damage(&|writer| writer.write_client("c", "", 1, 1), "duplicate client \"c\"");
+    assert_damage(&|writer| writer.write_client_message("c", 1, 1, [1, 12, 0, 1], 0), "expected a state from 1 to 11");
+    assert_damage(&|writer| writer.write_client_message("c", 1, 1, [1, 7, 0, 1], 0), "expected a state");
+    assert_damage(&|writer| writer.write_client_message("c", 1, 1, [1, 11, 0, 2], 0), "expected direction 0 or 1");
+    assert_damage(&|writer| writer.write_subscription("c", "a", 0, 0, u32::MAX), "subscription identifier");
+    assert_damage(&|writer| writer.write_chunk(4, &[0; 9]), "expected its chunk to end");
     assert_damage(
-        &|writer| writer.chunk(6, b"\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\xff\xff\0\0\0\0\0\0\0\0c"),
+        &|writer| writer.write_chunk(6, b"\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\xff\xff\0\0\0\0\0\0\0\0c"),
         "expected 65535 bytes",
     );
 }
@@ -276,11 +277,11 @@ fn damage_is_reported_with_its_offset() {
 #[test]
 fn records_invalid_in_mqtt_are_repaired_or_skipped_and_reported() {
     let mut writer = Writer::new(6);
-    writer.client("c", "", 1, 1);
+    writer.write_client("c", "", 1, 1);
     // A payload format of 2, a content type, and a wildcard in the response topic.
-    writer.message(1, "a", b"kept", (1, true), b"\x01\x02\x03\0\x01t\x08\0\x03r/#");
-    writer.message(2, "b/+", b"", (0, false), &[]);
-    writer.subscription("c", "a/#/b", 0, 0, 0);
+    writer.write_message(1, "a", b"kept", (1, true), b"\x01\x02\x03\0\x01t\x08\0\x03r/#");
+    writer.write_message(2, "b/+", b"", (0, false), &[]);
+    writer.write_subscription("c", "a/#/b", 0, 0, 0);
     let database = writer.database();
     assert_eq!((database.messages.len(), database.clients[0].subscriptions.len()), (1, 0));
     assert_eq!(
@@ -288,12 +289,16 @@ fn records_invalid_in_mqtt_are_repaired_or_skipped_and_reported() {
         (&b"kept"[..], &b"\x03\0\x01t"[..])
     );
     let parts = ["on \"a\" is imported without", "wildcard in a response topic", "\"b/+\" is skipped", "to \"a/#/b\""];
-    assert_eq!(database.invalid.len(), parts.len(), "{:#?}", database.invalid);
-    assert!(database.invalid.iter().zip(parts).all(|(said, part)| said.contains(part)), "{:#?}", database.invalid);
+    assert_eq!(database.invalid_record_notes.len(), parts.len(), "{:#?}", database.invalid_record_notes);
+    assert!(
+        database.invalid_record_notes.iter().zip(parts).all(|(said, part)| said.contains(part)),
+        "{:#?}",
+        database.invalid_record_notes
+    );
 }
 
 proptest! {
-    /// Any input gives a result without using more memory than its size.
+    /// Arbitrary bytes after a valid header must not make the reader panic.
     #[test]
     fn arbitrary_bytes_never_panic(version in 5..7_u32, tail in proptest::collection::vec(any::<u8>(), 0..400)) {
         let mut bytes = Writer::new(version).bytes;
@@ -301,20 +306,20 @@ proptest! {
         let _ = read_bytes(&bytes);
     }
 
-    /// Well-formed chunks with random content.
+    /// Well-formed chunks with random content must not make the reader panic.
     #[test]
     fn arbitrary_chunks_never_panic(
         version in 5..7_u32,
         chunks in proptest::collection::vec((1..7_u32, proptest::collection::vec(any::<u8>(), 0..80)), 0..8),
     ) {
         let mut writer = Writer::new(version);
-        chunks.iter().for_each(|(kind, content)| writer.chunk(*kind, content));
+        chunks.iter().for_each(|(kind, content)| writer.write_chunk(*kind, content));
         if let Err(damage) = read_bytes(&writer.bytes) {
             prop_assert!(damage.offset <= writer.bytes.len() as u64);
         }
     }
 
-    /// A valid database with a few changed bytes, and its conversion.
+    /// Neither reading nor converting may panic when a few bytes of a valid database are changed.
     #[test]
     fn a_corrupted_database_never_panics(
         version in 5..7_u32,
@@ -326,7 +331,7 @@ proptest! {
             bytes[at] = byte;
         }
         if let Ok(database) = read_bytes(&bytes) {
-            let rules = crate::convert::SessionRules { now: nightjar_base::Wall(1_000_000), expiration: None, authenticates_users: true };
+            let rules = crate::convert::SessionRules { now: nightjar_base::Wall(1_000_000), default_expiry_seconds: None, authenticates_users: true };
             let _ = crate::convert::Conversion::new(database, &rules).unwrap();
         }
     }

@@ -1,6 +1,6 @@
-//! Converts go-auth's ACL file to access rules. What rules cannot express is denied and reported.
+//! Converts go-auth's ACL file to Nightjar's access rules. Whatever these cannot express is denied and reported.
 //!
-//! Unlike in mosquitto:
+//! go-auth's ACLs differ from mosquitto's:
 //! - `topic` lines above the first `user` apply to all users, and expand `%u` and `%c`.
 //! - Any matching `deny` wins, including a `pattern`.
 //! - SUBSCRIBE is checked, including its `$share/group/`. `read` allows it, except for the filter `#`.
@@ -8,7 +8,7 @@
 //! - Wildcards match topics that begin with `$`.
 
 use super::passwords::Users;
-use super::{Problem, numbered_lines, report};
+use super::{Problem, numbered_lines, record_problem};
 use nightjar_mqtt::topic;
 use std::collections::{BTreeSet, HashSet};
 use std::fmt::Write as _;
@@ -28,15 +28,15 @@ struct Entry<'t> {
     user: Option<&'t str>,
     access: Access,
     filter: String,
-    /// Whether the line is about shared subscriptions to `filter`.
-    shared: bool,
+    /// Whether the line's topic began with `$share/`, which has been removed from `filter`.
+    is_shared: bool,
 }
 
-/// The text of a rules file. `users` are those of go-auth's password file, if it has one. `deny_special_chars` is
-/// mosquitto's `auth_plugin_deny_special_chars`.
+/// Converts go-auth's ACL file to the text of an access rules file. `users` are the users in go-auth's password file,
+/// if it has one. `deny_special_chars` is mosquitto's `auth_plugin_deny_special_chars`.
 ///
 /// # Errors
-/// With the first line that would prevent go-auth from starting.
+/// Returns the first line that would prevent go-auth from starting.
 pub(crate) fn convert(
     text: &str,
     users: Option<&Users<'_>>,
@@ -46,10 +46,10 @@ pub(crate) fn convert(
     let entries = parse(text, users, problems)?;
     let first_levels = entries.iter().filter_map(|entry| entry.filter.split('/').next());
     let reserved = first_levels.filter(|level| level.starts_with('$')).chain(["$SYS"]).collect();
-    let mut rules = RuleWriter { text: String::new(), reserved };
+    let mut rules = RuleWriter { text: String::new(), reserved_first_levels: reserved };
     if deny_special_chars {
         for name in users.into_iter().flat_map(Users::keys).filter(|name| name.contains(['+', '#'])) {
-            rules.deny(Some(name), "all", "#");
+            rules.write_deny(Some(name), "all", "#");
         }
     }
     rules.write_denials(&entries);
@@ -60,7 +60,8 @@ pub(crate) fn convert(
 
 fn parse<'t>(text: &'t str, users: Option<&Users<'t>>, problems: &mut Vec<Problem>) -> Result<Vec<Entry<'t>>, Problem> {
     let is_unknown = |name: &str| users.is_some_and(|users| !users.contains_key(name));
-    // Rules do not expand `%u` for these names, which must not exempt them from a denial.
+    // Access rules do not substitute such names for `%u`. Give these users their own entries, so that deny rules still
+    // apply to them.
     let is_unexpanded = |name: &&str| name.contains(['+', '#', '/']) || name.starts_with('$');
     let unexpanded: Vec<&str> = users.into_iter().flat_map(Users::keys).copied().filter(is_unexpanded).collect();
     let (mut entries, mut section) = (Vec::new(), None);
@@ -84,12 +85,12 @@ fn parse<'t>(text: &'t str, users: Option<&Users<'t>>, problems: &mut Vec<Proble
             Some(("deny", filter)) => (Access::Deny, filter),
             Some(_) => return Err(invalid("read, write, readwrite, subscribe or deny before the topic")),
         };
-        // go-auth ignores these lines, even for users of its other backends.
+        // go-auth ignores the lines of a user who is not in its password file, even if another backend knows the user.
         if user.is_some_and(is_unknown) {
             continue;
         }
         let mut add = |user, filter: &str| {
-            entries.extend(Entry::new(user, access, filter, |text| report(problems, number, text)))
+            entries.extend(Entry::new(user, access, filter, |text| record_problem(problems, number, text)))
         };
         add(user, filter);
         if user.is_none() && filter.contains("%u") {
@@ -110,7 +111,8 @@ fn split_word(text: &str) -> Option<(&str, &str)> {
 }
 
 impl<'t> Entry<'t> {
-    /// If rules cannot express the filter, a grant is omitted and a denial is widened.
+    /// Creates an entry for the filter `written`. If access rules cannot express the filter, an allow line is omitted
+    /// and a deny line is widened.
     fn new(user: Option<&'t str>, access: Access, written: &str, report: impl FnOnce(String)) -> Option<Self> {
         if let Err(error) = topic::validate_filter(written) {
             report(format!("not imported: {written:?} is not a topic filter: {error}"));
@@ -136,48 +138,51 @@ impl<'t> Entry<'t> {
             }
             None => {}
         }
-        Some(Self { user, access, filter, shared: share.is_some() })
+        Some(Self { user, access, filter, is_shared: share.is_some() })
     }
 }
 
-/// Writes rules in the order in which the first match gives go-auth's result.
+/// Writes access rules in such an order that the first matching rule gives go-auth's decision.
 struct RuleWriter<'e> {
     text: String,
-    /// The first levels with `$` that rules may grant. A leading wildcard in a rule does not match them.
-    reserved: BTreeSet<&'e str>,
+    /// The first topic levels beginning with `$` that the rules may allow. Deny rules must list them, because a leading
+    /// wildcard does not match them.
+    reserved_first_levels: BTreeSet<&'e str>,
 }
 
 impl RuleWriter<'_> {
     fn write_denials(&mut self, entries: &[Entry<'_>]) {
-        for Entry { user, filter, shared, .. } in entries.iter().filter(|entry| entry.access == Access::Deny) {
+        for Entry { user, filter, is_shared: shared, .. } in entries.iter().filter(|entry| entry.access == Access::Deny)
+        {
             if *shared {
-                self.deny(*user, "share", filter);
+                self.write_deny(*user, "share", filter);
             } else {
-                // A wider subscription is accepted, and receives the other topics.
-                self.deny(*user, "subscribe", &format!("={filter}"));
-                self.deny(*user, "publish, receive", filter);
+                // Deny only SUBSCRIBE with exactly this filter. A wider subscription is accepted, and receives the
+                // topics that are not denied.
+                self.write_deny(*user, "subscribe", &format!("={filter}"));
+                self.write_deny(*user, "publish, receive", filter);
             }
         }
     }
 
     fn write_shared_subscriptions(&mut self, entries: &[Entry<'_>]) {
         let readers = || entries.iter().filter(|entry| !matches!(entry.access, Access::Deny | Access::Write));
-        for entry in readers().filter(|entry| entry.shared) {
-            self.allow_reading(entry.user, "share", &entry.filter);
+        for entry in readers().filter(|entry| entry.is_shared) {
+            self.write_read_allow(entry.user, "share", &entry.filter);
         }
-        // Otherwise, everybody who may subscribe may also share.
+        // Deny all other shared subscriptions. By default, a client that may subscribe to a filter may also share it.
         if readers().any(|entry| entry.filter != "#")
             && !readers().any(|entry| entry.filter == "#" && entry.user.is_none())
         {
-            for entry in readers().filter(|entry| !entry.shared && entry.filter == "#") {
-                self.allow_reading(entry.user, "share", "#");
+            for entry in readers().filter(|entry| !entry.is_shared && entry.filter == "#") {
+                self.write_read_allow(entry.user, "share", "#");
             }
-            self.deny(None, "share", "#");
+            self.write_deny(None, "share", "#");
         }
     }
 
     fn write_grants(&mut self, entries: &[Entry<'_>]) {
-        let plain = || entries.iter().filter(|entry| !entry.shared);
+        let plain = || entries.iter().filter(|entry| !entry.is_shared);
         let with = |access| plain().filter(move |entry| entry.access == access);
         let all: HashSet<_> = plain().map(|entry| (entry.user, entry.access, entry.filter.as_str())).collect();
         let also_has = |entry: &Entry<'_>, access| {
@@ -187,44 +192,52 @@ impl RuleWriter<'_> {
             })
         };
         for entry in with(Access::ReadWrite).chain(with(Access::Write)) {
-            self.write("allow", entry.user, "publish", [entry.filter.clone()]);
+            self.write_rule("allow", entry.user, "publish", [entry.filter.clone()]);
             if entry.access == Access::ReadWrite {
-                self.allow_reading(entry.user, "subscribe", &entry.filter);
+                self.write_read_allow(entry.user, "subscribe", &entry.filter);
             }
         }
         for entry in with(Access::Subscribe).filter(|entry| entry.filter == "#") {
-            self.allow_reading(entry.user, "subscribe", "=#");
+            self.write_read_allow(entry.user, "subscribe", "=#");
         }
         for entry in with(Access::Read) {
             if entry.filter == "#" && !also_has(entry, Access::Subscribe) {
-                self.deny(entry.user, "subscribe", "=#");
+                self.write_deny(entry.user, "subscribe", "=#");
             }
-            self.allow_reading(entry.user, "subscribe", &entry.filter);
+            self.write_read_allow(entry.user, "subscribe", &entry.filter);
         }
         for entry in with(Access::Subscribe).filter(|entry| !also_has(entry, Access::Read)) {
-            // In rules, `subscribe` includes `receive`. All deliveries that go-auth allows are granted above.
-            self.deny(entry.user, "receive", &entry.filter);
-            self.allow_reading(entry.user, "subscribe", &entry.filter);
+            // In Nightjar's rules `subscribe` includes `receive`, but in go-auth it does not. The deliveries that
+            // go-auth allows are already granted above.
+            self.write_deny(entry.user, "receive", &entry.filter);
+            self.write_read_allow(entry.user, "subscribe", &entry.filter);
         }
     }
 
-    fn deny(&mut self, user: Option<&str>, actions: &str, filter: &str) {
-        let reserved: Vec<_> = self.reserved.iter().filter_map(|level| with_first_level(level, filter)).collect();
-        self.write("deny", user, actions, [filter.to_owned()].into_iter().chain(reserved));
+    fn write_deny(&mut self, user: Option<&str>, actions: &str, filter: &str) {
+        let reserved: Vec<_> =
+            self.reserved_first_levels.iter().filter_map(|level| with_first_level(level, filter)).collect();
+        self.write_rule("deny", user, actions, [filter.to_owned()].into_iter().chain(reserved));
     }
 
-    fn allow_reading(&mut self, user: Option<&str>, actions: &str, filter: &str) {
-        self.write("allow", user, actions, [filter.to_owned()].into_iter().chain(with_first_level("$SYS", filter)));
+    fn write_read_allow(&mut self, user: Option<&str>, actions: &str, filter: &str) {
+        self.write_rule(
+            "allow",
+            user,
+            actions,
+            [filter.to_owned()].into_iter().chain(with_first_level("$SYS", filter)),
+        );
     }
 
-    fn write(&mut self, verb: &str, user: Option<&str>, actions: &str, filters: impl IntoIterator<Item = String>) {
+    fn write_rule(&mut self, verb: &str, user: Option<&str>, actions: &str, filters: impl IntoIterator<Item = String>) {
         let who = user.map_or_else(|| "authenticated".to_owned(), |name| format!("user {}", quote(name)));
         let filters: Vec<_> = filters.into_iter().map(|filter| quote(&filter)).collect();
         let _ = writeln!(self.text, "{verb} {who} to {actions} on {}", filters.join(" "));
     }
 }
 
-/// The part of `filter` that has this first level, if the filter begins with a wildcard.
+/// Narrows a filter that begins with a wildcard to the topics whose first level is `level`. Returns `None` for other
+/// filters.
 fn with_first_level(level: &str, filter: &str) -> Option<String> {
     let rest = if filter == "#" { "/#" } else { filter.strip_prefix('+')? };
     Some(format!("{level}{rest}"))

@@ -15,8 +15,8 @@ fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     (1..).zip(text.lines()).filter(|(_, line)| !matches!(line.trim_start().chars().next(), None | Some('#')))
 }
 
-/// Records a problem, unless there are too many to count.
-fn report(problems: &mut Vec<Problem>, line: usize, text: impl Into<String>) {
+/// Records a problem, unless the list has reached its size limit.
+fn record_problem(problems: &mut Vec<Problem>, line: usize, text: impl Into<String>) {
     if problems.len() < nightjar_config::access::MAX_COUNTED_ERRORS {
         problems.push(Problem { line, text: text.into() });
     }

@@ -1,12 +1,12 @@
 //! Converts go-auth's password file. Lines in a format that go-auth would reject are omitted.
 
-use super::{Problem, numbered_lines, report};
+use super::{Problem, numbered_lines, record_problem};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use nightjar_auth::hash::StoredHash;
 use std::collections::BTreeMap;
 
-/// The hash format that go-auth is configured for. It rejects all others.
+/// The hash format that go-auth is configured for. go-auth rejects hashes in any other format.
 #[derive(Clone, Copy)]
 pub(crate) enum Hasher {
     Pbkdf2 { utf8_salt: bool },
@@ -17,28 +17,28 @@ pub(crate) enum Hasher {
 /// The line number and hash of each user.
 pub(crate) type Users<'t> = BTreeMap<&'t str, (usize, &'t str)>;
 
-/// Parses the file. The last line of a user wins.
+/// Parses go-auth's password file. If a user has several lines, the last one wins.
 pub(crate) fn parse<'t>(text: &'t str, problems: &mut Vec<Problem>) -> Users<'t> {
     let mut users = Users::new();
     for (number, line) in numbered_lines(text) {
         match line.split_once(':').filter(|(name, hash)| !name.is_empty() && !hash.contains(':')) {
             Some((name, _)) if name.trim() != name => {
-                report(problems, number, "not imported: the user name begins or ends with whitespace");
+                record_problem(problems, number, "not imported: the user name begins or ends with whitespace");
             }
             Some((name, hash)) => drop(users.insert(name, (number, hash.trim()))),
-            None => report(problems, number, "not imported: expected USER:HASH"),
+            None => record_problem(problems, number, "not imported: expected USER:HASH"),
         }
     }
     users
 }
 
-/// The text of a Nightjar password file.
+/// Converts go-auth's users to the text of a Nightjar password file.
 pub(crate) fn convert(users: &Users<'_>, hasher: Hasher, problems: &mut Vec<Problem>) -> String {
     let mut text = String::new();
     for (name, &(number, hash)) in users {
         match convert_hash(hash, hasher) {
             Ok(hash) => text.extend([name, ":", &hash, "\n"]),
-            Err(why) => report(problems, number, format!("user {name:?} is not imported: {why}")),
+            Err(why) => record_problem(problems, number, format!("user {name:?} is not imported: {why}")),
         }
     }
     text
@@ -56,7 +56,8 @@ fn convert_hash(hash: &str, hasher: Hasher) -> Result<String, String> {
     Ok(hash)
 }
 
-/// Rewrites either PBKDF2 notation with a base64 salt. A hash alone does not say how its salt is encoded.
+/// Rewrites a hash in either of go-auth's PBKDF2 notations as `PBKDF2$…` with a base64 salt. `utf8_salt` is needed
+/// because the hash does not record its salt's encoding.
 fn normalize_pbkdf2(hash: &str, utf8_salt: bool) -> Option<String> {
     let (algorithm, iterations, salt, key, encoding) = match hash.splitn(6, '$').collect::<Vec<_>>()[..] {
         ["PBKDF2", algorithm, iterations, salt, key] => (algorithm, iterations, salt, key, STANDARD),

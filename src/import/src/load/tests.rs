@@ -31,7 +31,7 @@ struct LoadedStore {
 
 impl LoadedStore {
     fn of(writer: &Writer, limits: QueueLimits) -> Self {
-        let rules = SessionRules { now: NOW, expiration: None, authenticates_users: true };
+        let rules = SessionRules { now: NOW, default_expiry_seconds: None, authenticates_users: true };
         let conversion = Conversion::new(writer.database(), &rules).unwrap();
         let dir = tempfile::tempdir().unwrap();
         load(config(dir.path()), &conversion, limits, NOW).unwrap();
@@ -39,7 +39,7 @@ impl LoadedStore {
         Self { store, _dir: dir }
     }
 
-    fn queue(&self, client: &str) -> Vec<Queued> {
+    fn read_queued_messages(&self, client: &str) -> Vec<Queued> {
         let shard = self.store.lock(self.store.shard_of(client));
         let id = shard.session_id_by_client(client).unwrap();
         let (mut from, mut all) = (0, Vec::new());
@@ -56,21 +56,27 @@ impl LoadedStore {
 #[test]
 fn an_imported_session_is_complete() {
     let mut writer = Writer::new(6);
-    writer.client("c", "ann", 1_000, EXPIRY_TIME);
-    writer.client("quiet", "", u32::MAX, 0);
+    writer.write_client("c", "ann", 1_000, EXPIRY_TIME);
+    writer.write_client("quiet", "", u32::MAX, 0);
     for number in 1..=4 {
-        writer.message_until(number, &format!("t/{number}"), b"text", (2, false, EXPIRY_TIME), b"\x26\0\x01k\0\x01v");
+        writer.write_expiring_message(
+            number,
+            &format!("t/{number}"),
+            b"text",
+            (2, false, EXPIRY_TIME),
+            b"\x26\0\x01k\0\x01v",
+        );
     }
     for (number, id, how) in
         [(1, 30_000, [2, 5, 1, 1]), (2, 30_001, [2, 9, 0, 1]), (3, 30_005, [1, 3, 0x11, 1]), (4, 30_006, [1, 11, 0, 1])]
     {
-        writer.client_message("c", number, id, how, 5);
+        writer.write_client_message("c", number, id, how, 5);
     }
-    writer.client_message("c", 1, 4_242, [2, 7, 0, 0], 0);
-    writer.subscription("c", "t/#", 2, 0x0c, 5);
-    writer.retained(4);
+    writer.write_client_message("c", 1, 4_242, [2, 7, 0, 0], 0);
+    writer.write_subscription("c", "t/#", 2, 0x0c, 5);
+    writer.write_retained(4);
     let loaded = LoadedStore::of(&writer, LIMITS);
-    let queue = loaded.queue("c");
+    let queue = loaded.read_queued_messages("c");
     let found: Vec<_> =
         queue.iter().map(|entry| (packet_id(entry.sequence), entry.qos, entry.retain, entry.pubrec_received)).collect();
     let (one, two) = (QoS::AtLeastOnce, QoS::ExactlyOnce);
@@ -117,7 +123,7 @@ fn messages_for_many_sessions_keep_the_order_of_each() {
     let mut writer = Writer::new(5);
     let clients: Vec<String> = (0..50).map(|number| format!("client-{number}")).collect();
     for number in 1..=40_u64 {
-        writer.message(
+        writer.write_message(
             number,
             "t",
             &[b'x'; 2_000],
@@ -132,16 +138,16 @@ fn messages_for_many_sessions_keep_the_order_of_each() {
         );
     }
     for id in &clients {
-        writer.client(id, "", u32::MAX, 0);
+        writer.write_client(id, "", u32::MAX, 0);
         // One session has its messages in another order, as after a replay of retained messages.
         for number in 1..=40_u64 {
             let number = if id == "client-7" { 41 - number } else { number };
-            writer.client_message(id, number, 0, [1, 11, 0, 1], 0);
+            writer.write_client_message(id, number, 0, [1, 11, 0, 1], 0);
         }
     }
     let loaded = LoadedStore::of(&writer, QueueLimits { messages: 40, ..LIMITS });
     for id in &clients {
-        let queue = loaded.queue(id);
+        let queue = loaded.read_queued_messages(id);
         let numbers: Vec<u64> = queue
             .iter()
             .map(|entry| String::from_utf8_lossy(&entry.message.properties()[3..]).trim().parse().unwrap())

@@ -1,6 +1,6 @@
-//! Bridges to other brokers.
+//! Translates mosquitto's bridges to other brokers.
 
-use super::{Writer, table_name};
+use super::{Writer, unique_table_name};
 use crate::conf::{OptionGroup, parse_number};
 use crate::report::OptionOutcome;
 use crate::toml::{Toml, quote};
@@ -24,14 +24,14 @@ pub(crate) struct ImportedBridge {
 /// The client identifier of a bridge within mosquitto.
 #[derive(Clone, Debug)]
 enum ClientId {
-    /// From the configuration.
+    /// An identifier that the configuration sets, directly or through `remote_clientid`.
     Configured(String),
     /// mosquitto's default: `local.`, the host name, a dot, and the bridge's name.
     HostDefault,
 }
 
 impl ImportedBridge {
-    /// Whether the client is this bridge.
+    /// Whether `client` is the client ID of this bridge's session in mosquitto's database.
     pub(crate) fn owns_session(&self, client: &str) -> bool {
         match &self.client_id {
             ClientId::Configured(id) => id == client,
@@ -39,104 +39,108 @@ impl ImportedBridge {
         }
     }
 
-    /// The client identifier at the remote, derived from the local one if mosquitto used its default.
+    /// If the bridge uses mosquitto's default client IDs and `client` is its local one, returns its client ID at the
+    /// remote broker.
     pub(crate) fn remote_id<'c>(&self, client: &'c str) -> Option<&'c str> {
         let id = client.strip_prefix("local.")?;
         let machine = id.strip_suffix(self.mosquitto_name.as_str())?.strip_suffix('.')?;
         (matches!(self.client_id, ClientId::HostDefault) && !machine.is_empty()).then_some(id)
     }
 
-    /// Writes the client identifier for the remote. mosquitto also uses it in the name of the state topic on both
-    /// sides, while Nightjar uses the bridge's name on this side.
+    /// Writes the bridge's client ID at the remote broker. Also sets the notification topic to mosquitto's default,
+    /// which contains that ID, whereas Nightjar's local default contains the bridge's name.
     pub(crate) fn write_client_id(&self, toml: &mut Toml, id: &str) {
         let table = format!("bridges.{}", self.name);
-        toml.text(&table, "client_id", id);
+        toml.set_string(&table, "client_id", id);
         if !self.has_notification_topic {
-            toml.text(&table, "notification_topic", &bridge_state_topic(id));
+            toml.set_string(&table, "notification_topic", &bridge_state_topic(id));
         }
     }
 }
 
 impl Writer<'_> {
     /// Writes all bridges.
-    pub(super) fn bridges(&mut self) -> Vec<ImportedBridge> {
+    pub(super) fn translate_bridges(&mut self) -> Vec<ImportedBridge> {
         let mut found: Vec<ImportedBridge> = Vec::new();
         for group in &self.conf.bridges {
             let conf = self.conf;
-            let Some(at) = conf.last(group, "connection") else { continue };
+            let Some(at) = conf.last_index_of(group, "connection") else { continue };
             let mosquitto_name = self.option(at).text().split(' ').next().unwrap_or_default();
             let used_names: Vec<String> = found.iter().map(|bridge| bridge.name.clone()).collect();
-            let name = table_name(mosquitto_name, &used_names);
+            let name = unique_table_name(mosquitto_name, &used_names);
             let table = format!("bridges.{name}");
-            let Some(rules) = self.rules(group, at) else { continue };
+            let Some(rules) = self.parse_topic_rules(group, at) else { continue };
             if let Some(why) = self.bridge_omission_reason(group, &rules) {
                 self.omit_group(group, &format!("the bridge is omitted: {why}"));
                 continue;
             }
             if name == mosquitto_name {
-                self.honoured(at, table.clone());
+                self.report_honoured(at, table.clone());
             } else {
-                self.changed(at, format!("{table}: bridge names may contain only lower-case letters, digits, - and _"));
+                self.report_changed(
+                    at,
+                    format!("{table}: bridge names may contain only lower-case letters, digits, - and _"),
+                );
             }
-            self.address(group, &table, at);
-            self.topics(&table, &rules);
-            let (client_id, remote_id) = self.client_ids(group, &table, mosquitto_name);
-            let has_notification_topic = conf.last(group, "notification_topic").is_some();
+            self.translate_bridge_address(group, &table, at);
+            self.write_topic_rules(&table, &rules);
+            let (client_id, remote_id) = self.translate_client_ids(group, &table, mosquitto_name);
+            let has_notification_topic = conf.last_index_of(group, "notification_topic").is_some();
             let bridge =
                 ImportedBridge { name, mosquitto_name: mosquitto_name.to_owned(), client_id, has_notification_topic };
             bridge.write_client_id(&mut self.toml, &remote_id);
-            self.client(group, &table);
-            self.bridge_tls(group, &table);
-            self.retry_and_limits(group, &table);
+            self.translate_client_options(group, &table);
+            self.translate_bridge_tls(group, &table);
+            self.translate_retry_and_limits(group, &table);
             found.push(bridge);
         }
         found
     }
 
-    /// Sets a text option of the bridge.
-    fn bridge_text(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str) {
-        let Some(at) = self.conf.last(group, name) else { return };
+    /// Copies the bridge's text option `name`, if present, to the setting `key` in `table`.
+    fn copy_text_option(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str) {
+        let Some(at) = self.conf.last_index_of(group, name) else { return };
         let value = quote(self.option(at).text());
-        self.set(at, table, key, value);
+        self.set_and_report(at, table, key, value);
     }
 
-    fn bridge_path(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str) {
-        let Some(at) = self.conf.last(group, name) else { return };
-        let value = quote(&self.absolute(self.option(at).text()).to_string_lossy());
-        self.set(at, table, key, value);
+    fn copy_path_option(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str) {
+        let Some(at) = self.conf.last_index_of(group, name) else { return };
+        let value = quote(&self.absolute_path(self.option(at).text()).to_string_lossy());
+        self.set_and_report(at, table, key, value);
     }
 
-    fn bridge_flag(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str) {
-        if let (Some(at), Some(flag)) = (self.conf.last(group, name), self.conf.flag(group, name)) {
-            self.set(at, table, key, flag.to_string());
+    fn copy_flag_option(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str) {
+        if let (Some(at), Some(flag)) = (self.conf.last_index_of(group, name), self.conf.flag(group, name)) {
+            self.set_and_report(at, table, key, flag.to_string());
         }
     }
 
-    fn is_tls(&self, group: &OptionGroup) -> bool {
+    fn bridge_uses_tls(&self, group: &OptionGroup) -> bool {
         let named = ["bridge_cafile", "bridge_capath", "bridge_certfile"]
             .iter()
-            .any(|name| self.conf.last(group, name).is_some());
+            .any(|name| self.conf.last_index_of(group, name).is_some());
         named || self.conf.flag(group, "bridge_tls_use_os_certs") == Some(true)
     }
 
-    fn address(&mut self, group: &OptionGroup, table: &str, connection: usize) {
-        let Some(at) = self.conf.last(group, "address") else {
-            return self.error(connection, "expected an `address` line below it");
+    fn translate_bridge_address(&mut self, group: &OptionGroup, table: &str, connection: usize) {
+        let Some(at) = self.conf.last_index_of(group, "address") else {
+            return self.report_error(connection, "expected an `address` line below it");
         };
-        let scheme = if self.is_tls(group) { "mqtts" } else { "mqtt" };
+        let scheme = if self.bridge_uses_tls(group) { "mqtts" } else { "mqtt" };
         let mut urls = Vec::new();
         for word in
             self.option(at).text().split(' ').filter(|word| !word.is_empty()).take_while(|word| !word.starts_with('#'))
         {
             if word.contains(['@', '?']) {
                 let expected = "expected HOST or HOST:PORT: put credentials in remote_username and remote_password";
-                return self.error(at, expected);
+                return self.report_error(at, expected);
             }
             let (host, port) = word.rsplit_once(':').unwrap_or((word, "1883"));
             let host = host.trim_matches(['[', ']']);
             let Some(port) = parse_number(port).filter(|port| (1..=65_535).contains(port)).filter(|_| !host.is_empty())
             else {
-                return self.error(at, format!("expected HOST or HOST:PORT, found {}", escape(word)));
+                return self.report_error(at, format!("expected HOST or HOST:PORT, found {}", escape(word)));
             };
             urls.push(if host.contains(':') {
                 format!("{scheme}://[{host}]:{port}")
@@ -145,43 +149,44 @@ impl Writer<'_> {
             });
         }
         if urls.is_empty() {
-            return self.error(at, "expected an address");
+            return self.report_error(at, "expected an address");
         }
-        self.honoured(at, format!("{table}.address = {}", urls.join(", ")));
-        self.toml.texts(table, "address", &urls);
-        self.bridge_flag(group, table, "round_robin", "round_robin");
+        self.report_honoured(at, format!("{table}.address = {}", urls.join(", ")));
+        self.toml.set_string_list(table, "address", &urls);
+        self.copy_flag_option(group, table, "round_robin", "round_robin");
     }
 
     /// Parses the `topic` lines; `None` if one is invalid.
-    fn rules(&mut self, group: &OptionGroup, connection: usize) -> Option<Vec<(usize, TopicRule)>> {
+    fn parse_topic_rules(&mut self, group: &OptionGroup, connection: usize) -> Option<Vec<(usize, TopicRule)>> {
         let (mut rules, mut has_error) = (Vec::new(), false);
-        for at in self.conf.all(group, "topic").collect::<Vec<_>>() {
+        for at in self.conf.indices_named(group, "topic").collect::<Vec<_>>() {
             match parse_topic_line(self.option(at).text()) {
                 Ok(rule) => rules.push((at, rule)),
                 Err(what) => {
-                    self.error(at, what);
+                    self.report_error(at, what);
                     has_error = true;
                 }
             }
         }
         if rules.is_empty() && !has_error {
-            self.error(connection, "expected a `topic` line below it");
+            self.report_error(connection, "expected a `topic` line below it");
         }
         Some(rules).filter(|rules| !has_error && !rules.is_empty())
     }
 
     /// The reason to leave the bridge out, if there is one.
     fn bridge_omission_reason(&self, group: &OptionGroup, rules: &[(usize, TopicRule)]) -> Option<String> {
-        if self.conf.last(group, "bridge_psk").or(self.conf.last(group, "bridge_identity")).is_some() {
+        if self.conf.last_index_of(group, "bridge_psk").or(self.conf.last_index_of(group, "bridge_identity")).is_some()
+        {
             return Some(format!("{PSK_UNSUPPORTED}: use bridge_cafile and, if required, a client certificate"));
         }
         TopicRules::new(rules.iter().map(|(_, rule)| rule.clone()).collect()).err()
     }
 
-    fn topics(&mut self, table: &str, rules: &[(usize, TopicRule)]) {
+    fn write_topic_rules(&mut self, table: &str, rules: &[(usize, TopicRule)]) {
         let mut lines = Vec::new();
         for (index, (at, rule)) in rules.iter().enumerate() {
-            self.honoured(*at, format!("{table}.topics: {rule}"));
+            self.report_honoured(*at, format!("{table}.topics: {rule}"));
             if let Some((_, first)) = rules[..index].iter().find(|(_, first)| maps_differently(first, rule)) {
                 let text = format!(
                     "{table}.topics: {rule}: messages that also match {first} are forwarded once, with the topic \
@@ -194,17 +199,17 @@ impl Writer<'_> {
                 lines.push(line);
             }
         }
-        self.toml.texts(table, "topics", &lines);
+        self.toml.set_string_list(table, "topics", &lines);
     }
 
-    /// Sets the client identifiers on both sides.
-    fn client_ids(&mut self, group: &OptionGroup, table: &str, name: &str) -> (ClientId, String) {
+    /// Determines the bridge's local client ID in mosquitto, and its client ID at the remote broker.
+    fn translate_client_ids(&mut self, group: &OptionGroup, table: &str, name: &str) -> (ClientId, String) {
         let local = self.conf.text(group, "local_clientid").map(str::to_owned);
         if let Some(id) = self.conf.text(group, "remote_clientid") {
-            self.bridge_text(group, table, "remote_clientid", "client_id");
+            self.copy_text_option(group, table, "remote_clientid", "client_id");
             return (ClientId::Configured(local.unwrap_or_else(|| format!("local.{id}"))), id.to_owned());
         }
-        // Use mosquitto's default, since the remote's session has this identifier.
+        // Use mosquitto's default client ID, since the bridge's session at the remote broker has that ID.
         let id = format!("{}.{name}", hostname());
         self.draft.note(format!(
             "{table}.client_id is mosquitto's default, HOST.BRIDGE_NAME; HOST is this host's name or the host name \
@@ -213,18 +218,18 @@ impl Writer<'_> {
         (local.map_or(ClientId::HostDefault, ClientId::Configured), id)
     }
 
-    fn client(&mut self, group: &OptionGroup, table: &str) {
-        if let Some(at) = self.conf.last(group, "remote_username") {
+    fn translate_client_options(&mut self, group: &OptionGroup, table: &str) {
+        if let Some(at) = self.conf.last_index_of(group, "remote_username") {
             // Keep the value out of the report, because it may be a token.
-            self.toml.text(table, "username", self.conf.options[at].text());
-            self.honoured(at, format!("{table}.username"));
+            self.toml.set_string(table, "username", self.conf.options[at].text());
+            self.report_honoured(at, format!("{table}.username"));
         }
-        if let Some(at) = self.conf.last(group, "remote_password") {
-            if self.conf.last(group, "remote_username").is_some() {
-                self.toml.text(table, "password", self.conf.options[at].text());
-                self.honoured(at, format!("{table}.password"));
+        if let Some(at) = self.conf.last_index_of(group, "remote_password") {
+            if self.conf.last_index_of(group, "remote_username").is_some() {
+                self.toml.set_string(table, "password", self.conf.options[at].text());
+                self.report_honoured(at, format!("{table}.password"));
             } else {
-                self.unsupported(at, "a password needs a user name (remote_username)");
+                self.report_unsupported(at, "a password needs a user name (remote_username)");
             }
         }
         let version = match self.conf.text(group, "bridge_protocol_version") {
@@ -233,95 +238,106 @@ impl Writer<'_> {
             Some(_) => Some("5"),
             None => None,
         };
-        if let (Some(at), Some(version)) = (self.conf.last(group, "bridge_protocol_version"), version) {
-            self.set(at, table, "version", quote(version));
+        if let (Some(at), Some(version)) = (self.conf.last_index_of(group, "bridge_protocol_version"), version) {
+            self.set_and_report(at, table, "version", quote(version));
         }
-        self.bridge_flag(group, table, "cleansession", "clean_start");
-        self.bridge_flag(group, table, "local_cleansession", "clean_local");
-        if self.conf.flag(group, "cleansession") == Some(true) && self.conf.last(group, "local_cleansession").is_none()
+        self.copy_flag_option(group, table, "cleansession", "clean_start");
+        self.copy_flag_option(group, table, "local_cleansession", "clean_local");
+        if self.conf.flag(group, "cleansession") == Some(true)
+            && self.conf.last_index_of(group, "local_cleansession").is_none()
         {
             self.toml.set(table, "clean_local", "true");
         }
-        self.bridge_number(group, table, "bridge_session_expiry_interval", "session_expiry", |span| match span {
+        self.copy_number_option(group, table, "bridge_session_expiry_interval", "session_expiry", |span| match span {
             4_294_967_295.. => "\"unlimited\"".to_owned(),
             span => format!("\"{span}s\""),
         });
-        self.bridge_number(group, table, "keepalive_interval", "keep_alive", |span| format!("\"{}s\"", span.max(5)));
+        self.copy_number_option(group, table, "keepalive_interval", "keep_alive", |span| {
+            format!("\"{}s\"", span.max(5))
+        });
         for (name, key) in [
             ("try_private", "bridge_flag"),
             ("notifications", "notifications"),
             ("notifications_local_only", "notifications_local_only"),
             ("bridge_outgoing_retain", "outgoing_retain"),
         ] {
-            self.bridge_flag(group, table, name, key);
+            self.copy_flag_option(group, table, name, key);
         }
-        self.bridge_text(group, table, "notification_topic", "notification_topic");
+        self.copy_text_option(group, table, "notification_topic", "notification_topic");
     }
 
-    fn bridge_number(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str, show: impl Fn(i64) -> String) {
-        if let (Some(at), Some(number)) = (self.conf.last(group, name), self.conf.number(group, name)) {
-            self.set(at, table, key, show(number));
+    fn copy_number_option(
+        &mut self,
+        group: &OptionGroup,
+        table: &str,
+        name: &str,
+        key: &str,
+        show: impl Fn(i64) -> String,
+    ) {
+        if let (Some(at), Some(number)) = (self.conf.last_index_of(group, name), self.conf.number(group, name)) {
+            self.set_and_report(at, table, key, show(number));
         }
     }
 
-    fn bridge_tls(&mut self, group: &OptionGroup, table: &str) {
+    fn translate_bridge_tls(&mut self, group: &OptionGroup, table: &str) {
         for (name, key) in [("bridge_cafile", "ca"), ("bridge_certfile", "certificate"), ("bridge_keyfile", "key")] {
-            self.bridge_path(group, table, name, key);
+            self.copy_path_option(group, table, name, key);
         }
-        let certificate = (self.conf.last(group, "bridge_certfile"), self.conf.last(group, "bridge_keyfile"));
+        let certificate =
+            (self.conf.last_index_of(group, "bridge_certfile"), self.conf.last_index_of(group, "bridge_keyfile"));
         if let (Some(at), None) | (None, Some(at)) = certificate {
-            self.error(at, "expected bridge_certfile and bridge_keyfile, both or neither");
+            self.report_error(at, "expected bridge_certfile and bridge_keyfile, both or neither");
         }
-        if let Some(at) = self.conf.last(group, "bridge_capath") {
-            if self.conf.last(group, "bridge_cafile").is_some() {
-                self.changed(at, format!("only {table}.ca is used: it accepts one file or one directory"));
+        if let Some(at) = self.conf.last_index_of(group, "bridge_capath") {
+            if self.conf.last_index_of(group, "bridge_cafile").is_some() {
+                self.report_changed(at, format!("only {table}.ca is used: it accepts one file or one directory"));
             } else {
-                self.bridge_path(group, table, "bridge_capath", "ca");
+                self.copy_path_option(group, table, "bridge_capath", "ca");
             }
         }
-        if self.is_tls(group) && self.conf.flag(group, "bridge_insecure") != Some(true) {
+        if self.bridge_uses_tls(group) && self.conf.flag(group, "bridge_insecure") != Some(true) {
             // OpenSSL also accepts the common name as the host name, and certificates created by mosquitto's manual
             // rely on that.
             self.toml.set(table, "common_name", "true");
         }
-        if let Some(at) = self.conf.last(group, "bridge_alpn") {
+        if let Some(at) = self.conf.last_index_of(group, "bridge_alpn") {
             let list = format!("[{}]", quote(self.conf.options[at].text()));
-            self.set(at, table, "alpn", list);
+            self.set_and_report(at, table, "alpn", list);
         }
-        self.bridge_flag(group, table, "bridge_insecure", "insecure");
-        if let Some(at) = self.conf.last(group, "bridge_tls_use_os_certs") {
-            let file = self.conf.last(group, "bridge_cafile").is_some();
+        self.copy_flag_option(group, table, "bridge_insecure", "insecure");
+        if let Some(at) = self.conf.last_index_of(group, "bridge_tls_use_os_certs") {
+            let file = self.conf.last_index_of(group, "bridge_cafile").is_some();
             match self.conf.flag(group, "bridge_tls_use_os_certs") {
-                Some(true) if file => self.changed(
+                Some(true) if file => self.report_changed(
                     at,
                     format!("only {table}.ca is used: a CA file cannot be combined with the system trust store"),
                 ),
-                Some(true) => self.set(at, table, "ca", "\"system\""),
-                _ => self.honoured(at, "Nightjar behaves the same way"),
+                Some(true) => self.set_and_report(at, table, "ca", "\"system\""),
+                _ => self.report_honoured(at, "Nightjar behaves the same way"),
             }
         }
-        if let Some(at) = self.conf.last(group, "bridge_tls_version") {
+        if let Some(at) = self.conf.last_index_of(group, "bridge_tls_version") {
             match self.option(at).text() {
-                "tlsv1.2" => self.honoured(at, "TLS 1.2 and 1.3 are enabled"),
-                _ => self.changed(at, "the bridge negotiates TLS 1.2 or 1.3 with the remote broker"),
+                "tlsv1.2" => self.report_honoured(at, "TLS 1.2 and 1.3 are enabled"),
+                _ => self.report_changed(at, "the bridge negotiates TLS 1.2 or 1.3 with the remote broker"),
             }
         }
     }
 
-    fn retry_and_limits(&mut self, group: &OptionGroup, table: &str) {
-        self.bridge_text(group, table, "start_type", "start");
-        self.bridge_number(group, table, "threshold", "lazy_threshold", |count| {
+    fn translate_retry_and_limits(&mut self, group: &OptionGroup, table: &str) {
+        self.copy_text_option(group, table, "start_type", "start");
+        self.copy_number_option(group, table, "threshold", "lazy_threshold", |count| {
             count.clamp(1, 1_000_000_000).to_string()
         });
-        self.bridge_number(group, table, "idle_timeout", "idle_timeout", |span| {
+        self.copy_number_option(group, table, "idle_timeout", "idle_timeout", |span| {
             format!("\"{}s\"", span.clamp(1, 86_400))
         });
-        self.bridge_number(group, table, "bridge_receive_maximum", "receive_maximum", |count| count.to_string());
-        self.bridge_number(group, table, "bridge_max_packet_size", "max_packet_size", |size| match size {
+        self.copy_number_option(group, table, "bridge_receive_maximum", "receive_maximum", |count| count.to_string());
+        self.copy_number_option(group, table, "bridge_max_packet_size", "max_packet_size", |size| match size {
             ..=0 | 268_435_455.. => "\"unlimited\"".to_owned(),
             size => size.max(128).to_string(),
         });
-        let Some(at) = self.conf.last(group, "restart_timeout") else { return };
+        let Some(at) = self.conf.last_index_of(group, "restart_timeout") else { return };
         let mut words = self
             .option(at)
             .text()
@@ -330,13 +346,13 @@ impl Writer<'_> {
             .map(|word| parse_number(word).filter(|&span| span >= 0));
         let (base, cap, stable) = (words.next().flatten(), words.next(), words.next());
         let (Some(base), false) = (base, cap == Some(None) || stable == Some(None)) else {
-            return self.error(at, "expected one to three numbers, in seconds");
+            return self.report_error(at, "expected one to three numbers, in seconds");
         };
         let base = base.clamp(1, 3_600);
         let cap = cap.flatten().unwrap_or(base).clamp(base, 7_200);
         self.toml.set(table, "retry_base", format!("\"{base}s\""));
         self.toml.set(table, "retry_cap", format!("\"{cap}s\""));
-        self.changed(
+        self.report_changed(
             at,
             format!(
                 "{table}.retry_base = \"{base}s\", retry_cap = \"{cap}s\": the reconnect delay doubles after each \
@@ -346,7 +362,7 @@ impl Writer<'_> {
     }
 }
 
-/// Whether two rules carry the same topic in one direction under different names.
+/// Whether some topic matches both rules in the same direction, and they map it to different names.
 fn maps_differently(one: &TopicRule, other: &TopicRule) -> bool {
     let filter = |rule: &TopicRule, direction| match direction {
         Direction::Out => rule.local_filter().to_owned(),
@@ -370,7 +386,7 @@ fn parse_topic_line(line: &str) -> Result<TopicRule, String> {
     if let Some(comment) = words.iter().skip(1).position(|word| word.starts_with('#')) {
         words.truncate(comment + 1);
     }
-    // mosquitto ignores the rest.
+    // mosquitto ignores any words after the direction, the QoS and the two prefixes.
     words.truncate(4);
     let quoted = |text: &str| match text {
         "\"\"" => "\"\"".to_owned(),

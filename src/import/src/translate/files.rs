@@ -1,5 +1,5 @@
-//! Password files, ACL files and plugins. mosquitto can have different ones for each listener, Nightjar has one set for
-//! all.
+//! Translates password files, ACL files and plugins. mosquitto can have different ones for each listener, but Nightjar
+//! has one set for all listeners.
 //!
 //! A listener is omitted if the import would let more clients connect to it, or give them more access. If a plugin may
 //! have controlled access, everything is denied until an operator writes rules.
@@ -12,85 +12,87 @@ use std::path::{Path, PathBuf};
 /// The access control of one listener: the indices of its file options, and whether a plugin may control access.
 #[derive(Default)]
 struct ListenerFiles {
-    passwords: Vec<usize>,
-    acls: Vec<usize>,
-    plugin: bool,
+    password_option_indices: Vec<usize>,
+    acl_option_indices: Vec<usize>,
+    may_have_access_plugin: bool,
 }
 
-/// The result for the whole broker.
+/// The outcome of translating the password files, ACL files and plugins of all listeners.
 pub(super) struct AccessFiles {
     /// Whether there is a password file.
-    pub(super) passwords: bool,
+    pub(super) has_password_file: bool,
     /// Whether everything is denied because a plugin may have controlled access.
     pub(super) denies_all: bool,
 }
 
-const PASSWORDS: (&str, &str, &str) = ("password_file", "plugin_opt_password_file", "mosquitto_password_file");
-const ACLS: (&str, &str, &str) = ("acl_file", "plugin_opt_acl_file", "mosquitto_acl_file");
+const PASSWORD_FILE_OPTIONS: (&str, &str, &str) =
+    ("password_file", "plugin_opt_password_file", "mosquitto_password_file");
+const ACL_FILE_OPTIONS: (&str, &str, &str) = ("acl_file", "plugin_opt_acl_file", "mosquitto_acl_file");
 
 impl Writer<'_> {
-    pub(super) fn access_files(&mut self, out: &Path) -> AccessFiles {
-        if self.go_auth(out) {
-            return AccessFiles { passwords: true, denies_all: false };
+    pub(super) fn translate_access_files(&mut self, out: &Path) -> AccessFiles {
+        if self.translate_go_auth(out) {
+            return AccessFiles { has_password_file: true, denies_all: false };
         }
-        self.dynamic_security();
+        self.translate_dynamic_security();
         let mut listeners: Vec<ListenerFiles> =
             (0..self.imported_listeners.len()).map(|location| self.listener_files(location)).collect();
-        let closed =
-            self.has_global_access_plugin() || (!listeners.is_empty() && listeners.iter().all(|one| one.plugin));
+        let closed = self.has_global_access_plugin()
+            || (!listeners.is_empty() && listeners.iter().all(|one| one.may_have_access_plugin));
         if closed {
             self.deny_all(out, &listeners);
-            listeners.iter_mut().for_each(|one| one.acls.clear());
+            listeners.iter_mut().for_each(|one| one.acl_option_indices.clear());
         }
-        if self.conf.per_listener {
+        if self.conf.has_per_listener_settings {
             self.omit_conflicting_listeners(&mut listeners, closed);
         } else {
             self.disable_authentication_where_unchecked(&listeners);
         }
-        let passwords = listeners.iter().flat_map(|one| one.passwords.iter().copied()).collect();
-        let acls = listeners.iter().flat_map(|one| one.acls.iter().copied()).collect();
-        if self.imported_listeners.is_empty() && !self.conf.per_listener {
+        let passwords = listeners.iter().flat_map(|one| one.password_option_indices.iter().copied()).collect();
+        let acls = listeners.iter().flat_map(|one| one.acl_option_indices.iter().copied()).collect();
+        if self.imported_listeners.is_empty() && !self.conf.has_per_listener_settings {
             self.handle_no_listeners(closed);
         }
         let passwords = self.use_file(passwords, "auth", "password_file");
-        let first_acl = listeners.iter().find_map(|one| one.acls.first().copied());
+        let first_acl = listeners.iter().find_map(|one| one.acl_option_indices.first().copied());
         let acl = self.use_file(acls, "access", "mosquitto_acl");
         if acl {
-            let without = self.imported_listeners.iter().zip(&listeners).filter(|(_, one)| one.acls.is_empty());
+            let without =
+                self.imported_listeners.iter().zip(&listeners).filter(|(_, one)| one.acl_option_indices.is_empty());
             for table in without.flat_map(|(kept, _)| &kept.tables) {
                 self.toml.set(&format!("listeners.{table}"), "access_rules", "false");
             }
         }
-        first_acl.into_iter().for_each(|at| self.check_tabs(at));
-        self.plugin_notes();
-        AccessFiles { passwords, denies_all: closed }
+        first_acl.into_iter().for_each(|at| self.report_acl_tabs(at));
+        self.add_plugin_notes();
+        AccessFiles { has_password_file: passwords, denies_all: closed }
     }
 
-    /// If no listener is kept, the password file is not used, so that nobody gets access through a listener that is
-    /// added later. Access rules are kept.
+    /// Handles the case that every listener is omitted. The password file is left out, so that its users get no access
+    /// through a listener that is added later. The ACL file is kept.
     fn handle_no_listeners(&mut self, closed: bool) {
         let conf = self.conf;
-        for at in self.files_of(&conf.global, PASSWORDS) {
+        for at in self.file_option_indices(&conf.global, PASSWORD_FILE_OPTIONS) {
             let path = self.file_path(at);
             let text = format!(
                 "the listeners that used this file are omitted: set auth.password_file = {:?} when you add one of \
                  them",
                 path.display().to_string()
             );
-            self.unsupported(at, text);
+            self.report_unsupported(at, text);
         }
         if !closed {
-            self.use_file(self.files_of(&conf.global, ACLS), "access", "mosquitto_acl");
+            self.use_file(self.file_option_indices(&conf.global, ACL_FILE_OPTIONS), "access", "mosquitto_acl");
         }
     }
 
     /// The option group that holds a listener's security options.
     fn security_group<'g>(&'g self, listener: &'g OptionGroup) -> &'g OptionGroup {
-        if self.conf.per_listener { listener } else { &self.conf.global }
+        if self.conf.has_per_listener_settings { listener } else { &self.conf.global }
     }
 
     pub(super) fn has_passwords(&self, listener: &OptionGroup) -> bool {
-        !self.files_of(self.security_group(listener), PASSWORDS).is_empty()
+        !self.file_option_indices(self.security_group(listener), PASSWORD_FILE_OPTIONS).is_empty()
     }
 
     /// Whether a listener's access rules contain `text`, or cannot be inspected.
@@ -99,7 +101,7 @@ impl Writer<'_> {
         let contains =
             |at| nightjar_config::access::read_text(&self.file_path(at)).ok().is_none_or(|rules| rules.contains(text));
         self.conf.indices(group).any(|at| may_control_access(self.option(at)))
-            || self.files_of(group, ACLS).into_iter().any(contains)
+            || self.file_option_indices(group, ACL_FILE_OPTIONS).into_iter().any(contains)
     }
 
     /// The content of the file that an option names. Empty if the file is unreadable, which the final validation
@@ -109,7 +111,7 @@ impl Writer<'_> {
     }
 
     /// Reports an ACL line with a tab after the access type, which mosquitto misreads as part of the topic.
-    fn check_tabs(&mut self, at: usize) {
+    fn report_acl_tabs(&mut self, at: usize) {
         let has_tab = |line: &str| {
             let rest = ["topic ", "pattern "].iter().find_map(|word| line.trim_start().strip_prefix(word));
             rest.and_then(|rest| rest.trim().split_once('\t')).is_some_and(|(access, _)| !access.contains(' '))
@@ -125,20 +127,21 @@ impl Writer<'_> {
     }
 
     fn listener_files(&self, location: usize) -> ListenerFiles {
-        let listener = self.imported_listeners[location].group.filter(|_| self.conf.per_listener);
+        let listener = self.imported_listeners[location].conf_index.filter(|_| self.conf.has_per_listener_settings);
         let group = listener.map_or(&self.conf.global, |at| &self.conf.listeners[at]);
-        let (passwords, acls) = (self.files_of(group, PASSWORDS), self.files_of(group, ACLS));
+        let (passwords, acls) =
+            (self.file_option_indices(group, PASSWORD_FILE_OPTIONS), self.file_option_indices(group, ACL_FILE_OPTIONS));
         let mut paths = acls.iter().map(|&at| self.file_path(at));
         let first = paths.next();
-        // With several files it is unknown which one decides.
+        // Treat several ACL files like a plugin, because it is unknown which file takes precedence.
         let several = paths.any(|path| Some(&path) != first.as_ref());
         let plugin = several || self.conf.indices(group).any(|at| self.is_unreplaced_access_plugin(at));
-        ListenerFiles { passwords, acls, plugin }
+        ListenerFiles { password_option_indices: passwords, acl_option_indices: acls, may_have_access_plugin: plugin }
     }
 
-    /// The options that name a group's password or ACL files: the built-in option, and the option of mosquitto's
+    /// The indices of the options that name a group's password or ACL files, whether built in or of mosquitto's file
     /// plugin.
-    fn files_of(&self, group: &OptionGroup, (own, option, plugin): (&str, &str, &str)) -> Vec<usize> {
+    fn file_option_indices(&self, group: &OptionGroup, (own, option, plugin): (&str, &str, &str)) -> Vec<usize> {
         let conf = self.conf;
         let foreign = (0..conf.options.len()).any(|at| self.is_unreplaced_access_plugin(at))
             && !conf.options.iter().any(|option| is_plugin(option, plugin));
@@ -147,36 +150,39 @@ impl Writer<'_> {
             let above = conf.options[..at]
                 .iter()
                 .rposition(|option| matches!(option.definition.canonical_name, "plugin" | "plugin_load"));
-            !conf.per_listener || conf.indices(group).any(|one| Some(one) == above)
+            !conf.has_per_listener_settings || conf.indices(group).any(|one| Some(one) == above)
         };
-        let mut files: Vec<usize> = conf.last(group, own).into_iter().collect();
+        let mut files: Vec<usize> = conf.last_index_of(group, own).into_iter().collect();
         files.extend(of_plugin.map(|(at, _)| at).filter(here));
         files.sort_unstable();
         files
     }
 
     pub(super) fn file_path(&self, at: usize) -> PathBuf {
-        self.absolute(self.option(at).text())
+        self.absolute_path(self.option(at).text())
     }
 
     /// Whether a plugin that applies to all listeners may control access.
     fn has_global_access_plugin(&self) -> bool {
         let conf = self.conf;
-        let files = |option: &ConfOption| is_plugin(option, PASSWORDS.2) || is_plugin(option, ACLS.2);
-        // With per-listener settings, a global file plugin applies in addition to each listener's files.
-        conf.indices(&conf.global)
-            .any(|at| self.is_unreplaced_access_plugin(at) || (conf.per_listener && files(&conf.options[at])))
+        let files =
+            |option: &ConfOption| is_plugin(option, PASSWORD_FILE_OPTIONS.2) || is_plugin(option, ACL_FILE_OPTIONS.2);
+        // With per-listener settings, a global password or ACL plugin counts too, because it applies in addition to
+        // each listener's files.
+        conf.indices(&conf.global).any(|at| {
+            self.is_unreplaced_access_plugin(at) || (conf.has_per_listener_settings && files(&conf.options[at]))
+        })
     }
 
     /// Configures access rules that deny everything, and rejects anonymous clients.
     fn deny_all(&mut self, out: &Path, listeners: &[ListenerFiles]) {
         let rules = out.join("rules");
         self.set_path("access", "rules", &rules);
-        self.imported_listeners.iter_mut().for_each(|kept| kept.anonymous = false);
+        self.imported_listeners.iter_mut().for_each(|kept| kept.allows_anonymous = false);
         for at in self.options_named(&["allow_anonymous", "listener_allow_anonymous"]) {
-            self.changed(at, "listeners.*.anonymous = false: a plugin may have rejected anonymous clients");
+            self.report_changed(at, "listeners.*.anonymous = false: a plugin may have rejected anonymous clients");
         }
-        for at in listeners.iter().flat_map(|one| &one.acls) {
+        for at in listeners.iter().flat_map(|one| &one.acl_option_indices) {
             let path = self.file_path(*at);
             let text = format!(
                 "a plugin or another file may have taken precedence, so access.rules denies everything. To use only \
@@ -194,29 +200,33 @@ impl Writer<'_> {
         ));
     }
 
-    /// Omits the listeners on which another listener's files would allow more than before.
+    /// Omits each listener on which sharing another listener's password or ACL file would allow more than mosquitto
+    /// did.
     fn omit_conflicting_listeners(&mut self, listeners: &mut Vec<ListenerFiles>, closed: bool) {
         for at in self.conf.indices(&self.conf.global) {
             let name = self.option(at).name.as_str();
             if matches!(name, "password_file" | "acl_file" | "allow_anonymous") && !self.conf.listeners.is_empty() {
-                self.unsupported(at, "mosquitto ignores this option because it precedes `per_listener_settings true`");
+                self.report_unsupported(
+                    at,
+                    "mosquitto ignores this option because it precedes `per_listener_settings true`",
+                );
             }
         }
         if !closed {
             let plugin = "a plugin may have controlled access, and Nightjar has no plugins. Write access rules for \
                 its clients (docs/access-rules.md), then add the listener";
-            self.omit_listeners(listeners, plugin, |_, (_, one)| one.plugin);
+            self.omit_listeners(listeners, plugin, |_, (_, one)| one.may_have_access_plugin);
         }
-        // With user names from certificates mosquitto does not use a password file.
+        // mosquitto ignores the password file on a listener that takes user names from certificates.
         for (location, one) in listeners.iter_mut().enumerate() {
-            if self.imported_listeners[location].identity {
-                for at in std::mem::take(&mut one.passwords) {
-                    self.changed(at, "not needed: this listener authenticates clients by certificate only");
+            if self.imported_listeners[location].uses_certificate_names {
+                for at in std::mem::take(&mut one.password_option_indices) {
+                    self.report_changed(at, "not needed: this listener authenticates clients by certificate only");
                 }
             }
         }
         let path = |writer: &Self, list: &[usize]| list.first().map(|&at| writer.file_path(at));
-        if let Some(used) = listeners.iter().find_map(|one| path(self, &one.passwords)) {
+        if let Some(used) = listeners.iter().find_map(|one| path(self, &one.password_option_indices)) {
             let why = format!(
                 "auth.password_file = {:?} would accept users that mosquitto rejected on this listener. If all users \
                  may use every listener, merge the password files, then add the listener",
@@ -224,36 +234,40 @@ impl Writer<'_> {
             );
             self.omit_listeners(listeners, &why, |writer, (location, one)| {
                 let kept = &writer.imported_listeners[location];
-                match path(writer, &one.passwords) {
+                match path(writer, &one.password_option_indices) {
                     Some(own) => own != used,
-                    None => !kept.anonymous && !kept.identity,
+                    None => !kept.allows_anonymous && !kept.uses_certificate_names,
                 }
             });
-            let certified =
-                self.imported_listeners.iter().filter(|kept| kept.identity).flat_map(|kept| kept.tables.clone());
+            let certified = self
+                .imported_listeners
+                .iter()
+                .filter(|kept| kept.uses_certificate_names)
+                .flat_map(|kept| kept.tables.clone());
             for table in certified.collect::<Vec<_>>() {
                 self.toml.set(&format!("listeners.{table}"), "authentication", "[\"certificate\"]");
             }
         }
         self.disable_authentication_where_unchecked(listeners);
-        if let Some(used) = listeners.iter().find_map(|one| path(self, &one.acls)) {
+        if let Some(used) = listeners.iter().find_map(|one| path(self, &one.acl_option_indices)) {
             let why = format!(
                 "access.mosquitto_acl = {:?} would replace this listener's own ACL. Write rules that suit all \
                  listeners, then add the listener",
                 used.display().to_string()
             );
             self.omit_listeners(listeners, &why, |writer, (_, one)| {
-                path(writer, &one.acls).is_some_and(|own| own != used)
+                path(writer, &one.acl_option_indices).is_some_and(|own| own != used)
             });
         }
     }
 
-    /// Disables authentication on anonymous listeners without a password file. Mosquitto ignores user names there, even
-    /// if other listeners verify them.
+    /// Disables authentication on the listeners that allow anonymous clients and have no password file. mosquitto
+    /// ignores user names on such a listener, even if other listeners verify them.
     fn disable_authentication_where_unchecked(&mut self, listeners: &[ListenerFiles]) {
         let everywhere = self.dynamic_security.is_some();
-        let has_users =
-            |(kept, one): (&ImportedListener, &ListenerFiles)| everywhere || kept.identity || !one.passwords.is_empty();
+        let has_users = |(kept, one): (&ImportedListener, &ListenerFiles)| {
+            everywhere || kept.uses_certificate_names || !one.password_option_indices.is_empty()
+        };
         if !self.imported_listeners.iter().zip(listeners).any(has_users) {
             return;
         }
@@ -261,8 +275,8 @@ impl Writer<'_> {
             .imported_listeners
             .iter()
             .zip(listeners)
-            .filter(|(kept, one)| kept.anonymous && !has_users((kept, one)));
-        let open: Vec<_> = open.map(|(kept, _)| (kept.port, kept.group, kept.tables.clone())).collect();
+            .filter(|(kept, one)| kept.allows_anonymous && !has_users((kept, one)));
+        let open: Vec<_> = open.map(|(kept, _)| (kept.port, kept.conf_index, kept.tables.clone())).collect();
         for (port, group, tables) in open {
             let names_users =
                 |at: &usize| ["user ", "%u"].iter().any(|text| self.rules_may_contain(&self.conf.listeners[*at], text));
@@ -294,13 +308,14 @@ impl Writer<'_> {
             listeners.remove(location);
             let kept = self.imported_listeners.remove(location);
             kept.tables.iter().for_each(|table| self.toml.remove(&format!("listeners.{table}")));
-            if let Some(at) = kept.group {
+            if let Some(at) = kept.conf_index {
                 self.omit_group(&self.conf.listeners[at], &format!("the listener is omitted: {why}"));
             }
         }
     }
 
-    /// Configures one of mosquitto's files unchanged, for all listeners. Returns whether there was such a file.
+    /// Sets `table.key` to the file that the first of `options` names, and reports any different file as a loss.
+    /// Returns whether there was a file.
     fn use_file(&mut self, options: Vec<usize>, table: &str, key: &str) -> bool {
         let mut used: Option<PathBuf> = None;
         for at in options {
@@ -320,7 +335,7 @@ impl Writer<'_> {
         used.is_some()
     }
 
-    fn plugin_notes(&mut self) {
+    fn add_plugin_notes(&mut self) {
         let is = |name: &str| self.conf.options.iter().any(|option| is_plugin(option, name));
         let (dynamic, persist) = (is("dynamic_security"), is("persist") && !is("persist_sqlite"));
         if dynamic && self.dynamic_security.is_none() {

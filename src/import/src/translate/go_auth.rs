@@ -1,4 +1,4 @@
-//! The options of the mosquitto-go-auth plugin. Its files backend is converted.
+//! Translates the options of the mosquitto-go-auth plugin. Only its `files` backend is converted.
 //!
 //! go-auth grants what any of its backends grants, so omitting the other backends never widens access.
 
@@ -31,13 +31,14 @@ impl<'c> Options<'c> {
         self.value(name).into_iter().flat_map(|list| list.split(',')).map(str::trim).collect()
     }
 
-    /// Whether the files backend performs this check: `user` or `acl`.
-    fn is_registered(&self, check: &str) -> bool {
+    /// Whether go-auth uses its files backend for this check, which is `user` or `acl`.
+    fn files_backend_handles(&self, check: &str) -> bool {
         self.value("files_register").is_none() || self.list("files_register").contains(&check)
     }
 
-    /// The options that name the password file and the ACL file. Early versions of go-auth have no prefix.
-    fn files(&self) -> (Option<usize>, Option<usize>) {
+    /// The indices of the options that name the password file and the ACL file. In early versions of go-auth, these
+    /// options lack the `files_` prefix.
+    fn file_option_indices(&self) -> (Option<usize>, Option<usize>) {
         match (self.index("files_password_path"), self.index("files_acl_path")) {
             (None, None) => (self.index("password_path"), self.index("acl_path")),
             (passwords, acl) => (passwords, acl.or(self.index("acl_path"))),
@@ -55,8 +56,9 @@ impl<'c> Options<'c> {
 }
 
 impl<'c> Writer<'c> {
-    /// Converts go-auth's files, if possible. Returns whether they now provide the users and the access rules.
-    pub(super) fn go_auth(&mut self, out: &Path) -> bool {
+    /// Converts go-auth's password and ACL files, if possible. Returns whether the converted files provide the users
+    /// and the access rules.
+    pub(super) fn translate_go_auth(&mut self, out: &Path) -> bool {
         let is_go_auth = |option| is_plugin(option, "go-auth") || is_plugin(option, "go_auth");
         let Some(plugin) = self.conf.options.iter().position(is_go_auth) else { return false };
         let options = self.plugin_options(plugin);
@@ -67,9 +69,9 @@ impl<'c> Writer<'c> {
         }
         self.draft.replace_outcome(plugin, OptionOutcome::Changed, "go-auth's files backend is converted");
         self.report_options(&options, out);
-        self.imported_listeners.iter_mut().for_each(|kept| kept.anonymous = false);
+        self.imported_listeners.iter_mut().for_each(|kept| kept.allows_anonymous = false);
         for at in self.options_named(&["allow_anonymous", "listener_allow_anonymous"]) {
-            self.honoured(at, "listeners.*.anonymous = false: go-auth rejects clients without a user name");
+            self.report_honoured(at, "listeners.*.anonymous = false: go-auth rejects clients without a user name");
         }
         true
     }
@@ -104,9 +106,10 @@ impl<'c> Writer<'c> {
             ));
         }
         let is_in = |group| conf.indices(group).any(|at| at == plugin);
-        let is_global = is_in(&conf.global) && (!conf.per_listener || self.option(plugin).name == "global_plugin");
+        let is_global =
+            is_in(&conf.global) && (!conf.has_per_listener_settings || self.option(plugin).name == "global_plugin");
         let is_everywhere = is_global
-            || self.imported_listeners.iter().all(|kept| kept.group.is_some_and(|at| is_in(&conf.listeners[at])));
+            || self.imported_listeners.iter().all(|kept| kept.conf_index.is_some_and(|at| is_in(&conf.listeners[at])));
         if !is_everywhere || self.option(plugin).definition.canonical_name != "plugin" {
             return Err(
                 "it must apply to all listeners; load it with `plugin`, without per_listener_settings".to_owned()
@@ -116,12 +119,12 @@ impl<'c> Writer<'c> {
     }
 
     fn convert_files(&mut self, options: &Options<'_>, out: &Path) -> Result<(), String> {
-        let (password_option, _) = options.files();
+        let (password_option, _) = options.file_option_indices();
         let text = password_option.map(|at| self.read_backend_file(at)).transpose()?;
         let mut problems = Vec::new();
         let users = text.as_deref().map(|text| passwords::parse(text, &mut problems));
         let rules = self.convert_acl(options, users.as_ref())?;
-        let passwords = match users.filter(|_| options.is_registered("user")) {
+        let passwords = match users.filter(|_| options.files_backend_handles("user")) {
             Some(users) => passwords::convert(&users, options.hasher(), &mut problems),
             None => String::new(),
         };
@@ -159,11 +162,12 @@ impl<'c> Writer<'c> {
             self.draft.set_loss(at, OptionOutcome::Unsupported, text);
             return Ok(String::new());
         }
-        let (_, acl_option) = options.files();
+        let (_, acl_option) = options.file_option_indices();
         let text = match acl_option {
-            _ if !options.is_registered("acl") => return Ok(String::new()),
+            _ if !options.files_backend_handles("acl") => return Ok(String::new()),
             Some(at) => self.read_backend_file(at)?,
-            // Without an ACL file, the backend allows everything if it is the only one, and nothing otherwise.
+            // Without an ACL file, go-auth allows everything if `files` is its only backend. Otherwise that backend
+            // allows nothing.
             None if options.list("backends") == ["files"] => "topic #".to_owned(),
             None => return Ok(String::new()),
         };
@@ -207,7 +211,7 @@ impl<'c> Writer<'c> {
             };
             self.draft.replace_outcome(at, outcome, text);
         }
-        if let (Some(at), _) = options.files() {
+        if let (Some(at), _) = options.file_option_indices() {
             let text = format!("converted to {} (auth.password_file)", out.join(PASSWORD_FILE).display());
             self.draft.replace_outcome(at, OptionOutcome::Changed, text);
         }
@@ -219,7 +223,8 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Suggests settings instead of writing them, because the service's ACL decisions would be missing.
+    /// Adds a note that suggests settings for go-auth's `http` backend. They are not written, because Nightjar would
+    /// not ask the service for ACL decisions.
     fn report_http_backend(&mut self, options: &Options<'_>) {
         if !options.list("backends").contains(&"http") {
             return;

@@ -1,19 +1,19 @@
 //! Translates the options for sessions, queues, packet sizes and persistence.
 
 use super::files::is_plugin;
-use super::{Writer, seconds};
+use super::{Writer, seconds_setting};
 use crate::conf::parse_number;
 use crate::report::OptionOutcome;
 use std::path::PathBuf;
 
 const MAX_PACKET_BYTES: i64 = 268_435_455;
-/// Generous estimate of a PUBLISH without its payload.
-const PUBLISH_OVERHEAD: i64 = 65_536;
+/// A generous estimate of the size of a PUBLISH without its payload, in bytes.
+const PUBLISH_OVERHEAD_BYTES: i64 = 65_536;
 /// The longest session expiry interval that does not mean "never".
 const MAX_EXPIRY_SECONDS: u64 = u32::MAX as u64 - 1;
 const MIN_MEMORY_WATERMARK: i64 = 16 << 20;
 
-/// The queue limits in the files: `None` if not set, `u64::MAX` for unlimited.
+/// The queue limits in mosquitto's configuration: `None` if not set, `u64::MAX` for unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct QueueBounds {
     pub(crate) messages: Option<u64>,
@@ -22,22 +22,22 @@ pub(crate) struct QueueBounds {
 
 impl Writer<'_> {
     fn global_number(&self, name: &str) -> Option<(usize, i64)> {
-        Some((self.conf.last(&self.conf.global, name)?, self.conf.number(&self.conf.global, name)?))
+        Some((self.conf.last_index_of(&self.conf.global, name)?, self.conf.number(&self.conf.global, name)?))
     }
 
     /// Translates limits. Returns the queue limits and the session expiry, which also apply to the imported data.
-    pub(super) fn limits(&mut self) -> (QueueBounds, Option<u64>) {
-        let expiration = self.expiration();
-        self.in_flight();
-        let queues = self.queues();
-        self.packets();
-        self.connections();
+    pub(super) fn translate_limits(&mut self) -> (QueueBounds, Option<u64>) {
+        let expiration = self.translate_session_expiry();
+        self.translate_in_flight_limit();
+        let queues = self.translate_queue_limits();
+        self.translate_packet_limits();
+        self.translate_connection_limits();
         let global = &self.conf.global;
         for (name, table, key) in
             [("queue_qos0_messages", "session", "queue_qos0"), ("retain_available", "mqtt", "retain_available")]
         {
-            if let (Some(at), Some(flag)) = (self.conf.last(global, name), self.conf.flag(global, name)) {
-                self.set(at, table, key, flag.to_string());
+            if let (Some(at), Some(flag)) = (self.conf.last_index_of(global, name), self.conf.flag(global, name)) {
+                self.set_and_report(at, table, key, flag.to_string());
             }
         }
         self.report_fixed_flag(global, "set_tcp_nodelay", true, "TCP_NODELAY is always enabled");
@@ -56,7 +56,7 @@ impl Writer<'_> {
         let several =
             "a client with overlapping subscriptions receives one copy, with all matching subscription identifiers";
         self.report_fixed_flag(global, "allow_duplicate_messages", false, several);
-        if let Some(at) = self.conf.last(global, "per_listener_settings") {
+        if let Some(at) = self.conf.last_index_of(global, "per_listener_settings") {
             match self.conf.flag(global, "per_listener_settings") {
                 Some(true) if self.conf.secures_local_listener => self.draft.set_loss(
                     at,
@@ -64,21 +64,21 @@ impl Writer<'_> {
                     "Nightjar enforces the password and ACL files, as mosquitto 2.0.11 does; 2.0.20 ignores them \
                      without a `listener` line",
                 ),
-                Some(true) => self.changed(
+                Some(true) => self.report_changed(
                     at,
                     "one password file and one ACL file are used for all listeners that had such files; a listener \
                      can opt out with `authentication` and `access_rules`",
                 ),
-                _ => self.honoured(at, "users and access rules apply to all listeners"),
+                _ => self.report_honoured(at, "users and access rules apply to all listeners"),
             }
         }
         (queues, expiration)
     }
 
     /// Translates the session expiry. Returns the lifetime in seconds of sessions that have no expiry of their own.
-    fn expiration(&mut self) -> Option<u64> {
-        let Some(at) = self.conf.last(&self.conf.global, "persistent_client_expiration") else {
-            self.toml.text("session", "expiry_v3", "unlimited");
+    fn translate_session_expiry(&mut self) -> Option<u64> {
+        let Some(at) = self.conf.last_index_of(&self.conf.global, "persistent_client_expiration") else {
+            self.toml.set_string("session", "expiry_v3", "unlimited");
             self.draft.note(
                 "session.expiry_v3 = \"unlimited\", because mosquitto never expires MQTT 3 sessions without \
                  persistent_client_expiration. Nightjar's default, 14d, removes the sessions of devices that are \
@@ -86,21 +86,21 @@ impl Writer<'_> {
             );
             return None;
         };
-        let Some(span) = duration(self.option(at).text()) else {
-            self.error(at, "expected a number and its unit: s, h, d, w, m (months) or y");
+        let Some(span) = parse_duration_seconds(self.option(at).text()) else {
+            self.report_error(at, "expected a number and its unit: s, h, d, w, m (months) or y");
             return None;
         };
-        let value = if span > MAX_EXPIRY_SECONDS { "\"unlimited\"".to_owned() } else { seconds(span) };
+        let value = if span > MAX_EXPIRY_SECONDS { "\"unlimited\"".to_owned() } else { seconds_setting(span) };
         self.toml.set("session", "max_expiry", value.clone());
         self.toml.set("session", "expiry_v3", value.clone());
-        self.honoured(at, format!("session.expiry_v3 and session.max_expiry = {value}"));
+        self.report_honoured(at, format!("session.expiry_v3 and session.max_expiry = {value}"));
         Some(span).filter(|&span| span <= MAX_EXPIRY_SECONDS)
     }
 
     /// Translates the limit on messages in flight to a client.
-    fn in_flight(&mut self) {
+    fn translate_in_flight_limit(&mut self) {
         if let Some((at, _)) = self.global_number("max_inflight_bytes") {
-            self.unsupported(
+            self.report_unsupported(
                 at,
                 "session.max_inflight limits in-flight messages; limits.outbox_max limits the bytes buffered for a \
                  client's socket",
@@ -110,19 +110,19 @@ impl Writer<'_> {
         let limit = if limit < 1 { 65_535 } else { limit };
         self.toml.set("session", "max_inflight", limit.to_string());
         self.toml.set("mqtt", "receive_maximum", limit.to_string());
-        self.honoured(at, format!("session.max_inflight and mqtt.receive_maximum = {limit}"));
+        self.report_honoured(at, format!("session.max_inflight and mqtt.receive_maximum = {limit}"));
     }
 
-    fn queues(&mut self) -> QueueBounds {
+    fn translate_queue_limits(&mut self) -> QueueBounds {
         let mut queues = QueueBounds::default();
         if let Some((at, limit)) = self.global_number("max_queued_messages") {
             let limit = if limit < 1 { u64::MAX } else { limit.unsigned_abs() };
             queues.messages = Some(limit);
             if limit == u64::MAX {
-                self.honoured(at, "session.queue_messages = \"unlimited\"");
+                self.report_honoured(at, "session.queue_messages = \"unlimited\"");
             } else {
-                self.toml.text("session", "queue_overflow", "drop_newest");
-                self.honoured(
+                self.toml.set_string("session", "queue_overflow", "drop_newest");
+                self.report_honoured(
                     at,
                     format!("session.queue_messages = {limit} and session.queue_overflow = \"drop_newest\""),
                 );
@@ -131,11 +131,11 @@ impl Writer<'_> {
         if let Some((at, limit)) = self.global_number("max_queued_bytes") {
             if limit < 1 {
                 queues.bytes = Some(u64::MAX);
-                self.honoured(at, "session.queue_bytes = \"unlimited\"");
+                self.report_honoured(at, "session.queue_bytes = \"unlimited\"");
             } else {
                 let limit = limit.max(1024).unsigned_abs();
                 queues.bytes = Some(limit);
-                self.changed(
+                self.report_changed(
                     at,
                     format!(
                         "session.queue_bytes = {limit}: a queue is full as soon as it reaches \
@@ -147,31 +147,31 @@ impl Writer<'_> {
         queues
     }
 
-    fn packets(&mut self) {
+    fn translate_packet_limits(&mut self) {
         if let Some((at, limit)) = self.global_number("max_packet_size") {
             let size = limit.clamp(128, MAX_PACKET_BYTES);
             if size == limit {
-                self.set(at, "mqtt", "max_packet_size", size.to_string());
+                self.set_and_report(at, "mqtt", "max_packet_size", size.to_string());
             } else {
                 self.toml.set("mqtt", "max_packet_size", size.to_string());
-                self.changed(
+                self.report_changed(
                     at,
                     format!("mqtt.max_packet_size = {size}: the valid range is from 128 bytes to the protocol maximum"),
                 );
             }
         }
         if let Some((at, limit)) = self.global_number("message_size_limit") {
-            let size = (limit + PUBLISH_OVERHEAD).min(MAX_PACKET_BYTES);
+            let size = (limit + PUBLISH_OVERHEAD_BYTES).min(MAX_PACKET_BYTES);
             if limit == 0 {
-                self.changed(
+                self.report_changed(
                     at,
                     "mqtt.max_packet_size still applies: the default is 16 MiB, and the maximum is 268435455 bytes",
                 );
             } else if self.global_number("max_packet_size").is_some_and(|(_, other)| other < size) {
-                self.changed(at, "mqtt.max_packet_size also limits the payload size");
+                self.report_changed(at, "mqtt.max_packet_size also limits the payload size");
             } else {
                 self.toml.set("mqtt", "max_packet_size", size.to_string());
-                self.changed(
+                self.report_changed(
                     at,
                     format!(
                         "mqtt.max_packet_size = {size}: the limit covers the whole packet, including the topic and \
@@ -181,16 +181,17 @@ impl Writer<'_> {
             }
         }
         if let Some((at, max_seconds)) = self.global_number("max_keepalive") {
-            let value = if max_seconds == 0 { "\"unlimited\"".to_owned() } else { seconds(max_seconds.unsigned_abs()) };
-            self.set(at, "mqtt", "max_keep_alive", value);
+            let value =
+                if max_seconds == 0 { "\"unlimited\"".to_owned() } else { seconds_setting(max_seconds.unsigned_abs()) };
+            self.set_and_report(at, "mqtt", "max_keep_alive", value);
         }
         if let Some((at, limit)) = self.global_number("memory_limit") {
             if limit == 0 {
-                self.honoured(at, "limits.memory_high_watermark is \"auto\"");
+                self.report_honoured(at, "limits.memory_high_watermark is \"auto\"");
             } else {
                 let mark = limit.max(MIN_MEMORY_WATERMARK);
                 self.toml.set("limits", "memory_high_watermark", mark.to_string());
-                self.changed(
+                self.report_changed(
                     at,
                     format!(
                         "limits.memory_high_watermark = {mark}: above this level, the broker rejects new work but \
@@ -201,38 +202,38 @@ impl Writer<'_> {
         }
     }
 
-    fn connections(&mut self) {
+    fn translate_connection_limits(&mut self) {
         let mut smallest: Option<i64> = None;
         for name in ["global_max_connections", "global_max_clients"] {
             let Some((at, limit)) = self.global_number(name) else { continue };
             if limit < 1 {
-                self.honoured(at, "no limit");
+                self.report_honoured(at, "no limit");
                 continue;
             }
             let least = smallest.map_or(limit, |other| other.min(limit));
             smallest = Some(least);
             self.toml.set("limits", "max_connections", least.to_string());
             if name == "global_max_connections" {
-                self.honoured(at, format!("limits.max_connections = {least}"));
+                self.report_honoured(at, format!("limits.max_connections = {least}"));
             } else {
-                self.changed(at, format!("limits.max_connections = {least}: offline sessions do not count"));
+                self.report_changed(at, format!("limits.max_connections = {least}: offline sessions do not count"));
             }
         }
     }
 
-    /// The path of the database, if there is one.
-    pub(super) fn persistence(&mut self) -> Option<PathBuf> {
+    /// Reports the persistence options. Returns the path of mosquitto's database, if persistence is enabled.
+    pub(super) fn translate_persistence(&mut self) -> Option<PathBuf> {
         let global = &self.conf.global;
         let has_sqlite = self.conf.options.iter().any(|option| is_plugin(option, "persist_sqlite"));
         let persistent = self.conf.flag(global, "persistence").unwrap_or(false) || has_sqlite;
-        if let Some(at) = self.conf.last(global, "persistence") {
+        if let Some(at) = self.conf.last_index_of(global, "persistence") {
             if persistent {
-                self.honoured(
+                self.report_honoured(
                     at,
                     "store.durability is \"sync\": messages are written to disk before they are acknowledged",
                 );
             } else {
-                self.changed(
+                self.report_changed(
                     at,
                     "acknowledged messages are stored on disk; set store.durability = \"memory\" to disable \
                      persistence",
@@ -243,12 +244,12 @@ impl Writer<'_> {
         let file = if has_sqlite { "mosquitto.sqlite3" } else { file };
         let named = self.conf.options.iter().rfind(|option| has_sqlite && option.name == "plugin_opt_db_file");
         let path = match self.conf.text(global, "persistence_location") {
-            Some(dir) => self.absolute(&format!("{dir}/{file}")),
-            None => self.absolute(named.map_or(file, |option| option.text())),
+            Some(dir) => self.absolute_path(&format!("{dir}/{file}")),
+            None => self.absolute_path(named.map_or(file, |option| option.text())),
         };
         for name in ["persistence_file", "persistence_location"] {
-            if let Some(at) = self.conf.last(global, name) {
-                self.changed(
+            if let Some(at) = self.conf.last_index_of(global, name) {
+                self.report_changed(
                     at,
                     format!("mosquitto's data is read from {}; Nightjar stores its data in node.data", path.display()),
                 );
@@ -259,7 +260,7 @@ impl Writer<'_> {
 }
 
 /// Parses mosquitto's durations into seconds; `m` is a month.
-fn duration(text: &str) -> Option<u64> {
+fn parse_duration_seconds(text: &str) -> Option<u64> {
     let text = text.split(' ').next().unwrap_or_default();
     let unit = text.chars().last()?;
     let factor = match unit {

@@ -1,6 +1,6 @@
 //! Translates listeners: their addresses, protocols and TLS options.
 
-use super::{ImportedListener, Writer, table_name};
+use super::{ImportedListener, Writer, unique_table_name};
 use crate::conf::{OptionGroup, Value};
 use crate::report::OptionOutcome;
 use crate::toml::quote;
@@ -23,18 +23,18 @@ struct ListenerAddress {
 }
 
 impl Writer<'_> {
-    pub(super) fn listeners(&mut self) {
+    pub(super) fn translate_listeners(&mut self) {
         for at in 0..self.conf.listeners.len() {
-            self.listener(at);
+            self.translate_listener(at);
         }
         self.avoid_admin_port_conflict();
         let is_local_only = self.conf.listeners.is_empty();
         if is_local_only && !self.has_clientid_prefixes() {
-            self.default_listener();
+            self.add_default_listener();
         }
-        for at in self.conf.indices(&self.conf.unused) {
+        for at in self.conf.indices(&self.conf.unopened_listener_options) {
             if is_local_only {
-                self.honoured(
+                self.report_honoured(
                     at,
                     "without a `listener` line, mosquitto ignores this option and listens on loopback only",
                 );
@@ -43,12 +43,13 @@ impl Writer<'_> {
                     does not. To keep that port, write `listener 1883` above the option";
                 self.draft.set_loss(at, OptionOutcome::Unsupported, text);
             } else {
-                self.honoured(at, "this option belongs to a listener on port 1883 that mosquitto does not open");
+                self.report_honoured(at, "this option belongs to a listener on port 1883 that mosquitto does not open");
             }
         }
     }
 
-    /// Whether this security option alone makes mosquitto 2.0 open its default listener, which is rarely intended.
+    /// Whether this security option alone makes mosquitto 2.0 open port 1883. That is rarely intended, so Nightjar does
+    /// not open the port.
     fn opens_port_only_in_mosquitto(&self, at: usize) -> bool {
         let option = self.option(at);
         matches!(option.name.as_str(), "password_file" | "psk_file")
@@ -57,7 +58,8 @@ impl Writer<'_> {
 
     /// Reports a listener that exists without any `listener`, `port` or `bind_address` line.
     pub(super) fn note_implied_listener(&mut self) {
-        let is_implied = |kept: &&ImportedListener| kept.group.is_some() && self.opening_option(kept.group).is_none();
+        let is_implied =
+            |kept: &&ImportedListener| kept.conf_index.is_some() && self.opening_option(kept.conf_index).is_none();
         if let Some(ImportedListener { tables, .. }) = self.imported_listeners.iter().find(is_implied) {
             let address = |table| {
                 Some(format!("listeners.{table} at {}", self.toml.get(&format!("listeners.{table}"), "address")?))
@@ -81,72 +83,78 @@ impl Writer<'_> {
             return;
         };
         let address = SocketAddr::new(usual.ip(), port).to_string();
-        self.toml.text("admin", "address", &address);
+        self.toml.set_string("admin", "address", &address);
         let text = format!(
             "listeners.{} uses the default admin port, so the admin API moves to admin.address = {address:?}",
             kept.tables[0]
         );
-        if let Some(at) = self.opening_option(kept.group) {
+        if let Some(at) = self.opening_option(kept.conf_index) {
             self.draft.replace_outcome(at, OptionOutcome::Changed, text);
         }
     }
 
-    /// The option that opens the listener with this index.
+    /// The index of the `listener`, `port` or `bind_address` option that opens this listener.
     pub(super) fn opening_option(&self, listener: Option<usize>) -> Option<usize> {
         let group = &self.conf.listeners[listener?];
-        ["listener", "port", "bind_address"].iter().find_map(|name| self.conf.last(group, name))
+        ["listener", "port", "bind_address"].iter().find_map(|name| self.conf.last_index_of(group, name))
     }
 
     fn has_clientid_prefixes(&self) -> bool {
-        self.conf.last(&self.conf.global, "clientid_prefixes").is_some()
+        self.conf.last_index_of(&self.conf.global, "clientid_prefixes").is_some()
     }
 
-    /// Whether clients use their certificate's whole subject as the user name. The option for the common name takes
-    /// precedence.
+    /// Whether clients use their certificate's whole subject as the user name. `use_identity_as_username`, which
+    /// selects the common name, takes precedence.
     fn uses_subject_as_user_name(&self, group: &OptionGroup) -> bool {
         let is_on = |name| self.conf.flag(group, name) == Some(true);
         is_on("use_subject_as_username") && !is_on("use_identity_as_username")
     }
 
-    /// If every listener was left out, writes one that admits nobody. Otherwise Nightjar's default listener would be
-    /// open.
-    pub(super) fn disabled_listener(&mut self) {
+    /// Adds a loopback listener that rejects anonymous clients, for when every listener was omitted. Without any
+    /// listener, Nightjar would open its default one.
+    pub(super) fn add_closed_loopback_listener(&mut self) {
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1883).to_string();
-        let tables = self.tables("local", &[address]);
+        let tables = self.create_listener_tables("local", &[address]);
         self.draft.note_loss(format!(
             "no listener could be imported: Nightjar listens on loopback only (listeners.{}) and rejects anonymous \
              clients",
             tables[0]
         ));
         self.imported_listeners.push(ImportedListener {
-            group: None,
+            conf_index: None,
             tables,
             port: 1883,
-            identity: false,
-            anonymous: false,
+            uses_certificate_names: false,
+            allows_anonymous: false,
         });
     }
 
     /// Adds the loopback listener that mosquitto opens if none is configured. It accepts anonymous clients by default.
-    fn default_listener(&mut self) {
+    fn add_default_listener(&mut self) {
         let anonymous = self.conf.flag(&self.conf.global, "allow_anonymous").unwrap_or(true);
         let addresses =
             self.addresses_per_family(IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), 1883, None);
-        let tables = self.tables("local", &addresses);
+        let tables = self.create_listener_tables("local", &addresses);
         self.draft.note(format!(
             "the configuration defines no listener: like mosquitto, Nightjar listens on loopback only (listeners.{})",
             tables[0]
         ));
-        self.imported_listeners.push(ImportedListener { group: None, tables, port: 1883, identity: false, anonymous });
+        self.imported_listeners.push(ImportedListener {
+            conf_index: None,
+            tables,
+            port: 1883,
+            uses_certificate_names: false,
+            allows_anonymous: anonymous,
+        });
     }
 
-    fn listener(&mut self, at: usize) {
+    fn translate_listener(&mut self, at: usize) {
         let group = &self.conf.listeners[at];
         let Some(location) = self.listener_address(group) else { return };
         if let Some(why) = self.omission_reason(group) {
             return self.omit_group(group, &format!("the listener is omitted: {why}"));
         }
-        let Some(addresses) = self.addresses(group, &location) else { return };
+        let Some(addresses) = self.resolve_bind_addresses(group, &location) else { return };
         let addresses: Vec<String> =
             addresses.into_iter().filter(|address| !self.used_addresses.contains(address)).collect();
         if addresses.is_empty() {
@@ -157,41 +165,41 @@ impl Writer<'_> {
             "unix"
         } else if self.conf.text(group, "protocol") == Some("websockets") {
             "websockets"
-        } else if self.conf.last(group, "certfile").is_some() {
+        } else if self.conf.last_index_of(group, "certfile").is_some() {
             "tls"
         } else {
             "mqtt"
         };
         let name = if location.port == 0 { kind.to_owned() } else { format!("{kind}-{}", location.port) };
-        let tables = self.tables(&name, &addresses);
+        let tables = self.create_listener_tables(&name, &addresses);
         let outcome = tables.iter().zip(&addresses).map(|(table, address)| format!("listeners.{table} at {address}"));
         let outcome = outcome.collect::<Vec<_>>().join(" and ");
         for name in ["listener", "port", "bind_address", "socket_domain"] {
-            for option in self.conf.all(group, name).collect::<Vec<_>>() {
-                self.honoured(option, outcome.clone());
+            for option in self.conf.indices_named(group, name).collect::<Vec<_>>() {
+                self.report_honoured(option, outcome.clone());
             }
         }
-        let anonymous = self.anonymous(group);
+        let anonymous = self.allows_anonymous(group);
         self.imported_listeners.push(ImportedListener {
-            group: Some(at),
+            conf_index: Some(at),
             tables,
             port: location.port,
-            identity: false,
-            anonymous,
+            uses_certificate_names: false,
+            allows_anonymous: anonymous,
         });
-        self.protocol(group);
-        self.mount_point(group);
-        self.tls(group);
+        self.translate_protocol(group);
+        self.translate_mount_point(group);
+        self.translate_tls(group);
         if self.uses_subject_as_user_name(group) {
             self.ports_without_user_names.push(location.port);
         }
-        self.proxy(group);
-        self.listener_limits(group);
+        self.translate_proxy_protocol(group);
+        self.translate_listener_limits(group);
     }
 
-    /// The port and host in the listener's lines.
+    /// Parses the listener's port and host from its `listener`, `port` and `bind_address` options.
     fn listener_address(&mut self, group: &OptionGroup) -> Option<ListenerAddress> {
-        let Some(at) = self.conf.last(group, "listener") else {
+        let Some(at) = self.conf.last_index_of(group, "listener") else {
             let port = self.conf.number(group, "port").and_then(|port| u16::try_from(port).ok()).unwrap_or(1883);
             return Some(ListenerAddress { port, host: self.conf.text(group, "bind_address").map(str::to_owned) });
         };
@@ -199,9 +207,9 @@ impl Writer<'_> {
         let port = words.next().and_then(crate::conf::parse_number).and_then(|port| u16::try_from(port).ok());
         let host = words.next().filter(|word| !word.starts_with('#')).map(str::to_owned);
         match port {
-            Some(0) if host.is_none() => self.error(at, "expected the path of a Unix socket after port 0"),
+            Some(0) if host.is_none() => self.report_error(at, "expected the path of a Unix socket after port 0"),
             Some(port) => return Some(ListenerAddress { port, host }),
-            None => self.error(at, "expected a port from 0 to 65535 and an optional address"),
+            None => self.report_error(at, "expected a port from 0 to 65535 and an optional address"),
         }
         None
     }
@@ -210,16 +218,16 @@ impl Writer<'_> {
     /// connect.
     fn omission_reason(&mut self, group: &OptionGroup) -> Option<&'static str> {
         let conf = self.conf;
-        let has = |name| conf.last(group, name).is_some();
+        let has = |name| conf.last_index_of(group, name).is_some();
         let wants_certificates = conf.flag(group, "require_certificate") == Some(true);
         if conf.text(group, "protocol") == Some("http_api") {
             return Some("the admin API and the dashboard are served at admin.address");
         }
-        // In mosquitto, `%u` is not a placeholder.
+        // A `%` is literal in mosquitto's mount point, but Nightjar would read `%u` or `%c` as a placeholder.
         if conf.text(group, "mount_point").is_some_and(|prefix| prefix.contains('%') || !is_mount_point(prefix)) {
             return Some(INVALID_MOUNT_POINT);
         }
-        if has("psk_hint") || conf.last(group, "psk_file").is_some() {
+        if has("psk_hint") || conf.last_index_of(group, "psk_file").is_some() {
             return Some(PSK_UNSUPPORTED);
         }
         if self.has_clientid_prefixes() {
@@ -247,15 +255,15 @@ impl Writer<'_> {
         (conf.text(group, "tls_keyform") == Some("engine")).then_some("its private key must be in a PEM file")
     }
 
-    fn addresses(&mut self, group: &OptionGroup, location: &ListenerAddress) -> Option<Vec<String>> {
+    fn resolve_bind_addresses(&mut self, group: &OptionGroup, location: &ListenerAddress) -> Option<Vec<String>> {
         let domain = self.conf.text(group, "socket_domain");
         if let (0, Some(path)) = (location.port, &location.host) {
-            return Some(vec![format!("unix:{}", self.absolute(path).display())]);
+            return Some(vec![format!("unix:{}", self.absolute_path(path).display())]);
         }
         let with_port = |ip: IpAddr| SocketAddr::new(ip, location.port).to_string();
         let (any_v4, any_v6) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED));
-        // mosquitto binds to the interface and ignores the address; a host can have several interfaces.
-        if let Some(at) = self.conf.last(group, "bind_interface") {
+        // mosquitto binds to the interface and ignores the address. Nightjar cannot, so fall back to loopback.
+        if let Some(at) = self.conf.last_index_of(group, "bind_interface") {
             self.draft.set_loss(at, OptionOutcome::Changed, LOOPBACK_ONLY);
             return Some(vec![with_port(IpAddr::V4(Ipv4Addr::LOCALHOST))]);
         }
@@ -264,11 +272,14 @@ impl Writer<'_> {
             Some(host) => {
                 let found: Vec<IpAddr> = match host.parse() {
                     Ok(ip) => vec![ip],
-                    Err(_) => resolve(host, domain),
+                    Err(_) => resolve_host(host, domain),
                 };
                 if found.is_empty() {
-                    let at = self.conf.last(group, "listener").or_else(|| self.conf.last(group, "bind_address"))?;
-                    self.error(at, format!("expected a local address, found {host:?}, which does not resolve"));
+                    let at = self
+                        .conf
+                        .last_index_of(group, "listener")
+                        .or_else(|| self.conf.last_index_of(group, "bind_address"))?;
+                    self.report_error(at, format!("expected a local address, found {host:?}, which does not resolve"));
                     return None;
                 }
                 Some(found.into_iter().map(with_port).collect())
@@ -293,15 +304,15 @@ impl Writer<'_> {
         addresses
     }
 
-    /// Creates a table for each address.
-    fn tables(&mut self, name: &str, addresses: &[String]) -> Vec<String> {
+    /// Creates a `[listeners.NAME]` table for each address, and returns the names.
+    fn create_listener_tables(&mut self, name: &str, addresses: &[String]) -> Vec<String> {
         let mut taken: Vec<String> = self.imported_listeners.iter().flat_map(|kept| kept.tables.clone()).collect();
         let mut tables = Vec::new();
         for address in addresses {
             let suffix = if !tables.is_empty() && address.starts_with('[') { "-v6" } else { "" };
-            let table = table_name(&format!("{name}{suffix}"), &taken);
-            self.toml.text(&format!("listeners.{table}"), "address", address);
-            // A mosquitto listener speaks only one protocol. `Self::protocol` overrides this default.
+            let table = unique_table_name(&format!("{name}{suffix}"), &taken);
+            self.toml.set_string(&format!("listeners.{table}"), "address", address);
+            // A mosquitto listener speaks only one protocol. `Self::translate_protocol` overrides this default.
             self.toml.set(&format!("listeners.{table}"), "protocols", "[\"mqtt\"]");
             taken.push(table.clone());
             tables.push(table);
@@ -309,20 +320,20 @@ impl Writer<'_> {
         tables
     }
 
-    /// Sets `key` in all tables of the current listener and reports it.
+    /// Sets `key` in all TOML tables of the most recently imported listener, and reports the option `at` as honoured.
     fn set_in_tables(&mut self, at: Option<usize>, key: &str, value: &str) {
         let tables = self.imported_listeners.last().map(|kept| kept.tables.clone()).unwrap_or_default();
         if let (Some(at), Some(table)) = (at, tables.first()) {
-            self.honoured(at, format!("listeners.{table}.{key} = {value}"));
+            self.report_honoured(at, format!("listeners.{table}.{key} = {value}"));
         }
         tables.iter().for_each(|table| self.toml.set(&format!("listeners.{table}"), key, value));
     }
 
-    fn protocol(&mut self, group: &OptionGroup) {
-        let at = self.conf.last(group, "protocol");
+    fn translate_protocol(&mut self, group: &OptionGroup) {
+        let at = self.conf.last_index_of(group, "protocol");
         let protocol = if self.conf.text(group, "protocol") == Some("websockets") { "websocket" } else { "mqtt" };
         self.set_in_tables(at, "protocols", &format!("[\"{protocol}\"]"));
-        let origins: Vec<usize> = self.conf.all(group, "websockets_origin").collect();
+        let origins: Vec<usize> = self.conf.indices_named(group, "websockets_origin").collect();
         if !origins.is_empty() {
             let list: Vec<String> = origins.iter().map(|&at| quote(self.option(at).text())).collect();
             let list = format!("[{}]", list.join(", "));
@@ -330,15 +341,15 @@ impl Writer<'_> {
         }
     }
 
-    fn tls(&mut self, group: &OptionGroup) {
+    fn translate_tls(&mut self, group: &OptionGroup) {
         let conf = self.conf;
-        let (certificate, key) = (conf.last(group, "certfile"), conf.last(group, "keyfile"));
+        let (certificate, key) = (conf.last_index_of(group, "certfile"), conf.last_index_of(group, "keyfile"));
         if let (Some(at), None) | (None, Some(at)) = (certificate, key) {
-            return self.error(at, "expected certfile and keyfile, both or neither");
+            return self.report_error(at, "expected certfile and keyfile, both or neither");
         }
         let requires_certificate = conf.flag(group, "require_certificate") == Some(true);
         let is_tls = certificate.is_some();
-        let authorities = if conf.last(group, "cafile").is_some() { "cafile" } else { "capath" };
+        let authorities = if conf.last_index_of(group, "cafile").is_some() { "cafile" } else { "capath" };
         let files = [
             ("certfile", "certificate", true),
             ("keyfile", "key", true),
@@ -348,45 +359,45 @@ impl Writer<'_> {
             ("crlfile", "crl", requires_certificate),
         ];
         for (name, key, is_used) in files {
-            if let Some(at) = conf.last(group, name).filter(|_| is_tls && is_used) {
-                let path = quote(&self.absolute(self.option(at).text()).to_string_lossy());
+            if let Some(at) = conf.last_index_of(group, name).filter(|_| is_tls && is_used) {
+                let path = quote(&self.absolute_path(self.option(at).text()).to_string_lossy());
                 self.set_in_tables(Some(at), key, &path);
             }
         }
-        for at in [authorities, "crlfile"].into_iter().filter_map(|name| conf.last(group, name)) {
-            self.changed(at, "not needed: client certificates are not requested");
+        for at in [authorities, "crlfile"].into_iter().filter_map(|name| conf.last_index_of(group, name)) {
+            self.report_changed(at, "not needed: client certificates are not requested");
         }
-        if let Some(at) = conf.last(group, "capath").filter(|_| authorities == "cafile") {
-            self.changed(at, "only one CA file or directory is supported: cafile is used");
+        if let Some(at) = conf.last_index_of(group, "capath").filter(|_| authorities == "cafile") {
+            self.report_changed(at, "only one CA file or directory is supported: cafile is used");
         }
-        let requires_certificate = requires_certificate && is_tls && conf.last(group, authorities).is_some();
+        let requires_certificate = requires_certificate && is_tls && conf.last_index_of(group, authorities).is_some();
         if requires_certificate {
             self.set_in_tables(None, "client_certificate_required", "true");
         }
-        if let Some(at) = conf.last(group, "require_certificate") {
+        if let Some(at) = conf.last_index_of(group, "require_certificate") {
             let text = if requires_certificate {
                 "client_ca and client_certificate_required"
             } else {
                 "client certificates are not requested"
             };
-            self.honoured(at, text);
+            self.report_honoured(at, text);
         }
-        self.identity(group, requires_certificate || conf.number(group, "enable_proxy_protocol").is_some());
-        self.tls_options(group);
+        self.translate_identity(group, requires_certificate || conf.number(group, "enable_proxy_protocol").is_some());
+        self.report_tls_options(group);
     }
 
-    fn identity(&mut self, group: &OptionGroup, possible: bool) {
+    fn translate_identity(&mut self, group: &OptionGroup, possible: bool) {
         let conf = self.conf;
-        if let Some(at) = conf.last(group, "use_identity_as_username") {
+        if let Some(at) = conf.last_index_of(group, "use_identity_as_username") {
             match conf.flag(group, "use_identity_as_username") {
                 Some(true) if possible => {
                     self.set_in_tables(Some(at), "identity", "\"cn\"");
                     if let Some(kept) = self.imported_listeners.last_mut() {
-                        kept.identity = true;
+                        kept.uses_certificate_names = true;
                     }
                 }
-                Some(true) => self.unsupported(at, "user names from certificates require cafile"),
-                _ => self.honoured(at, "identity is \"none\""),
+                Some(true) => self.report_unsupported(at, "user names from certificates require cafile"),
+                _ => self.report_honoured(at, "identity is \"none\""),
             }
         }
         let instead = "set identity to \"cn\" or \"san\", and update access rules and users to match those names";
@@ -394,38 +405,38 @@ impl Writer<'_> {
             true => self.report_lost_flag(group, "use_subject_as_username", instead),
             false => self.report_fixed_flag(group, "use_subject_as_username", false, instead),
         }
-        if let Some(at) = conf.last(group, "use_username_as_clientid") {
+        if let Some(at) = conf.last_index_of(group, "use_username_as_clientid") {
             let is_on = conf.flag(group, "use_username_as_clientid") == Some(true);
             self.set_in_tables(Some(at), "use_username_as_clientid", &is_on.to_string());
         }
     }
 
-    fn mount_point(&mut self, group: &OptionGroup) {
-        if let Some(at) = self.conf.last(group, "mount_point") {
+    fn translate_mount_point(&mut self, group: &OptionGroup) {
+        if let Some(at) = self.conf.last_index_of(group, "mount_point") {
             self.set_in_tables(Some(at), "mount_point", &quote(self.option(at).text()));
         }
     }
 
-    fn tls_options(&mut self, group: &OptionGroup) {
+    fn report_tls_options(&mut self, group: &OptionGroup) {
         self.report_lost_flag(
             group,
             "disable_client_cert_date_checks",
             "expired certificates are rejected: renew them",
         );
-        if let Some(at) = self.conf.last(group, "tls_keyform") {
-            self.honoured(at, "private keys must be in PEM files");
+        if let Some(at) = self.conf.last_index_of(group, "tls_keyform") {
+            self.report_honoured(at, "private keys must be in PEM files");
         }
-        if let Some(at) = self.conf.last(group, "tls_version") {
+        if let Some(at) = self.conf.last_index_of(group, "tls_version") {
             match self.option(at).text() {
-                "tlsv1.2" => self.honoured(at, "TLS 1.2 and 1.3 are enabled"),
-                "tlsv1.3" => self.changed(at, "TLS 1.2 is also enabled"),
-                _ => self.changed(at, "versions older than TLS 1.2 are not supported"),
+                "tlsv1.2" => self.report_honoured(at, "TLS 1.2 and 1.3 are enabled"),
+                "tlsv1.3" => self.report_changed(at, "TLS 1.2 is also enabled"),
+                _ => self.report_changed(at, "versions older than TLS 1.2 are not supported"),
             }
         }
     }
 
-    fn proxy(&mut self, group: &OptionGroup) {
-        if let Some(at) = self.conf.last(group, "enable_proxy_protocol") {
+    fn translate_proxy_protocol(&mut self, group: &OptionGroup) {
+        if let Some(at) = self.conf.last_index_of(group, "enable_proxy_protocol") {
             let text = "proxy_protocol = true (version 1 or 2); add the load balancers to trusted_proxies, which \
                 currently allows loopback only";
             self.draft.set_loss(at, OptionOutcome::Changed, text);
@@ -440,8 +451,8 @@ impl Writer<'_> {
     }
 
     /// Translates a listener's connection limit.
-    fn listener_limits(&mut self, group: &OptionGroup) {
-        if let Some(at) = self.conf.last(group, "max_connections") {
+    fn translate_listener_limits(&mut self, group: &OptionGroup) {
+        if let Some(at) = self.conf.last_index_of(group, "max_connections") {
             let value = match self.conf.number(group, "max_connections") {
                 Some(most @ 1..) => most.to_string(),
                 _ => "\"unlimited\"".to_owned(),
@@ -453,14 +464,14 @@ impl Writer<'_> {
                     "listeners.{first}.max_connections = {value}; the limit applies separately to each address of \
                          the listener"
                 );
-                self.changed(at, text);
+                self.report_changed(at, text);
             }
             self.set_in_tables(Some(at), "max_connections", &value);
         }
     }
 }
 
-fn resolve(host: &str, domain: Option<&str>) -> Vec<IpAddr> {
+fn resolve_host(host: &str, domain: Option<&str>) -> Vec<IpAddr> {
     let wanted = |ip: &IpAddr| match domain {
         Some("ipv4") => ip.is_ipv4(),
         Some(_) => ip.is_ipv6(),

@@ -40,13 +40,13 @@ pub(super) struct Translation {
     /// The path of the database, if there is one.
     pub(super) database: Option<PathBuf>,
     /// Whether to create an empty password file.
-    pub(super) needs_passwords: bool,
+    pub(super) needs_empty_password_file: bool,
     /// Whether to create access rules that deny everything.
-    pub(super) needs_rules: bool,
+    pub(super) needs_deny_all_rules: bool,
     /// Whether user names are authenticated.
     pub(super) authenticates_users: bool,
     /// The lifetime in seconds of sessions that have no expiry of their own.
-    pub(super) expiration: Option<u64>,
+    pub(super) default_expiry_seconds: Option<u64>,
     /// The queue limits.
     pub(super) queues: QueueBounds,
     /// The ports of listeners whose clients lose their user name in Nightjar, because it was a certificate's whole
@@ -85,7 +85,7 @@ impl Translation {
 pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) -> Result<Translation, Vec<ConfError>> {
     let conf = Conf::read(path, working)?;
     let mut draft = ReportDraft::new(&conf);
-    for at in conf.all(&conf.global, "include_dir").filter(|&at| *conf.options[at].location.file != *path) {
+    for at in conf.indices_named(&conf.global, "include_dir").filter(|&at| *conf.options[at].location.file != *path) {
         draft.replace_outcome(at, OptionOutcome::Honoured, "mosquitto ignores this option in included files");
     }
     if let Some(dir) = &conf.container_dir {
@@ -106,27 +106,27 @@ pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) ->
         converted_files: Vec::new(),
     };
     writer.set_path("node", "data", data);
-    writer.listeners();
-    let security = writer.security(out);
-    writer.global_listener_options();
-    let (queues, expiration) = writer.limits();
-    let database = writer.persistence();
-    writer.log();
-    let bridges = writer.bridges();
+    writer.translate_listeners();
+    let security = writer.translate_security(out);
+    writer.translate_global_listener_options();
+    let (queues, expiration) = writer.translate_limits();
+    let database = writer.translate_persistence();
+    writer.translate_logging();
+    let bridges = writer.translate_bridges();
     let Writer { toml, draft, errors, ports_without_user_names, dynamic_security, converted_files, .. } = writer;
     if !errors.is_empty() {
         return Err(errors);
     }
-    let security::Security { needs_passwords, needs_rules, authenticates_users } = security;
+    let security::Security { needs_empty_password_file, needs_deny_all_rules, authenticates_users } = security;
     Ok(Translation {
         toml,
         draft,
         conf,
         database,
-        needs_passwords,
-        needs_rules,
+        needs_empty_password_file,
+        needs_deny_all_rules,
         authenticates_users,
-        expiration,
+        default_expiry_seconds: expiration,
         queues,
         ports_without_user_names,
         users: dynamic_security.map(|imported| imported.commands).unwrap_or_default(),
@@ -138,14 +138,14 @@ pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) ->
 /// A listener that is imported.
 struct ImportedListener {
     /// The listener's index in the configuration; `None` for the default listener.
-    group: Option<usize>,
+    conf_index: Option<usize>,
     /// The names of the listener's TOML tables, one for each address.
     tables: Vec<String>,
     port: u16,
     /// Whether user names come from certificates.
-    identity: bool,
+    uses_certificate_names: bool,
     /// Whether the listener accepts clients without credentials.
-    anonymous: bool,
+    allows_anonymous: bool,
 }
 
 /// A translation in progress.
@@ -167,15 +167,15 @@ impl<'c> Writer<'c> {
         &self.conf.options[at]
     }
 
-    fn honoured(&mut self, at: usize, text: impl Into<String>) {
+    fn report_honoured(&mut self, at: usize, text: impl Into<String>) {
         self.draft.set_outcome(at, OptionOutcome::Honoured, text);
     }
 
-    fn changed(&mut self, at: usize, text: impl Into<String>) {
+    fn report_changed(&mut self, at: usize, text: impl Into<String>) {
         self.draft.set_outcome(at, OptionOutcome::Changed, text);
     }
 
-    fn unsupported(&mut self, at: usize, text: impl Into<String>) {
+    fn report_unsupported(&mut self, at: usize, text: impl Into<String>) {
         self.draft.set_outcome(at, OptionOutcome::Unsupported, text);
     }
 
@@ -188,54 +188,55 @@ impl<'c> Writer<'c> {
     }
 
     /// Makes a path absolute against mosquitto's working directory, or against the current one if that is unknown.
-    fn absolute(&self, path: &str) -> PathBuf {
+    fn absolute_path(&self, path: &str) -> PathBuf {
         let path = self.conf.working_dir.join(path);
         std::path::absolute(&path).unwrap_or(path)
     }
 
-    fn error(&mut self, at: usize, what: impl Into<String>) {
+    fn report_error(&mut self, at: usize, what: impl Into<String>) {
         let option = self.option(at);
         let what = format!("{}: {}", option.name, what.into());
         self.errors.push(ConfError { location: Some(option.location.clone()), what });
     }
 
-    /// Sets a value and reports it.
-    fn set(&mut self, at: usize, table: &str, key: &str, value: impl Into<String>) {
+    /// Sets `table.key` to `value`, and reports the option `at` as honoured by that setting.
+    fn set_and_report(&mut self, at: usize, table: &str, key: &str, value: impl Into<String>) {
         let value = value.into();
-        self.honoured(at, format!("{table}.{key} = {value}"));
+        self.report_honoured(at, format!("{table}.{key} = {value}"));
         self.toml.set(table, key, value);
     }
 
     fn set_path(&mut self, table: &str, key: &str, path: &Path) {
-        self.toml.text(table, key, &path.to_string_lossy());
+        self.toml.set_string(table, key, &path.to_string_lossy());
     }
 
     /// Reports a flag whose behaviour is fixed in Nightjar: honoured if its value is `same`, otherwise unsupported.
     fn report_fixed_flag(&mut self, group: &OptionGroup, name: &str, same: bool, else_unsupported: &str) {
-        let Some(at) = self.conf.last(group, name) else { return };
+        let Some(at) = self.conf.last_index_of(group, name) else { return };
         if self.conf.flag(group, name) == Some(same) {
-            self.honoured(at, "Nightjar behaves the same way");
+            self.report_honoured(at, "Nightjar behaves the same way");
         } else {
-            self.unsupported(at, else_unsupported);
+            self.report_unsupported(at, else_unsupported);
         }
     }
 
-    /// Reports a flag that Nightjar lacks. If it is on, clients notice the difference, so it counts as a loss.
+    /// Reports a boolean option that Nightjar lacks. If the option is on, clients notice the difference, so it is
+    /// listed in [`Report::losses`].
     fn report_lost_flag(&mut self, group: &OptionGroup, name: &str, instead: &str) {
         self.report_fixed_flag(group, name, false, instead);
-        if let Some(at) = self.conf.last(group, name).filter(|_| self.conf.flag(group, name) == Some(true)) {
+        if let Some(at) = self.conf.last_index_of(group, name).filter(|_| self.conf.flag(group, name) == Some(true)) {
             self.draft.set_loss(at, OptionOutcome::Unsupported, instead);
         }
     }
 }
 
-/// Seconds as a duration setting.
-fn seconds(number: u64) -> String {
+/// Formats a number of seconds as a quoted duration for the config file.
+fn seconds_setting(number: u64) -> String {
     format!("\"{number}s\"")
 }
 
 /// Makes `name` a valid table name with lower-case letters, digits, `-` and `_`, different from those in `used_names`.
-fn table_name(name: &str, used_names: &[String]) -> String {
+fn unique_table_name(name: &str, used_names: &[String]) -> String {
     let allowed = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_' { c } else { '-' };
     let name: String = name.to_lowercase().chars().map(allowed).collect();
     let name = if name.is_empty() { "unnamed".to_owned() } else { name };

@@ -14,7 +14,7 @@ use nightjar_config::{Anonymous, Sources};
 struct Imported {
     toml: String,
     report: Report,
-    needs_rules: bool,
+    needs_deny_all_rules: bool,
     translation: (bool, bool, Option<u64>, QueueBounds, Option<PathBuf>),
 }
 
@@ -41,7 +41,7 @@ impl Imported {
     }
 }
 
-fn translated(text: &str) -> Result<Imported, Vec<String>> {
+fn try_import(text: &str) -> Result<Imported, Vec<String>> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("m.conf");
     std::fs::write(&path, text).unwrap();
@@ -49,21 +49,21 @@ fn translated(text: &str) -> Result<Imported, Vec<String>> {
         errors.iter().map(|error| error.to_string().replace(&format!("{}:", path.display()), "")).collect::<Vec<_>>()
     })?;
     let facts = (
-        translation.needs_passwords,
+        translation.needs_empty_password_file,
         translation.authenticates_users,
-        translation.expiration,
+        translation.default_expiry_seconds,
         translation.queues,
         translation.database.clone(),
     );
-    let needs_rules = translation.needs_rules;
+    let needs_deny_all_rules = translation.needs_deny_all_rules;
     let (toml, report) = translation.finish();
-    let toml = toml.finish("head");
-    Ok(Imported { toml, report, needs_rules, translation: facts })
+    let toml = toml.render("head");
+    Ok(Imported { toml, report, needs_deny_all_rules, translation: facts })
 }
 
 #[track_caller]
 fn import(text: &str) -> Imported {
-    translated(text).unwrap_or_else(|errors| panic!("{errors:#?}"))
+    try_import(text).unwrap_or_else(|errors| panic!("{errors:#?}"))
 }
 
 use OptionOutcome::{Changed, Honoured, Unsupported};
@@ -133,7 +133,7 @@ fn without_listeners_nobody_is_admitted() {
     let [local] = &config.listeners[..] else { panic!("{}", imported.toml) };
     assert_eq!((local.name.as_str(), local.address.to_string()), ("local", "127.0.0.1:1883".to_owned()));
     assert_eq!(local.anonymous_clients, Anonymous::No);
-    // mosquitto's users were bound to a topic prefix, so the new password file is empty.
+    // mosquitto confined its users to a topic prefix, so they are not imported and the new password file is empty.
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/out/passwords")));
     assert!(imported.translation.0);
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/acl")));
@@ -193,7 +193,7 @@ fn listeners_that_admitted_nobody_stay_closed() {
     assert_eq!((open.translation.0, open.translation.1), (false, false));
 }
 
-fn names(config: &Config) -> Vec<(&str, bool)> {
+fn listener_names_and_anonymous_flags(config: &Config) -> Vec<(&str, bool)> {
     config.listeners.iter().map(|listener| (listener.name.as_str(), listener.anonymous)).collect()
 }
 
@@ -207,7 +207,10 @@ fn a_listener_with_another_password_file_is_left_out() {
     let config = imported.config();
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/a")));
     // Listeners without a password file admitted nobody or everybody.
-    assert_eq!(names(&config), [("mqtt-1883", false), ("mqtt-1885", true), ("mqtt-1887", true)]);
+    assert_eq!(
+        listener_names_and_anonymous_flags(&config),
+        [("mqtt-1883", false), ("mqtt-1885", true), ("mqtt-1887", true)]
+    );
     assert_eq!(config.listeners[2].authentication.as_deref(), Some(&[][..]), "names were never checked there");
     imported.assert_outcome(1, Changed, "for all listeners");
     imported.assert_outcome(4, Unsupported, "omitted: auth.password_file = \"/a\"");
@@ -224,7 +227,7 @@ fn a_listener_with_another_acl_file_is_left_out() {
     );
     let config = imported.config();
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/all")));
-    assert_eq!(names(&config), [("mqtt-1883", false), ("mqtt-1885", false)]);
+    assert_eq!(listener_names_and_anonymous_flags(&config), [("mqtt-1883", false), ("mqtt-1885", false)]);
     assert!(config.listeners[0].access_rules && !config.listeners[1].access_rules, "that listener had no ACL file");
     imported.assert_outcome(3, Honoured, "access.mosquitto_acl");
     imported.assert_outcome(5, Unsupported, "omitted: access.mosquitto_acl = \"/all\"");
@@ -239,7 +242,7 @@ fn certificate_listeners_ignore_the_password_file() {
          use_identity_as_username true\nrequire_certificate true\nlistener 1884 127.0.0.1\npassword_file /b\n",
     );
     let config = imported.config();
-    assert_eq!(names(&config), [("mqtt-1884", false), ("tls-8883", false)]);
+    assert_eq!(listener_names_and_anonymous_flags(&config), [("mqtt-1884", false), ("tls-8883", false)]);
     assert_eq!(config.listeners[0].authentication, None);
     assert_eq!(config.listeners[1].authentication.as_deref(), Some(&["certificate".to_owned()][..]));
 }
@@ -251,7 +254,7 @@ fn global_settings_are_ignored_with_per_listener_settings() {
          listener 1884 127.0.0.1\nallow_anonymous true\n",
     );
     let config = imported.config();
-    assert_eq!(names(&config), [("mqtt-1883", false), ("mqtt-1884", true)]);
+    assert_eq!(listener_names_and_anonymous_flags(&config), [("mqtt-1883", false), ("mqtt-1884", true)]);
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/out/passwords")));
     imported.assert_outcome(1, Unsupported, "ignores this option because it precedes");
     imported.assert_outcome(2, Unsupported, "ignores this option because it precedes");
@@ -266,13 +269,13 @@ fn a_plugin_that_may_control_access_denies_everything() {
         "per_listener_settings true\nglobal_plugin /x/some.so\nlistener 1883 0.0.0.0\nallow_anonymous true\n",
         "per_listener_settings true\nlistener 1883 0.0.0.0\nallow_anonymous true\nplugin /x/some.so\n",
         "plugin /x/some.so\n",
-        // It is unknown which of the two decides.
+        // With both an ACL file and the ACL plugin, it is unknown which one takes precedence.
         "listener 1883 0.0.0.0\nacl_file /a\nplugin /x/mosquitto_acl_file.so\nplugin_opt_acl_file /b\n",
     ] {
         let imported = import(text);
         let config = imported.config();
         assert_eq!(config.access.rules.as_deref(), Some(Path::new("/out/rules")), "{text}");
-        assert!(config.access.mosquitto_acl.is_none() && imported.needs_rules, "{text}");
+        assert!(config.access.mosquitto_acl.is_none() && imported.needs_deny_all_rules, "{text}");
         assert!(config.listeners.iter().all(|listener| !listener.anonymous), "{text}");
         assert!(imported.report.notes.iter().any(|note| note.contains("EVERYTHING IS DENIED")), "{text}");
     }
@@ -288,9 +291,9 @@ fn a_plugin_of_one_listener_leaves_it_out() {
          listener 1884 127.0.0.1\nallow_anonymous true\nplugin /p.so\nplugin_opt_acl_file /other\n",
     );
     let config = imported.config();
-    assert_eq!(names(&config), [("mqtt-1883", true)]);
+    assert_eq!(listener_names_and_anonymous_flags(&config), [("mqtt-1883", true)]);
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/acl")));
-    assert!(!imported.needs_rules);
+    assert!(!imported.needs_deny_all_rules);
     imported.assert_outcome(5, Unsupported, "a plugin may have controlled access");
 }
 
@@ -303,7 +306,7 @@ fn file_plugins_are_replaced_by_their_files() {
     let config = imported.config();
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/a")));
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/acl")));
-    assert!(!imported.needs_rules);
+    assert!(!imported.needs_deny_all_rules);
 }
 
 #[test]
@@ -445,7 +448,7 @@ fn unsupported_bridges_are_left_out() {
 
 #[test]
 fn errors_are_reported_with_their_lines() {
-    let errors = translated(
+    let errors = try_import(
         "listener 99999\nlistener 0\ncertfile /c\npersistent_client_expiration 5\nlog_type loud\nconnection a\naddress :x\ntopic a sideways\nrestart_timeout x\n",
     );
     let errors = errors.err().unwrap();

@@ -1,4 +1,4 @@
-//! Users, groups and roles of mosquitto's dynamic security, which Nightjar has too.
+//! Imports the users, groups and roles of mosquitto's dynamic security plugin.
 //!
 //! They are imported if that plugin is the only one that controls access, applies to all listeners, and has a readable
 //! file. Otherwise it is treated like any other plugin, and everything is denied.
@@ -8,7 +8,7 @@ use super::files::{is_plugin, may_control_access};
 use crate::report::OptionOutcome;
 use nightjar_dynsec::Command;
 
-const PLUGIN: &str = "mosquitto_dynamic_security";
+const PLUGIN_NAME: &str = "mosquitto_dynamic_security";
 /// The plugin option that names its file, in both spellings.
 const FILE_OPTIONS: [&str; 2] = ["plugin_opt_config_file", "auth_opt_config_file"];
 
@@ -17,25 +17,25 @@ const MAX_NOTES: usize = 20;
 
 /// The users, groups and roles to import.
 pub(super) struct DynamicSecurity {
-    /// The option that loads the plugin.
-    plugin: usize,
-    /// The commands that create them in the store.
+    /// The index of the option that loads the dynamic security plugin.
+    plugin_option_index: usize,
+    /// The commands that create the users, groups and roles in the store.
     pub(super) commands: Vec<Command>,
 }
 
 impl Writer<'_> {
     /// Reads the file of mosquitto's dynamic security, if no other plugin controls access.
-    pub(super) fn dynamic_security(&mut self) {
+    pub(super) fn translate_dynamic_security(&mut self) {
         let conf = self.conf;
         let mut deciding = (0..conf.options.len()).filter(|&at| may_control_access(&conf.options[at]));
         let (Some(plugin), None) = (deciding.next(), deciding.next()) else { return };
         let option = &conf.options[plugin];
         let is_named = conf.options.iter().rposition(|option| FILE_OPTIONS.contains(&option.name.as_str()));
-        let Some(at) = is_named.filter(|_| is_plugin(option, PLUGIN)) else { return };
-        if conf.per_listener || option.definition.canonical_name != "plugin" {
+        let Some(at) = is_named.filter(|_| is_plugin(option, PLUGIN_NAME)) else { return };
+        if conf.has_per_listener_settings || option.definition.canonical_name != "plugin" {
             return;
         }
-        let path = self.absolute(self.option(at).text());
+        let path = self.absolute_path(self.option(at).text());
         let shown = path.display();
         let text = nightjar_config::access::read_text(&path);
         let (mut commands, mut notes) = match text.and_then(|text| nightjar_dynsec::read_file(&text)) {
@@ -67,12 +67,12 @@ impl Writer<'_> {
         for at in [plugin, at] {
             self.draft.replace_outcome(at, OptionOutcome::Honoured, outcome);
         }
-        self.dynamic_security = Some(DynamicSecurity { plugin, commands });
+        self.dynamic_security = Some(DynamicSecurity { plugin_option_index: plugin, commands });
     }
 
     /// Whether the option loads a plugin that may control access, and that the import does not replace.
     pub(super) fn is_unreplaced_access_plugin(&self, at: usize) -> bool {
-        let is_replaced = self.dynamic_security.as_ref().is_some_and(|imported| imported.plugin == at);
+        let is_replaced = self.dynamic_security.as_ref().is_some_and(|imported| imported.plugin_option_index == at);
         !is_replaced && may_control_access(self.option(at))
     }
 }

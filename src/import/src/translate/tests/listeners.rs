@@ -28,7 +28,7 @@ fn an_open_listener_ignores_names_beside_one_with_certificates() {
     }
 }
 
-/// mosquitto opens no listener for such files.
+/// An `acl_file` above the first `listener` line does not make mosquitto open another listener.
 #[test]
 fn files_outside_all_listeners_are_ignored() {
     let config =
@@ -131,6 +131,6 @@ fn per_listener_settings_can_be_disabled_only_before_any_security_option() {
         import("per_listener_settings true\nper_listener_settings false\npassword_file /a\nlistener 1884\n").config();
     assert_eq!(config.auth.password_file, Some("/a".into()));
     let errors =
-        super::translated("per_listener_settings true\nlistener 1883\npassword_file /a\nper_listener_settings false\n");
+        super::try_import("per_listener_settings true\nlistener 1883\npassword_file /a\nper_listener_settings false\n");
     assert!(errors.err().unwrap()[0].starts_with("4: per_listener_settings: expected one value"));
 }

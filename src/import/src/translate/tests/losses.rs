@@ -1,6 +1,6 @@
 //! Tests that the report lists the changes that clients would notice, and contains no secrets.
 
-use super::{import, translated};
+use super::{import, try_import};
 use crate::report::OptionOutcome::Changed;
 
 #[test]
@@ -46,7 +46,7 @@ fn numbers_beyond_their_range_are_read_as_mosquitto_reads_them() {
 #[test]
 fn errors_and_the_report_contain_no_secrets() {
     for line in ["remote_password=SECRET", "SECRET", "address u:SECRET@host", "address u:SECRET@host:1883"] {
-        let errors = translated(&format!("connection b\naddress h\ntopic # out\n{line}\n")).err().unwrap().join("\n");
+        let errors = try_import(&format!("connection b\naddress h\ntopic # out\n{line}\n")).err().unwrap().join("\n");
         assert!(errors.starts_with("4: ") && !errors.contains("SECRET"), "{errors}");
     }
     let imported = import("connection b\naddress h\ntopic # out\nremote_username SECRET\n");

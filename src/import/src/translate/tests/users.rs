@@ -1,4 +1,4 @@
-//! Mosquitto's dynamic security.
+//! Tests the import of mosquitto's dynamic security.
 
 use super::*;
 
@@ -17,14 +17,14 @@ fn import_file(content: &str, before: &str, after: &str) -> Imported {
 fn users_groups_and_roles_are_imported() {
     let imported = import_file(FILE, "", "");
     let config = imported.config();
-    assert!(config.access.rules.is_none() && config.auth.password_file.is_none() && !imported.needs_rules);
+    assert!(config.access.rules.is_none() && config.auth.password_file.is_none() && !imported.needs_deny_all_rules);
     assert!(!imported.translation.0, "no password file is needed");
     assert!(imported.translation.1, "sessions belong to users");
     imported.assert_outcome(2, Honoured, "docs/dynamic-security.md");
     imported.assert_outcome(3, Honoured, "docs/dynamic-security.md");
     let notes = imported.report.notes.join("\n");
     assert!(notes.contains("1 users, 0 groups and 1 roles") && !notes.contains("DENIED"), "{notes}");
-    // Password and ACL files apply in addition.
+    // Password and ACL files are kept alongside dynamic security.
     let imported = import_file(FILE, "", "password_file /a\nacl_file /acl\n");
     let config = imported.config();
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/a")));
@@ -40,7 +40,7 @@ fn dynamic_security_that_cannot_be_imported_denies_everything() {
     ] {
         let notes = imported.report.notes.join("\n");
         assert!(
-            imported.needs_rules && notes.contains("EVERYTHING IS DENIED") && notes.contains("user import"),
+            imported.needs_deny_all_rules && notes.contains("EVERYTHING IS DENIED") && notes.contains("user import"),
             "{notes}"
         );
     }
