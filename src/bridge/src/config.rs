@@ -26,7 +26,7 @@ impl BridgeConfig {
         QoS::from_bits(self.bridge.max_qos).unwrap_or(QoS::ExactlyOnce)
     }
 
-    /// Subscriptions at the broker where messages in this `direction` come from: this one for `Out`, the remote for
+    /// The subscriptions that receive the messages of this `direction`: at this broker for `Out`, at the remote for
     /// `In`. If several rules have the same filter, the highest QoS is used, as for overlapping subscriptions.
     pub(crate) fn filters(&self, direction: Direction) -> Vec<(String, SubscriptionOptions)> {
         let max_qos = match direction {

@@ -6,24 +6,24 @@ use nightjar_transport::Socket;
 use std::io;
 
 /// Bytes read at a time.
-const READ_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// The size of one write of small messages to a remote, which is less than a TCP segment. A broker that reads messages
 /// field by field, as mosquitto does, is faster with less data in its buffer: 5.4 us per message instead of 6.3.
-const SEGMENT_BYTES: usize = 1000;
+const SMALL_WRITE_BYTES: usize = 1000;
 
-/// One of the two connections of a bridge.
+/// A bridge's connection to either this broker or the remote broker.
 pub(super) struct MqttConnection {
     pub(super) socket: Socket,
     /// The read buffer. Reading directly into the caller's input would require zeroing its spare capacity each time.
-    chunk: Vec<u8>,
-    /// The output. Bytes before `sent` are already written.
+    read_buffer: Vec<u8>,
+    /// The output. Bytes before `output_offset` are already written.
     pub(super) output: Vec<u8>,
-    sent: usize,
+    output_offset: usize,
     /// How many bytes were written since the connection began.
-    written: u64,
-    in_segments: bool,
+    total_written_bytes: u64,
+    writes_in_segments: bool,
     /// Plain TCP, without TLS or WebSocket.
-    pub(super) is_plain: bool,
+    pub(super) is_plain_tcp: bool,
 }
 
 /// Why no packet was received.
@@ -41,39 +41,39 @@ impl MqttConnection {
     pub(super) fn new(socket: Socket) -> Self {
         Self {
             socket,
-            chunk: vec![0; READ_BYTES],
+            read_buffer: vec![0; READ_BUFFER_BYTES],
             output: Vec::new(),
-            sent: 0,
-            written: 0,
-            in_segments: false,
-            is_plain: false,
+            output_offset: 0,
+            total_written_bytes: 0,
+            writes_in_segments: false,
+            is_plain_tcp: false,
         }
     }
 
     /// Appends the available bytes to `input`.
     pub(super) fn read(&mut self, input: &mut Vec<u8>) -> Result<(), ConnectionError> {
-        match self.socket.try_read(&mut self.chunk) {
+        match self.socket.try_read(&mut self.read_buffer) {
             Ok(0) => return Err(ConnectionError::Closed),
-            Ok(count) => input.extend_from_slice(&self.chunk[..count]),
+            Ok(count) => input.extend_from_slice(&self.read_buffer[..count]),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error.into()),
         }
         Ok(())
     }
 
-    /// Whether a plain connection writes its output in small segments.
-    pub(super) fn set_in_segments(&mut self, in_segments: bool) {
-        self.in_segments = in_segments;
+    /// Sets whether the output is written in pieces of [`SMALL_WRITE_BYTES`]. This applies only to plain TCP.
+    pub(super) fn set_writes_in_segments(&mut self, writes_in_segments: bool) {
+        self.writes_in_segments = writes_in_segments;
     }
 
     /// How many bytes were written since the connection began.
-    pub(super) fn written(&self) -> u64 {
-        self.written
+    pub(super) fn total_written_bytes(&self) -> u64 {
+        self.total_written_bytes
     }
 
-    /// Output that is not written yet.
+    /// How many bytes of the output are not written yet.
     pub(super) fn pending_bytes(&self) -> usize {
-        self.output.len() - self.sent
+        self.output.len() - self.output_offset
     }
 
     /// Whether output is pending, in this buffer or in a lower layer.
@@ -83,22 +83,22 @@ impl MqttConnection {
 
     /// Writes as much as the socket accepts now.
     pub(super) fn flush(&mut self) -> io::Result<()> {
-        let max_bytes = if self.in_segments && self.is_plain { SEGMENT_BYTES } else { usize::MAX };
+        let max_bytes = if self.writes_in_segments && self.is_plain_tcp { SMALL_WRITE_BYTES } else { usize::MAX };
         while self.pending_bytes() > 0 {
-            let end = self.sent + self.pending_bytes().min(max_bytes);
-            match self.socket.try_write(&self.output[self.sent..end]) {
+            let end = self.output_offset + self.pending_bytes().min(max_bytes);
+            match self.socket.try_write(&self.output[self.output_offset..end]) {
                 Ok(count) => {
-                    self.sent += count;
-                    self.written += count as u64;
+                    self.output_offset += count;
+                    self.total_written_bytes += count as u64;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => return Err(error),
             }
         }
         if self.pending_bytes() == 0 {
-            self.sent = 0;
+            self.output_offset = 0;
             self.output.clear();
-            self.output.shrink_to(READ_BYTES * 4);
+            self.output.shrink_to(READ_BUFFER_BYTES * 4);
         }
         match self.socket.try_flush() {
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
@@ -106,8 +106,8 @@ impl MqttConnection {
         }
     }
 
-    /// Writes all output and waits until the peer has closed. A new connection before that would be a session takeover,
-    /// and the remote would publish the will.
+    /// Writes all output and waits until the peer has closed the connection. Reconnecting earlier would be a session
+    /// takeover, and the remote would publish the will.
     pub(super) async fn finish(&mut self) -> Result<(), ConnectionError> {
         self.flush_all().await?;
         self.socket.finish();

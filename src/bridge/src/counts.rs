@@ -22,9 +22,9 @@ impl Count {
 /// Messages, and bytes of their payloads.
 #[derive(Debug, Default)]
 pub struct Traffic {
-    /// Messages.
+    /// The number of messages.
     pub messages: Count,
-    /// Bytes of their payloads.
+    /// The total size of the payloads.
     pub bytes: Count,
 }
 
@@ -38,9 +38,9 @@ impl Traffic {
 /// Counters of one rule.
 #[derive(Debug, Default)]
 pub struct RuleCounts {
-    /// Sent to the remote, duplicates included.
+    /// Messages sent to the remote, duplicates included.
     pub sent: Traffic,
-    /// Received from the remote, duplicates included.
+    /// Messages received from the remote, duplicates included.
     pub received: Traffic,
 }
 
@@ -63,7 +63,7 @@ pub struct Counts {
     pub refused_here: Count,
     /// Messages that match no rule any more.
     pub unmatched: Count,
-    /// Messages that the remote sent back.
+    /// Outgoing messages that the remote sent back to the bridge.
     pub echoes: Count,
     /// Connections that the remote accepted.
     pub connects: Count,

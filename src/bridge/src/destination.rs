@@ -1,4 +1,4 @@
-//! The kinds of remote that a bridge can forward to, behind the interface that the task uses.
+//! A common interface for the kinds of remote that a bridge can forward to: MQTT brokers and sinks.
 
 use crate::mqtt::MqttRemote;
 use crate::queue::Queue;
@@ -15,11 +15,11 @@ pub(crate) struct Outcome {
     pub(crate) error: Option<String>,
 }
 
-/// What the last connection has shown about the delay before the next one.
+/// How the last connection affects the delay before the next attempt.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RetryHint {
-    /// The remote has accepted messages, so the backoff starts again.
-    pub(crate) has_progressed: bool,
+    /// The remote has accepted messages, so the backoff is reset.
+    pub(crate) has_accepted_messages: bool,
     /// The delay that the remote has asked for.
     pub(crate) min_delay_ms: u64,
 }
@@ -40,18 +40,18 @@ impl Destination {
         }
     }
 
-    /// Applies the queue's changed settings.
+    /// Applies the changed bridge settings in `queue.config`.
     pub(crate) async fn reconfigure(&mut self, queue: &Queue, session: &BridgeSessionState) {
         match self {
             Self::Mqtt(remote) if queue.config.bridge.sink.is_none() => return remote.reconfigure(queue),
-            // The saved state refers to messages that the sink will remove from the queue.
-            Self::Mqtt(_) => MqttRemote::remove(queue).await,
+            // The bridge becomes a sink. Its saved MQTT state refers to queued messages that the sink will remove.
+            Self::Mqtt(_) => MqttRemote::delete_saved_state(queue).await,
             Self::Sink(_) => {}
         }
         *self = Self::new(queue, session);
     }
 
-    /// Connects and forwards messages until the connection ends or there is another command.
+    /// Connects and forwards messages until the connection ends or the manager sends another command.
     pub(crate) async fn run(&mut self, queue: &mut Queue, commands: Commands) -> Outcome {
         match self {
             Self::Mqtt(remote) => remote.run(queue, commands).await,
@@ -67,10 +67,10 @@ impl Destination {
         }
     }
 
-    /// Reports the queue's state between connections.
-    pub(crate) async fn observe(&mut self, queue: &mut Queue, state: &BridgeQueue) {
+    /// Tells the destination the queue's `state` while it is disconnected, so that it notices dropped messages.
+    pub(crate) async fn observe_queue_state(&mut self, queue: &mut Queue, state: &BridgeQueue) {
         match self {
-            Self::Mqtt(remote) => remote.observe(queue, state).await,
+            Self::Mqtt(remote) => remote.observe_queue_state(queue, state).await,
             Self::Sink(_) => {}
         }
     }
@@ -83,7 +83,7 @@ impl Destination {
         }
     }
 
-    /// Saves the state that the next owner of the bridge needs.
+    /// Saves the state that is needed to resume the bridge, on this node or another one.
     pub(crate) async fn stop(&mut self, queue: &mut Queue) {
         match self {
             Self::Mqtt(remote) => remote.stop(queue).await,
@@ -92,8 +92,8 @@ impl Destination {
     }
 
     /// Deletes the saved state.
-    pub(crate) async fn remove(&self, queue: &Queue) {
+    pub(crate) async fn delete_saved_state(&self, queue: &Queue) {
         // A sink has no saved state, but it may have been an MQTT bridge before a restart.
-        MqttRemote::remove(queue).await;
+        MqttRemote::delete_saved_state(queue).await;
     }
 }

@@ -58,7 +58,7 @@ pub mod internal {
     pub use nightjar_sink::internal::Selector;
 }
 
-/// Size limit for a response to one of the bridge's own packets.
+/// The size limit for a response to a packet that the bridge itself creates, such as CONNACK or SUBACK.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// The services that bridges need from the node.
@@ -66,7 +66,7 @@ pub trait BridgeHost: Send + Sync {
     /// Handles `pair` as a new connection that `listener` accepted.
     fn adopt(&self, pair: UnixStream, listener: &Arc<Listener>);
 
-    /// Whether this node runs `bridge`, and no other node of its cluster. `None` while the node has no quorum and
+    /// Whether this node is the only one in its cluster that runs `bridge`. `None` while the node has no quorum and
     /// cannot know.
     fn runs_bridge(&self, bridge: &str) -> Option<bool>;
 
@@ -76,8 +76,8 @@ pub trait BridgeHost: Send + Sync {
         None
     }
 
-    /// Distinguishes the data directory from its copies. `None` in a cluster, where bridges move between data
-    /// directories.
+    /// A value that distinguishes this node's data directory from copies of it. `None` in a cluster, where bridges move
+    /// between data directories.
     fn place(&self) -> Option<u32> {
         None
     }

@@ -26,14 +26,15 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::sync::{mpsc, watch};
 
-/// How long the node's start waits for the bridges' sessions. Only a store that accepts no writes takes longer.
-const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a starting node waits until the bridges have created their sessions. They take longer only if the store
+/// accepts no writes.
+const SESSION_CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long bridges may take to stop. They have to publish their state, which needs a durable write.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often [`Bridges::stop`] checks whether a thread has finished.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of queued messages on which a changed filter is tested.
-const BACKLOG_SAMPLE: usize = 100;
+const FILTER_SAMPLE_MESSAGES: usize = 100;
 
 /// The bridges of a node.
 pub struct Bridges {
@@ -44,7 +45,7 @@ pub struct Bridges {
 #[derive(Default)]
 struct BridgeSet {
     bridges: BTreeMap<String, BridgeEntry>,
-    /// Removed or reassigned bridges that are still running. A new one of the same name waits for them.
+    /// Removed or reassigned bridges that are still running. A new bridge waits until its namesake here has stopped.
     stopping: HashMap<String, mpsc::Sender<()>>,
     threads: Vec<JoinHandle<()>>,
     /// The bridges that this cluster node runs; `None` for a standalone node, which runs all.
@@ -104,14 +105,14 @@ impl Bridges {
     }
 
     /// Replaces all bridges: starts new ones, reconfigures changed ones, and stops those that `configs` does not name.
-    /// Those keep their sessions, unless they are in `removed`.
+    /// The stopped bridges keep their sessions, unless they are in `removed`.
     ///
     /// # Errors
     /// When a thread for a new bridge cannot be started.
     #[doc(hidden)]
     pub fn reconfigure(&self, configs: Vec<BridgeConfig>, removed: &[String]) -> io::Result<()> {
         let (startup_guard, _) = sync_channel(1);
-        self.replace_guarded(configs, removed, &startup_guard)
+        self.replace_bridges(configs, removed, &startup_guard)
     }
 
     /// Like [`Self::reconfigure`], for the start of the node: returns when every bridge has its session, so that no
@@ -122,14 +123,14 @@ impl Bridges {
     #[doc(hidden)]
     pub fn start_all(&self, configs: Vec<BridgeConfig>) -> io::Result<()> {
         let (startup_guard, all_started) = sync_channel(1);
-        self.replace_guarded(configs, &[], &startup_guard)?;
+        self.replace_bridges(configs, &[], &startup_guard)?;
         drop(startup_guard);
-        // Returns when all guards are dropped; no bridge ever sends anything.
-        let _ = all_started.recv_timeout(PREPARE_TIMEOUT);
+        // Nothing is ever sent on this channel: the call returns when every bridge has dropped its startup guard.
+        let _ = all_started.recv_timeout(SESSION_CREATION_TIMEOUT);
         Ok(())
     }
 
-    fn replace_guarded(
+    fn replace_bridges(
         &self,
         configs: Vec<BridgeConfig>,
         removed: &[String],
@@ -169,7 +170,7 @@ impl Bridges {
                 };
                 state.stopping.retain(|_, finished| !finished.is_closed());
                 state.stopping.insert(name, entry.finished);
-                // Fails only if the thread has ended.
+                // Sending fails only if the bridge's thread has already ended.
                 let _ = entry.commands.send(command);
             }
         }
@@ -184,7 +185,7 @@ impl Bridges {
                         // The existing selector remembers which fields it has seen in messages.
                         config.selector.clone_from(&entry.config.selector);
                     } else if entry.runs_here {
-                        self.sample_backlog(&config);
+                        self.test_filter_on_backlog(&config);
                     }
                     entry.config = config.clone();
                     if !is_same && entry.runs_here {
@@ -208,9 +209,9 @@ impl Bridges {
 
     /// Evaluates a new filter for the oldest queued messages, so that a misspelled field is reported before the backlog
     /// is discarded.
-    fn sample_backlog(&self, config: &BridgeConfig) {
+    fn test_filter_on_backlog(&self, config: &BridgeConfig) {
         let Some(selector) = config.selector.as_deref() else { return };
-        let page = self.node.handle.browse(&client_id(&config.bridge.name), Start::Sequence(0), BACKLOG_SAMPLE);
+        let page = self.node.handle.browse(&client_id(&config.bridge.name), Start::Sequence(0), FILTER_SAMPLE_MESSAGES);
         for message in page.iter().flatten().map(|entry| &entry.message) {
             let _ = exclusion_reason(Some(selector), Direction::Out, message.topic(), message, self.node.clock.now());
         }
@@ -246,8 +247,8 @@ impl Bridges {
         Ok(())
     }
 
-    /// Runs exactly the bridges in `run` at this cluster node. Others stop and keep their sessions. Returns a channel
-    /// for each name in `release`, which closes when that bridge has stopped.
+    /// Runs exactly the bridges in `run` at this cluster node. The other bridges stop and keep their sessions. Returns
+    /// a channel for each name in `release`, which closes when that bridge has stopped.
     ///
     /// # Errors
     /// When a thread for a bridge cannot be started.
@@ -318,7 +319,7 @@ impl Bridges {
             return;
         }
         let handle = &self.node.handle;
-        for topic in MqttRemote::note_topics(name).into_iter().chain([bridge_state_topic(name)]) {
+        for topic in MqttRemote::state_record_topics(name).into_iter().chain([bridge_state_topic(name)]) {
             if handle.retained_payload(&topic).is_some() {
                 let mut deletion = Message::new(&topic, &[], &[]);
                 (deletion.qos, deletion.retain) = (QoS::AtLeastOnce, true);
@@ -396,12 +397,12 @@ impl Bridges {
             let _ = entry.commands.send(BridgeCommand::Stop);
         }
         let threads = std::mem::take(&mut state.threads);
-        // Requests for the bridges' state are not blocked meanwhile.
+        // Release the lock, so that status requests are not blocked while the threads finish.
         drop(state);
         for thread in threads {
             // A bridge may wait for a durable write that never completes, without a quorum or with a full disk.
             while !thread.is_finished() && self.node.clock.tick().since(begin) < millis(STOP_TIMEOUT) {
-                std::thread::sleep(POLL_INTERVAL);
+                std::thread::sleep(STOP_POLL_INTERVAL);
             }
             if thread.is_finished() {
                 let _ = thread.join();

@@ -28,7 +28,7 @@ pub(crate) struct ParallelBridges {
 }
 
 impl ParallelBridges {
-    pub(crate) fn connected(&self, bridge: &str, remote: &str, rules: &Arc<TopicRules>, sends_retain: bool) {
+    pub(crate) fn register_connected(&self, bridge: &str, remote: &str, rules: &Arc<TopicRules>, sends_retain: bool) {
         let mut bridges = self.bridges.lock();
         bridges.retain(|other| other.bridge != bridge);
         bridges.push(ConnectedBridge {
@@ -40,7 +40,7 @@ impl ParallelBridges {
         self.count.store(bridges.len(), Ordering::Relaxed);
     }
 
-    pub(crate) fn disconnected(&self, bridge: &str) {
+    pub(crate) fn unregister(&self, bridge: &str) {
         let mut bridges = self.bridges.lock();
         bridges.retain(|other| other.bridge != bridge);
         self.count.store(bridges.len(), Ordering::Relaxed);
@@ -57,7 +57,7 @@ pub(crate) struct ParallelView {
 
 impl ParallelView {
     /// Whether these `rules` forward a message at QoS 0, while another bridge forwards it at a higher QoS. `topics` are
-    /// its source and destination. `retain`: this bridge would keep the retain flag.
+    /// its source and destination topics, and `retain` says that this bridge would keep the retain flag.
     #[inline]
     pub(crate) fn has_preferred_copy(
         &self,
@@ -67,10 +67,10 @@ impl ParallelView {
         retain: bool,
     ) -> bool {
         self.parallel_bridges.count.load(Ordering::Relaxed) > 1
-            && self.find_better_bridge(rules, direction, topics, retain)
+            && self.has_better_bridge(rules, direction, topics, retain)
     }
 
-    fn find_better_bridge(
+    fn has_better_bridge(
         &self,
         rules: &TopicRules,
         direction: Direction,
@@ -111,9 +111,9 @@ mod tests {
             remote: "hub".to_owned(),
         };
         let has_better_copy = |topic| view("all").has_preferred_copy(&all, Direction::In, (topic, topic), true);
-        parallel_bridges.connected("all", "hub", &all, true);
+        parallel_bridges.register_connected("all", "hub", &all, true);
         assert!(!has_better_copy("alarm/1"), "there is no other bridge");
-        parallel_bridges.connected("alarms", "hub", &alarms, true);
+        parallel_bridges.register_connected("alarms", "hub", &alarms, true);
         assert!(has_better_copy("alarm/1") && !has_better_copy("other"));
         assert!(!view("alarms").has_preferred_copy(&alarms, Direction::In, ("alarm/1", "alarm/1"), true));
         assert!(!view("all").has_preferred_copy(&all, Direction::In, ("alarm/1", "renamed"), true));
@@ -121,14 +121,14 @@ mod tests {
         for (line, sends_retain, direction) in
             [("alarm/# in 1 retain=drop", true, Direction::In), ("alarm/# out 1", false, Direction::Out)]
         {
-            parallel_bridges.connected("alarms", "hub", &rules(line), sends_retain);
+            parallel_bridges.register_connected("alarms", "hub", &rules(line), sends_retain);
             let has_preferred_copy =
                 |retain| view("all").has_preferred_copy(&rules("# both 0"), direction, ("alarm/1", "alarm/1"), retain);
             assert!(has_preferred_copy(false) && !has_preferred_copy(true), "{line}");
         }
-        parallel_bridges.connected("alarms", "elsewhere", &alarms, true);
+        parallel_bridges.register_connected("alarms", "elsewhere", &alarms, true);
         assert!(!has_better_copy("alarm/1"));
-        parallel_bridges.disconnected("alarms");
+        parallel_bridges.unregister("alarms");
         assert!(!has_better_copy("alarm/1"));
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct Queue {
     pub(crate) node: Node,
     pub(crate) config: BridgeConfig,
     pub(crate) status: Arc<BridgeStatus>,
-    /// Holds the limits that apply now. A reload can change them without a new connection.
+    /// The bridge's own listener, which holds its current limits. A reload can change them without a new connection.
     pub(crate) listener: Arc<Listener>,
     pub(crate) client_id: String,
     log_throttle: LogThrottle,
@@ -66,7 +66,7 @@ impl Queue {
 
     /// Deletes the queued messages and the subscriptions until the next connection. A lazy bridge keeps its
     /// subscriptions, because only queued messages make it connect.
-    pub(crate) async fn discard(&self) {
+    pub(crate) async fn discard_session(&self) {
         self.prepare_session(self.config.bridge.start == Start::Lazy, true).await;
     }
 
@@ -90,7 +90,7 @@ impl Queue {
         self.status.update(|status| (status.last_error, status.last_error_at, status.suspect) = (None, None, None));
         let session = self.prepare().await;
         if !self.config.bridge.notifications || old_topic != self.state_topic() {
-            self.retain(&old_topic, b"").await;
+            self.publish_retained(&old_topic, b"").await;
         }
         self.publish_state(false).await;
         Some(session)
@@ -99,10 +99,10 @@ impl Queue {
     /// Deletes the session and the state topic. The queued messages become dead letters.
     pub(crate) async fn remove(&self) {
         self.node.handle.end_session(&self.client_id).await;
-        self.retain(&self.state_topic(), b"").await;
+        self.publish_retained(&self.state_topic(), b"").await;
     }
 
-    /// The size and position of the queue.
+    /// The queue's current size and its range of sequence numbers.
     pub(crate) fn state(&self) -> BridgeQueue {
         self.node.handle.bridge_queue(&self.client_id)
     }
@@ -112,7 +112,8 @@ impl Queue {
     }
 
     /// Connects to this broker, which may then have `window` messages in flight. Packets that arrive together with
-    /// CONNACK remain in `input`. `nightjar` is the broker ID of a remote Nightjar, which needs no escaped properties.
+    /// CONNACK remain in `input`. `nightjar` is the remote's broker ID if it is a Nightjar broker, for which this
+    /// broker does not escape properties.
     pub(crate) async fn connect(
         &self,
         window: u16,
@@ -157,7 +158,7 @@ impl Queue {
         }
         let (Some(prefix), Some(message)) = (&self.config.bridge.dead_letter, message) else { return Ok(()) };
         let topic = format!("{prefix}{}", message.topic());
-        // A rejected copy is not published again, or it would circulate.
+        // A rejected message that is itself a dead letter is not published again, or it would circulate.
         if message.topic().starts_with(prefix.as_str()) || topic.len() > 65_535 {
             return Ok(());
         }
@@ -177,18 +178,18 @@ impl Queue {
     /// Publishes at this broker whether the bridge is connected.
     pub(crate) async fn publish_state(&self, is_connected: bool) {
         if self.config.bridge.notifications {
-            self.retain(&self.state_topic(), if is_connected { b"1" } else { b"0" }).await;
+            self.publish_retained(&self.state_topic(), if is_connected { b"1" } else { b"0" }).await;
         }
     }
 
     /// The payload that is retained on `topic`.
-    pub(crate) fn retained(&self, topic: &str) -> Option<Vec<u8>> {
+    pub(crate) fn retained_payload(&self, topic: &str) -> Option<Vec<u8>> {
         self.node.handle.retained_payload(topic).map(|(payload, _)| payload)
     }
 
-    /// Retains a message about the bridge, durably. A node that no longer runs the bridge publishes nothing, because it
-    /// would overwrite the state of the new owner.
-    pub(crate) async fn retain(&self, topic: &str, payload: &[u8]) {
+    /// Durably publishes a retained message with the bridge's state. If the bridge has moved to another node, this
+    /// publishes nothing, because it would overwrite that node's state.
+    pub(crate) async fn publish_retained(&self, topic: &str, payload: &[u8]) {
         let is_owner = loop {
             match self.node.host.runs_bridge(&self.config.bridge.name) {
                 Some(is_owner) => break is_owner,
@@ -220,7 +221,7 @@ pub(crate) fn listener_settings(config: &BridgeConfig) -> ListenerSettings {
         anonymous_is_local: false,
         known: Some(identity(config)),
         bridge: true,
-        // The current connection, and a new one that takes over.
+        // One for the bridge's current connection, and one for a new connection that takes over its session.
         max_connections: 2,
         connection_rate: 0,
         strict: false,
@@ -234,7 +235,8 @@ fn identity(config: &BridgeConfig) -> Arc<Identity> {
     Arc::new(Identity::bridge(config.bridge.local_user.as_deref()))
 }
 
-/// The session of a bridge at this broker. `subscribes`: whether it has the subscriptions of the outgoing rules.
+/// The settings of a bridge's session at this broker. With `subscribes`, they include the outgoing rules'
+/// subscriptions.
 pub(crate) fn session_settings(config: &BridgeConfig, limits: &Limits, subscribes: bool, clean: bool) -> BridgeSession {
     let bridge = &config.bridge;
     BridgeSession {

@@ -62,12 +62,12 @@ impl BridgeState {
     ];
 }
 
-/// A message at which connections have failed more than once.
+/// A message that is suspected of causing failures, because more than one connection has failed on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Suspect {
     /// The message's topic, if the message is still in the queue.
     pub topic: Option<String>,
-    /// How many connections have failed at this message.
+    /// How many connections have failed on this message.
     pub failures: u32,
 }
 
@@ -173,10 +173,10 @@ impl BridgeStatus {
 }
 
 /// The maximum number of samples in [`QueueAges`].
-const MAX_SAMPLES: usize = 1024;
+const MAX_QUEUE_SAMPLES: usize = 1024;
 
-/// The end of the queue at several points in time. The age of a queued message follows from the first sample that
-/// includes it, so the queue does not have to store times.
+/// Samples of the queue's next sequence number, each with its time. The age of a queued message follows from the first
+/// sample that includes it, so the queue does not have to store times.
 #[derive(Debug, Default)]
 struct QueueAges(VecDeque<(u64, Tick)>);
 
@@ -186,7 +186,7 @@ impl QueueAges {
             self.0.pop_front();
         }
         if self.0.back().is_none_or(|(next, _)| *next != queue.next) {
-            if self.0.len() == MAX_SAMPLES {
+            if self.0.len() == MAX_QUEUE_SAMPLES {
                 // Thin out: drop every other sample, except the first two, which enclose the oldest message.
                 let mut index = 0;
                 self.0.retain(|_| {
@@ -225,7 +225,7 @@ mod tests {
         for number in 0..10_000 {
             ages.record(&queue(1, 6 + number), Tick(3_000 + number));
         }
-        assert!(ages.0.len() <= MAX_SAMPLES);
+        assert!(ages.0.len() <= MAX_QUEUE_SAMPLES);
         assert_eq!(ages.oldest_ms(&queue(1, 10_006), Tick(20_000)), Some(19_000));
     }
 }

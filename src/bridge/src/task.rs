@@ -2,7 +2,7 @@
 //!
 //! This file knows nothing about the protocol of the remote. A [`Destination`] runs one connection at a time.
 
-use crate::backoff::backoff;
+use crate::backoff::backoff_delay_ms;
 use crate::destination::{Destination, Outcome};
 use crate::internal::BridgeConfig;
 use crate::queue::Queue;
@@ -16,9 +16,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// How often a bridge without a connection checks its queue.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Held by a bridge until its session at this broker exists. The node's start waits until all are dropped.
+/// Held by a bridge until its session at this broker exists. A starting node waits until all guards are dropped.
 pub(crate) type StartupGuard = std::sync::mpsc::SyncSender<()>;
 
 /// A command from the manager to a bridge task.
@@ -43,7 +43,7 @@ pub(crate) struct BridgeTask {
     /// Consecutive failed connections.
     failures: u32,
     /// An established connection was lost.
-    was_lost: bool,
+    was_connection_lost: bool,
 }
 
 impl BridgeTask {
@@ -51,7 +51,7 @@ impl BridgeTask {
     pub(crate) async fn start(queue: Queue, commands: Commands) -> Self {
         let session = queue.prepare().await;
         let destination = Destination::new(&queue, &session);
-        Self { queue, destination, commands, failures: 0, was_lost: false }
+        Self { queue, destination, commands, failures: 0, was_connection_lost: false }
     }
 
     /// Runs until the bridge is stopped or removed.
@@ -63,36 +63,36 @@ impl BridgeTask {
                 BridgeCommand::Stop => return self.destination.stop(&mut self.queue).await,
                 BridgeCommand::Remove => {
                     self.queue.remove().await;
-                    return self.destination.remove(&self.queue).await;
+                    return self.destination.delete_saved_state(&self.queue).await;
                 }
                 BridgeCommand::Run(config) => self.reconfigure(*config).await,
             }
             while !self.commands.has_changed().unwrap_or(true) {
-                self.step().await;
+                self.connect_or_wait().await;
             }
         }
     }
 
     async fn reconfigure(&mut self, config: BridgeConfig) {
         if let Some(session) = self.queue.reconfigure(config).await {
-            (self.failures, self.was_lost) = (0, false);
+            (self.failures, self.was_connection_lost) = (0, false);
             self.destination.reconfigure(&self.queue, &session).await;
         }
     }
 
-    /// Runs one connection, or waits for a moment if the bridge has no reason to connect.
-    async fn step(&mut self) {
+    /// Connects and forwards until the connection ends, or waits for a moment if the bridge has no reason to connect.
+    async fn connect_or_wait(&mut self) {
         let queue = self.observe_queue().await;
         let bridge = &self.queue.config.bridge;
         let state = match (bridge.mode, bridge.start) {
             (Mode::Paused, _) => BridgeState::Paused,
             (Mode::Draining, _) if queue.messages == 0 && self.destination.is_drained() => BridgeState::Drained,
-            (_, Start::Once) if self.was_lost => BridgeState::Ended,
+            (_, Start::Once) if self.was_connection_lost => BridgeState::Ended,
             (_, Start::Lazy) if queue.messages < bridge.lazy_threshold => BridgeState::Idle,
             _ => return self.connect().await,
         };
         self.queue.set_state(state);
-        self.sleep(POLL_INTERVAL).await;
+        self.sleep(QUEUE_POLL_INTERVAL).await;
     }
 
     async fn connect(&mut self) {
@@ -102,19 +102,19 @@ impl BridgeTask {
             self.queue.publish_state(false).await;
             self.queue.status.update(|status| status.in_flight = 0);
             if self.queue.config.bridge.clean_local && !matches!(*self.commands.borrow(), BridgeCommand::Stop) {
-                self.queue.discard().await;
+                self.queue.discard_session().await;
             }
             if uptime_ms >= millis(self.queue.config.bridge.retry_reset) {
                 self.failures = 0;
             }
         }
-        if self.destination.retry_hint().has_progressed {
+        if self.destination.retry_hint().has_accepted_messages {
             self.failures = 0;
         }
         let Some(error) = error else { return };
         self.report_failure(&error);
-        self.was_lost |= uptime_ms.is_some();
-        if !(self.was_lost && self.queue.config.bridge.start == Start::Once) {
+        self.was_connection_lost |= uptime_ms.is_some();
+        if !(self.was_connection_lost && self.queue.config.bridge.start == Start::Once) {
             self.back_off().await;
         }
     }
@@ -138,7 +138,7 @@ impl BridgeTask {
         let (bridge, clock) = (&self.queue.config.bridge, self.queue.node.clock.clone());
         // The delay grows only after all addresses have failed.
         let round = self.failures / u32::try_from(bridge.address.len()).unwrap_or(u32::MAX).max(1);
-        let delay = backoff(millis(bridge.retry_base), millis(bridge.retry_cap), round, entropy::u64());
+        let delay = backoff_delay_ms(millis(bridge.retry_base), millis(bridge.retry_cap), round, entropy::u64());
         let delay = delay.max(self.destination.retry_hint().min_delay_ms);
         self.failures = self.failures.saturating_add(1);
         self.queue.set_state(BridgeState::Waiting);
@@ -146,7 +146,7 @@ impl BridgeTask {
         let deadline = clock.tick().plus_millis(delay);
         while clock.tick() < deadline && !self.commands.has_changed().unwrap_or(true) {
             self.observe_queue().await;
-            self.sleep(Duration::from_millis(deadline.since(clock.tick())).min(POLL_INTERVAL)).await;
+            self.sleep(Duration::from_millis(deadline.since(clock.tick())).min(QUEUE_POLL_INTERVAL)).await;
         }
     }
 
@@ -154,11 +154,11 @@ impl BridgeTask {
     async fn observe_queue(&mut self) -> BridgeQueue {
         let state = self.queue.state();
         self.queue.status.record_queue(&state, self.queue.node.clock.tick());
-        self.destination.observe(&mut self.queue, &state).await;
+        self.destination.observe_queue_state(&mut self.queue, &state).await;
         state
     }
 
-    /// Sleeps, but returns early for a command, which it leaves unread.
+    /// Sleeps, but returns early if a command arrives. The command stays unread.
     async fn sleep(&self, duration: Duration) {
         let _ = task::timeout(duration, self.commands.clone().changed()).await;
     }

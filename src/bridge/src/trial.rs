@@ -12,10 +12,10 @@ use nightjar_sink::internal::{NotWritten, readable};
 use nightjar_sink::{Record, Sink};
 use std::time::Duration;
 
-/// Shorter than the timeout of an API request.
-const TIMEOUT: Duration = Duration::from_secs(25);
+/// The time limit for testing a bridge. It is shorter than the timeout of an API request.
+const TEST_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// The message of a test.
+/// The message with which a bridge is tested.
 pub enum Sample {
     /// A message that the operator has supplied.
     Given(Message),
@@ -31,11 +31,12 @@ pub struct Preview {
     pub text: String,
 }
 
-/// The result of a test.
+/// The result of testing a bridge's settings.
 pub struct Trial {
-    /// Whether the remote has checked the credentials, or why the connection or the write has failed.
+    /// On success, whether the remote has checked the credentials. Otherwise, why the connection or the write has
+    /// failed.
     pub connection: Result<bool, String>,
-    /// `None` without a sample.
+    /// What the bridge would do with the sample message. `None` without a sample.
     pub preview: Option<Preview>,
     /// Whether the remote has accepted the sample.
     pub is_sent: bool,
@@ -44,7 +45,9 @@ pub struct Trial {
 pub(crate) async fn run(queue: &Queue, sample: Option<Sample>, sends: bool) -> Trial {
     let bridge = &queue.config.bridge;
     let sink = bridge.sink.as_ref().map(|settings| Sink::for_bridge(bridge, settings));
-    let explained = |sample| prepare(queue, sink.as_ref(), &sample).map_err(|preview| explain(preview, queue, &sample));
+    let explained = |sample| {
+        prepare_sample(queue, sink.as_ref(), &sample).map_err(|preview| add_preview_details(preview, queue, &sample))
+    };
     let (record, preview) = match sample.map(explained) {
         Some(Ok((record, text))) => (sends.then_some(record), Some(Preview { outcome: "written", text })),
         other => (None, other.and_then(Result::err)),
@@ -56,12 +59,12 @@ pub(crate) async fn run(queue: &Queue, sample: Option<Sample>, sends: bool) -> T
         }
     };
     let connection =
-        task::timeout(TIMEOUT, connect).await.unwrap_or_else(|_| Err("the remote did not respond".to_owned()));
+        task::timeout(TEST_TIMEOUT, connect).await.unwrap_or_else(|_| Err("the remote did not respond".to_owned()));
     Trial { is_sent: record.is_some() && connection.is_ok(), connection, preview }
 }
 
-/// The record and its preview, or why the message would not be written.
-fn prepare(queue: &Queue, sink: Option<&Sink>, sample: &Sample) -> Result<(Record, String), Preview> {
+/// Converts a sample into a record and its preview text, or returns why the bridge would not write the message.
+fn prepare_sample(queue: &Queue, sink: Option<&Sink>, sample: &Sample) -> Result<(Record, String), Preview> {
     let record = match sample {
         Sample::Given(message) => sample_record(queue, message, None),
         Sample::Stored(entry) => sample_record(queue, &entry.message, Some(entry)),
@@ -85,8 +88,8 @@ fn prepare(queue: &Queue, sink: Option<&Sink>, sample: &Sample) -> Result<(Recor
     Ok((record, text))
 }
 
-/// Adds what the operator needs to compare the settings with a message that is not written.
-fn explain(mut preview: Preview, queue: &Queue, sample: &Sample) -> Preview {
+/// Extends the preview of a message that is not written with details that help the operator correct the settings.
+fn add_preview_details(mut preview: Preview, queue: &Queue, sample: &Sample) -> Preview {
     if let Some(field) = queue.config.selector.as_ref().and_then(|selector| selector.absent_field(1)) {
         preview.text += &format!(" (no {field})");
     }

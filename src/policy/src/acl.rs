@@ -6,15 +6,16 @@
 
 use crate::filter_sets::{covers, overlaps};
 use crate::lines::parse_lines;
-use crate::lint::suspicious_text;
+use crate::lint::suspicious_text_warning;
 use crate::rights::{Entry, File, RuleSource, bits};
 use crate::{FileError, Subject};
 use nightjar_mqtt::topic;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How many deny lines of each list are compared with the allow lines. The limit keeps the search linear.
-const MAX_COMPARED: usize = 64;
+/// How many deny lines of each list are compared with the allow lines to produce warnings. The limit keeps that check
+/// linear.
+const MAX_COMPARED_DENY_LINES: usize = 64;
 
 /// A parsed ACL file.
 #[derive(Debug, Default)]
@@ -48,7 +49,7 @@ impl Acl {
 
     fn add_line(&mut self, number: usize, text: &str, user: &mut Option<String>) -> Result<(), String> {
         let (keyword, rest) = text.split_once([' ', '\t']).unwrap_or((text, ""));
-        let typo = |text| suspicious_text(text).map(|problem| FileError { line: number, problem });
+        let typo = |text| suspicious_text_warning(text).map(|problem| FileError { line: number, problem });
         let rest = rest.trim();
         match keyword {
             "user" if rest.is_empty() => Err("expected a name after user".to_owned()),
@@ -96,7 +97,7 @@ impl Acl {
     /// Warnings about typos, and about lines that have no effect because of mosquitto's evaluation order.
     pub(crate) fn warnings(&self) -> Vec<FileError> {
         fn denies(list: &[Entry]) -> impl Iterator<Item = &Entry> {
-            list.iter().take_while(|line| !line.allow).take(MAX_COMPARED)
+            list.iter().take_while(|line| !line.allow).take(MAX_COMPARED_DENY_LINES)
         }
         let mut warnings = self.typos.clone();
         let topic_lists = || self.users.values().chain([&self.anonymous]);
@@ -134,7 +135,8 @@ impl Acl {
     }
 }
 
-/// Removes a trailing comment: a `#` between white space, after the name or filter. Names and filters may contain spaces.
+/// Removes a trailing comment: a `#` between white space, after the name or filter. Names and filters may contain
+/// spaces.
 fn without_comment(line: &str) -> &str {
     let before_comment = |(at, _)| {
         let (before, after) = (&line[..at], &line[at + 1..]);

@@ -10,7 +10,7 @@ use nightjar_mqtt::{QoS, topic};
 use std::fmt;
 use std::str::FromStr;
 
-/// The directions of a rule.
+/// The directions in which a topic rule forwards messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleDirection {
     /// From this broker to the remote.
@@ -41,14 +41,14 @@ impl Direction {
     }
 }
 
-/// A topic rule.
+/// A rule that selects the topics that a bridge forwards, and maps their names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicRule {
     pattern: String,
     direction: RuleDirection,
     qos: QoS,
-    local: String,
-    remote: String,
+    local_prefix: String,
+    remote_prefix: String,
     drops_retain: bool,
     /// The prefix joined with the pattern, precomputed because every message is matched against it.
     local_filter: String,
@@ -88,8 +88,8 @@ impl FromStr for TopicRule {
             pattern: text(0).to_owned(),
             direction,
             qos,
-            local: text(3).to_owned(),
-            remote: text(4).to_owned(),
+            local_prefix: text(3).to_owned(),
+            remote_prefix: text(4).to_owned(),
             drops_retain,
             local_filter: format!("{}{}", text(3), text(0)),
             remote_filter: format!("{}{}", text(4), text(0)),
@@ -107,7 +107,7 @@ impl fmt::Display for TopicRule {
             RuleDirection::Both => "both",
         };
         let quoted = |text: &str| format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""));
-        let (pattern, local, remote) = (quoted(&self.pattern), quoted(&self.local), quoted(&self.remote));
+        let (pattern, local, remote) = (quoted(&self.pattern), quoted(&self.local_prefix), quoted(&self.remote_prefix));
         write!(f, "{pattern} {direction} {} {local} {remote}", self.qos as u8)?;
         if self.drops_retain { f.write_str(" retain=drop") } else { Ok(()) }
     }
@@ -115,12 +115,12 @@ impl fmt::Display for TopicRule {
 
 impl TopicRule {
     fn check(&self) -> Result<(), String> {
-        for prefix in [&self.local, &self.remote] {
+        for prefix in [&self.local_prefix, &self.remote_prefix] {
             if prefix.contains(['+', '#']) {
                 return Err(format!("expected a prefix without wildcards, found {prefix:?}"));
             }
         }
-        if self.pattern.is_empty() && (self.local.is_empty() || self.remote.is_empty()) {
+        if self.pattern.is_empty() && (self.local_prefix.is_empty() || self.remote_prefix.is_empty()) {
             return Err("the pattern is empty, so both a local and a remote topic are required".to_owned());
         }
         for filter in [self.local_filter(), self.remote_filter()] {
@@ -165,14 +165,14 @@ impl TopicRule {
         &self.remote_filter
     }
 
-    /// The name of topic `name` on the other side; `None` if the rule does not apply.
+    /// The topic that a message on `name` gets at the receiving broker; `None` if the rule does not apply.
     #[must_use]
     pub fn map(&self, direction: Direction, name: &str) -> Option<String> {
         self.carries(direction).then(|| self.rename(direction, name))?
     }
 
-    /// The topic on the other side that is mapped to `name` here; `None` if the rule does not apply. Used for response
-    /// topics.
+    /// The inverse of [`Self::map`]: the topic that this rule maps to `name`; `None` if the rule does not apply. Used
+    /// for response topics.
     #[must_use]
     pub fn map_back(&self, direction: Direction, name: &str) -> Option<String> {
         self.carries(direction).then(|| self.rename(direction.reverse(), name))?
@@ -181,8 +181,8 @@ impl TopicRule {
     /// Replaces the prefix of `name` for a message that travels in `direction`; `None` if the filter does not match.
     fn rename(&self, direction: Direction, name: &str) -> Option<String> {
         let (filter, from, to) = match direction {
-            Direction::Out => (&self.local_filter, &self.local, &self.remote),
-            Direction::In => (&self.remote_filter, &self.remote, &self.local),
+            Direction::Out => (&self.local_filter, &self.local_prefix, &self.remote_prefix),
+            Direction::In => (&self.remote_filter, &self.remote_prefix, &self.local_prefix),
         };
         if !topic::matches(filter, name) {
             return None;
@@ -194,8 +194,8 @@ impl TopicRule {
         }
     }
 
-    /// Whether messages that `self` sends return by `back` under another name and are sent again. Such a loop is
-    /// endless, and no stamp or flag can be relied on to stop it.
+    /// Whether messages that `self` sends return through the rule `back` under another topic and are sent again. Such a
+    /// loop is endless, and loop detection cannot be relied on to stop it.
     fn loops_with(&self, back: &Self) -> bool {
         let meets =
             overlaps(&self.remote_filter, &back.remote_filter) && overlaps(&back.local_filter, &self.local_filter);
@@ -205,8 +205,8 @@ impl TopicRule {
     /// Whether `back` restores the original topic of the messages that `self` forwards.
     fn is_undone_by(&self, back: &Self) -> bool {
         let extends_both_prefixes = |one: &Self, other: &Self| {
-            let rest = one.local.strip_prefix(other.local.as_str());
-            rest.is_some() && rest == one.remote.strip_prefix(other.remote.as_str())
+            let rest = one.local_prefix.strip_prefix(other.local_prefix.as_str());
+            rest.is_some() && rest == one.remote_prefix.strip_prefix(other.remote_prefix.as_str())
         };
         extends_both_prefixes(self, back) || extends_both_prefixes(back, self)
     }
@@ -217,7 +217,7 @@ impl TopicRule {
 pub struct TopicRules(Vec<TopicRule>);
 
 impl TopicRules {
-    /// Checks that the rules are compatible. Duplicates are removed.
+    /// Creates a rule list without duplicates, and checks that the rules form no loop.
     ///
     /// # Errors
     /// When two rules form a loop.
@@ -252,7 +252,7 @@ impl TopicRules {
         let mut topics = pairs.filter_map(|(out, back)| common_topic(&out.local_filter, &back.local_filter));
         topics.find(|topic| {
             let mut name = topic.clone();
-            // A name cannot keep shrinking for this many rounds, so a name that still changes loops forever.
+            // A topic cannot keep getting shorter for this many round trips, so one that still changes loops forever.
             (0..self.0.len() + topic.len()).all(|_| {
                 let back =
                     self.map(Direction::Out, &name).and_then(|(_, remote_name)| self.map(Direction::In, &remote_name));
@@ -261,19 +261,19 @@ impl TopicRules {
         })
     }
 
-    /// The rules.
+    /// The rules, in order.
     #[must_use]
     pub fn rules(&self) -> &[TopicRule] {
         &self.0
     }
 
-    /// The index of the first rule that maps `name`, and the name on the other side.
+    /// The index of the first rule that maps the topic `name`, and the topic at the receiving broker.
     #[must_use]
     pub fn map(&self, direction: Direction, name: &str) -> Option<(usize, String)> {
         self.0.iter().enumerate().find_map(|(number, rule)| Some((number, rule.map(direction, name)?)))
     }
 
-    /// The topic on the other side that is mapped to `name` here.
+    /// The inverse of [`Self::map`]: the topic that the first matching rule maps to `name`.
     #[must_use]
     pub fn map_back(&self, direction: Direction, name: &str) -> Option<String> {
         self.0.iter().find_map(|rule| rule.map_back(direction, name))

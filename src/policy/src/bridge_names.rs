@@ -10,36 +10,36 @@ pub fn is_bridge(client_id: &str) -> bool {
 }
 
 /// The prefix and suffix of a bridge's state topic.
-const STATE_PREFIX: &str = "$SYS/broker/connection/";
-const STATE_SUFFIX: &str = "/state";
+const STATE_TOPIC_PREFIX: &str = "$SYS/broker/connection/";
+const STATE_TOPIC_SUFFIX: &str = "/state";
 
 /// The topic on which bridge `name` publishes its state, as in mosquitto. Pass `+` to get the filter for all bridges.
 #[must_use]
 pub fn bridge_state_topic(name: &str) -> String {
-    format!("{STATE_PREFIX}{name}{STATE_SUFFIX}")
+    format!("{STATE_TOPIC_PREFIX}{name}{STATE_TOPIC_SUFFIX}")
 }
 
 /// The topic on which bridge `name` stores the known state of its remote session.
 #[must_use]
 pub fn bridge_session_topic(name: &str) -> String {
-    format!("{STATE_PREFIX}{name}/session")
+    format!("{STATE_TOPIC_PREFIX}{name}/session")
 }
 
-/// The topic on which bridge `name` stores one part of its record of the remote's last value for each topic.
+/// The topic on which bridge `name` stores one part of its hashes of the remote's retained messages.
 #[must_use]
 pub fn bridge_values_topic(name: &str, part: usize) -> String {
-    format!("{STATE_PREFIX}{name}/values/{part}")
+    format!("{STATE_TOPIC_PREFIX}{name}/values/{part}")
 }
 
 /// The topic where the bridge called `name` stores the filters that it has subscribed to at the remote.
 #[must_use]
 pub fn bridge_subscriptions_topic(name: &str) -> String {
-    format!("{STATE_PREFIX}{name}/subscriptions")
+    format!("{STATE_TOPIC_PREFIX}{name}/subscriptions")
 }
 
 /// The name of the bridge whose state topic is `topic`, if any.
 #[must_use]
 pub fn bridge_of(topic: &str) -> Option<&str> {
-    let name = topic.strip_prefix(STATE_PREFIX)?.strip_suffix(STATE_SUFFIX)?;
+    let name = topic.strip_prefix(STATE_TOPIC_PREFIX)?.strip_suffix(STATE_TOPIC_SUFFIX)?;
     Some(name).filter(|name| !name.is_empty() && !name.contains('/'))
 }

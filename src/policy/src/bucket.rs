@@ -3,16 +3,16 @@
 use nightjar_base::Tick;
 
 /// One token, in thousandths, so that the refill per millisecond is a whole number.
-const TOKEN: u64 = 1_000;
+const MILLITOKENS_PER_TOKEN: u64 = 1_000;
 
 /// A token bucket. The caller passes the time.
 #[derive(Clone, Debug)]
 pub struct Bucket {
     /// Tokens per second, which equals thousandths per millisecond.
-    rate: u64,
-    burst: i64,
-    /// Available thousandths; negative after an overdraft.
-    level: i64,
+    tokens_per_second: u64,
+    max_millitokens: i64,
+    /// The available tokens, in thousandths; negative after an overdraft.
+    millitokens: i64,
     last_refill: Tick,
 }
 
@@ -20,13 +20,18 @@ impl Bucket {
     /// A full bucket that gains `rate_per_second` tokens (at least 1) and holds at most `burst`.
     #[must_use]
     pub fn new(rate_per_second: u64, burst: u64) -> Self {
-        let burst = i64::try_from(burst.max(1).saturating_mul(TOKEN)).unwrap_or(i64::MAX);
-        Self { rate: rate_per_second.max(1), burst, level: burst, last_refill: Tick(0) }
+        let burst = i64::try_from(burst.max(1).saturating_mul(MILLITOKENS_PER_TOKEN)).unwrap_or(i64::MAX);
+        Self {
+            tokens_per_second: rate_per_second.max(1),
+            max_millitokens: burst,
+            millitokens: burst,
+            last_refill: Tick(0),
+        }
     }
 
     fn refill(&mut self, now: Tick) {
-        let gained = now.since(self.last_refill).saturating_mul(self.rate);
-        self.level = self.level.saturating_add_unsigned(gained).min(self.burst);
+        let gained = now.since(self.last_refill).saturating_mul(self.tokens_per_second);
+        self.millitokens = self.millitokens.saturating_add_unsigned(gained).min(self.max_millitokens);
         self.last_refill = self.last_refill.max(now);
     }
 
@@ -34,17 +39,17 @@ impl Bucket {
     /// repaid, or 0 if there is none.
     pub fn take(&mut self, amount: u64, now: Tick) -> u64 {
         self.refill(now);
-        self.level = self.level.saturating_sub_unsigned(amount.saturating_mul(TOKEN));
-        if self.level >= 0 { 0 } else { self.level.unsigned_abs().div_ceil(self.rate) }
+        self.millitokens = self.millitokens.saturating_sub_unsigned(amount.saturating_mul(MILLITOKENS_PER_TOKEN));
+        if self.millitokens >= 0 { 0 } else { self.millitokens.unsigned_abs().div_ceil(self.tokens_per_second) }
     }
 
     /// Takes `amount` tokens if they are available, and returns whether it did.
     pub fn try_take(&mut self, amount: u64, now: Tick) -> bool {
         self.refill(now);
-        let amount = i64::try_from(amount.saturating_mul(TOKEN)).unwrap_or(i64::MAX);
-        let is_available = self.level >= amount;
+        let amount = i64::try_from(amount.saturating_mul(MILLITOKENS_PER_TOKEN)).unwrap_or(i64::MAX);
+        let is_available = self.millitokens >= amount;
         if is_available {
-            self.level -= amount;
+            self.millitokens -= amount;
         }
         is_available
     }

@@ -1,17 +1,17 @@
-//! Namespaces for client IDs. The broker knows the client `ID` of a tenant as `$tenant/NAMESPACE:ID`.
+//! Namespaces for client IDs. Internally, a tenant's client `ID` is named `$tenant/NAMESPACE:ID`.
 
-const PREFIX: &str = "$tenant/";
+const TENANT_PREFIX: &str = "$tenant/";
 
 /// The ID under which the broker knows a client in a namespace.
 #[must_use]
 pub fn qualified_client_id(namespace: &str, sent: &str) -> String {
-    format!("{PREFIX}{}:{sent}", namespace.replace('%', "%25").replace(':', "%3A"))
+    format!("{TENANT_PREFIX}{}:{sent}", namespace.replace('%', "%25").replace(':', "%3A"))
 }
 
 /// The client ID as the client sent it, without a namespace. Rules, placeholders and login services use this form.
 #[must_use]
 pub fn sent_client_id(client_id: &str) -> &str {
-    client_id.strip_prefix(PREFIX).and_then(|rest| rest.split_once(':')).map_or(client_id, |(_, sent)| sent)
+    client_id.strip_prefix(TENANT_PREFIX).and_then(|rest| rest.split_once(':')).map_or(client_id, |(_, sent)| sent)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use nightjar_dynsec::{Acl, AclKind, Act, Decision as RoleDecision, RoleRights};
 use nightjar_mqtt::{QoS, topic};
 
 /// The only topics below `$SYS` to which a mosquitto ACL file can allow publishing. Bridges report their state there.
-const WRITABLE_SYS: &str = "$SYS/broker/connection/+/state";
+const WRITABLE_SYS_FILTER: &str = "$SYS/broker/connection/+/state";
 
 /// The operation that a client requests on a topic or filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,17 +27,17 @@ pub enum Request {
     Receive,
 }
 
-/// The source that decided a request.
+/// The outcome of an authorization request, by the source of permissions that decided it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Decision<'r> {
     OutsideMountPoint,
     Credentials(&'r Entry),
-    /// A role or the default access. An undecided value means that there was no other source to ask.
+    /// A dynamic security role or its default access. If they leave the request open, there was no other source to ask.
     Roles(RoleDecision<'r>),
     Superuser,
     File(&'r Entry),
     NoRules,
-    /// The file does not cover this kind of request.
+    /// The rules file does not restrict this kind of request.
     Unchecked,
     ReservedByMosquitto,
     NoMatch,
@@ -63,7 +63,7 @@ impl Rights {
         if !name.is_shared() || sources.roles.is_empty() || !decision.allows() {
             return decision;
         }
-        // Roles match the prefix too, so the prefix could hide the topic from a deny.
+        // Roles match the filter with its `$share/GROUP/` prefix, which could hide the topic from a deny rule.
         match sources.first_decision(request, &Name::routed(name.topic())) {
             unshared if unshared.allows() => decision,
             reserved @ Decision::Roles(RoleDecision::Reserved) => reserved,
@@ -78,24 +78,27 @@ impl Rights {
 impl Sources {
     fn first_decision(&self, request: Request, name: &Name<'_>) -> Decision<'_> {
         // The filter `a/#` also matches `a` and `a/`, which have no name below the mount point `a/`.
-        if request == Request::Receive && self.mount_point.is_some() && self.unmounted(name).is_none_or(str::is_empty) {
+        if request == Request::Receive
+            && self.mount_point.is_some()
+            && self.strip_mount_point(name).is_none_or(str::is_empty)
+        {
             return Decision::OutsideMountPoint;
         }
-        let credentials = self.credentials.iter().find(|entry| self.applies(entry, request, name));
+        let credentials = self.credentials.iter().find(|entry| self.entry_applies(entry, request, name));
         if let Some(deny) = credentials.filter(|entry| !entry.allow) {
             return Decision::Credentials(deny);
         }
         for roles in &self.roles {
-            let decision = self.ask_roles(roles, request, name);
+            let decision = self.decide_by_roles(roles, request, name);
             if decision.allows().is_some() || matches!(self.file, File::Absent) {
                 return Decision::Roles(decision);
             }
         }
-        credentials.map_or_else(|| self.ask_file(request, name), Decision::Credentials)
+        credentials.map_or_else(|| self.decide_by_file(request, name), Decision::Credentials)
     }
 
-    pub(crate) fn ask_file(&self, request: Request, name: &Name<'_>) -> Decision<'_> {
-        let is_reserved = || name.topic().starts_with("$SYS/") && !topic::matches(WRITABLE_SYS, name.topic());
+    pub(crate) fn decide_by_file(&self, request: Request, name: &Name<'_>) -> Decision<'_> {
+        let is_reserved = || name.topic().starts_with("$SYS/") && !topic::matches(WRITABLE_SYS_FILTER, name.topic());
         match (&self.file, request) {
             (File::Unrestricted, _) => Decision::NoRules,
             (File::Superuser, _) => Decision::Superuser,
@@ -104,12 +107,12 @@ impl Sources {
             (file, _) => file
                 .entries()
                 .iter()
-                .find(|entry| self.applies(entry, request, name))
+                .find(|entry| self.entry_applies(entry, request, name))
                 .map_or(Decision::NoMatch, Decision::File),
         }
     }
 
-    fn ask_roles<'r>(&'r self, roles: &'r RoleRights, request: Request, name: &Name<'_>) -> RoleDecision<'r> {
+    fn decide_by_roles<'r>(&'r self, roles: &'r RoleRights, request: Request, name: &Name<'_>) -> RoleDecision<'r> {
         let decision = match request {
             Request::Publish { .. } => return roles.decide(Act::Send, name.topic()),
             Request::Subscribe(_) => return roles.decide(Act::Subscribe, name.stored()),
@@ -142,7 +145,8 @@ impl Sources {
     }
 
     /// Finds a deny rule for any topic of a shared subscription. `allow` is the ACL that matched the subscription with
-    /// its prefix. That ACL overrides a later deny only if it is narrower, as `$share/g/jobs` is before a deny for `#`.
+    /// its `$share/GROUP/` prefix. That ACL overrides a later deny only if it is narrower, as `$share/g/jobs` is
+    /// compared to `#`.
     fn find_shared_deny(&self, request: Request, name: &Name<'_>, allow: Option<&Acl>) -> Option<Decision<'_>> {
         let act = if request == Request::Unsubscribe { Act::Unsubscribe } else { Act::Subscribe };
         let is_exception = |allowed: Option<&str>, denied: &str| {
@@ -163,7 +167,7 @@ impl Sources {
             }
         }
         let matching =
-            self.file.entries().iter().filter(|entry| !self.may_be_exempt && self.applies(entry, request, name));
+            self.file.entries().iter().filter(|entry| !self.may_be_exempt && self.entry_applies(entry, request, name));
         matching
             .take_while(|entry| !entry.allow)
             .find(|deny| !is_exception(allowed.as_deref(), &deny.filter))
@@ -171,7 +175,7 @@ impl Sources {
     }
 
     #[inline]
-    fn applies(&self, entry: &Entry, request: Request, name: &Name<'_>) -> bool {
+    fn entry_applies(&self, entry: &Entry, request: Request, name: &Name<'_>) -> bool {
         let (action, qos) = match request {
             Request::Publish { qos, retain } => (bits::publish(retain), 1 << qos as u8),
             Request::Subscribe(qos) => (bits::subscribe(name.is_shared()), 1 << qos as u8),
@@ -193,12 +197,13 @@ impl Sources {
         let Some(mount_point) = self.mount_point.as_deref().filter(|_| entry.is_relative) else {
             return matches(name.topic());
         };
-        // Earlier releases compared these rules with the full topic. A deny that was written for them still holds.
+        // Earlier releases compared relative rules with the full topic, including the mount point. A deny that was
+        // written that way still applies.
         let is_full_deny = !entry.allow && entry.filter.starts_with(mount_point);
-        self.unmounted(name).is_some_and(matches) || (is_full_deny && matches(name.topic()))
+        self.strip_mount_point(name).is_some_and(matches) || (is_full_deny && matches(name.topic()))
     }
 
-    fn unmounted<'n>(&self, name: &'n Name<'_>) -> Option<&'n str> {
+    fn strip_mount_point<'n>(&self, name: &'n Name<'_>) -> Option<&'n str> {
         name.topic().strip_prefix(self.mount_point.as_deref()?)
     }
 }

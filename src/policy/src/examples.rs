@@ -1,5 +1,5 @@
-//! Answers questions about whole filters, by deciding example topics. A verdict can change only at the boundary of a rule,
-//! so the examples come from the client's rules.
+//! Answers questions about a client's access to whole filters by checking example topics. A decision can change only at
+//! the boundary of a rule, so the examples are derived from the client's rules.
 
 use crate::decide::{Request, shared_topics};
 use crate::filter_sets::common_topic;
@@ -18,7 +18,7 @@ pub(crate) fn examples<'a>(filter: &'a str, rules: &'a [Arc<str>]) -> impl Itera
 }
 
 impl Rights {
-    /// The mounted filters of the client's allow rules, or of its deny rules, from all sources.
+    /// The filters of the client's allow rules, or of its deny rules, from all sources. They include the mount point.
     #[doc(hidden)]
     #[must_use]
     pub fn filters(&self, allow: bool) -> Vec<Arc<str>> {
@@ -49,7 +49,8 @@ impl Rights {
         self.withheld(filter, &[]).filter(|_| !receives_some).map(|(_, verdict)| verdict)
     }
 
-    /// A request that these rights allow and `new` denies, with its filter. Only `subscriptions` count for receiving.
+    /// Finds a request that these rights allow and `new` denies, and its filter. Receiving is checked only for the
+    /// topics of `subscriptions`.
     #[doc(hidden)]
     #[must_use]
     pub fn lost_in(&self, new: &Self, subscriptions: &[Arc<str>]) -> Option<(Request, Arc<str>)> {

@@ -1,15 +1,17 @@
 //! Separates the topic filters of a rule from a trailing comment.
 //!
-//! `#` starts a comment, and is also the filter for all topics. As a filter it makes every other filter redundant, except
-//! those that begin with `$`. So `#` is read as a filter only next to those. An ambiguous line is an error.
+//! `#` starts a comment, and is also the filter for all topics. As a filter it makes every other filter redundant,
+//! except those that begin with `$`. So `#` is read as a filter only if all other filters begin with `$`. An ambiguous
+//! line is an error.
 
 use crate::tokens::{Word, first_word};
 
-const AMBIGUOUS: &str = "this # could be a comment or the filter for all topics: expected \"#\" in double quotes for the \
-                         filter, or ## for a comment";
+const AMBIGUOUS_HASH_ERROR: &str = "this # could be a comment or the filter for all topics: expected \"#\" in double \
+                                    quotes for the filter, or ## for a comment";
 
 /// After a filter, these words show that the rule was meant to continue, as in `on a/# except a/b`.
-const KEYWORDS: [&str; 12] = ["allow", "and", "at", "but", "deny", "except", "if", "not", "on", "qos", "to", "unless"];
+const MISPLACED_KEYWORDS: [&str; 12] =
+    ["allow", "and", "at", "but", "deny", "except", "if", "not", "on", "qos", "to", "unless"];
 
 /// Splits the text after `on` into filters and the comment, which may be empty.
 pub(crate) fn split_filters(mut rest: &str) -> Result<(Vec<Word>, &str), String> {
@@ -22,15 +24,15 @@ pub(crate) fn split_filters(mut rest: &str) -> Result<(Vec<Word>, &str), String>
         if !word.quoted && ["//", "/*", ";", "--"].iter().any(|marker| word.text.starts_with(marker)) {
             return Err(format!("expected # before a comment, found {:?}; quote it if it is a filter", word.text));
         }
-        if !filters.is_empty() && KEYWORDS.iter().any(|keyword| word.is_keyword(keyword)) {
+        if !filters.is_empty() && MISPLACED_KEYWORDS.iter().any(|keyword| word.is_keyword(keyword)) {
             return Err(format!(
                 "expected only topic filters after \"on\", found {:?}; quote it if it is a filter",
                 word.text
             ));
         }
         // `on # lobby display` may be a rule whose filter is missing.
-        if filters.first().is_some_and(|first| first.is_keyword("#")) && !word.quoted && !is_reserved(&word) {
-            return Err(AMBIGUOUS.to_owned());
+        if filters.first().is_some_and(|first| first.is_keyword("#")) && !word.quoted && !selects_dollar_topics(&word) {
+            return Err(AMBIGUOUS_HASH_ERROR.to_owned());
         }
         filters.push(word);
         rest = after;
@@ -45,18 +47,18 @@ fn starts_comment(before: &[Word], rest: &str) -> Result<bool, String> {
         // `#/a` and `#, a` are mistyped filters, which the caller reports.
         return Ok(!text.starts_with(['/', ',']));
     }
-    if before.is_empty() || (text.is_empty() && before.iter().all(is_reserved)) {
+    if before.is_empty() || (text.is_empty() && before.iter().all(selects_dollar_topics)) {
         return Ok(false);
     }
     let has_all_topics = before.iter().any(|filter| filter.text == "#");
     // A second `#` may start the real comment.
     let mut following = text.split_whitespace().take_while(|word| !word.starts_with('#'));
-    if has_all_topics || !following.all(resembles_filter) { Ok(true) } else { Err(AMBIGUOUS.to_owned()) }
+    if has_all_topics || !following.all(resembles_filter) { Ok(true) } else { Err(AMBIGUOUS_HASH_ERROR.to_owned()) }
 }
 
 /// Whether a filter selects `$` topics, which `#` does not match. `$SYS/` does not count, because `$SYS/ #` is a
 /// mistyped `$SYS/#`.
-fn is_reserved(filter: &Word) -> bool {
+fn selects_dollar_topics(filter: &Word) -> bool {
     filter.text.trim_start_matches('=').starts_with('$') && !filter.text.ends_with('/')
 }
 

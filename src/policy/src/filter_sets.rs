@@ -9,10 +9,10 @@ pub fn covers(outer: &str, inner: &str) -> bool {
     if inner.starts_with('$') && outer.starts_with(['+', '#']) {
         return false;
     }
-    // Every topic has at least one level.
+    // Every topic has at least one level, so `+/#` equals `#`.
     let outer = match outer {
         "+/#" => "#",
-        // Topics cannot be empty.
+        // Topics cannot be empty, so `/+/#` equals `/#`.
         "/+/#" => "/#",
         other => other,
     };
@@ -31,7 +31,7 @@ pub fn covers(outer: &str, inner: &str) -> bool {
     }
 }
 
-/// Whether some topic matches both. Both must be valid and without `$share`.
+/// Whether some topic matches both filters. They must be valid and without `$share`.
 #[must_use]
 pub fn overlaps(one: &str, other: &str) -> bool {
     let reserved = |filter: &str| filter.starts_with('$');
@@ -56,7 +56,7 @@ pub fn overlaps(one: &str, other: &str) -> bool {
     }
 }
 
-/// A topic that matches both, if there is one. Both must be valid and without `$share`.
+/// A topic that matches both filters, if there is one. They must be valid and without `$share`.
 #[must_use]
 pub fn common_topic(one: &str, other: &str) -> Option<String> {
     /// The filter's level at an index; `#` repeats for ever.
@@ -70,7 +70,7 @@ pub fn common_topic(one: &str, other: &str) -> Option<String> {
     let mut topic = Vec::new();
     loop {
         let level = match (level_at(&one, topic.len()), level_at(&other, topic.len())) {
-            // Topics cannot be empty.
+            // Topics cannot be empty, so `#` adds another level while the topic is still empty.
             (Some("#"), Some("#")) if topic.concat() != "" || topic.len() > 1 => break,
             (Some("+" | "#"), Some(level)) | (Some(level), Some("+" | "#")) => level,
             (Some(level), Some(_)) => level,
@@ -88,7 +88,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn covering() {
+    fn covers_matches_examples() {
         for (outer, inner, expected) in [
             ("#", "a/b", true),
             ("#", "#", true),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping() {
+    fn overlaps_matches_examples() {
         for (one, other, expected) in [
             ("#", "a/b", true),
             ("#", "$SYS/#", false),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     /// Filters and topics of up to three levels over a small alphabet, including `$` and empty levels.
-    fn filter() -> impl Strategy<Value = String> {
+    fn filter_strategy() -> impl Strategy<Value = String> {
         let level = prop::sample::select(vec!["a", "b", "", "+", "$x"]);
         (prop::collection::vec(level, 1..4), any::<bool>()).prop_filter_map("not empty", |(mut levels, hash)| {
             if hash {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     /// All topics of up to five levels, with one letter more than the filters use.
-    fn topics() -> Vec<String> {
+    fn all_topics() -> Vec<String> {
         let alphabet = ["a", "b", "", "$x", "z"];
         let mut all: Vec<String> = alphabet.iter().map(|&level| level.to_owned()).collect();
         let mut last = all.clone();
@@ -152,8 +152,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(96))]
         #[test]
-        fn set_operations_agree_with_matching(one in filter(), other in filter()) {
-            let topics = topics();
+        fn set_operations_agree_with_matching(one in filter_strategy(), other in filter_strategy()) {
+            let topics = all_topics();
             let both = topics.iter().any(|topic| matches(&one, topic) && matches(&other, topic));
             prop_assert_eq!(overlaps(&one, &other), both);
             let found = common_topic(&one, &other);
@@ -166,8 +166,8 @@ mod tests {
         }
 
         #[test]
-        fn a_covered_filter_is_recognized(one in filter(), other in filter()) {
-            let topics = topics();
+        fn a_covered_filter_is_recognized(one in filter_strategy(), other in filter_strategy()) {
+            let topics = all_topics();
             let matched: Vec<_> = topics.iter().filter(|topic| matches(&other, topic)).collect();
             let all = !matched.is_empty() && matched.iter().all(|topic| matches(&one, topic));
             prop_assert_eq!(covers(&one, &other), all);

@@ -76,7 +76,7 @@ impl Grants {
         let actions = bits::at_qos(publish | if grant.subscribe { bits::SUBSCRIBE } else { 0 }, allow, qos);
         let rule = ParsedGrant { allow, actions, qos, exact, is_relative: grant.relative, pattern };
         if allow && exact && grant.subscribe {
-            // The messages of a literally allowed subscription have topics that differ from its filter.
+            // The subscription must equal the filter literally, but the topics of its messages only match the filter.
             self.rules.push(ParsedGrant { actions: bits::RECEIVE, exact: false, ..rule.clone() });
         }
         self.rules.push(rule);

@@ -80,7 +80,7 @@ use std::sync::Arc;
 pub enum Policy {
     /// No rules: every client may do everything.
     Open,
-    /// Our own rules file.
+    /// A rules file in Nightjar's own format.
     Rules(Rules),
     /// Mosquitto's ACL file.
     Mosquitto(Acl),
@@ -127,7 +127,8 @@ impl Policy {
         }
     }
 
-    /// Warnings about rules that can never match, by line. `external_groups`: tokens or an HTTP service can assign groups.
+    /// Warnings about rules that can never match, ordered by line. `external_groups` says that tokens or an HTTP
+    /// service can assign groups.
     #[must_use]
     pub fn warnings(&self, external_groups: bool) -> Vec<FileError> {
         match self {
@@ -163,7 +164,7 @@ impl Policy {
         let Self::Rules(rules) = self else {
             return !matches!(self, Self::Open) && !self.rights_from(subject, None).allows(request, &name);
         };
-        matches!(Rights::new(Vec::new(), rules.naming_client(subject)).decide(request, &name), Decision::File(rule) if !rule.allow)
+        matches!(Rights::new(Vec::new(), rules.rules_naming_client(subject)).decide(request, &name), Decision::File(rule) if !rule.allow)
     }
 }
 

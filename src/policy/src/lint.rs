@@ -7,11 +7,12 @@ use crate::rules::{Condition, Name, Rule, Rules};
 use nightjar_mqtt::topic;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-/// How many filters with the same subject and literal prefix can shadow later ones. The limit keeps the search linear.
-const MAX_CANDIDATES: usize = 64;
+/// How many filters with the same condition and literal prefix are checked for shadowing later ones. The limit keeps
+/// the search linear.
+const MAX_SHADOWING_CANDIDATES: usize = 64;
 
-/// A warning if a name or filter uses syntax that has no special meaning here.
-pub(crate) fn suspicious_text(text: &str) -> Option<String> {
+/// A warning if a name or filter uses syntax that has no special meaning in access rules, such as `*` or `${user}`.
+pub(crate) fn suspicious_text_warning(text: &str) -> Option<String> {
     const QUOTES: [char; 8] = ['\'', '"', '`', '‘', '’', '“', '”', '„'];
     let cause = if text.starts_with(QUOTES) || text.ends_with(QUOTES) {
         "these quotes are part of the text; remove them"
@@ -37,20 +38,21 @@ pub(crate) fn suspicious_text(text: &str) -> Option<String> {
     Some(format!("{text:?} is matched literally: {cause}"))
 }
 
-/// The warnings for a rules file, by line. `external_groups`: credentials can name groups that the file does not define.
+/// The warnings for a rules file, ordered by line. `external_groups` says that credentials can name groups that the
+/// file does not define.
 pub(crate) fn warnings(rules: &Rules, external_groups: bool) -> Vec<FileError> {
     let mut warnings = rules.typos.clone();
     warnings.extend(group_warnings(rules, external_groups));
     let mut earlier = EarlierRules::new(rules);
     for (name, parents) in rules.groups.keys().filter_map(|name| Some((name, earlier.groups_by_user.get(&**name)?))) {
-        // A group that contains its own name is named after a user.
+        // If a group lists its own name as a member, a user has that name, so listing it elsewhere is no mistake.
         if !parents.contains(&&**name) {
             let problem = format!("{name:?} is read as a user name: a group cannot contain another group");
             warnings.push(FileError { line: rules.groups[parents[0]].line, problem });
         }
     }
     for rule in &rules.rules {
-        let problem = contradiction(rule).or_else(|| earlier.shadowing(rule));
+        let problem = contradiction_warning(rule).or_else(|| earlier.shadowing_warning(rule));
         warnings.extend(problem.map(|problem| FileError { line: rule.source.line, problem }));
         earlier.add(rule);
     }
@@ -79,7 +81,7 @@ fn group_warnings(rules: &Rules, external_groups: bool) -> Vec<FileError> {
     unused.map(|(name, group)| FileError { line: group.line, problem: problem(name) }).collect()
 }
 
-fn contradiction(rule: &Rule) -> Option<String> {
+fn contradiction_warning(rule: &Rule) -> Option<String> {
     use Condition::{Address, Anonymous, Authenticated, Client, User};
     let is_exclusive = |pair: &[Condition]| match pair {
         [Anonymous, Authenticated] | [Authenticated, Anonymous] => true,
@@ -108,10 +110,11 @@ struct Candidate<'r> {
 
 /// The rules above the one that is being checked.
 struct EarlierRules<'r> {
-    /// Indexed by one condition of the rule, then by the filter's levels before its first wildcard.
+    /// The filters of earlier rules, indexed by one condition of their rule, then by the levels before the first
+    /// wildcard.
     filters: HashMap<&'r Condition, HashMap<&'r str, Vec<Candidate<'r>>>>,
     groups_by_user: HashMap<&'r str, Vec<&'r str>>,
-    /// The lengths of all `NAME*` prefixes so far.
+    /// The lengths of the prefixes in all `user NAME*` and `client NAME*` conditions so far.
     prefix_lengths: BTreeSet<usize>,
 }
 
@@ -135,22 +138,22 @@ impl<'r> EarlierRules<'r> {
             let filter = pattern.text();
             let prefix = filter.find(['+', '#']).map_or(filter, |wildcard| &filter[..wildcard.saturating_sub(1)]);
             let candidates = self.filters.entry(subject).or_default().entry(prefix).or_default();
-            if candidates.len() < MAX_CANDIDATES {
+            if candidates.len() < MAX_SHADOWING_CANDIDATES {
                 candidates.push(Candidate { rule, exact: *exact, filter });
             }
         }
     }
 
     /// A warning if earlier rules decide every request for a filter of `rule`, and one of them has the opposite effect.
-    fn shadowing(&self, rule: &Rule) -> Option<String> {
+    fn shadowing_warning(&self, rule: &Rule) -> Option<String> {
         let implied = self.implied_conditions(rule);
         rule.filters.iter().find_map(|(exact, pattern)| {
-            let (mut undecided, mut opposite) = (operations(rule), None);
-            for earlier in self.covering(&implied, *exact, pattern.text()) {
-                if undecided & operations(earlier) != 0 && earlier.allow != rule.allow {
+            let (mut undecided, mut opposite) = (operation_bits(rule), None);
+            for earlier in self.covering_rules(&implied, *exact, pattern.text()) {
+                if undecided & operation_bits(earlier) != 0 && earlier.allow != rule.allow {
                     opposite.get_or_insert(earlier.source.line);
                 }
-                undecided &= !operations(earlier);
+                undecided &= !operation_bits(earlier);
             }
             let line = opposite.filter(|_| undecided == 0)?;
             let (kind, verb) = if rule.allow { ("allow", "denies") } else { ("deny", "allows") };
@@ -162,7 +165,7 @@ impl<'r> EarlierRules<'r> {
     }
 
     /// The rules that cover `filter` for every client that meets the `implied` conditions, in file order.
-    fn covering(&self, implied: &HashSet<Condition>, exact: bool, filter: &str) -> Vec<&'r Rule> {
+    fn covering_rules(&self, implied: &HashSet<Condition>, exact: bool, filter: &str) -> Vec<&'r Rule> {
         let prefixes = || filter.match_indices('/').map(|(slash, _)| &filter[..slash]).chain(["", filter]);
         let mut rules: Vec<_> = (implied.iter().filter_map(|condition| self.filters.get(condition)))
             .flat_map(|by_prefix| prefixes().filter_map(|prefix| by_prefix.get(prefix)).flatten())
@@ -204,6 +207,6 @@ impl<'r> EarlierRules<'r> {
 }
 
 /// One bit for each pair of action and QoS that a rule covers.
-fn operations(rule: &Rule) -> u32 {
+fn operation_bits(rule: &Rule) -> u32 {
     (0..3).filter(|qos| rule.qos >> qos & 1 == 1).map(|qos| u32::from(rule.actions) << (8 * qos)).sum()
 }

@@ -16,8 +16,8 @@
 //!
 //! After an outage, a link delivers messages that arrived over the other path long ago. They are forwarded as new
 //! messages, return at once and keep circulating. The sources of a content are therefore remembered beyond the window,
-//! but count only against a message that returns within a lap. `streak` detects messages that circulate over a single
-//! bridge.
+//! but count only against a message that returns within a lap. The `streak` module detects messages that circulate over
+//! a single bridge.
 
 mod maps;
 mod seen;
@@ -32,22 +32,26 @@ use nightjar_mqtt::QoS;
 use seen::SeenStamps;
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
-use streak::{EXEMPTION_MS, Streak, StreakAction};
+use streak::{Streak, StreakAction, TRIAL_EXEMPTION_MS};
 
-/// How many topics have their newest value remembered. The cache covers values that are not yet stored, or were
-/// deleted.
-const KEPT_VALUES: usize = 14_336;
-/// How many messages must come back, each within a lap and all within [`EVIDENCE_WINDOW_MS`], to detect a loop.
-const REQUIRED_EVIDENCE: usize = 3;
-/// How often one message of a local client must come back, each time within a lap, to detect a loop.
-const REQUIRED_RETURNS: u32 = 2;
-/// How many returns are ignored as evidence if no other source has sent the message within the window.
+/// For how many topics the newest retained message is remembered. This cache covers messages that are not yet stored,
+/// or were deleted.
+const REMEMBERED_TOPICS: usize = 14_336;
+/// How many messages must come back, each within the time limit for a loop and all within [`EVIDENCE_WINDOW_MS`], to
+/// detect a loop.
+const RETURNS_TO_CONFIRM_LOOP: usize = 3;
+/// How often one message of a local client must come back, each time within the time limit for a loop, to detect a
+/// loop.
+const LOCAL_RETURNS_TO_CONFIRM_LOOP: u32 = 2;
+/// How many times a message may come back without counting as evidence of a loop, if no other source has sent it within
+/// the loop window.
 const UNCOUNTED_RETURNS: u32 = 3;
-/// This many equal messages within two windows show a loop even between one-way bridges.
-const MULTIPLYING_COPIES: u32 = 1_000;
-/// Lower bound for the duration of a lap, in milliseconds.
+/// This many equal messages within two loop windows prove a loop, even if they arrive over one-way bridges.
+const COPIES_THAT_PROVE_LOOP: u32 = 1_000;
+/// The minimum time limit within which a returning message counts as having looped, in milliseconds.
 const MIN_LAP_MS: u64 = 1_000;
-/// Upper bound for a lap in round trips to the slowest remote: enough for two laps around four brokers.
+/// The time limit for a lap around a loop, in round trips to the slowest remote: enough for two laps around four
+/// brokers.
 const ROUND_TRIPS_PER_LAP: u64 = 4;
 const EVIDENCE_WINDOW_MS: u64 = 60_000;
 /// How long a detected loop is assumed to exist, in milliseconds.
@@ -58,7 +62,7 @@ const EVIDENCE_TTL_MS: u64 = 3_600_000;
 pub enum PublisherKind {
     /// A client of this broker.
     Client,
-    /// The bridge with this number, one of ours or an incoming one.
+    /// The bridge with this number: either one of this broker's, or another broker's that connects here.
     Bridge(u64),
 }
 
@@ -124,53 +128,54 @@ impl Quality {
 /// The source and properties of an incoming copy of a message.
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
-    by: PublisherKind,
+    source: PublisherKind,
     stamped: bool,
     is_original: bool,
     quality: Quality,
 }
 
-/// Remembers messages and their sources.
+/// Detects looping messages by remembering recent messages and their sources.
 #[derive(Debug)]
 pub struct LoopGuard {
     hasher: RandomState,
     stamps: SeenStamps,
-    /// The publication time of each topic's newest value.
+    /// The publication time of each topic's newest retained message.
     values: RecentMap<Published>,
     contents: ExpiringMap<ContentHistory>,
-    /// The content that was last retained on a topic.
-    retained: RecentMap<u64>,
-    /// When a trial showed that a client, not a loop, repeats a content. Exempts the content from further trials.
+    /// The hash of the topic and payload that were last retained, by the hash of the topic.
+    last_retained_content: RecentMap<u64>,
+    /// When a trial drop showed that a client, not a loop, repeats a message, by the hash of its topic and payload.
+    /// Such a message is exempt from further trials.
     exempt_since: RecentMap<Tick>,
-    /// Topics on which a repetition was dropped.
+    /// The topics on which a looping copy of a message was dropped.
     looping_topics: RecentMap<()>,
     evidence: LoopEvidence,
-    /// See [`Self::take_marking`].
-    should_mark_last: bool,
+    /// Whether the last checked message must lose its retain flag as a test for a loop, see [`Self::take_marking`].
+    should_clear_retain_of_last: bool,
     /// The slowest recent round trip to a remote, in milliseconds, and when it was measured.
-    round_trip: (u64, Tick),
+    slowest_round_trip: (u64, Tick),
 }
 
 /// Evidence of a loop.
 #[derive(Debug, Default)]
 struct LoopEvidence {
-    /// When messages recently came back within a lap.
+    /// The recent times at which a forwarded message came back quickly enough to suggest a loop.
     returns: VecDeque<Tick>,
-    /// When there was last enough evidence.
+    /// When the evidence last sufficed to confirm a loop.
     confirmed_at: Option<Tick>,
     /// The loop was reported.
-    reported: bool,
+    is_reported: bool,
 }
 
 /// The history of all messages with the same topic and payload.
 #[derive(Debug, Default)]
 struct ContentHistory {
     sources: Vec<SourceCounts>,
-    /// How often such a message came back within a lap.
+    /// How often a message with this content came back quickly enough to suggest a loop.
     returns: u32,
-    /// The start of the current window.
+    /// The start of the loop window to which the current counts belong.
     window_start: Tick,
-    /// When this node last accepted such a message.
+    /// When this node last accepted a message with this content.
     accepted_at: Option<Tick>,
     /// The best quality among the accepted copies.
     best_quality: Quality,
@@ -179,7 +184,7 @@ struct ContentHistory {
     streak: Streak,
 }
 
-/// Message counts of one source, for the current and the previous window.
+/// How many messages with one content have come from one source, in the current and the previous loop window.
 #[derive(Clone, Copy, Debug)]
 struct SourceCounts {
     source: PublisherKind,
@@ -188,19 +193,19 @@ struct SourceCounts {
     accepted: [u32; 2],
     /// How many messages were dropped as repetitions.
     dropped: [u32; 2],
-    /// How many messages were accepted in the latest non-empty window before those two.
-    earlier: u32,
+    /// How many messages were accepted in the latest non-empty window before the current and the previous one.
+    accepted_earlier: u32,
 }
 
 impl SourceCounts {
     fn new(source: PublisherKind, stamped: bool) -> Self {
-        Self { source, stamped, accepted: [0; 2], dropped: [0; 2], earlier: 0 }
+        Self { source, stamped, accepted: [0; 2], dropped: [0; 2], accepted_earlier: 0 }
     }
 
-    /// Shifts the counts by one window.
-    fn next_window(&mut self) {
+    /// Starts a new window: the current counts become the previous ones.
+    fn start_next_window(&mut self) {
         if self.accepted[1] > 0 {
-            self.earlier = self.accepted[1];
+            self.accepted_earlier = self.accepted[1];
         }
         (self.accepted, self.dropped) = ([0, self.accepted[0]], [0, self.dropped[0]]);
     }
@@ -209,14 +214,14 @@ impl SourceCounts {
 impl ContentHistory {
     /// Ages the counts by the windows that have elapsed. Keeps `returns` while the message still `comes_back`, because
     /// a slow loop has few returns per window.
-    fn advance(&mut self, now: Tick, window: u64, comes_back: bool) {
+    fn advance_windows(&mut self, now: Tick, window: u64, comes_back: bool) {
         let windows = now.since(self.window_start) / window.max(1);
         if windows == 0 {
             return;
         }
         (self.window_start, self.returns) = (now, if comes_back { self.returns } else { 0 });
         for _ in 0..windows.min(2) {
-            self.sources.iter_mut().for_each(SourceCounts::next_window);
+            self.sources.iter_mut().for_each(SourceCounts::start_next_window);
         }
         if windows > 1 {
             self.best_quality = Quality::default();
@@ -229,14 +234,14 @@ impl Default for LoopGuard {
         Self {
             hasher: RandomState::new(),
             stamps: SeenStamps::default(),
-            values: RecentMap::new(KEPT_VALUES),
+            values: RecentMap::new(REMEMBERED_TOPICS),
             contents: ExpiringMap::default(),
-            retained: RecentMap::new(KEPT_VALUES),
-            exempt_since: RecentMap::new(KEPT_VALUES),
-            looping_topics: RecentMap::new(KEPT_VALUES),
+            last_retained_content: RecentMap::new(REMEMBERED_TOPICS),
+            exempt_since: RecentMap::new(REMEMBERED_TOPICS),
+            looping_topics: RecentMap::new(REMEMBERED_TOPICS),
             evidence: LoopEvidence::default(),
-            should_mark_last: false,
-            round_trip: (0, Tick::default()),
+            should_clear_retain_of_last: false,
+            slowest_round_trip: (0, Tick::default()),
         }
     }
 }
@@ -254,8 +259,8 @@ impl LoopGuard {
         self.stamps.is_duplicate(stamp, topic, way, quality)
     }
 
-    /// Whether this node has seen a newer value of `topic`: the `stored` one, or one that is not yet stored or was
-    /// deleted. If not, records `value` as the newest.
+    /// Whether this node has seen a newer retained message on `topic`: the `stored` one, or one that is not yet stored
+    /// or was deleted. If not, records `value` as the newest publication time.
     pub fn is_outdated(&mut self, topic: &str, value: Published, stored: Option<Published>) -> bool {
         let key = self.hasher.hash_one(topic);
         let newest = self.values.get(key).copied().max(stored);
@@ -266,7 +271,7 @@ impl LoopGuard {
         is_outdated
     }
 
-    /// Whether the publication time of the newest value of `topic` is known.
+    /// Whether the publication time of the newest retained message on `topic` is known.
     #[must_use]
     pub fn knows_value(&self, topic: &str) -> bool {
         self.values.get(self.hasher.hash_one(topic)).is_some()
@@ -283,7 +288,12 @@ impl LoopGuard {
         now: Tick,
         window: u64,
     ) -> bool {
-        self.compare(content, Arrival { by, stamped, is_original: false, quality }, now, window)
+        self.record_and_check_repetition(
+            content,
+            Arrival { source: by, stamped, is_original: false, quality },
+            now,
+            window,
+        )
     }
 
     /// Like [`Self::is_repetition`], for a message whose stamp contains the publication time. Another broker stamped it
@@ -296,35 +306,46 @@ impl LoopGuard {
         now: Tick,
         window: u64,
     ) -> bool {
-        self.compare(content, Arrival { by, stamped: true, is_original: true, quality }, now, window)
+        self.record_and_check_repetition(
+            content,
+            Arrival { source: by, stamped: true, is_original: true, quality },
+            now,
+            window,
+        )
     }
 
-    /// Whether this content has arrived from this source before. If not, a message with the DUP flag is new, because
-    /// its first transmission was lost.
+    /// Whether this topic and payload have arrived from this source before. If not, a message with the DUP flag is new,
+    /// because its first transmission was lost.
     #[must_use]
     pub fn has_come_by(&self, content: (&str, &[u8]), by: PublisherKind) -> bool {
         let known = self.contents.values.get(&self.hasher.hash_one(content)).and_then(Option::as_ref);
         known.is_some_and(|content| content.sources.iter().any(|counts| counts.source == by))
     }
 
-    fn compare(&mut self, content: (&str, &[u8]), arrival: Arrival, now: Tick, window: u64) -> bool {
-        let (Arrival { by, stamped, is_original, quality }, name) = (arrival, content.0);
+    fn record_and_check_repetition(
+        &mut self,
+        content: (&str, &[u8]),
+        arrival: Arrival,
+        now: Tick,
+        window: u64,
+    ) -> bool {
+        let (Arrival { source: by, stamped, is_original, quality }, name) = (arrival, content.0);
         let topic = || self.hasher.hash_one(name);
-        let (key, max_lap) = (self.hasher.hash_one(content), self.max_lap().min(window));
+        let (key, max_lap_ms) = (self.hasher.hash_one(content), self.max_lap_ms().min(window));
         self.contents.remove_expired(now, window);
         let content = self
             .contents
             .entry(key, now)
             .get_or_insert_with(|| ContentHistory { window_start: now, ..ContentHistory::default() });
         // Only a message that was forwarded can come back.
-        let comes_back = content.accepted_at.is_some_and(|at| now.since(at) <= max_lap);
-        content.advance(now, window, comes_back);
+        let comes_back = content.accepted_at.is_some_and(|at| now.since(at) <= max_lap_ms);
+        content.advance_windows(now, window, comes_back);
         let (mut accepted_elsewhere, mut earlier, mut from_client) = (0_u32, 0_u32, false);
         let is_other_message =
             |other: &SourceCounts| (stamped && other.stamped) || (is_original && other.source == PublisherKind::Client);
         for other in content.sources.iter().filter(|other| other.source != by && !is_other_message(other)) {
             accepted_elsewhere = accepted_elsewhere.saturating_add(other.accepted[0]).saturating_add(other.accepted[1]);
-            earlier = earlier.saturating_add(other.earlier);
+            earlier = earlier.saturating_add(other.accepted_earlier);
             from_client |= other.source == PublisherKind::Client;
         }
         let index = content.sources.iter().position(|known| known.source == by).unwrap_or_else(|| {
@@ -342,12 +363,12 @@ impl LoopGuard {
         if is_equal && comes_back && (!quality.ends_here || self.evidence.is_confirmed(now)) {
             content.returns = content.returns.saturating_add(1);
             let uncounted = if is_recent { 0 } else { UNCOUNTED_RETURNS };
-            // Sites that feed a hub may send equal messages. If this is a loop, a streak trial ends it, unless the
-            // copies multiply.
-            if quality.is_one_way && !from_client && accepted_elsewhere < MULTIPLYING_COPIES {
-                self.evidence.suspect(now);
+            // Sites that feed a hub may send equal messages, so this is only weak evidence unless the copies multiply.
+            // If it is a loop, the `streak` module ends it with a trial drop.
+            if quality.is_one_way && !from_client && accepted_elsewhere < COPIES_THAT_PROVE_LOOP {
+                self.evidence.record_weak_evidence(now);
             } else if content.returns > uncounted {
-                let is_sufficient = from_client && content.returns >= REQUIRED_RETURNS + uncounted;
+                let is_sufficient = from_client && content.returns >= LOCAL_RETURNS_TO_CONFIRM_LOOP + uncounted;
                 self.evidence.add_return(is_sufficient, now);
             }
         }
@@ -356,23 +377,24 @@ impl LoopGuard {
         if is_dropped {
             self.looping_topics.insert(topic(), ());
         } else if !stamped && by != PublisherKind::Client && is_same_source && !quality.ends_here {
-            // A lap takes longer when many messages circulate.
+            // A trip around the loop takes longer when many messages circulate, so a known loop gets the whole window.
             let is_looping = self.evidence.is_confirmed(now) && self.looping_topics.get(topic()).is_some();
-            let longest = if is_looping { window } else { max_lap };
+            let longest = if is_looping { window } else { max_lap_ms };
             let continues = content.accepted_at.is_some_and(|at| now.since(at) <= longest);
             if !quality.retain && content.streak.is_marked_copy(now, window) {
-                self.evidence.suspect(now);
+                self.evidence.record_weak_evidence(now);
             }
             let has_evidence = self.evidence.is_suspected(now);
             let may_start_trial =
-                || has_evidence && self.exempt_since.get(key).is_none_or(|at| now.since(*at) > EXEMPTION_MS);
-            match content.streak.next(continues, now, (max_lap, longest), may_start_trial) {
+                || has_evidence && self.exempt_since.get(key).is_none_or(|at| now.since(*at) > TRIAL_EXEMPTION_MS);
+            match content.streak.record_repetition(continues, now, (max_lap_ms, longest), may_start_trial) {
                 StreakAction::Drop if has_evidence => return true,
                 StreakAction::Pass | StreakAction::Drop => {}
                 StreakAction::Exempt => self.exempt_since.insert(key, now),
             }
-            let repeats_value = quality.retain && self.retained.get(topic()) == Some(&key);
-            self.should_mark_last = !has_evidence && repeats_value && content.streak.should_mark(now, max_lap);
+            let repeats_value = quality.retain && self.last_retained_content.get(topic()) == Some(&key);
+            self.should_clear_retain_of_last =
+                !has_evidence && repeats_value && content.streak.should_mark(now, max_lap_ms);
         }
         if !is_same_source {
             content.streak = Streak::default();
@@ -384,7 +406,7 @@ impl LoopGuard {
             content.accepted_at = Some(now);
             content.best_quality.add(quality);
             if quality.retain {
-                self.retained.insert(topic(), key);
+                self.last_retained_content.insert(topic(), key);
             }
         }
         is_dropped
@@ -393,7 +415,7 @@ impl LoopGuard {
     /// Whether the message that was just compared must be passed on without its retain flag, as a test for a loop.
     #[doc(hidden)]
     pub fn take_marking(&mut self) -> bool {
-        std::mem::take(&mut self.should_mark_last)
+        std::mem::take(&mut self.should_clear_retain_of_last)
     }
 
     /// Forgets a message that was refused, so that its next attempt is not a duplicate.
@@ -407,48 +429,50 @@ impl LoopGuard {
         self.evidence.confirm(now);
     }
 
-    /// Whether a loop was detected and not reported yet. True only once.
+    /// Returns true once for each detected loop, so that the caller reports it only once.
     pub fn first_report(&mut self) -> bool {
-        self.evidence.confirmed_at.is_some() && !std::mem::replace(&mut self.evidence.reported, true)
+        self.evidence.confirmed_at.is_some() && !std::mem::replace(&mut self.evidence.is_reported, true)
     }
 
-    /// Records a remote's round-trip time in milliseconds. The limit for a lap is derived from it, because no loop is
-    /// faster.
+    /// Records a remote's round-trip time in milliseconds. The time limit within which a returning message suggests a
+    /// loop is derived from it, because no loop is faster.
     pub fn record_round_trip(&mut self, time: u64, now: Tick) {
-        let (slowest, at) = self.round_trip;
+        let (slowest, at) = self.slowest_round_trip;
         if time >= slowest || now.since(at) > EVIDENCE_WINDOW_MS {
-            self.round_trip = (time, now);
+            self.slowest_round_trip = (time, now);
         }
     }
 
-    /// How many milliseconds a message may need to come back and count as evidence.
-    fn max_lap(&self) -> u64 {
-        MIN_LAP_MS.max(self.round_trip.0.saturating_mul(ROUND_TRIPS_PER_LAP))
+    /// Within how many milliseconds a forwarded message must come back to count as evidence of a loop.
+    fn max_lap_ms(&self) -> u64 {
+        MIN_LAP_MS.max(self.slowest_round_trip.0.saturating_mul(ROUND_TRIPS_PER_LAP))
     }
 }
 
 impl LoopEvidence {
-    /// Records weak evidence, which permits a streak trial but never confirms a loop by itself.
-    fn suspect(&mut self, now: Tick) {
+    /// Records weak evidence of a loop, which permits a trial drop of a repeated message but never confirms a loop by
+    /// itself.
+    fn record_weak_evidence(&mut self, now: Tick) {
         self.returns.pop_back();
         self.returns.push_back(now);
     }
 
-    /// Records that a message came back within a lap. `is_sufficient`: this is sufficient evidence by itself.
+    /// Records that a forwarded message came back in time to suggest a loop. With `is_sufficient`, this alone confirms
+    /// the loop.
     fn add_return(&mut self, is_sufficient: bool, now: Tick) {
         self.returns.push_back(now);
-        if self.returns.len() > REQUIRED_EVIDENCE {
+        if self.returns.len() > RETURNS_TO_CONFIRM_LOOP {
             self.returns.pop_front();
         }
         if is_sufficient
-            || (self.returns.len() == REQUIRED_EVIDENCE && now.since(self.returns[0]) <= EVIDENCE_WINDOW_MS)
+            || (self.returns.len() == RETURNS_TO_CONFIRM_LOOP && now.since(self.returns[0]) <= EVIDENCE_WINDOW_MS)
         {
             self.confirm(now);
         }
     }
 
     fn confirm(&mut self, now: Tick) {
-        self.reported &= self.is_confirmed(now);
+        self.is_reported &= self.is_confirmed(now);
         self.confirmed_at = Some(now);
     }
 

@@ -11,23 +11,23 @@
 use nightjar_mqtt::{DecodeError, topic};
 use std::borrow::Cow;
 
-/// The settings that determine what a client's names mean.
+/// Resolves the topic names and filters that a client sends, according to these settings.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Resolver<'m> {
     /// The client's mount point.
     pub mount_point: Option<&'m str>,
-    /// `mqtt.queue_prefix`.
+    /// Whether `$queue/` starts a shared subscription (the setting `mqtt.queue_prefix`).
     pub queue_prefix: bool,
-    /// `mqtt.delayed_publish`.
+    /// Whether `$delayed/` starts a delayed message (the setting `mqtt.delayed_publish`).
     pub delayed_publish: bool,
-    /// Whether any stream exists.
+    /// Whether `$stream/` starts a stream subscription, which it does if any stream exists.
     pub stream_prefix: bool,
 }
 
 /// The prefix of a filter that subscribes to a stream.
 pub const STREAM_PREFIX: &str = "$stream/";
 
-/// The part of a name that is not a topic.
+/// The special prefix in front of a topic name or filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Prefix {
     /// No prefix.
@@ -86,7 +86,7 @@ impl Resolver<'_> {
         Ok(name)
     }
 
-    /// Without a filter, the topic is empty, or `#` below a mount point.
+    /// Resolves a `$stream/` subscription. If it has no topic filter, the topic is empty, or `#` below a mount point.
     fn stream_filter<'t>(&self, sent: &'t str, rest: &str) -> Result<Name<'t>, DecodeError> {
         let (stored, topic_start) = match rest.split_once('/') {
             Some((_, filter)) => {
@@ -117,7 +117,7 @@ fn split_delay(text: &str) -> Option<(Prefix, &str)> {
 }
 
 impl<'t> Name<'t> {
-    /// A topic or filter that is already mounted and has no prefix, such as that of a routed message.
+    /// A topic or filter that already includes any mount point and has no prefix, such as that of a routed message.
     #[must_use]
     #[inline]
     pub fn routed(topic: &'t str) -> Self {
@@ -141,7 +141,7 @@ impl<'t> Name<'t> {
         self.sent
     }
 
-    /// The prefix.
+    /// The special prefix, such as `$share/GROUP/`, that the client sent.
     #[must_use]
     pub fn prefix(&self) -> Prefix {
         self.prefix
@@ -153,7 +153,7 @@ impl<'t> Name<'t> {
         matches!(self.prefix, Prefix::Share | Prefix::Queue)
     }
 
-    /// The stream's name and the start after its `@`, if this subscription reads a stream.
+    /// The stream's name and the start position after its `@`, if this subscription reads a stream.
     #[must_use]
     pub fn stream(&self) -> Option<(&'t str, Option<&'t str>)> {
         let level =
@@ -161,7 +161,7 @@ impl<'t> Name<'t> {
         Some(level.split_once('@').map_or((level, None), |(name, start)| (name, Some(start))))
     }
 
-    /// The mounted topic or filter, without the prefix. Rules, limits and routes apply to it.
+    /// The topic or filter with the mount point, and without the prefix. Rules, limits and routing apply to it.
     #[must_use]
     #[inline]
     pub fn topic(&self) -> &str {

@@ -8,7 +8,7 @@
 use crate::FileError;
 use crate::filter_list::split_filters;
 use crate::lines::parse_lines;
-use crate::lint::suspicious_text;
+use crate::lint::suspicious_text_warning;
 use crate::pattern::Pattern;
 use crate::rights::{RuleSource, bits};
 use crate::rules::{Condition, Group, Name, Rule, Rules};
@@ -17,7 +17,7 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 use std::sync::Arc;
 
-const CONDITIONS: &str = "everyone, anonymous, authenticated, user NAME, client ID, group NAME or address NETWORK";
+const CONDITIONS_HELP: &str = "everyone, anonymous, authenticated, user NAME, client ID, group NAME or address NETWORK";
 const ACTIONS: &[(&str, u8)] = &[
     ("publish", bits::PUBLISH),
     ("subscribe", bits::SUBSCRIBE),
@@ -36,7 +36,7 @@ pub(crate) fn parse_rules(file: &str, text: &str) -> Result<Rules, Vec<FileError
 
 fn parse_line(file: &Arc<str>, number: usize, line: &str, rules: &mut Rules) -> Result<(), String> {
     let mut words = Words { line, rest: line, warnings: Vec::new() };
-    match words.keyword()?.as_str() {
+    match words.take_keyword()?.as_str() {
         "group" => parse_group(&mut words, number, rules)?,
         verb @ ("allow" | "deny") => rules.rules.push(parse_rule(verb == "allow", &mut words, file, number)?),
         _ => return Err("expected a line that begins with allow, deny, group or #".to_owned()),
@@ -59,8 +59,8 @@ impl Words<'_> {
         Ok(Some(word))
     }
 
-    /// The next word; empty if it is missing or quoted.
-    fn keyword(&mut self) -> Result<String, String> {
+    /// Consumes the next word as a keyword. Returns an empty string if the word is missing or quoted.
+    fn take_keyword(&mut self) -> Result<String, String> {
         Ok(self.next()?.filter(|word| !word.quoted).map(|word| word.text).unwrap_or_default())
     }
 
@@ -70,30 +70,30 @@ impl Words<'_> {
         found.map(|(_, rest)| self.rest = rest).is_some()
     }
 
-    fn name_word(&mut self, after: &str) -> Result<Word, String> {
+    fn take_name_word(&mut self, after: &str) -> Result<Word, String> {
         let word = self.next()?.filter(|word| !word.is_keyword(",") && !word.is_keyword("#"));
         word.ok_or_else(|| format!("expected a name after {after}"))
     }
 
-    fn name(&mut self, after: &str) -> Result<String, String> {
-        let word = self.name_word(after)?;
+    fn take_name(&mut self, after: &str) -> Result<String, String> {
+        let word = self.take_name_word(after)?;
         self.check_name(&word);
         Ok(word.text)
     }
 
-    fn name_or_prefix(&mut self, after: &str) -> Result<Name, String> {
-        let mut word = self.name_word(after)?;
+    fn take_name_or_prefix(&mut self, after: &str) -> Result<Name, String> {
+        let mut word = self.take_name_word(after)?;
         let is_prefix = !word.quoted && word.text.ends_with('*');
         word.text.truncate(word.text.len() - usize::from(is_prefix));
         self.check_name(&word);
         Ok(if is_prefix { Name::Prefix(word.text) } else { Name::Whole(word.text) })
     }
 
-    fn member(&mut self, after: &str) -> Result<String, String> {
+    fn take_member(&mut self, after: &str) -> Result<String, String> {
         if self.rest.starts_with('#') {
             return Err(format!("expected a name after {after}, found a comment; quote a name that begins with #"));
         }
-        self.name(after)
+        self.take_name(after)
     }
 
     fn check_name(&mut self, word: &Word) {
@@ -103,20 +103,20 @@ impl Words<'_> {
         self.check_for_typos(word);
     }
 
-    /// Double quotes show that the text is meant literally.
+    /// Warns about a probable typo in `word`, unless double quotes show that it is meant literally.
     fn check_for_typos(&mut self, word: &Word) {
-        self.warnings.extend(suspicious_text(&word.text).filter(|_| !word.quoted));
+        self.warnings.extend(suspicious_text_warning(&word.text).filter(|_| !word.quoted));
     }
 }
 
 fn parse_group(words: &mut Words<'_>, line: usize, rules: &mut Rules) -> Result<(), String> {
-    let name = words.name("group")?;
+    let name = words.take_name("group")?;
     if !words.skip_keyword("=") {
         return Err(format!("expected = and the members of group {name:?}"));
     }
-    let mut members = vec![words.member("=")?];
+    let mut members = vec![words.take_member("=")?];
     while words.skip_keyword(",") {
-        members.push(words.member("the comma")?);
+        members.push(words.take_member("the comma")?);
     }
     if !words.rest.starts_with('#')
         && let Some(word) = words.next()?
@@ -136,7 +136,7 @@ fn parse_rule(allow: bool, words: &mut Words<'_>, file: &Arc<str>, line: usize) 
     if !words.skip_keyword("to") {
         return Err(format!(
             "expected \"and\" with another condition, or \"to\" with the actions that are {}",
-            past_participle(allow)
+            allowed_or_denied(allow)
         ));
     }
     let mut actions = parse_action(words)?;
@@ -163,21 +163,21 @@ fn parse_rule(allow: bool, words: &mut Words<'_>, file: &Arc<str>, line: usize) 
     Ok(Rule { allow, conditions, actions, qos, filters, source: Arc::new(source) })
 }
 
-fn past_participle(allow: bool) -> &'static str {
+fn allowed_or_denied(allow: bool) -> &'static str {
     if allow { "allowed" } else { "denied" }
 }
 
 fn parse_condition(words: &mut Words<'_>) -> Result<Condition, String> {
-    match words.keyword()?.as_str() {
+    match words.take_keyword()?.as_str() {
         "everyone" => Ok(Condition::Everyone),
         "anonymous" => Ok(Condition::Anonymous),
         "authenticated" => Ok(Condition::Authenticated),
-        "user" => words.name_or_prefix("user").map(Condition::User),
-        "client" => words.name_or_prefix("client").map(Condition::Client),
-        "group" => words.name("group").map(Condition::Group),
+        "user" => words.take_name_or_prefix("user").map(Condition::User),
+        "client" => words.take_name_or_prefix("client").map(Condition::Client),
+        "group" => words.take_name("group").map(Condition::Group),
         "address" => parse_networks(words).map(Condition::Address),
-        "" => Err(format!("expected {CONDITIONS}")),
-        other => Err(format!("expected {CONDITIONS}, found {other:?}")),
+        "" => Err(format!("expected {CONDITIONS_HELP}")),
+        other => Err(format!("expected {CONDITIONS_HELP}, found {other:?}")),
     }
 }
 
@@ -197,7 +197,7 @@ fn parse_networks(words: &mut Words<'_>) -> Result<Vec<IpNet>, String> {
 }
 
 fn parse_action(words: &mut Words<'_>) -> Result<u8, String> {
-    let word = words.keyword()?;
+    let word = words.take_keyword()?;
     let bits = ACTIONS.iter().find(|(name, _)| *name == word).map(|(_, bits)| *bits);
     bits.ok_or_else(|| {
         let names: Vec<_> = ACTIONS.iter().map(|(name, _)| *name).collect();
@@ -210,7 +210,7 @@ fn parse_qos_levels(words: &mut Words<'_>) -> Result<u8, String> {
     if !words.skip_keyword("qos") {
         return Err(invalid());
     }
-    let range = words.keyword()?;
+    let range = words.take_keyword()?;
     let (from, to) = range.split_once('-').unwrap_or((&range, &range));
     let level = |text: &str| text.parse::<u8>().ok().filter(|level| *level <= 2).ok_or_else(invalid);
     let (from, to) = (level(from)?, level(to)?);

@@ -36,8 +36,8 @@ impl Pattern {
         &self.text
     }
 
-    /// The filter for a client. `None` if it needs a name that the client does not have, or if the name would change
-    /// the structure of the filter.
+    /// The filter with a client's user name and client ID substituted. `None` if it needs a name that the client does
+    /// not have, or if the name would change the structure of the filter.
     pub(crate) fn for_subject(&self, subject: &Subject<'_>) -> Option<Arc<str>> {
         if !self.has_placeholders {
             return Some(Arc::clone(&self.text));
@@ -108,7 +108,7 @@ mod tests {
             prop_assume!(!topic::has_wildcard(&topic));
             let subject = subject(Some(&user), &client);
             if let Some(filter) = Pattern::parse("x/%u/%c").unwrap().for_subject(&subject) {
-                // The only match is the topic that results from the names.
+                // The filter matches only the topic that contains the user name and client ID literally.
                 prop_assert_eq!(topic::matches(&filter, &topic), *topic == format!("x/{user}/{client}"));
             }
         }

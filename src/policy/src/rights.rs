@@ -20,8 +20,9 @@ pub(crate) mod bits {
     pub(crate) const ALL: u8 = PUBLISH | SUBSCRIBE;
     pub(crate) const ANY_QOS: u8 = 0b111;
 
-    /// The effective actions of a rule that is limited to the levels `qos`. A deny for only some levels does not deny
-    /// receiving, because the subscription is granted at a lower level and its messages must be delivered.
+    /// The effective actions of a rule that is limited to the QoS levels in the bit set `qos`. A deny for only some
+    /// levels does not deny receiving, because the subscription is granted at a lower level and its messages must be
+    /// delivered.
     pub(crate) fn at_qos(actions: u8, allow: bool, qos: u8) -> u8 {
         if allow || qos == ANY_QOS { actions } else { actions & !RECEIVE }
     }
@@ -81,7 +82,7 @@ pub enum Action {
 /// The rule behind a verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RuleRef {
-    /// The rules file, or the role.
+    /// The name of the rules file, or of the role, that contains the rule.
     pub file: Arc<str>,
     /// The line, counted from 1; 0 if the right comes from the credentials, or from a role.
     pub line: usize,
@@ -108,24 +109,26 @@ pub struct Rights(Option<Arc<Sources>>);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sources {
     pub(crate) mount_point: Option<Arc<str>>,
-    /// Empty while dynamic security is off.
+    /// The client's dynamic security roles. Empty while dynamic security is off.
     pub(crate) roles: Box<[RoleRights]>,
     /// The rules from a token or the login service.
     pub(crate) credentials: Box<[Entry]>,
     pub(crate) file: File,
-    /// A bridge's subscriptions come from the configuration, so only its messages are authorized.
+    /// Whether the client is a bridge. Its subscriptions come from the configuration, so only its messages are
+    /// authorized.
     pub(crate) is_bridge: bool,
-    /// The file may not apply to this client, so it must not restrict anything that the roles allow.
+    /// The client may be on a listener without a rules file, so the file must not restrict anything that the roles
+    /// allow.
     pub(crate) may_be_exempt: bool,
 }
 
 /// The entries of the rules file that apply to the client, or the reason why no file applies.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum File {
-    /// No file applies, and everything is allowed.
+    /// No rules file applies, and everything is allowed.
     #[default]
     Unrestricted,
-    /// No file applies, and only roles allow anything.
+    /// No rules file applies, and only roles allow anything.
     Absent,
     Superuser,
     Rules(Box<[Entry]>),
@@ -142,7 +145,7 @@ impl File {
 }
 
 impl Rights {
-    /// All rights.
+    /// Rights that allow everything.
     #[must_use]
     pub fn open() -> Self {
         Self(None)
@@ -248,8 +251,8 @@ impl Rights {
         self.is_open() || self.allows(Request::Receive, &Name::routed(topic))
     }
 
-    /// Whether the client may read a stream. That needs the rights for a subscription to the topic `$stream/NAME`, which no
-    /// mount point changes.
+    /// Whether the client may read a stream. That needs the rights for a subscription to the topic `$stream/NAME`,
+    /// which no mount point changes.
     #[doc(hidden)]
     #[must_use]
     pub fn may_read_stream(&self, stream: &str) -> bool {
@@ -271,8 +274,8 @@ impl Rights {
         decide(&rights, request, &name)
     }
 
-    /// Whether an existing subscription is suspended, because it would be denied now. Only roles need this: the other
-    /// sources decide about each message.
+    /// Whether an existing subscription is suspended, because it would be denied now. Only roles need this, because the
+    /// other sources of permissions are checked for each message.
     #[must_use]
     pub fn mutes(&self, sent: &str) -> bool {
         let depends_on_roles = |sources: &Sources| {

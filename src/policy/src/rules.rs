@@ -17,7 +17,7 @@ pub struct Rules {
     pub(crate) typos: Vec<FileError>,
 }
 
-/// The `group` lines of one name.
+/// A group of users, merged from all `group` lines with its name.
 #[derive(Debug)]
 pub(crate) struct Group {
     /// The number of the group's first line.
@@ -63,7 +63,7 @@ impl Condition {
     }
 }
 
-/// A name or a prefix.
+/// A user name or client ID in a condition: either the whole name or a prefix of it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Name {
     Whole(String),
@@ -127,8 +127,8 @@ impl Rules {
     }
 
     /// Selects the rules that name the client, its user or one of the user's groups. The client's address is unknown,
-    /// so allow rules with an address condition are included, and such deny rules are not.
-    pub(crate) fn naming_client(&self, subject: &Subject<'_>) -> File {
+    /// so allow rules with an address condition are included, and deny rules with one are not.
+    pub(crate) fn rules_naming_client(&self, subject: &Subject<'_>) -> File {
         let may_be_met =
             |condition: &Condition| matches!(condition, Condition::Address(_)) || self.is_met(condition, subject, None);
         self.select(subject, |rule| {

@@ -1,9 +1,9 @@
-//! The stamp that a message carries between Nightjars: where it was published, and when.
+//! The stamp that a message carries between Nightjar brokers: where it was published, and when.
 //!
 //! The format is `NODE/NUMBER/HOPS/HASH`. The high bits of the number hold the publication time, so every broker can
-//! tell which of two values of a topic is newer, whatever their order of arrival. The number is a hybrid logical clock:
-//! a broker whose clock is behind continues from the highest number that it has seen. Its lowest bit is set if the
-//! message had QoS 1 or 2 when it was stamped.
+//! tell which of two retained messages on a topic is newer, whatever their order of arrival. The number is a hybrid
+//! logical clock: a broker whose clock is behind continues from the highest number that it has seen. Its lowest bit is
+//! set if the message had QoS 1 or 2 when it was stamped.
 //!
 //! Older releases use a plain counter and treat numbers as opaque. They write the hop count without a leading zero,
 //! which distinguishes their stamps from timed ones.
@@ -15,8 +15,8 @@ use std::str::FromStr;
 /// The number of low bits in a stamp number, below the time.
 const COUNTER_BITS: u32 = 22;
 /// The time in a stamp is ignored if it is further in the future than this: about ten years, in milliseconds.
-const MAX_AHEAD_MS: u64 = 10 * 366 * 24 * 3_600_000;
-/// The longest stamp: `16/16/4/8` digits.
+const MAX_CLOCK_AHEAD_MS: u64 = 10 * 366 * 24 * 3_600_000;
+/// The length of the longest stamp as text: `16/16/4/8` digits.
 const MAX_TEXT_BYTES: usize = 47;
 
 /// The origin of a message and its hop count.
@@ -34,7 +34,7 @@ pub struct Stamp {
     pub is_timed: bool,
 }
 
-/// The publication time of a value. All brokers order the values of a topic identically.
+/// The publication time of a retained message. All brokers order the retained messages of a topic identically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Published {
     number: u64,
@@ -66,7 +66,7 @@ impl Stamp {
         text
     }
 
-    /// The lowest number of a message that is published at `now`.
+    /// The lowest stamp number that a message published at `now` can have.
     #[must_use]
     pub fn first_number(now: Wall) -> u64 {
         now.0.min(u64::MAX >> COUNTER_BITS) << COUNTER_BITS
@@ -80,8 +80,8 @@ impl Stamp {
         Self { node, number, hops: 0, payload_hash: Self::hash_payload(payload), is_timed: true }
     }
 
-    /// Derives the stamp with which `node` deletes this value when the deletion's own stamp is no longer known. It is
-    /// just after the value's stamp, so it deletes nothing that was published later.
+    /// Derives the stamp with which `node` deletes this retained message when the deletion's own stamp is no longer
+    /// known. It is just after the message's stamp, so it deletes nothing that was published later.
     #[must_use]
     pub fn of_deletion(&self, node: u64) -> Self {
         Self { node, number: self.number.saturating_add(1), hops: 0, payload_hash: Self::hash_payload(&[]), ..*self }
@@ -97,7 +97,7 @@ impl Stamp {
     /// The publication time, if the stamp contains one that is plausible at `now`.
     #[must_use]
     pub fn published(&self, now: Wall) -> Option<Published> {
-        let is_credible = self.number >> COUNTER_BITS <= now.0.saturating_add(MAX_AHEAD_MS);
+        let is_credible = self.number >> COUNTER_BITS <= now.0.saturating_add(MAX_CLOCK_AHEAD_MS);
         (self.is_timed && is_credible).then_some(Published { number: self.number, node: self.node })
     }
 }
@@ -143,7 +143,7 @@ mod tests {
         }
     }
 
-    /// Parses and formats the stamp as commit `5e8adba` does.
+    /// Parses and formats the stamp as older releases (commit `5e8adba`) do.
     #[test]
     fn an_older_nightjar_reads_the_hops_and_loses_only_the_time() {
         let stamp = Stamp::of_retained(7, Wall(1_800_000_000_000), "a", b"x");
@@ -160,7 +160,7 @@ mod tests {
         let at = |node, ms| Stamp::of_retained(node, Wall(ms), "a", b"x").published(now);
         assert!(at(9, now.0) < at(1, now.0 + 1));
         assert!(at(1, now.0) < at(2, now.0), "the same everywhere if both are of one millisecond");
-        assert_eq!(at(1, now.0 + MAX_AHEAD_MS + 1), None);
+        assert_eq!(at(1, now.0 + MAX_CLOCK_AHEAD_MS + 1), None);
         let untimed = Stamp { is_timed: false, ..Stamp::of_retained(1, now, "a", b"x") };
         assert_eq!(untimed.published(now), None);
     }

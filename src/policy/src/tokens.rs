@@ -1,6 +1,6 @@
 //! Splits a line of a rules file into words.
 
-/// A word. Quoted words are taken literally.
+/// A word in a line of a rules file. Quoted words are taken literally.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Word {
     pub(crate) text: String,
@@ -33,7 +33,7 @@ pub(crate) fn first_word(text: &str) -> Result<Option<(Word, &str)>, String> {
         None => return Ok(None),
         Some(',') => (Word { text: ",".to_owned(), quoted: false }, &text[1..]),
         Some('"') => {
-            let (content, end) = quoted(&text[1..])?;
+            let (content, end) = parse_quoted(&text[1..])?;
             let rest = &text[1 + end..];
             if rest.starts_with(|next| !is_separator(next)) {
                 return Err("expected white space after a closing quote".to_owned());
@@ -52,7 +52,7 @@ pub(crate) fn first_word(text: &str) -> Result<Option<(Word, &str)>, String> {
 }
 
 /// The text up to the closing quote, and the offset after it.
-fn quoted(rest: &str) -> Result<(String, usize), String> {
+fn parse_quoted(rest: &str) -> Result<(String, usize), String> {
     let mut text = String::new();
     let mut characters = rest.char_indices();
     while let Some((at, character)) = characters.next() {

@@ -4,30 +4,31 @@
 use crate::decide::{Decision, Request, shared_topics};
 use crate::examples::examples;
 use crate::filter_sets::overlaps;
-use crate::lint::suspicious_text;
+use crate::lint::suspicious_text_warning;
 use crate::name::Name;
 use crate::rights::{Entry, bits};
 use crate::{FileError, Policy, Rights, RuleRef};
 use nightjar_dynsec::{Acl, Decision as RoleDecision};
 use nightjar_mqtt::{QoS, topic};
 
-/// How many of a client's deny rules and allow rules are compared with each other.
-const MAX_COMPARED: usize = 64;
+/// How many of a client's deny rules and allow rules are compared with each other to find overridden deny rules.
+const MAX_COMPARED_RULES: usize = 64;
 
-/// The settings that determine which names can reach the rules.
+/// The settings that determine which topics and filters the access rules can ever be asked about.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reach {
-    /// The mount points, with their placeholders. Empty if any client may have none, or an unknown one.
+    /// The configured mount points, with their placeholders. Empty if any client may have no mount point, or an unknown
+    /// one.
     pub mount_points: Vec<String>,
-    /// `mqtt.queue_prefix`.
+    /// Whether `$queue/` starts a shared subscription (the setting `mqtt.queue_prefix`).
     pub queue_prefix: bool,
-    /// `mqtt.delayed_publish`.
+    /// Whether `$delayed/` starts a delayed message (the setting `mqtt.delayed_publish`).
     pub delayed_publish: bool,
 }
 
 impl Reach {
     /// The reason why no request can match a rule's filter, if none can.
-    fn never_matches(&self, filter: &str) -> Option<String> {
+    fn why_never_matches(&self, filter: &str) -> Option<String> {
         let removed = [(self.delayed_publish, "$delayed/"), (self.queue_prefix, "$queue/"), (true, "$share/")];
         if let Some((_, prefix)) = removed.iter().find(|(is_removed, prefix)| *is_removed && filter.starts_with(prefix))
         {
@@ -39,7 +40,8 @@ impl Reach {
             let whole_levels = &mount_point[..mount_point.rfind('/').map_or(0, |slash| slash + 1)];
             overlaps(&placeholders_as_wildcards(&format!("{whole_levels}+/#")), &topics)
         };
-        // Mounted clients cannot reach the broker's own topics, so the usual rules for those do no harm.
+        // Clients with a mount point cannot reach `$` topics, but the usual rules for those do no harm and get no
+        // warning.
         (!filter.starts_with('$') && !self.mount_points.iter().any(reaches)).then(|| {
             format!("{filter:?} never matches: rules apply to the topic including the mount point; write \"{first}{filter}\"")
         })
@@ -48,7 +50,7 @@ impl Reach {
     /// Warnings about a rules file or a mosquitto ACL file.
     #[must_use]
     pub fn file_warnings(&self, policy: &Policy) -> Vec<FileError> {
-        let check = |line, filter| Some(FileError { line, problem: self.never_matches(filter)? });
+        let check = |line, filter| Some(FileError { line, problem: self.why_never_matches(filter)? });
         match policy {
             Policy::Open => Vec::new(),
             Policy::Rules(file) => (file.rules.iter())
@@ -65,7 +67,7 @@ impl Reach {
             return Some(format!("{:?} never matches: roles see it as \"$share/{}\"", acl.topic, acl.topic));
         }
         let topics = shared_topics(&acl.topic).unwrap_or(&acl.topic);
-        acl.typo().or_else(|| suspicious_text(topics)).or_else(|| self.never_matches(topics))
+        acl.typo().or_else(|| suspicious_text_warning(topics)).or_else(|| self.why_never_matches(topics))
     }
 
     /// A warning about the rules in a client's token or in the response of the login service.
@@ -78,7 +80,7 @@ impl Reach {
                 return Some(format!("{filter:?} probably never matches: write EMQX rules without the mount point"));
             }
             let reach = if *is_relative { &unmounted } else { &mounted };
-            suspicious_text(filter).or_else(|| reach.never_matches(filter))
+            suspicious_text_warning(filter).or_else(|| reach.why_never_matches(filter))
         })
     }
 }
@@ -99,7 +101,7 @@ pub fn mount_point_warning(text: &str) -> Option<String> {
             "{text:?} is used literally, so its clients share their topics: the only placeholders are %u and %c"
         ));
     }
-    suspicious_text(text)
+    suspicious_text_warning(text)
         .or_else(|| {
             text.contains(char::is_whitespace)
                 .then(|| format!("{text:?} contains white space, which becomes part of every topic"))
@@ -117,10 +119,10 @@ impl Rights {
     pub fn overridden_denies(&self) -> Vec<(RuleRef, String)> {
         let Some(sources) = self.sources() else { return Vec::new() };
         let mut allows = self.filters(true);
-        allows.truncate(MAX_COMPARED);
+        allows.truncate(MAX_COMPARED_RULES);
         let describe = |deny: &Entry, request, example: &str| {
             let name = Name::routed(example);
-            if !matches!(sources.ask_file(request, &name), Decision::File(entry) if std::ptr::eq(entry, deny)) {
+            if !matches!(sources.decide_by_file(request, &name), Decision::File(entry) if std::ptr::eq(entry, deny)) {
                 return None;
             }
             let source = match self.decide(request, &name) {
@@ -131,9 +133,9 @@ impl Rights {
             };
             Some((RuleRef::from(&*deny.source), format!("{source} allows {example} first; deny the topic there too")))
         };
-        // A deny for everything only states the default.
+        // A deny rule for `#` only states the default, so overriding it deserves no warning.
         let denies = sources.file.entries().iter().filter(|entry| !entry.allow && &*entry.filter != "#");
-        let overridden = denies.take(MAX_COMPARED).filter_map(|deny| {
+        let overridden = denies.take(MAX_COMPARED_RULES).filter_map(|deny| {
             let qos = QoS::from_bits(deny.qos.trailing_zeros().try_into().ok()?)?;
             let retain = deny.actions & bits::publish(false) == 0;
             let requests = [Request::Publish { qos, retain }, Request::Subscribe(qos), Request::Receive];

@@ -8,15 +8,15 @@ use nightjar_policy::{LoopGuard, PublisherKind, Quality};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, HashMap};
 
-const WINDOW: u64 = 10_000;
+const WINDOW_MS: u64 = 10_000;
 const AT_QOS_1: Quality = Quality::new(QoS::AtLeastOnce, false);
-/// A message with more hops is in an endless loop.
+/// A simulation with more hops than this is taken to be in an endless loop.
 const MAX_HOPS: usize = 10_000;
 
 /// A message that arrives at a broker, by a bridge or from a client.
 struct Arrival {
-    at: usize,
-    by: PublisherKind,
+    broker_index: usize,
+    source: PublisherKind,
     message: usize,
 }
 
@@ -29,7 +29,7 @@ struct Ring {
     /// The arrival time of the last message for each (bridge, broker) pair.
     last_arrival: HashMap<(usize, usize), u64>,
     delays: Vec<u64>,
-    number: usize,
+    scheduled_count: usize,
     is_one_way: bool,
     /// A link that is down, and the time at which it recovers. Its messages wait until then.
     outage: Option<(usize, u64)>,
@@ -38,14 +38,14 @@ struct Ring {
 }
 
 impl Ring {
-    /// A ring of `size` brokers. The hops have these `delays` in turn.
+    /// A ring of `size` brokers. Successive hops cycle through `delays`, in milliseconds.
     fn new(size: usize, delays: &[u64]) -> Self {
         Self {
             guards: (0..size).map(|_| LoopGuard::default()).collect(),
             arrivals: BTreeMap::new(),
             last_arrival: HashMap::new(),
             delays: delays.to_vec(),
-            number: 0,
+            scheduled_count: 0,
             is_one_way: false,
             outage: None,
             accepted: vec![HashMap::new(); size],
@@ -53,23 +53,23 @@ impl Ring {
     }
 
     fn schedule(&mut self, time: u64, arrivals: Arrival) {
-        self.number += 1;
-        self.arrivals.insert((time, self.number), arrivals);
+        self.scheduled_count += 1;
+        self.arrivals.insert((time, self.scheduled_count), arrivals);
     }
 
-    /// A client publishes a message.
+    /// Schedules a message from a client of the broker with the index `at`.
     fn publish(&mut self, time: u64, at: usize, message: usize) {
-        self.schedule(time, Arrival { at, by: PublisherKind::Client, message });
+        self.schedule(time, Arrival { broker_index: at, source: PublisherKind::Client, message });
     }
 
-    /// Runs until no messages are left. Returns the time.
+    /// Runs until no messages are left. Returns the time of the last arrival.
     fn run(&mut self) -> u64 {
         let (mut now, mut hops) = (0, 0);
-        while let Some(((time, _), Arrival { at, by, message })) = self.arrivals.pop_first() {
+        while let Some(((time, _), Arrival { broker_index: at, source: by, message })) = self.arrivals.pop_first() {
             (now, hops) = (time, hops + 1);
             assert!(hops < MAX_HOPS, "an endless loop");
             let payload = message.to_string();
-            if self.guards[at].is_repetition(("t", payload.as_bytes()), (by, false), AT_QOS_1, Tick(time), WINDOW) {
+            if self.guards[at].is_repetition(("t", payload.as_bytes()), (by, false), AT_QOS_1, Tick(time), WINDOW_MS) {
                 continue;
             }
             *self.accepted[at].entry(message).or_insert(0) += 1;
@@ -79,12 +79,15 @@ impl Ring {
                 if by == PublisherKind::Bridge(link as u64) {
                     continue;
                 }
-                let delay = self.delays[self.number % self.delays.len()];
+                let delay = self.delays[self.scheduled_count % self.delays.len()];
                 let last_arrival = self.last_arrival.entry((link, to)).or_insert(0);
                 let down_until = self.outage.filter(|(down, _)| *down == link).map_or(0, |(_, until)| until);
                 *last_arrival = (*last_arrival).max(time + delay).max(down_until + delay);
                 let arrives = *last_arrival;
-                self.schedule(arrives, Arrival { at: to, by: PublisherKind::Bridge(link as u64), message });
+                self.schedule(
+                    arrives,
+                    Arrival { broker_index: to, source: PublisherKind::Bridge(link as u64), message },
+                );
             }
         }
         now
@@ -96,7 +99,8 @@ impl Ring {
     }
 }
 
-/// Publishes the first messages of a loop, all different, and one more after they have stopped.
+/// Publishes distinct messages before the loop is detected, and asserts that each arrives at most three times. Then
+/// asserts that a later message is accepted only once at its origin.
 fn check_first_messages(mut ring: Ring, published: &[(u64, usize)]) {
     let size = ring.guards.len();
     for (message, (time, at)) in published.iter().enumerate() {

@@ -21,11 +21,11 @@ fn decisions(policy: &Policy) -> Vec<bool> {
     [None, Some("ann"), Some("bob"), Some("lobby")].into_iter().flat_map(for_user).flatten().collect()
 }
 
-fn rules(text: &str) -> Policy {
+fn rules_policy(text: &str) -> Policy {
     Policy::Rules(Rules::parse("rules", text).unwrap_or_else(|errors| panic!("{text}: {errors:?}")))
 }
 
-fn acl(text: &str) -> Policy {
+fn acl_policy(text: &str) -> Policy {
     Policy::Mosquitto(Acl::parse("acl", text).unwrap())
 }
 
@@ -43,7 +43,8 @@ fn a_hash_is_a_comment_or_a_filter_by_its_context() {
         ("$SYS/# #", "\"#\" $SYS/#"),
         ("# $SYS/# # operators", "\"#\" $SYS/#"),
     ] {
-        let [found, expected] = [written, meant].map(|on| decisions(&rules(&format!("allow everyone to all on {on}"))));
+        let [found, expected] =
+            [written, meant].map(|on| decisions(&rules_policy(&format!("allow everyone to all on {on}"))));
         assert_eq!(found, expected, "{written}");
     }
 }
@@ -73,9 +74,10 @@ fn an_ambiguous_line_is_an_error() {
 #[test]
 fn a_mosquitto_acl_file_may_have_trailing_comments() {
     let plain = "pattern read #\nuser ann\ntopic deny a/#\ntopic write x y\nuser bob\ntopic #\n";
-    assert_eq!(decisions(&acl(&plain.replace('\n', " # lobby\n  # more\n"))), decisions(&acl(plain)));
+    assert_eq!(decisions(&acl_policy(&plain.replace('\n', " # lobby\n  # more\n"))), decisions(&acl_policy(plain)));
     assert!(Acl::parse("acl", "topic read # lobby").is_err());
-    let warnings = acl("topic a/#\nuser ann #lobby\ntopic deny a/*\ntopic deny %u/x\ntopic deny \"a\"").warnings(false);
+    let warnings =
+        acl_policy("topic a/#\nuser ann #lobby\ntopic deny a/*\ntopic deny %u/x\ntopic deny \"a\"").warnings(false);
     assert_eq!(warnings.iter().map(|warning| warning.line).collect::<Vec<_>>(), [2, 3, 4, 5]);
 }
 
@@ -102,11 +104,11 @@ fn rules_that_cannot_match_get_a_warning() {
         ("deny user ann and user bob to all on a", "conditions"),
         ("deny everyone to publish on =a/#", "remove the ="),
     ] {
-        let warnings = rules(&format!("{text}\ngroup g = ann")).warnings(false);
+        let warnings = rules_policy(&format!("{text}\ngroup g = ann")).warnings(false);
         let [warning] = &warnings[..] else { panic!("{text}: {warnings:?}") };
         assert!(warning.line == text.lines().count() && warning.problem.contains(expected), "{text}: {warning}");
     }
-    assert_eq!(rules("group guests = ann\ndeny group guest to all on a").warnings(true)[0].line, 1);
+    assert_eq!(rules_policy("group guests = ann\ndeny group guest to all on a").warnings(true)[0].line, 1);
 }
 
 #[test]
@@ -120,12 +122,12 @@ fn effective_rules_get_no_warning() {
         "deny everyone to subscribe on =#\nallow everyone to subscribe on #",
         "allow user sensor-* and group from-token to all on \"a/*\" o'clock",
     ] {
-        assert_eq!(rules(text).warnings(true), [], "{text}");
+        assert_eq!(rules_policy(text).warnings(true), [], "{text}");
     }
 }
 
 /// The words of a valid line.
-fn line() -> impl Strategy<Value = Vec<&'static str>> {
+fn valid_line_strategy() -> impl Strategy<Value = Vec<&'static str>> {
     let who = select(vec!["everyone", "anonymous", "user ann", "group g"]);
     let filters = select(vec!["a", "a/#", "+/b a", "#", "# $SYS/#", "$SYS/# #", "$SYS/#", "\"x y\"", "=#", "%u"]);
     let rule = (select(vec!["allow", "deny"]), who, select(vec!["publish", "subscribe", "all"]), filters);
@@ -138,17 +140,17 @@ fn line() -> impl Strategy<Value = Vec<&'static str>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
-    /// Comments have text, because `on $SYS/# #` is defined as two filters.
+    /// The generated comments are never empty, because `on $SYS/# #` is defined as two filters.
     #[test]
     fn comments_and_white_space_change_no_decision(lines in prop::collection::vec(
-        (line(), "[ \t\u{a0}]{1,3}", "(#( ?(lobby|door/open|\\$SYS/#|\\$other|#|\\+|,|\"|[!-~])){1,4})?"), 1..4,
+        (valid_line_strategy(), "[ \t\u{a0}]{1,3}", "(#( ?(lobby|door/open|\\$SYS/#|\\$other|#|\\+|,|\"|[!-~])){1,4})?"), 1..4,
     )) {
         let plain: String = lines.iter().map(|(words, ..)| words.join(" ") + "\n").collect();
         let edited: Vec<_> = (lines.iter())
             .map(|(words, gap, comment)| format!("{gap}{comment}\n{gap}{}{gap}{comment}{gap}", words.join(gap)))
             .collect();
         match Rules::parse("rules", &edited.join("\r\n")) {
-            Ok(parsed) => prop_assert_eq!(decisions(&Policy::Rules(parsed)), decisions(&rules(&plain))),
+            Ok(parsed) => prop_assert_eq!(decisions(&Policy::Rules(parsed)), decisions(&rules_policy(&plain))),
             Err(errors) => for error in errors {
                 let (words, _, comment) = &lines[error.line / 2 - 1];
                 let is_ordinary = comment.is_empty() || (comment.starts_with("# lobby ") && !words.contains(&"$SYS/# #"));

@@ -1,15 +1,15 @@
 //! Applies the expressions of a sink to a message, and encodes the results in the sink's format.
 
-use crate::expression::{Expression, Failure, Missing, Scope, Selector, time};
+use crate::expression::{Expression, Failure, MissingFieldHandling, Scope, Selector, time};
 use crate::format::influx::{self, Series};
 use crate::format::{json, lines, payload};
-use crate::record::{Mapped, Reading};
+use crate::record::{MappedOutput, Reading};
 use crate::{Record, SettingError};
 use minijinja::Value;
 use minijinja::value::ValueKind;
 use nightjar_config::{Sink, SinkFormat, SinkKind};
 
-const MAX_ITEMS: usize = 10_000;
+const MAX_EACH_ITEMS: usize = 10_000;
 
 /// Why a message is not written.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,7 +24,8 @@ pub enum NotWritten {
     Format(&'static str),
 }
 
-/// An encoding error before it becomes a [`NotWritten`]. The conversion of a failed expression depends on the payload.
+/// An encoding error before it becomes a [`NotWritten`]. Which variant a failed expression becomes depends on the
+/// payload.
 enum Error {
     Expression(Failure),
     Other(NotWritten),
@@ -47,11 +48,11 @@ pub(crate) struct Encoder {
     kind: SinkKind,
     format: SinkFormat,
     influx_topic: Option<String>,
-    /// Whether any of the following expressions is set.
+    /// Whether any of the expressions from `each` to `key` is set.
     has_mappings: bool,
     each: Option<Expression>,
     time: Option<Expression>,
-    /// The setting `body` or `fields`.
+    /// The expression of the setting `body` or `fields`.
     content: Option<Expression>,
     measurement: Option<Expression>,
     tags: Option<Expression>,
@@ -86,16 +87,17 @@ impl Encoder {
             self.evaluate(record, selector)?;
         }
         match (self.kind, self.format, &record.encoded) {
-            (SinkKind::Http, SinkFormat::Json, None) => record.encoded = Some(json::object(record)),
+            (SinkKind::Http, SinkFormat::Json, None) => record.encoded = Some(json::encode_object(record)),
             (SinkKind::Http, SinkFormat::Influx, None) => {
                 let payload = influx::parse(record.message.payload()).map_err(NotWritten::Format)?;
-                let line = influx::line(&self.series(record), &payload, record.time_ns).map_err(NotWritten::Format)?;
+                let line =
+                    influx::encode_line(&self.series(record), &payload, record.time_ns).map_err(NotWritten::Format)?;
                 if line.is_empty() {
                     return Err(NotWritten::NoValues);
                 }
                 record.encoded = Some(line.into_bytes());
             }
-            (SinkKind::Kafka, ..) => record.overhead = crate::kafka::overhead(record),
+            (SinkKind::Kafka, ..) => record.overhead_bytes = crate::kafka::overhead_bytes(record),
             _ => {}
         }
         Ok(())
@@ -104,7 +106,7 @@ impl Encoder {
     #[inline(never)]
     fn evaluate(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
         self.try_evaluate(record, selector).map_err(|error| match error {
-            // An empty payload usually deletes a retained message, which needs no attention.
+            // An empty payload usually deletes a retained message, so its missing fields are not reported as an error.
             Error::Expression(failure)
                 if failure.is_missing && matches!(payload::text(record.message.payload()), Some("" | "null")) =>
             {
@@ -123,13 +125,15 @@ impl Encoder {
         if !self.has_mappings {
             return Ok(());
         }
-        let mut mapped = self.map(record, &mut scope)?;
+        let mut mapped = self.apply_mappings(record, &mut scope)?;
         let first = mapped.readings.first().ok_or(Error::Other(NotWritten::NoValues))?;
         if self.kind == SinkKind::Http {
             record.time_ns = first.time_ns;
             let bodies: Option<Vec<_>> = mapped.readings.drain(..).map(|reading| reading.body).collect();
             record.encoded = bodies.map(|bodies| match bodies.concat() {
-                points if bodies.len() > 1 => lines::separate_times(&String::from_utf8_lossy(&points)).into_bytes(),
+                points if bodies.len() > 1 => {
+                    lines::make_timestamps_distinct(&String::from_utf8_lossy(&points)).into_bytes()
+                }
                 body => body,
             });
         }
@@ -141,11 +145,11 @@ impl Encoder {
         Series::from_topic(self.influx_topic.as_deref(), &record.topic)
     }
 
-    fn map(&self, record: &Record, scope: &mut Scope<'_>) -> Result<Mapped, Error> {
-        let mut mapped = Mapped::default();
+    fn apply_mappings(&self, record: &Record, scope: &mut Scope<'_>) -> Result<MappedOutput, Error> {
+        let mut mapped = MappedOutput::default();
         if let Some(key) = &self.key {
             let value = scope.evaluate(key)?;
-            mapped.key = Some((!value.is_none()).then(|| scope.name(key, &value)).transpose()?);
+            mapped.key = Some((!value.is_none()).then(|| scope.convert_to_name(key, &value)).transpose()?);
         }
         let Some(each) = &self.each else {
             return self.add_reading(record, scope, None, &mut mapped).map(|()| mapped);
@@ -154,16 +158,17 @@ impl Encoder {
         let is_list = matches!(list.kind(), ValueKind::Seq | ValueKind::Iterable | ValueKind::None);
         let items = list.try_iter().ok().filter(|_| is_list);
         let items = items.ok_or_else(|| each.error(&format!("expected a list, found {}", list.kind())))?;
-        // Each point, row or record repeats these parts.
+        // Every item's point, row or record repeats the topic, properties and key, so they count toward the output
+        // limit.
         let repeated = record.topic.len()
             + record.message.properties().len()
             + mapped.key.iter().flatten().map(String::len).sum::<usize>();
         for (index, item) in items.enumerate() {
-            if index == MAX_ITEMS {
-                return Err(each.error(&format!("the list has more than {MAX_ITEMS} items")).into());
+            if index == MAX_EACH_ITEMS {
+                return Err(each.error(&format!("the list has more than {MAX_EACH_ITEMS} items")).into());
             }
             if !item.is_none() {
-                scope.charge(each, repeated)?;
+                scope.charge_output(each, repeated)?;
                 scope.set_item(item.clone());
                 self.add_reading(record, scope, Some((each, item)), &mut mapped)?;
             }
@@ -176,7 +181,7 @@ impl Encoder {
         record: &Record,
         scope: &mut Scope<'_>,
         item: Option<(&Expression, Value)>,
-        mapped: &mut Mapped,
+        mapped: &mut MappedOutput,
     ) -> Result<(), Error> {
         let content = match &self.content {
             Some(content) => Some((content, scope.evaluate(content)?)),
@@ -190,11 +195,11 @@ impl Encoder {
             None => record.time_ns,
         };
         let (body, content_type) = match content {
-            _ if self.format == SinkFormat::Influx => match self.point(record, scope, content, time_ns)? {
+            _ if self.format == SinkFormat::Influx => match self.encode_point(record, scope, content, time_ns)? {
                 line if line.is_empty() => return Ok(()),
                 line => (Some(line.into_bytes()), None),
             },
-            Some((expression, value)) => Some(self.body(scope, expression, &value)?).unzip(),
+            Some((expression, value)) => Some(self.encode_body(scope, expression, &value)?).unzip(),
             None => (None, None),
         };
         mapped.content_type = content_type;
@@ -203,40 +208,47 @@ impl Encoder {
     }
 
     /// Converts a result of `expression` to a body and its content type.
-    fn body(
+    fn encode_body(
         &self,
         scope: &mut Scope<'_>,
         expression: &Expression,
         value: &Value,
     ) -> Result<(Vec<u8>, &'static str), Failure> {
         let Some(bytes) = value.as_bytes().filter(|_| self.format == SinkFormat::Raw) else {
-            return Ok((scope.json(expression, value, Missing::Error)?.to_string().into_bytes(), "application/json"));
+            return Ok((
+                scope.convert_to_json(expression, value, MissingFieldHandling::Error)?.to_string().into_bytes(),
+                "application/json",
+            ));
         };
-        scope.charge(expression, bytes.len())?;
+        scope.charge_output(expression, bytes.len())?;
         let is_text = value.kind() == ValueKind::String;
         Ok((bytes.to_vec(), if is_text { "text/plain; charset=utf-8" } else { "application/octet-stream" }))
     }
 
-    fn point(
+    fn encode_point(
         &self,
         record: &Record,
         scope: &mut Scope<'_>,
         fields: Option<(&Expression, Value)>,
         time_ns: u64,
     ) -> Result<String, Error> {
-        let name = |expression| scope.evaluate(expression).and_then(|value| scope.name(expression, &value));
+        let name = |expression| scope.evaluate(expression).and_then(|value| scope.convert_to_name(expression, &value));
         let measurement = self.measurement.as_ref().map(name).transpose()?.filter(|name| !name.is_empty());
-        let tags = self.tags.as_ref().map_or(Ok(Vec::new()), |expression| tags(scope, expression))?;
+        let tags = self.tags.as_ref().map_or(Ok(Vec::new()), |expression| evaluate_tags(scope, expression))?;
         let mut series = self.series(record);
         series.measurement = measurement.as_deref().unwrap_or(series.measurement);
         series.tags.extend(tags.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-        // The protocol has no empty tag values.
+        // InfluxDB line protocol does not allow empty tag values.
         series.tags.retain(|_, value| !value.is_empty());
         let Some((expression, fields)) = fields else {
-            return Ok(influx::line(&series, &influx::parse(record.message.payload())?, time_ns)?);
+            return Ok(influx::encode_line(&series, &influx::parse(record.message.payload())?, time_ns)?);
         };
-        let line = influx::line(&series, &scope.json(expression, &fields, Missing::Null)?, time_ns)?;
-        scope.charge(expression, line.len())?;
+        let line = influx::encode_line(
+            &series,
+            &scope.convert_to_json(expression, &fields, MissingFieldHandling::Null)?,
+            time_ns,
+        )?;
+        scope.charge_output(expression, line.len())?;
         // Devices differ in their fields, but a message without any of them suggests a typo.
         let is_missing = |key| fields.get_item(&key).is_ok_and(|value| value.is_undefined());
         if line.is_empty()
@@ -244,7 +256,7 @@ impl Encoder {
             && fields.is_true()
             && fields.try_iter().is_ok_and(|mut keys| keys.all(is_missing))
         {
-            return Err(scope.missing(expression).into());
+            return Err(scope.missing_field_error(expression).into());
         }
         Ok(line)
     }
@@ -252,13 +264,13 @@ impl Encoder {
 
 /// Evaluates the `tags` expression. A missing tag is an error, because the points of different devices could otherwise
 /// overwrite each other.
-fn tags(scope: &mut Scope<'_>, expression: &Expression) -> Result<Vec<(String, String)>, Failure> {
+fn evaluate_tags(scope: &mut Scope<'_>, expression: &Expression) -> Result<Vec<(String, String)>, Failure> {
     let tags = scope.evaluate(expression)?;
     let pairs = tags.as_object().filter(|_| tags.kind() == ValueKind::Map).and_then(|map| map.try_iter_pairs());
     let pairs = pairs.ok_or_else(|| expression.error("expected a map, such as {'room': payload.room}"))?;
     let tag = |(name, value): (Value, Value)| {
-        let name = scope.name(expression, &name)?;
-        let value = if value.is_none() { String::new() } else { scope.name(expression, &value)? };
+        let name = scope.convert_to_name(expression, &name)?;
+        let value = if value.is_none() { String::new() } else { scope.convert_to_name(expression, &value)? };
         Ok((if influx::is_reserved(&name) { name + "_" } else { name }, value))
     };
     pairs.map(tag).collect()

@@ -57,14 +57,14 @@ const MAX_QUOTED_CHARS: usize = 300;
 /// An invalid setting: its name and the problem.
 pub type SettingError = (&'static str, String);
 
-/// A configured endpoint or database.
+/// A configured HTTP endpoint, database or Kafka topic to which a bridge writes.
 pub struct Sink {
     bridge: Bridge,
     settings: nightjar_config::Sink,
-    // The wrappers keep the auto traits that `Sink` was released with. A panic leaves both values valid.
+    // `AssertUnwindSafe` keeps `Sink` unwind safe, as it was released. A panic leaves both fields valid.
     encoder: AssertUnwindSafe<Result<Encoder, SettingError>>,
-    names: AssertUnwindSafe<Arc<Mutex<http::FieldRenamer>>>,
-    /// The table existed at an earlier connection. If it is missing now, the operator has dropped it.
+    field_renamer: AssertUnwindSafe<Arc<Mutex<http::FieldRenamer>>>,
+    /// The PostgreSQL table existed at an earlier connection. If it is missing now, the operator has dropped it.
     has_seen_table: bool,
 }
 
@@ -75,7 +75,7 @@ pub struct Connection {
     pub writers: Vec<Writer>,
     /// How much of the queue the database has already stored.
     pub progress: Option<Progress>,
-    /// Reports why the connection has ended. HTTP writers reconnect by themselves, and have none.
+    /// Receives the reason when the connection ends. `None` for writers that reconnect by themselves.
     pub lost: Option<oneshot::Receiver<String>>,
     /// The protocol, for the bridge's status.
     pub protocol: &'static str,
@@ -144,7 +144,13 @@ impl Sink {
     #[doc(hidden)]
     pub fn for_bridge(bridge: &Bridge, settings: &nightjar_config::Sink) -> Self {
         let (encoder, names) = (AssertUnwindSafe(Encoder::new(settings)), AssertUnwindSafe::default());
-        Self { bridge: bridge.clone(), settings: settings.clone(), encoder, names, has_seen_table: false }
+        Self {
+            bridge: bridge.clone(),
+            settings: settings.clone(),
+            encoder,
+            field_renamer: names,
+            has_seen_table: false,
+        }
     }
 
     /// Checks the settings that the configuration cannot check by itself, and reads the files with secrets.
@@ -289,14 +295,14 @@ fn read_file<T>(
     path.map(|path| read(path).map_err(|problem| (setting, format!("{}: {problem}", path.display())))).transpose()
 }
 
-/// A server's text on one line and with a bounded length.
+/// Shortens a server's text to one line of bounded length.
 fn excerpt(text: &str) -> String {
     let printable = |character: char| if character.is_control() { ' ' } else { character };
     text.trim().chars().map(printable).take(MAX_QUOTED_CHARS).collect()
 }
 
 /// Formats an error with its causes, which often have the useful details in the client libraries.
-fn with_causes(error: &dyn std::error::Error) -> String {
+fn format_with_causes(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

@@ -7,9 +7,10 @@ use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use nightjar_policy::{Direction, Stamp};
 use ring::digest::{Context, SHA256};
 
-/// 2020-01-01. Stamps of early releases are counters, which would be read as times long before it.
-const EARLIEST_UNTIMED: Wall = Wall(1_577_836_800_000);
-/// The bits of a stamp that count the messages of one process within a millisecond.
+/// 2020-01-01, the earliest time that is accepted from an untimed stamp. Stamps of early releases are counters, which
+/// would be read as times long before that.
+const EARLIEST_UNTIMED_STAMP_TIME: Wall = Wall(1_577_836_800_000);
+/// How many bits of a stamp number count the messages of one process within a millisecond.
 const COUNTER_BITS: u32 = 11;
 const ID_BYTES: usize = 16;
 
@@ -17,18 +18,18 @@ const ID_BYTES: usize = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Origin {
-    /// The broker and the session that own the queue.
+    /// The IDs of the broker and the session that own the queue.
     pub queue: (u64, u64),
-    /// The position in that queue. QoS 0 messages have none.
+    /// The message's sequence number in the queue. QoS 0 messages that bypass the queue have none.
     pub sequence: Option<u64>,
-    /// The message's stamp. The broker's `$SYS` messages have none.
+    /// The stamp that says where and when the message was published. The broker's `$SYS` messages have none.
     pub stamp: Option<Stamp>,
     /// Distinguishes messages that have neither a sequence nor a stamp.
     pub nonce: u64,
     /// The arrival time in microseconds, which replaces the stamp in the ID. Messages of older releases have none.
     #[doc(hidden)]
     pub arrived: Option<u64>,
-    /// The first session and sequence of a replayed dead letter, which determine its ID.
+    /// For a replayed dead letter: the session ID and sequence number that it first had, which determine its ID.
     #[doc(hidden)]
     pub first_position: Option<(u64, u64)>,
 }
@@ -40,7 +41,7 @@ impl Origin {
         Self { queue, sequence, stamp, nonce: 0, arrived: None, first_position: None }
     }
 
-    /// The stamp, if the ID depends on it.
+    /// The message's stamp, if its idempotency ID is derived from the stamp rather than from the arrival time.
     pub(crate) fn identifying_stamp(&self) -> Option<Stamp> {
         self.stamp.filter(|_| self.arrived.is_none())
     }
@@ -55,9 +56,10 @@ impl Origin {
     pub fn time_ns(&self, now: Wall) -> Option<u64> {
         let stamped = |stamp: Stamp| arrival_ns(&stamp, now);
         let Some(micros) = self.arrived else { return self.stamp.and_then(stamped) };
-        // The sequence keeps timestamps distinct even if the clocks of the nodes differ.
+        // The sequence number supplies the nanoseconds, which keeps timestamps distinct even if the nodes' clocks
+        // differ.
         let arrived = micros.saturating_mul(1_000).saturating_add(self.position().1 % 1_000);
-        // A backlog from another Nightjar broker keeps its times, unless they are in the future.
+        // A message from another Nightjar broker keeps its publication time, unless that is after its arrival.
         let published = self.stamp.filter(|stamp| stamp.hops > 0).and_then(stamped);
         Some(published.map_or(arrived, |published| published.min(arrived)))
     }
@@ -92,26 +94,26 @@ pub struct Record {
     pub time_ns: u64,
     /// The record's part of a request body, or `None` if the payload is sent unchanged.
     pub(crate) encoded: Option<Vec<u8>>,
-    pub(crate) mapped: Option<Box<Mapped>>,
-    /// The bytes that the protocol adds to each reading.
-    pub(crate) overhead: usize,
+    pub(crate) mapped: Option<Box<MappedOutput>>,
+    /// The bytes that the sink's protocol adds to each row or Kafka record of this message.
+    pub(crate) overhead_bytes: usize,
 }
 
 /// The result of a sink's expressions for one message.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Mapped {
-    /// The rows or Kafka records.
+pub(crate) struct MappedOutput {
+    /// The time and body of each row or Kafka record that the message produces.
     pub(crate) readings: Vec<Reading>,
     /// The result of `kafka_key`, if that is set.
     pub(crate) key: Option<Option<String>>,
-    /// Replaces the message's content type.
+    /// The content type of the mapped body, which replaces that of the message.
     pub(crate) content_type: Option<&'static str>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Reading {
     pub(crate) time_ns: u64,
-    /// Replaces the payload.
+    /// The body that replaces the message's payload, if an expression has produced one.
     pub(crate) body: Option<Vec<u8>>,
 }
 
@@ -127,7 +129,7 @@ impl Record {
             time_ns: time_ns.unwrap_or(now.0.saturating_mul(1_000_000)),
             encoded: None,
             mapped: None,
-            overhead: 0,
+            overhead_bytes: 0,
         }
     }
 
@@ -144,20 +146,20 @@ impl Record {
         match (&self.encoded, &self.mapped) {
             (Some(encoded), _) => encoded.len(),
             (None, Some(mapped)) if !mapped.readings.is_empty() => self.size_of_readings(),
-            (None, _) => self.topic.len() + self.message.payload().len() + self.overhead,
+            (None, _) => self.topic.len() + self.message.payload().len() + self.overhead_bytes,
         }
     }
 
     #[inline(never)]
     fn size_of_readings(&self) -> usize {
-        self.readings().map(|(_, body)| self.topic.len() + body.len() + self.overhead).sum()
+        self.readings().map(|(_, body)| self.topic.len() + body.len() + self.overhead_bytes).sum()
     }
 
     /// The time and the body of each row or Kafka record.
     pub(crate) fn readings(&self) -> impl ExactSizeIterator<Item = (u64, &[u8])> {
         let (payload, mapped) = (self.message.payload(), self.mapped.as_deref());
         (0..mapped.map_or(1, |mapped| mapped.readings.len())).map(move |index| match mapped {
-            Some(Mapped { readings, .. }) => {
+            Some(MappedOutput { readings, .. }) => {
                 (readings[index].time_ns, readings[index].body.as_deref().unwrap_or(payload))
             }
             None => (self.time_ns, payload),
@@ -206,11 +208,11 @@ pub(crate) fn batch_id(batch: &[&Record]) -> String {
 /// rows with equal times. Consecutive messages differ in their microseconds, which is PostgreSQL's resolution.
 fn arrival_ns(stamp: &Stamp, now: Wall) -> Option<u64> {
     let per_millisecond = Stamp::first_number(Wall(1));
-    // The lowest bit is a flag.
+    // The lowest bit of the stamp number is a QoS flag, and is shifted out.
     let (millis, rest) = (stamp.number / per_millisecond, (stamp.number % per_millisecond) >> 1);
     let (process, counter) = (rest >> COUNTER_BITS, rest % (1 << COUNTER_BITS));
     // Messages from a remote broker have an untimed stamp whose number is nevertheless their local arrival time.
-    let has_time = stamp.is_timed || millis >= EARLIEST_UNTIMED.0;
+    let has_time = stamp.is_timed || millis >= EARLIEST_UNTIMED_STAMP_TIME.0;
     let is_credible = Stamp { is_timed: true, ..*stamp }.published(now).is_some();
     let nanos = counter % 1_000 * 1_000 + (process * 3 + counter / 1_000) % 1_000;
     (has_time && is_credible).then_some(millis * 1_000_000 + nanos)

@@ -9,7 +9,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub(crate) struct Stream(pub(crate) Socket);
 
 impl Stream {
-    fn poll_output<T>(&self, context: &mut Context<'_>, write: impl Fn() -> io::Result<T>) -> Poll<io::Result<T>> {
+    fn poll_with_write_retry<T>(
+        &self,
+        context: &mut Context<'_>,
+        write: impl Fn() -> io::Result<T>,
+    ) -> Poll<io::Result<T>> {
         loop {
             match write() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => ready!(self.0.poll_write_ready(context))?,
@@ -33,11 +37,11 @@ impl AsyncRead for Stream {
 
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_output(context, || self.0.try_write(bytes))
+        self.poll_with_write_retry(context, || self.0.try_write(bytes))
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_output(context, || self.0.try_flush())
+        self.poll_with_write_retry(context, || self.0.try_flush())
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

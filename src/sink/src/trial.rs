@@ -21,7 +21,7 @@ impl Sink {
         })
     }
 
-    /// Connects, and writes the record if there is one. Returns whether that has checked the credentials.
+    /// Connects, and writes the record if there is one. Returns whether the server has checked the credentials.
     ///
     /// # Errors
     /// Returns a description that contains no secrets.

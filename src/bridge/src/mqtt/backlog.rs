@@ -7,24 +7,24 @@
 use nightjar_base::Tick;
 use std::collections::HashSet;
 
-/// The backlog has ended after this long without a message, even if the remote reads it from disk.
-const QUIET_MS: u64 = 500;
+/// The remote's backlog counts as ended after this long without a message, which leaves it time to read from disk.
+const BACKLOG_END_QUIET_MS: u64 = 500;
 /// The minimum interval between two PINGREQ packets.
-const PING_INTERVAL_MS: u64 = 50;
-/// A remote queue that has held this many messages may have been full. This is the default limit of mosquitto 1.
-pub(crate) const POSSIBLY_FULL_LENGTH: usize = 100;
+const MIN_PING_INTERVAL_MS: u64 = 50;
+/// A backlog of this many messages may have filled the remote's queue. This is the default limit of mosquitto 1.
+pub(crate) const POSSIBLY_FULL_QUEUE_LENGTH: usize = 100;
 
 /// The QoS 1 and 2 messages that the remote delivers at the start of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     is_watched: bool,
     /// Messages have arrived without a gap since the connection began.
-    is_running: bool,
-    /// Packet identifiers of the exchanges that are not complete.
-    open: HashSet<u16>,
-    /// How many packets arrived while `is_running` was set.
-    length: usize,
-    active_at: Tick,
+    is_arriving: bool,
+    /// The packet identifiers of the incoming QoS 1 and 2 messages that are not fully acknowledged.
+    open_packet_ids: HashSet<u16>,
+    /// How many packets arrived while `is_arriving` was set.
+    packet_count: usize,
+    last_activity_at: Tick,
     /// When the last PINGREQ was sent, and whether there has been no activity since.
     last_ping: (Tick, bool),
     /// For how many milliseconds the remote is known to have had nothing to send.
@@ -34,60 +34,60 @@ pub(crate) struct Backlog {
 impl Backlog {
     /// Starts watching a new connection. `session_present`: the remote has kept the session.
     pub(crate) fn new(session_present: bool, now: Tick) -> Self {
-        Self { is_watched: true, is_running: session_present, active_at: now, ..Self::default() }
+        Self { is_watched: true, is_arriving: session_present, last_activity_at: now, ..Self::default() }
     }
 
-    /// Records that the exchange with this packet identifier has begun or continues.
+    /// Records that the QoS exchange of the incoming message with this packet identifier has begun or continues.
     #[inline]
-    pub(crate) fn opened(&mut self, packet_id: u16, now: Tick) {
+    pub(crate) fn record_exchange_open(&mut self, packet_id: u16, now: Tick) {
         if self.is_watched {
-            self.open.insert(packet_id);
-            self.length += usize::from(self.is_running);
+            self.open_packet_ids.insert(packet_id);
+            self.packet_count += usize::from(self.is_arriving);
             self.record_activity(now);
         }
     }
 
-    /// Records that the exchange with this packet identifier is complete.
+    /// Records that the incoming message with this packet identifier is fully acknowledged.
     #[inline]
-    pub(crate) fn completed(&mut self, packet_id: u16, now: Tick) {
+    pub(crate) fn record_exchange_complete(&mut self, packet_id: u16, now: Tick) {
         if self.is_watched {
-            self.open.remove(&packet_id);
+            self.open_packet_ids.remove(&packet_id);
             self.record_activity(now);
         }
     }
 
     /// Records activity, after which the remote may have more to send.
     pub(crate) fn record_activity(&mut self, now: Tick) {
-        (self.active_at, self.last_ping.1, self.quiet_ms) = (now, false, None);
+        (self.last_activity_at, self.last_ping.1, self.quiet_ms) = (now, false, None);
     }
 
-    /// Whether a PINGRESP would provide new information.
+    /// Whether to send PINGREQ now, because the response would show that the remote has nothing more to send.
     #[inline]
     pub(crate) fn wants_ping(&self, now: Tick) -> bool {
-        let is_due = || match self.is_running {
-            true => now.since(self.last_ping.0) >= PING_INTERVAL_MS,
-            false => now.since(self.active_at.max(self.last_ping.0)) >= QUIET_MS,
+        let is_due = || match self.is_arriving {
+            true => now.since(self.last_ping.0) >= MIN_PING_INTERVAL_MS,
+            false => now.since(self.last_activity_at.max(self.last_ping.0)) >= BACKLOG_END_QUIET_MS,
         };
-        self.is_watched && self.open.is_empty() && is_due()
+        self.is_watched && self.open_packet_ids.is_empty() && is_due()
     }
 
-    pub(crate) fn ping_sent(&mut self, now: Tick) {
-        self.last_ping = (now, self.open.is_empty());
+    pub(crate) fn record_ping_sent(&mut self, now: Tick) {
+        self.last_ping = (now, self.open_packet_ids.is_empty());
     }
 
-    pub(crate) fn ping_answered(&mut self) {
+    pub(crate) fn record_ping_answered(&mut self) {
         if std::mem::take(&mut self.last_ping.1) {
-            (self.is_running, self.quiet_ms) = (false, Some(self.last_ping.0.since(self.active_at)));
+            (self.is_arriving, self.quiet_ms) = (false, Some(self.last_ping.0.since(self.last_activity_at)));
         }
     }
 
-    /// Records a message that was queued behind the whole backlog.
+    /// Records that the backlog is over, because a message that was queued behind it has arrived.
     pub(crate) fn record_end(&mut self) {
-        self.is_running = false;
+        self.is_arriving = false;
     }
 
     /// Stops watching the backlog.
-    pub(crate) fn stop(&mut self) {
+    pub(crate) fn stop_watching(&mut self) {
         *self = Self::default();
     }
 
@@ -96,21 +96,21 @@ impl Backlog {
     }
 
     /// Whether a message that arrives now probably belongs to the backlog.
-    pub(crate) fn is_running(&self) -> bool {
-        self.is_running
+    pub(crate) fn is_arriving(&self) -> bool {
+        self.is_arriving
     }
 
     pub(crate) fn has_open_exchanges(&self) -> bool {
-        !self.open.is_empty()
+        !self.open_packet_ids.is_empty()
     }
 
-    pub(crate) fn length(&self) -> usize {
-        self.length
+    pub(crate) fn packet_count(&self) -> usize {
+        self.packet_count
     }
 
     /// Whether the whole backlog has arrived.
     pub(crate) fn has_ended(&self) -> bool {
-        self.was_quiet_for(QUIET_MS)
+        self.was_quiet_for(BACKLOG_END_QUIET_MS)
     }
 
     /// Whether the remote has had nothing to send for `time` milliseconds.
@@ -118,8 +118,8 @@ impl Backlog {
         self.quiet_ms.is_some_and(|quiet_ms| quiet_ms >= time)
     }
 
-    pub(crate) fn active_at(&self) -> Tick {
-        self.active_at
+    pub(crate) fn last_activity_at(&self) -> Tick {
+        self.last_activity_at
     }
 }
 
@@ -127,28 +127,28 @@ impl Backlog {
 mod tests {
     use super::*;
 
-    fn ping(backlog: &mut Backlog, now: u64) {
-        backlog.ping_sent(Tick(now));
-        backlog.ping_answered();
+    fn complete_ping(backlog: &mut Backlog, now: u64) {
+        backlog.record_ping_sent(Tick(now));
+        backlog.record_ping_answered();
     }
 
     #[test]
     fn a_backlog_runs_until_a_ping_is_answered_before_another_message() {
         let mut backlog = Backlog::new(true, Tick(0));
-        backlog.ping_sent(Tick(0));
-        backlog.opened(1, Tick(1));
-        backlog.ping_answered();
-        assert!(backlog.is_running() && !backlog.wants_ping(Tick(9_000)));
-        ping(&mut backlog, 9_000);
-        assert!(backlog.is_running(), "the remote may wait for the acknowledgement");
-        backlog.completed(1, Tick(9_100));
+        backlog.record_ping_sent(Tick(0));
+        backlog.record_exchange_open(1, Tick(1));
+        backlog.record_ping_answered();
+        assert!(backlog.is_arriving() && !backlog.wants_ping(Tick(9_000)));
+        complete_ping(&mut backlog, 9_000);
+        assert!(backlog.is_arriving(), "the remote may wait for the acknowledgement");
+        backlog.record_exchange_complete(1, Tick(9_100));
         assert!(backlog.wants_ping(Tick(9_100)));
-        ping(&mut backlog, 9_100);
-        assert!(!backlog.is_running() && !backlog.has_ended());
+        complete_ping(&mut backlog, 9_100);
+        assert!(!backlog.is_arriving() && !backlog.has_ended());
         assert!(!backlog.wants_ping(Tick(9_599)) && backlog.wants_ping(Tick(9_600)));
-        ping(&mut backlog, 9_600);
+        complete_ping(&mut backlog, 9_600);
         assert!(backlog.has_ended());
-        backlog.opened(2, Tick(9_700));
-        assert!(!backlog.is_running() && !backlog.has_ended());
+        backlog.record_exchange_open(2, Tick(9_700));
+        assert!(!backlog.is_arriving() && !backlog.has_ended());
     }
 }

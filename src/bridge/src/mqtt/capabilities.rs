@@ -12,13 +12,14 @@
 
 use nightjar_base::Tick;
 
-/// How long a feature is considered missing, and how long an acknowledged message vouches for its features.
-const EXPIRY_MS: u64 = 3_600_000;
+/// How long a feature stays marked as missing, and how long an acknowledged message proves that its QoS and retain flag
+/// are supported.
+const FINDING_EXPIRY_MS: u64 = 3_600_000;
 /// How long a remote that rejects a previously accepted CONNECT is assumed to be starting. Retrying without a feature
 /// costs an extra connection, on which queued QoS 0 messages are lost.
-const STARTUP_MS: u64 = 30_000;
+const REMOTE_STARTUP_MS: u64 = 30_000;
 
-/// Something that a bridge can work without.
+/// Something that a bridge can omit if the remote fails on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Feature {
     Mqtt5,
@@ -37,11 +38,11 @@ pub(super) enum Feature {
     Verification,
     Qos2,
     Retain,
-    /// The queued message with this sequence.
+    /// The queued message with this sequence number.
     Message(u64),
 }
 
-/// A part of a connection that can fail.
+/// The phase of a connection in which a failure or success is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Connect,
@@ -55,27 +56,27 @@ pub(super) enum Stage {
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) stage: Stage,
-    /// Identifies what failed within the stage, such as a message's sequence. Only consecutive failures of one subject
-    /// add up.
+    /// Identifies what failed within the stage, such as a message's sequence number. Only consecutive failures with the
+    /// same subject count toward `failure_threshold`.
     pub(super) subject: u64,
     /// The features that may have caused the failure, in the order in which to omit them.
     pub(super) suspects: Vec<Feature>,
-    /// The number of failures from which suspects are omitted.
-    pub(super) threshold: u32,
-    /// How often a suspect must fail after a success without it.
+    /// After this many consecutive failures, the bridge starts to omit suspected features.
+    pub(super) failure_threshold: u32,
+    /// How often a suspected feature must fail again, after a success without it, to be marked as missing.
     pub(super) confirmations: u32,
 }
 
 impl Failure {
     pub(super) fn new(stage: Stage, suspects: Vec<Feature>, threshold: u32) -> Self {
-        Self { stage, subject: 0, suspects, threshold, confirmations: 1 }
+        Self { stage, subject: 0, suspects, failure_threshold: threshold, confirmations: 1 }
     }
 }
 
 /// The conclusion from a failure.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The next connection is unchanged, or starts the procedure again.
+    /// No feature is blamed. The next connection is unchanged, or restarts the search for the cause.
     Inconclusive,
     /// The next connection omits one more feature.
     Omit,
@@ -87,7 +88,7 @@ pub(super) enum Verdict {
 enum FeatureStatus {
     /// The next connection does not use the feature.
     Omitted,
-    /// The stage succeeded without the feature. The feature is in use again.
+    /// A connection succeeded without the feature. The bridge uses the feature again to confirm that it fails.
     Unconfirmed,
     Missing(Tick),
     /// The feature worked at this time.
@@ -110,57 +111,58 @@ struct FailureStreak {
     failures: u32,
 }
 
-/// What is known about the remote at one address.
+/// Which features the remote at one address is known or suspected to lack.
 #[derive(Debug, Default)]
 pub(super) struct Capabilities {
     findings: Vec<FeatureFinding>,
-    /// Indexed by [`Stage`].
+    /// The consecutive failures of each [`Stage`], indexed by the stage.
     streaks: [FailureStreak; 4],
 }
 
 impl Capabilities {
     /// Whether the next connection uses `feature`.
     pub(super) fn uses(&self, feature: &Feature) -> bool {
-        !self.has(feature, |status| matches!(status, FeatureStatus::Omitted | FeatureStatus::Missing(_)))
+        !self.has_status(feature, |status| matches!(status, FeatureStatus::Omitted | FeatureStatus::Missing(_)))
     }
 
     pub(super) fn is_missing(&self, feature: &Feature) -> bool {
-        self.has(feature, |status| matches!(status, FeatureStatus::Missing(_)))
+        self.has_status(feature, |status| matches!(status, FeatureStatus::Missing(_)))
     }
 
-    /// Whether the next failure of `feature` counts as a confirmation.
+    /// Whether a connection has succeeded without `feature`, so that another failure with it confirms that it is
+    /// missing.
     pub(super) fn is_unconfirmed(&self, feature: &Feature) -> bool {
-        self.has(feature, |status| status == FeatureStatus::Unconfirmed)
+        self.has_status(feature, |status| status == FeatureStatus::Unconfirmed)
     }
 
-    fn has(&self, feature: &Feature, is_match: impl Fn(FeatureStatus) -> bool) -> bool {
+    fn has_status(&self, feature: &Feature, is_match: impl Fn(FeatureStatus) -> bool) -> bool {
         self.findings.iter().any(|finding| finding.feature == *feature && is_match(finding.status))
     }
 
-    /// Whether the next connection omits a suspect at `stage`.
-    pub(super) fn is_retrying(&self, stage: Stage) -> bool {
+    /// Whether the next connection omits a suspected feature at `stage`.
+    pub(super) fn is_omitting_suspect(&self, stage: Stage) -> bool {
         self.findings.iter().any(|finding| finding.stage == stage && finding.status == FeatureStatus::Omitted)
     }
 
     /// The subject of the last failure at `stage`, and the number of its consecutive failures.
-    pub(super) fn failures(&self, stage: Stage) -> (u64, u32) {
+    pub(super) fn failure_streak(&self, stage: Stage) -> (u64, u32) {
         let FailureStreak { subject, failures } = self.streaks[stage as usize];
         (subject, failures)
     }
 
     /// Records a failure.
-    pub(super) fn failed(&mut self, failure: &Failure, now: Tick) -> Verdict {
-        let Failure { stage, subject, ref suspects, threshold, confirmations } = *failure;
+    pub(super) fn record_failure(&mut self, failure: &Failure, now: Tick) -> Verdict {
+        let Failure { stage, subject, ref suspects, failure_threshold: threshold, confirmations } = *failure;
         if self.streaks[stage as usize].subject != subject {
-            self.restart(stage);
+            self.reset_suspicion(stage);
         }
         let streak = &mut self.streaks[stage as usize];
         *streak = FailureStreak { subject, failures: streak.failures.saturating_add(1) };
         let is_persistent = streak.failures >= threshold;
-        // The last suspect that was omitted made the difference.
+        // If omitting features led to a success, the feature that was omitted last is the likely cause.
         let is_unconfirmed = |feature: &&Feature| self.status(stage, feature) == Some(FeatureStatus::Unconfirmed);
         if let Some(feature) = suspects.iter().rfind(is_unconfirmed) {
-            let finding = self.set(stage, feature, FeatureStatus::Missing(now));
+            let finding = self.set_status(stage, feature, FeatureStatus::Missing(now));
             finding.confirmations += 1;
             if finding.confirmations >= confirmations {
                 return Verdict::Missing(feature.clone());
@@ -172,7 +174,7 @@ impl Capabilities {
             return Verdict::Inconclusive;
         }
         let Some(feature) = suspects.iter().find(|feature| !self.is_proven(stage, feature, now)) else {
-            self.restart(stage);
+            self.reset_suspicion(stage);
             if suspects.is_empty() {
                 // The stage fails without every optional feature, so earlier findings may have had the same cause.
                 self.findings
@@ -181,15 +183,15 @@ impl Capabilities {
             return Verdict::Inconclusive;
         };
         if matches!(feature, Feature::Message(_)) {
-            // A simpler form did not help this message, and must not be applied to the others.
+            // Omitting features such as QoS 2 did not help this message, so other messages use them again.
             self.findings.retain(|finding| finding.stage != stage || finding.status != FeatureStatus::Omitted);
         }
-        self.set(stage, feature, FeatureStatus::Omitted);
+        self.set_status(stage, feature, FeatureStatus::Omitted);
         Verdict::Omit
     }
 
     /// Records that `stage` has succeeded. The next connection uses its omitted features again.
-    pub(super) fn passed(&mut self, stage: Stage) {
+    pub(super) fn record_success(&mut self, stage: Stage) {
         self.streaks[stage as usize].failures = 0;
         for finding in self.findings.iter_mut().filter(|finding| finding.stage == stage) {
             if finding.status == FeatureStatus::Omitted {
@@ -199,22 +201,22 @@ impl Capabilities {
     }
 
     /// Records that `feature` has worked.
-    pub(super) fn prove(&mut self, stage: Stage, feature: &Feature, now: Tick) {
-        self.set(stage, feature, FeatureStatus::Proven(now));
+    pub(super) fn mark_working(&mut self, stage: Stage, feature: &Feature, now: Tick) {
+        self.set_status(stage, feature, FeatureStatus::Proven(now));
     }
 
     /// Records that `stage` is known to succeed without `feature`, so no retry is needed to show that.
     pub(super) fn mark_unconfirmed(&mut self, stage: Stage, feature: &Feature) {
-        self.set(stage, feature, FeatureStatus::Unconfirmed);
+        self.set_status(stage, feature, FeatureStatus::Unconfirmed);
     }
 
     /// Records that the remote has explicitly rejected `feature`.
-    pub(super) fn reject(&mut self, stage: Stage, feature: &Feature, now: Tick) {
-        self.set(stage, feature, FeatureStatus::Missing(now));
+    pub(super) fn mark_missing(&mut self, stage: Stage, feature: &Feature, now: Tick) {
+        self.set_status(stage, feature, FeatureStatus::Missing(now));
     }
 
-    /// Abandons the suspicion about the current subject of `stage`.
-    pub(super) fn restart(&mut self, stage: Stage) {
+    /// Resets the failure count of `stage`, and stops omitting its suspected features and messages.
+    pub(super) fn reset_suspicion(&mut self, stage: Stage) {
         self.streaks[stage as usize].failures = 0;
         self.findings.retain(|finding| {
             finding.stage != stage
@@ -222,12 +224,13 @@ impl Capabilities {
         });
     }
 
-    /// Schedules old findings for another try. Missing filters and retain flags lose data, so they are also retried
-    /// after every connection that `has_worked`.
-    pub(super) fn expire(&mut self, has_worked: bool, now: Tick) {
+    /// Schedules another try of the features that were marked as missing long ago. Omitting a filter or the will's
+    /// retain flag loses data, so these are also retried after every connection that `has_worked`.
+    pub(super) fn expire_findings(&mut self, has_worked: bool, now: Tick) {
         for finding in &mut self.findings {
             let is_urgent = has_worked && matches!(finding.feature, Feature::Filter(_) | Feature::RetainedWill);
-            if matches!(finding.status, FeatureStatus::Missing(since) if is_urgent || now.since(since) >= EXPIRY_MS) {
+            if matches!(finding.status, FeatureStatus::Missing(since) if is_urgent || now.since(since) >= FINDING_EXPIRY_MS)
+            {
                 finding.status = FeatureStatus::Unconfirmed;
             }
         }
@@ -235,24 +238,24 @@ impl Capabilities {
 
     fn is_proven(&self, stage: Stage, feature: &Feature, now: Tick) -> bool {
         let valid_ms = match feature {
-            Feature::Qos2 | Feature::Retain => EXPIRY_MS,
-            _ if stage == Stage::Connect => STARTUP_MS,
-            // Permissions can change at any time.
+            Feature::Qos2 | Feature::Retain => FINDING_EXPIRY_MS,
+            _ if stage == Stage::Connect => REMOTE_STARTUP_MS,
+            // Other features depend on the remote's permissions, which can change at any time.
             _ => 0,
         };
         matches!(self.status(stage, feature), Some(FeatureStatus::Proven(at)) if now.since(at) < valid_ms)
     }
 
-    fn position(&self, stage: Stage, feature: &Feature) -> Option<usize> {
+    fn finding_index(&self, stage: Stage, feature: &Feature) -> Option<usize> {
         self.findings.iter().position(|finding| finding.stage == stage && finding.feature == *feature)
     }
 
     fn status(&self, stage: Stage, feature: &Feature) -> Option<FeatureStatus> {
-        self.position(stage, feature).map(|index| self.findings[index].status)
+        self.finding_index(stage, feature).map(|index| self.findings[index].status)
     }
 
-    fn set(&mut self, stage: Stage, feature: &Feature, status: FeatureStatus) -> &mut FeatureFinding {
-        let index = self.position(stage, feature).unwrap_or_else(|| {
+    fn set_status(&mut self, stage: Stage, feature: &Feature, status: FeatureStatus) -> &mut FeatureFinding {
+        let index = self.finding_index(stage, feature).unwrap_or_else(|| {
             self.findings.push(FeatureFinding { feature: feature.clone(), stage, status, confirmations: 0 });
             self.findings.len() - 1
         });
@@ -266,35 +269,35 @@ mod tests {
     use super::Feature::{BridgeFlag, Identity, Message, Mqtt5, Qos2, Retain, RetainedWill, Will};
     use super::*;
 
-    const ALL: [Feature; 5] = [Mqtt5, BridgeFlag, RetainedWill, Will, Identity];
+    const CONNECT_FEATURES: [Feature; 5] = [Mqtt5, BridgeFlag, RetainedWill, Will, Identity];
 
-    /// The features of the next CONNECT.
-    fn offered(capabilities: &Capabilities) -> Vec<Feature> {
+    /// The features that the next CONNECT would use.
+    fn offered_features(capabilities: &Capabilities) -> Vec<Feature> {
         let applies = |feature: &Feature| match feature {
             BridgeFlag => !capabilities.uses(&Mqtt5),
             Identity => capabilities.uses(&Mqtt5),
             RetainedWill => capabilities.uses(&Will),
             _ => true,
         };
-        ALL.into_iter().filter(|feature| capabilities.uses(feature) && applies(feature)).collect()
+        CONNECT_FEATURES.into_iter().filter(|feature| capabilities.uses(feature) && applies(feature)).collect()
     }
 
     /// Connects until a connection stays open. Returns its features and the number of attempts.
-    fn connect(
+    fn connect_until_accepted(
         capabilities: &mut Capabilities,
         now: Tick,
         mut closes: impl FnMut(&[Feature]) -> bool,
     ) -> (Vec<Feature>, usize) {
-        capabilities.expire(false, now);
+        capabilities.expire_findings(false, now);
         for attempt in 1..=30 {
-            let features = offered(capabilities);
+            let features = offered_features(capabilities);
             if closes(&features) {
-                capabilities.failed(&Failure::new(Stage::Connect, features, 1), now);
+                capabilities.record_failure(&Failure::new(Stage::Connect, features, 1), now);
                 continue;
             }
-            let is_retry = capabilities.is_retrying(Stage::Connect);
-            capabilities.passed(Stage::Connect);
-            features.iter().for_each(|feature| capabilities.prove(Stage::Connect, feature, now));
+            let is_retry = capabilities.is_omitting_suspect(Stage::Connect);
+            capabilities.record_success(Stage::Connect);
+            features.iter().for_each(|feature| capabilities.mark_working(Stage::Connect, feature, now));
             if !is_retry {
                 return (features, attempt);
             }
@@ -314,11 +317,19 @@ mod tests {
         ] {
             let mut capabilities = Capabilities::default();
             let closes = |features: &[Feature]| features.iter().any(|feature| lacks.contains(feature));
-            assert_eq!(connect(&mut capabilities, Tick(0), closes).0, expected, "{lacks:?}");
-            assert_eq!(connect(&mut capabilities, Tick(EXPIRY_MS - 1), closes).1, 1, "{lacks:?}");
-            let (features, attempts) = connect(&mut capabilities, Tick(EXPIRY_MS), closes);
+            assert_eq!(connect_until_accepted(&mut capabilities, Tick(0), closes).0, expected, "{lacks:?}");
+            assert_eq!(
+                connect_until_accepted(&mut capabilities, Tick(FINDING_EXPIRY_MS - 1), closes).1,
+                1,
+                "{lacks:?}"
+            );
+            let (features, attempts) = connect_until_accepted(&mut capabilities, Tick(FINDING_EXPIRY_MS), closes);
             assert_eq!((&features[..], attempts), (expected, lacks.len() + 1), "one failure confirms each again");
-            assert_eq!(connect(&mut capabilities, Tick(2 * EXPIRY_MS), |_| false).0.len(), 4, "after an upgrade");
+            assert_eq!(
+                connect_until_accepted(&mut capabilities, Tick(2 * FINDING_EXPIRY_MS), |_| false).0.len(),
+                4,
+                "after an upgrade"
+            );
         }
     }
 
@@ -326,7 +337,8 @@ mod tests {
     fn a_remote_that_is_starting_loses_no_feature() {
         for closed in 0..15 {
             let mut attempts = 0..;
-            let (features, _) = connect(&mut Capabilities::default(), Tick(0), |_| attempts.next() < Some(closed));
+            let (features, _) =
+                connect_until_accepted(&mut Capabilities::default(), Tick(0), |_| attempts.next() < Some(closed));
             assert_eq!(features.len(), 4, "{closed}");
         }
     }
@@ -334,37 +346,37 @@ mod tests {
     #[test]
     fn a_feature_that_has_just_worked_is_not_suspected() {
         let mut capabilities = Capabilities::default();
-        let (features, _) = connect(&mut capabilities, Tick(0), |_| false);
+        let (features, _) = connect_until_accepted(&mut capabilities, Tick(0), |_| false);
         let failure = Failure::new(Stage::Connect, features, 1);
-        assert_eq!(capabilities.failed(&failure, Tick(STARTUP_MS - 1)), Verdict::Inconclusive);
-        assert_eq!(capabilities.failed(&failure, Tick(STARTUP_MS)), Verdict::Omit);
+        assert_eq!(capabilities.record_failure(&failure, Tick(REMOTE_STARTUP_MS - 1)), Verdict::Inconclusive);
+        assert_eq!(capabilities.record_failure(&failure, Tick(REMOTE_STARTUP_MS)), Verdict::Omit);
     }
 
-    /// Fails the message with this sequence, which is retained and has QoS 2.
-    fn fail(capabilities: &mut Capabilities, sequence: u64, confirmations: u32) -> Verdict {
+    /// Records a failure of the message with this sequence number, which is retained and has QoS 2.
+    fn fail_message(capabilities: &mut Capabilities, sequence: u64, confirmations: u32) -> Verdict {
         let suspects = [Qos2, Retain, Message(sequence)].into_iter().filter(|feature| capabilities.uses(feature));
         let failure = Failure::new(Stage::Publish, suspects.collect(), 2);
-        capabilities.failed(&Failure { subject: sequence, confirmations, ..failure }, Tick(0))
+        capabilities.record_failure(&Failure { subject: sequence, confirmations, ..failure }, Tick(0))
     }
 
     #[test]
     fn a_message_is_blamed_only_after_others_have_succeeded_in_each_round() {
         let mut capabilities = Capabilities::default();
-        assert_eq!(fail(&mut capabilities, 7, 2), Verdict::Inconclusive);
+        assert_eq!(fail_message(&mut capabilities, 7, 2), Verdict::Inconclusive);
         for omitted in [Qos2, Retain, Message(7)] {
-            assert_eq!(fail(&mut capabilities, 7, 2), Verdict::Omit);
+            assert_eq!(fail_message(&mut capabilities, 7, 2), Verdict::Omit);
             assert!(!capabilities.uses(&omitted));
         }
         assert!(capabilities.uses(&Qos2) && capabilities.uses(&Retain), "the other messages are sent unchanged");
         for verdict in [Verdict::Omit, Verdict::Missing(Message(7))] {
-            capabilities.passed(Stage::Publish);
-            assert_eq!(fail(&mut capabilities, 7, 2), verdict);
+            capabilities.record_success(Stage::Publish);
+            assert_eq!(fail_message(&mut capabilities, 7, 2), verdict);
         }
     }
 
     #[test]
     fn a_failure_of_another_message_restarts_the_count() {
         let mut capabilities = Capabilities::default();
-        assert!((0..100).all(|sequence| fail(&mut capabilities, sequence, 1) == Verdict::Inconclusive));
+        assert!((0..100).all(|sequence| fail_message(&mut capabilities, sequence, 1) == Verdict::Inconclusive));
     }
 }

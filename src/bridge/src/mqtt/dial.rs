@@ -33,7 +33,7 @@ impl Dialer {
             server_name: self.bridge.server_name.clone().unwrap_or_else(|| address.host.clone()),
             tls: address.scheme.tls.then(load).transpose().map_err(|problem| problem.to_string())?,
             path: address.scheme.websocket.then(|| address.path.clone()),
-            // [MQTT-6.0.0-3]
+            // An MQTT client must offer the WebSocket subprotocol `mqtt` [MQTT-6.0.0-3]. MQTT 3.1 has its own name.
             subprotocol: if version == Version::V31 { "mqttv3.1" } else { "mqtt" },
             // A remote may put several packets into one frame. A frame is not buffered as a whole, so the limit may be
             // generous.
@@ -42,7 +42,7 @@ impl Dialer {
         let dialed = task::timeout(self.bridge.connect_timeout, nightjar_transport::dial(&target)).await;
         let socket = dialed.map_err(|_| "connection timed out".to_owned())?.map_err(|error| error.to_string())?;
         let mut connection = MqttConnection::new(socket);
-        connection.is_plain = !address.scheme.tls && !address.scheme.websocket;
+        connection.is_plain_tcp = !address.scheme.tls && !address.scheme.websocket;
         Ok(connection)
     }
 }

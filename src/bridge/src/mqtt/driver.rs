@@ -4,7 +4,7 @@ use crate::connection::{ConnectionError, MqttConnection};
 use crate::destination::Outcome;
 use crate::mqtt::ack_coalescer::AckCoalescer;
 use crate::mqtt::dial::{self, Dialer};
-use crate::mqtt::link::{Action, BrokerIdentity, EndReason, Link, LocalBroker, Note, Now};
+use crate::mqtt::link::{Action, BrokerIdentity, EndReason, Link, LocalBroker, Now, StateRecord};
 use crate::mqtt::selection::exclusion_reason;
 use crate::mqtt::splice::LocalLimits;
 use crate::queue::{Node, Queue};
@@ -24,21 +24,22 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Unsent bytes for one side at which the other side is no longer read.
-const HIGH_WATERMARK: usize = 256 * 1024;
-/// The limit if both sides are at [`HIGH_WATERMARK`]. Each may be waiting for the other, so the remote is still read.
-const MAX_BUFFERED: usize = 16 * HIGH_WATERMARK;
+/// When this many bytes wait to be written to one broker, the bridge stops reading from the other broker.
+const HIGH_WATERMARK_BYTES: usize = 256 * 1024;
+/// The limit on unsent bytes for this broker while the remote is also at [`HIGH_WATERMARK_BYTES`]. Each broker may be
+/// waiting for the other, so the bridge keeps reading from the remote up to this limit.
+const MAX_BUFFERED_BYTES: usize = 16 * HIGH_WATERMARK_BYTES;
 /// With this many messages in flight, acknowledgements are read in batches. The remote has enough work, and the
 /// bridge's thread wakes up less often.
-const BUSY_IN_FLIGHT: usize = 128;
-/// Average size below which messages are written in small segments, see [`MqttConnection::set_in_segments`].
+const MIN_IN_FLIGHT_FOR_BATCHED_READS: usize = 128;
+/// Average size below which messages are written in small segments, see [`MqttConnection::set_writes_in_segments`].
 const SMALL_MESSAGE_BYTES: usize = 512;
 /// Bytes of a PUBACK, PUBREC or PUBCOMP without properties.
 const ACK_BYTES: usize = 4;
 /// Timeout for a clean disconnect from both sides.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A remote MQTT broker.
+/// A destination that is another MQTT broker. It drives the [`Link`] to that broker.
 pub(crate) struct MqttRemote {
     link: Link,
 }
@@ -49,12 +50,13 @@ struct Sockets {
     local: Option<MqttConnection>,
     remote: Option<MqttConnection>,
     /// How many messages this broker may have in flight to the bridge.
-    window: usize,
+    local_send_window: usize,
     acks: AckCoalescer,
 }
 
 impl MqttRemote {
-    /// Restores the state that this node, or the previous owner of the bridge, has saved.
+    /// Creates the link from the bridge's saved state, which this node or the one that ran the bridge before has
+    /// written.
     pub(crate) fn restore(queue: &Queue, session: &BridgeSessionState) -> Self {
         let (node, listener) = (queue.node.clone(), Arc::clone(&queue.listener));
         let broker = Arc::new(ThisBroker { node, listener, client_id: queue.client_id.clone() });
@@ -64,9 +66,9 @@ impl MqttRemote {
             broker,
             Arc::clone(&queue.node.parallel_bridges),
         );
-        for note in Note::all() {
-            if let Some(payload) = queue.retained(&topic_of(queue, note)) {
-                link.restore(note, &payload, session);
+        for record in StateRecord::all() {
+            if let Some(payload) = queue.retained_payload(&record_topic(queue, record)) {
+                link.restore(record, &payload, session);
             }
         }
         Self { link }
@@ -80,37 +82,40 @@ impl MqttRemote {
         self.link.is_drained()
     }
 
-    pub(crate) async fn observe(&mut self, queue: &mut Queue, state: &BridgeQueue) {
-        self.link.observe(state);
-        self.save(queue).await;
+    pub(crate) async fn observe_queue_state(&mut self, queue: &mut Queue, state: &BridgeQueue) {
+        self.link.observe_queue_state(state);
+        self.save_state(queue).await;
     }
 
     pub(crate) async fn stop(&mut self, queue: &mut Queue) {
-        // A node that has lost the bridge must not overwrite the notes of the new owner.
+        // If the bridge has moved to another node, this node must not overwrite the state that the other node saves.
         if queue.node.host.runs_bridge(&queue.config.bridge.name) == Some(true) {
-            self.link.compact_notes();
-            self.save(queue).await;
+            self.link.compact_state_records();
+            self.save_state(queue).await;
         }
     }
 
-    pub(crate) async fn remove(queue: &Queue) {
-        for topic in Note::all().map(|note| topic_of(queue, note)).filter(|topic| queue.retained(topic).is_some()) {
-            queue.retain(&topic, b"").await;
+    pub(crate) async fn delete_saved_state(queue: &Queue) {
+        for topic in StateRecord::all()
+            .map(|record| record_topic(queue, record))
+            .filter(|topic| queue.retained_payload(topic).is_some())
+        {
+            queue.publish_retained(&topic, b"").await;
         }
     }
 
     /// The topics on which the bridge `name` may have saved its state.
-    pub(crate) fn note_topics(name: &str) -> Vec<String> {
-        Note::all().map(|note| note_topic(name, note)).collect()
+    pub(crate) fn state_record_topics(name: &str) -> Vec<String> {
+        StateRecord::all().map(|record| state_record_topic(name, record)).collect()
     }
 
-    /// Runs one connection.
+    /// Connects to the remote and forwards messages until the connection ends or the manager sends another command.
     pub(crate) async fn run(&mut self, queue: &mut Queue, mut commands: Commands) -> Outcome {
         let interrupted = async {
             let _ = commands.changed().await;
             if matches!(*commands.borrow(), BridgeCommand::Remove) { EndReason::Removed } else { EndReason::Stopped }
         };
-        let outcome = self.connect(queue, interrupted).await;
+        let outcome = self.run_connection(queue, interrupted).await;
         if self.link.must_end_session() {
             let is_removed = matches!(*commands.borrow(), BridgeCommand::Remove);
             let timeout = if is_removed { DISCONNECT_TIMEOUT } else { queue.config.bridge.connect_timeout };
@@ -118,23 +123,23 @@ impl MqttRemote {
                 task::sleep(timeout).await;
                 EndReason::Stopped
             };
-            self.connect(queue, timed_out).await;
+            self.run_connection(queue, timed_out).await;
         }
         outcome
     }
 
-    async fn connect(&mut self, queue: &mut Queue, interrupted: impl Future<Output = EndReason>) -> Outcome {
+    async fn run_connection(&mut self, queue: &mut Queue, interrupted: impl Future<Output = EndReason>) -> Outcome {
         let mut sockets = Sockets::default();
         let Err(end) = self.drive(queue, &mut sockets, interrupted).await;
-        // Acknowledgements and dead letters that preceded the end are still valid.
-        let _ = self.perform(queue, &mut sockets).await;
+        // Acknowledgements and dead letters from before the connection ended are still valid.
+        let _ = self.perform_actions(queue, &mut sockets).await;
         let before = self.link.io.output.remote.len();
         let outcome = self.link.close(end, now(queue));
         let sends_disconnect = self.link.io.output.remote.len() > before;
-        sockets.acks.release();
-        self.take_output(&mut sockets);
+        sockets.acks.release_held_acks();
+        self.move_output_to_sockets(&mut sockets);
         let _ = sockets.local.as_mut().map(MqttConnection::flush);
-        self.save(queue).await;
+        self.save_state(queue).await;
         if let Some(remote) = sockets.remote.as_mut().filter(|_| sends_disconnect) {
             // Errors do not matter: the next connection resumes or replaces both sessions.
             let _ = task::timeout(DISCONNECT_TIMEOUT, async {
@@ -176,7 +181,7 @@ impl MqttRemote {
         let mut probes_primary = true;
         loop {
             if self.link.has_actions() {
-                self.perform(queue, sockets).await?;
+                self.perform_actions(queue, sockets).await?;
                 // An action may have unblocked input that has already been read.
                 self.link.poll(now(queue))?;
                 continue;
@@ -194,14 +199,14 @@ impl MqttRemote {
                 end = &mut interrupted => return Err(end),
                 () = &mut primary_is_back, if probes_primary => probes_primary = false,
                 () = task::sleep_until(tick, wake_at) => {}
-                ready = readable(remote.filter(|_| reads_remote)) => {
+                ready = wait_readable(remote.filter(|_| reads_remote)) => {
                     ready.map_err(|error| EndReason::from_socket_error(&error))?;
                 }
-                ready = readable(local.filter(|_| reads_local)) => ready.map_err(|error| local_error(&error))?,
-                ready = writable(remote.filter(|remote| remote.wants_write())) => {
+                ready = wait_readable(local.filter(|_| reads_local)) => ready.map_err(|error| local_error(&error))?,
+                ready = wait_writable(remote.filter(|remote| remote.wants_write())) => {
                     ready.map_err(|error| EndReason::from_socket_error(&error))?;
                 }
-                ready = writable(writes_local) => ready.map_err(|error| local_error(&error))?,
+                ready = wait_writable(writes_local) => ready.map_err(|error| local_error(&error))?,
             }
             if !probes_primary {
                 self.link.return_to_primary(now(queue));
@@ -209,7 +214,7 @@ impl MqttRemote {
             // Input is read before timeouts are checked, so a pause of this process is not blamed on the remote.
             let has_received = self.read(sockets, (reads_local, reads_remote))?;
             self.link.poll(now(queue))?;
-            if has_received && self.link.in_flight() >= BUSY_IN_FLIGHT {
+            if has_received && self.link.in_flight() >= MIN_IN_FLIGHT_FOR_BATCHED_READS {
                 sockets.acks.schedule_pause(self.link.io.output.local.len() / ACK_BYTES);
             }
         }
@@ -219,8 +224,8 @@ impl MqttRemote {
     fn wants_input(&self, sockets: &Sockets) -> (bool, bool) {
         let pending = |side: &Option<MqttConnection>| side.as_ref().map_or(0, MqttConnection::pending_bytes);
         let (local, remote) = (pending(&sockets.local), pending(&sockets.remote));
-        let local_limit = if remote < HIGH_WATERMARK { HIGH_WATERMARK } else { MAX_BUFFERED };
-        (remote < HIGH_WATERMARK && self.link.accepts_local_input(), local < local_limit)
+        let local_limit = if remote < HIGH_WATERMARK_BYTES { HIGH_WATERMARK_BYTES } else { MAX_BUFFERED_BYTES };
+        (remote < HIGH_WATERMARK_BYTES && self.link.accepts_local_input(), local < local_limit)
     }
 
     /// Reads the available input. Returns whether the remote has sent any.
@@ -237,47 +242,49 @@ impl MqttRemote {
         }
     }
 
-    fn take_output(&mut self, sockets: &mut Sockets) {
+    fn move_output_to_sockets(&mut self, sockets: &mut Sockets) {
         if let Some(local) = &mut sockets.local {
             local.output.append(&mut self.link.io.output.local);
         }
         if let Some(remote) = sockets.remote.as_mut().filter(|_| !self.link.io.output.remote.is_empty()) {
             self.link.io.take_remote_output(&mut remote.output);
-            remote.set_in_segments(remote.pending_bytes() / self.link.in_flight().max(1) < SMALL_MESSAGE_BYTES);
+            remote.set_writes_in_segments(remote.pending_bytes() / self.link.in_flight().max(1) < SMALL_MESSAGE_BYTES);
         }
     }
 
     fn flush(&mut self, queue: &Queue, sockets: &mut Sockets) -> Result<(), EndReason> {
         let (tick, bytes) = (queue.node.clock.tick(), self.link.io.output.local.len());
         if bytes > 0 {
-            sockets.acks.add(bytes, !self.link.take_has_messages(), tick);
+            sockets.acks.record_output(bytes, !self.link.take_has_new_messages(), tick);
         }
-        self.take_output(sockets);
-        if self.link.in_flight() == 0 || !sockets.acks.should_hold(sockets.window / 8 * ACK_BYTES, tick) {
-            sockets.acks.release();
+        self.move_output_to_sockets(sockets);
+        if self.link.in_flight() == 0 || !sockets.acks.should_hold(sockets.local_send_window / 8 * ACK_BYTES, tick) {
+            sockets.acks.release_held_acks();
             sockets.local.as_mut().map_or(Ok(()), MqttConnection::flush).map_err(|error| local_error(&error))?;
         }
         if let Some(remote) = &mut sockets.remote {
             remote.flush().map_err(|error| EndReason::from_socket_error(&error))?;
-            self.link.io.written = remote.written();
+            self.link.io.written_bytes = remote.total_written_bytes();
         }
         Ok(())
     }
 
-    /// Performs the actions of a link without a connection. They only save notes, which cannot fail.
-    async fn save(&mut self, queue: &mut Queue) {
-        let _ = self.perform(queue, &mut Sockets::default()).await;
+    /// Performs the link's pending actions while it is disconnected. Such actions only save the bridge's state, which
+    /// cannot fail.
+    async fn save_state(&mut self, queue: &mut Queue) {
+        let _ = self.perform_actions(queue, &mut Sockets::default()).await;
     }
 
-    /// Stores the dead letters at the front of the actions with one sync, and then acknowledges them.
+    /// Performs the consecutive [`Action::DeadLetter`]s at the front of the action queue: stores their messages with
+    /// one disk sync, and then acknowledges them.
     async fn store_dead_letters(&mut self, queue: &mut Queue) -> Result<(), String> {
         let (mut letters, mut filtered) = (Vec::new(), Vec::new());
         let mut finished = Vec::new();
         while let Some(Action::DeadLetter { packet_id, qos, why, message }) =
             self.link.io.actions.pop_front_if(|action| matches!(action, Action::DeadLetter { .. }))
         {
-            let reason = why.stored();
-            // The splice does not report the error text, so the filter runs again to produce it.
+            let reason = why.to_stored_reason();
+            // The action does not carry the text of a filter error, so the filter runs again to produce it.
             let (selector, now) = (queue.config.selector.as_deref(), queue.node.clock.now());
             let failed = message.as_ref().filter(|_| reason == Reason::Expression);
             let error = failed
@@ -300,7 +307,7 @@ impl MqttRemote {
         Ok(())
     }
 
-    /// Stores all pending unmatched messages with one sync, and then acknowledges them.
+    /// Stores the pending incoming messages that match no rule with one disk sync, and then acknowledges them.
     async fn store_unmatched(&mut self, queue: &mut Queue) -> Result<(), String> {
         let (mut finished, mut messages) = (Vec::new(), Vec::new());
         for action in std::mem::take(&mut self.link.io.actions) {
@@ -317,7 +324,7 @@ impl MqttRemote {
     }
 
     /// Performs the pending actions. After an error, the remaining ones stay pending.
-    async fn perform(&mut self, queue: &mut Queue, sockets: &mut Sockets) -> Result<(), EndReason> {
+    async fn perform_actions(&mut self, queue: &mut Queue, sockets: &mut Sockets) -> Result<(), EndReason> {
         let handle = queue.node.handle.clone();
         while let Some(action) = self.link.io.actions.pop_front() {
             match action {
@@ -327,7 +334,8 @@ impl MqttRemote {
                 }
                 Action::Attach { window, nightjar } => {
                     let connected = queue.connect(window, nightjar, &mut self.link.io.input.local).await;
-                    (sockets.local, sockets.window) = (Some(connected.map_err(EndReason::Lost)?), window.into());
+                    (sockets.local, sockets.local_send_window) =
+                        (Some(connected.map_err(EndReason::Lost)?), window.into());
                     let (config, now) = (&queue.config, queue.node.clock.now());
                     let local_topic = |message: &nightjar_mqtt::Message| {
                         let (_, local) = config.rules.map(Direction::In, message.topic())?;
@@ -336,8 +344,10 @@ impl MqttRemote {
                     };
                     handle.publish_unmatched(&queue.client_id, local_topic).await.map_err(EndReason::Lost)?;
                 }
-                Action::Save(note @ Note::Values(_), payload) => handle.note(&topic_of(queue, note), &payload),
-                Action::Save(note, payload) => queue.retain(&topic_of(queue, note), &payload).await,
+                Action::Save(record @ StateRecord::Values(_), payload) => {
+                    handle.note(&record_topic(queue, record), &payload)
+                }
+                Action::Save(record, payload) => queue.publish_retained(&record_topic(queue, record), &payload).await,
                 Action::Announce(state) => {
                     queue.set_state(state);
                     queue.publish_state(true).await;
@@ -383,30 +393,31 @@ fn local_error(error: &impl std::fmt::Display) -> EndReason {
     EndReason::Lost(format!("local broker error: {error}"))
 }
 
-async fn readable(connection: Option<&MqttConnection>) -> io::Result<()> {
+async fn wait_readable(connection: Option<&MqttConnection>) -> io::Result<()> {
     match connection {
         Some(connection) => connection.socket.readable().await,
         None => pending().await,
     }
 }
 
-async fn writable(connection: Option<&MqttConnection>) -> io::Result<()> {
+async fn wait_writable(connection: Option<&MqttConnection>) -> io::Result<()> {
     match connection {
         Some(connection) => connection.socket.writable().await,
         None => pending().await,
     }
 }
 
-/// Notes are retained messages, so they are durable, and another cluster node that takes over the bridge has them.
-fn topic_of(queue: &Queue, note: Note) -> String {
-    note_topic(&queue.config.bridge.name, note)
+/// The topic on which a record of the bridge's state is saved as a retained message. That makes the record durable, and
+/// available to another cluster node that takes over the bridge.
+fn record_topic(queue: &Queue, record: StateRecord) -> String {
+    state_record_topic(&queue.config.bridge.name, record)
 }
 
-fn note_topic(name: &str, note: Note) -> String {
-    match note {
-        Note::Session => bridge_session_topic(name),
-        Note::Subscriptions => bridge_subscriptions_topic(name),
-        Note::Values(number) => bridge_values_topic(name, number),
+fn state_record_topic(name: &str, record: StateRecord) -> String {
+    match record {
+        StateRecord::Session => bridge_session_topic(name),
+        StateRecord::Subscriptions => bridge_subscriptions_topic(name),
+        StateRecord::Values(number) => bridge_values_topic(name, number),
     }
 }
 
@@ -418,7 +429,7 @@ struct ThisBroker {
 }
 
 impl LocalBroker for ThisBroker {
-    fn peek(&self, from: u64) -> Option<(Vec<StoredEntry>, u64)> {
+    fn peek_queue(&self, from: u64) -> Option<(Vec<StoredEntry>, u64)> {
         self.node.handle.peek(&self.client_id, from)
     }
 
@@ -426,9 +437,9 @@ impl LocalBroker for ThisBroker {
         let handle = &self.node.handle;
         BrokerIdentity {
             id: handle.broker_id(),
-            name: handle.broker_id_hex().to_string(),
-            stable_name: handle.lasting_id().to_string(),
-            place: self.node.host.place(),
+            id_hex: handle.broker_id_hex().to_string(),
+            stable_id: handle.lasting_id().to_string(),
+            data_directory_id: self.node.host.place(),
         }
     }
 
@@ -441,11 +452,11 @@ impl LocalBroker for ThisBroker {
         self.node.handle.bridge_queue(&self.client_id)
     }
 
-    fn message(&self, packet_id: u16) -> Option<Message> {
+    fn queued_message(&self, packet_id: u16) -> Option<Message> {
         self.node.handle.bridge_message(&self.client_id, packet_id)
     }
 
-    fn unreleased(&self) -> Vec<u16> {
+    fn unreleased_packet_ids(&self) -> Vec<u16> {
         self.node.handle.bridge_inbound(&self.client_id)
     }
 
@@ -467,7 +478,7 @@ impl LocalBroker for ThisBroker {
         self.node.handle.has_several_bridges()
     }
 
-    fn other_way(&self, content: (&str, &[u8]), timeout_ms: Option<u64>) -> OtherWay {
+    fn check_reverse_bridge(&self, content: (&str, &[u8]), timeout_ms: Option<u64>) -> OtherWay {
         self.node.handle.other_way(&self.client_id, content, timeout_ms)
     }
 }

@@ -13,15 +13,15 @@ use nightjar_base::fnv1a;
 use nightjar_mqtt::{SubscriptionOptions, topic};
 use nightjar_policy::overlaps;
 
-/// The subscription identifier of a replay. No other subscription has it.
+/// The subscription identifier that requests the remote's retained messages. No other subscription has it.
 pub(crate) const REPLAY_IDENTIFIER: u32 = 268_435_455;
 /// The highest subscription identifier that a filter may have [MQTT5 3.8.2.1.2]; the last one marks replays.
-const MAX_IDENTIFIER: u64 = REPLAY_IDENTIFIER as u64 - 1;
+const MAX_FILTER_IDENTIFIER: u64 = REPLAY_IDENTIFIER as u64 - 1;
 
-/// An identifier that belongs to no filter list.
-const PLAIN_IDENTIFIER: u32 = 1;
+/// A subscription identifier that belongs to no list of overlapping filters.
+const NON_OVERLAPPING_IDENTIFIER: u32 = 1;
 
-/// The identifier that replaces `identifier` during a replay.
+/// The subscription identifier that replaces `identifier` while the remote replays its retained messages.
 pub(crate) fn replay_identifier(identifier: u32) -> u32 {
     identifier % (REPLAY_IDENTIFIER - 1) + 1
 }
@@ -30,9 +30,9 @@ pub(crate) fn replay_identifier(identifier: u32) -> u32 {
 #[derive(Debug, Default)]
 pub(crate) struct Overlaps {
     filters: Vec<OverlappingFilter>,
-    granted: usize,
+    granted_count: usize,
     /// The filter lists of earlier rules, newest first.
-    earlier: Vec<FilterList>,
+    earlier_lists: Vec<FilterList>,
 }
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ struct OverlappingFilter {
 
 impl Overlaps {
     /// Removes from `filters` those that overlap another one, and returns them.
-    pub(crate) fn take_from(filters: &mut Vec<(String, SubscriptionOptions)>) -> Self {
+    pub(crate) fn extract_overlapping(filters: &mut Vec<(String, SubscriptionOptions)>) -> Self {
         let overlaps_other = |filter: &str| filters.iter().any(|(other, _)| other != filter && overlaps(other, filter));
         let (mut overlapping, others): (Vec<_>, Vec<_>) =
             filters.iter().cloned().partition(|(filter, _)| overlaps_other(filter));
@@ -53,71 +53,72 @@ impl Overlaps {
         overlapping.sort_by_key(|(_, options)| std::cmp::Reverse(options.qos));
         let to_entry = |(filter, options)| OverlappingFilter { filter, options, identifier: 0 };
         let filters = overlapping.into_iter().map(to_entry).collect();
-        let mut found = Self { filters, granted: 0, earlier: Vec::new() };
+        let mut found = Self { filters, granted_count: 0, earlier_lists: Vec::new() };
         found.assign_identifiers();
         found
     }
 
-    /// The filters with their identifiers, for the saved state.
-    pub(crate) fn list(&self) -> FilterList {
+    /// The filters with their subscription identifiers, for the saved state.
+    pub(crate) fn filter_list(&self) -> FilterList {
         self.filters.iter().map(|entry| (entry.filter.clone(), entry.identifier)).collect()
     }
 
     /// Adds earlier filter lists, for which the remote may still have queued messages.
-    pub(crate) fn remember(&mut self, earlier: impl Iterator<Item = FilterList>) {
-        self.earlier = earlier.collect();
+    pub(crate) fn remember_earlier_lists(&mut self, earlier: impl Iterator<Item = FilterList>) {
+        self.earlier_lists = earlier.collect();
     }
 
-    /// Derives each identifier from the list of filters up to this one.
+    /// Derives each filter's subscription identifier from that filter and all filters before it.
     fn assign_identifiers(&mut self) {
         let mut list = Vec::new();
         for entry in &mut self.filters {
             list.extend_from_slice(entry.filter.as_bytes());
             list.push(0);
-            entry.identifier = u32::try_from(fnv1a(&list) % MAX_IDENTIFIER + 1).expect("MAX_IDENTIFIER fits 32 bits");
+            entry.identifier =
+                u32::try_from(fnv1a(&list) % MAX_FILTER_IDENTIFIER + 1).expect("MAX_IDENTIFIER fits 32 bits");
         }
     }
 
     /// The next filter to subscribe to, with its subscription identifier. `None` after the last one.
-    pub(crate) fn next(&self) -> Option<((String, SubscriptionOptions), u32)> {
-        let entry = self.filters.get(self.granted)?;
+    pub(crate) fn next_filter(&self) -> Option<((String, SubscriptionOptions), u32)> {
+        let entry = self.filters.get(self.granted_count)?;
         Some(((entry.filter.clone(), entry.options), entry.identifier))
     }
 
-    /// The identifier for filters that overlap no others, while subscriptions of an earlier list may still exist. A
-    /// remote may send one copy for an old and a new filter. With only the old filter's identifier, that copy would be
-    /// discarded.
-    pub(crate) fn plain_identifier(&self) -> Option<u32> {
-        self.earlier.iter().skip(1).any(|list| !list.is_empty()).then_some(PLAIN_IDENTIFIER)
+    /// The subscription identifier for filters that overlap no others, while subscriptions of an earlier list may still
+    /// exist. A remote may send one copy for an old and a new filter. If that copy had only the old filter's
+    /// identifier, the bridge would discard it.
+    pub(crate) fn non_overlapping_identifier(&self) -> Option<u32> {
+        self.earlier_lists.iter().skip(1).any(|list| !list.is_empty()).then_some(NON_OVERLAPPING_IDENTIFIER)
     }
 
-    /// Whether more filters follow the next one.
-    pub(crate) fn has_more(&self) -> bool {
-        self.granted + 1 < self.filters.len()
+    /// Whether other filters remain to be subscribed after the next one.
+    pub(crate) fn has_more_filters(&self) -> bool {
+        self.granted_count + 1 < self.filters.len()
     }
 
     /// Whether a retained message with this subscription identifier belongs to a replay.
     pub(crate) fn is_replay(&self, identifier: u32) -> bool {
-        let earlier = self.earlier.iter().flatten().map(|(_, known)| *known);
+        let earlier = self.earlier_lists.iter().flatten().map(|(_, known)| *known);
         let mut known = self.filters.iter().map(|entry| entry.identifier).chain(earlier);
         identifier == REPLAY_IDENTIFIER || known.any(|known| replay_identifier(known) == identifier)
     }
 
     /// All filters that the remote has granted, with their subscription identifiers.
-    pub(crate) fn granted(&self) -> Vec<((String, SubscriptionOptions), u32)> {
-        let all = self.filters[..self.granted].iter();
+    pub(crate) fn granted_filters(&self) -> Vec<((String, SubscriptionOptions), u32)> {
+        let all = self.filters[..self.granted_count].iter();
         all.map(|entry| ((entry.filter.clone(), entry.options), entry.identifier)).collect()
     }
 
     /// Records the SUBACK for `filter`. Returns false if this is not the filter that was requested last.
     pub(crate) fn on_suback(&mut self, filter: &str, granted: bool) -> bool {
-        if self.filters.get(self.granted).is_none_or(|entry| entry.filter != filter) {
+        if self.filters.get(self.granted_count).is_none_or(|entry| entry.filter != filter) {
             return false;
         }
         if granted {
-            self.granted += 1;
+            self.granted_count += 1;
         } else {
-            self.filters.remove(self.granted);
+            self.filters.remove(self.granted_count);
             self.assign_identifiers();
         }
         true
@@ -125,7 +126,7 @@ impl Overlaps {
 
     /// Whether the remote also sends a preferred copy of the message with this topic `name` and these `identifiers`.
     pub(crate) fn has_preferred_copy(&self, name: &str, identifiers: impl Iterator<Item = u32>) -> bool {
-        if self.filters.is_empty() && self.earlier.is_empty() {
+        if self.filters.is_empty() && self.earlier_lists.is_empty() {
             return false;
         }
         let mut has_identifier = false;
@@ -144,7 +145,7 @@ impl Overlaps {
         if let Some(position) = self.filters.iter().position(|entry| is_match(entry.identifier)) {
             return self.filters[..position].iter().any(|entry| topic::matches(&entry.filter, name));
         }
-        let mut preceding_lists = self.earlier.iter().filter_map(|list| {
+        let mut preceding_lists = self.earlier_lists.iter().filter_map(|list| {
             let position = list.iter().position(|(_, known)| is_match(*known))?;
             Some(&list[..position])
         });
@@ -160,13 +161,13 @@ mod tests {
     fn overlaps_of(filters: &[(&str, QoS)]) -> (Overlaps, Vec<(String, SubscriptionOptions)>) {
         let options = |qos| SubscriptionOptions { qos, ..SubscriptionOptions::default() };
         let mut rest = filters.iter().map(|&(filter, qos)| (filter.to_owned(), options(qos))).collect();
-        (Overlaps::take_from(&mut rest), rest)
+        (Overlaps::extract_overlapping(&mut rest), rest)
     }
 
-    /// Grants all filters except `refused`. Returns the identifier that each one was requested with.
+    /// Grants all filters except `refused`. Returns the subscription identifier that each filter was requested with.
     fn subscribe_all(overlaps: &mut Overlaps, refused: &[&str]) -> Vec<(String, u32)> {
         let mut all = Vec::new();
-        while let Some(((filter, _), identifier)) = overlaps.next() {
+        while let Some(((filter, _), identifier)) = overlaps.next_filter() {
             overlaps.on_suback(&filter, !refused.contains(&filter.as_str()));
             all.push((filter, identifier));
         }

@@ -6,31 +6,31 @@
 
 use nightjar_base::Tick;
 
-/// A connection that receives more than this is busy.
+/// A connection counts as busy while it receives data faster than this.
 const BUSY_BYTES_PER_SECOND: u64 = 256;
 /// How many written bytes the operating system and the network may buffer, and the speed of a slow network (8 kbit/s).
-const MAX_HELD_BYTES: usize = 128 * 1024;
+const MAX_NETWORK_BUFFER_BYTES: usize = 128 * 1024;
 const SLOW_BYTES_PER_MS: u64 = 1;
 
 /// For how many milliseconds a message of this size may be in transit after its last byte was written.
 pub(super) fn max_transit_ms(size: usize) -> u64 {
-    size.min(MAX_HELD_BYTES) as u64 / SLOW_BYTES_PER_MS
+    size.min(MAX_NETWORK_BUFFER_BYTES) as u64 / SLOW_BYTES_PER_MS
 }
 
 /// Positions in the byte stream to the remote: the bytes written so far, and the end of the queued output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Position {
-    pub(super) written: u64,
-    pub(super) queued: u64,
+pub(super) struct StreamPosition {
+    pub(super) written_bytes: u64,
+    pub(super) queued_bytes: u64,
 }
 
 /// How fast bytes arrive from the remote.
 #[derive(Debug, Default)]
 pub(super) struct Inflow {
     /// The bytes received since the last check.
-    bytes: u64,
+    bytes_since_check: u64,
     checked_at: Tick,
-    busy_at: Option<Tick>,
+    last_busy_at: Option<Tick>,
 }
 
 impl Inflow {
@@ -39,20 +39,20 @@ impl Inflow {
     }
 
     pub(super) fn add(&mut self, bytes: usize) {
-        self.bytes += bytes as u64;
+        self.bytes_since_check += bytes as u64;
     }
 
     /// Evaluates the rate since the last call. The relay calls this periodically.
-    pub(super) fn check(&mut self, now: Tick) {
-        if std::mem::take(&mut self.bytes) * 1_000 > now.since(self.checked_at) * BUSY_BYTES_PER_SECOND {
-            self.busy_at = Some(now);
+    pub(super) fn update_rate(&mut self, now: Tick) {
+        if std::mem::take(&mut self.bytes_since_check) * 1_000 > now.since(self.checked_at) * BUSY_BYTES_PER_SECOND {
+            self.last_busy_at = Some(now);
         }
         self.checked_at = now;
     }
 
     /// Whether the connection was busy within the last `time` milliseconds.
     pub(super) fn was_busy(&self, now: Tick, time: u64) -> bool {
-        self.busy_at.is_some_and(|at| now.since(at) < time)
+        self.last_busy_at.is_some_and(|at| now.since(at) < time)
     }
 }
 
@@ -60,14 +60,14 @@ impl Inflow {
 #[derive(Clone, Copy, Debug, Default)]
 struct AwaitedPacket {
     /// The stream position after the packet's last byte.
-    end: u64,
+    end_position: u64,
     /// When that byte was written.
     written_at: Option<Tick>,
 }
 
 impl AwaitedPacket {
-    fn update(&mut self, position: Position, now: Tick) {
-        if self.written_at.is_none() && position.written >= self.end {
+    fn update(&mut self, position: StreamPosition, now: Tick) {
+        if self.written_at.is_none() && position.written_bytes >= self.end_position {
             self.written_at = Some(now);
         }
     }
@@ -83,19 +83,28 @@ pub(super) struct OldestUnacked {
 
 impl OldestUnacked {
     /// Whether the `oldest` message has waited for its acknowledgement for `timeout` milliseconds.
-    pub(super) fn is_overdue(&mut self, oldest: Option<u16>, position: Position, now: Tick, timeout: u64) -> bool {
+    pub(super) fn is_overdue(
+        &mut self,
+        oldest: Option<u16>,
+        position: StreamPosition,
+        now: Tick,
+        timeout: u64,
+    ) -> bool {
         if oldest != self.packet_id {
             // The message is already queued, so it ends at this position at the latest.
-            *self = Self { packet_id: oldest, awaited: AwaitedPacket { end: position.queued, written_at: None } };
+            *self = Self {
+                packet_id: oldest,
+                awaited: AwaitedPacket { end_position: position.queued_bytes, written_at: None },
+            };
         }
         self.awaited.update(position, now);
         oldest.is_some() && self.awaited.written_at.is_some_and(|at| now.since(at) >= timeout)
     }
 
-    /// Whether the remote has answered a PINGREQ that was sent after the message. Other data then cannot be delaying
-    /// the acknowledgement.
+    /// Whether the remote has answered a PINGREQ that was sent after this message. If so, other incoming data cannot be
+    /// delaying the acknowledgement.
     pub(super) fn is_overtaken_by(&self, ping: &Ping) -> bool {
-        ping.answered_end > self.awaited.end
+        ping.answered_end_position > self.awaited.end_position
     }
 }
 
@@ -104,47 +113,48 @@ impl OldestUnacked {
 pub(super) struct Ping {
     awaited: Option<AwaitedPacket>,
     /// The stream position after the last PINGREQ that was answered.
-    answered_end: u64,
-    written: u64,
-    /// When bytes were written last.
-    progress_at: Tick,
+    answered_end_position: u64,
+    written_bytes: u64,
+    /// When bytes were last written to the remote.
+    last_written_at: Tick,
 }
 
 impl Ping {
     pub(super) fn new(now: Tick) -> Self {
-        Self { awaited: None, answered_end: 0, written: 0, progress_at: now }
+        Self { awaited: None, answered_end_position: 0, written_bytes: 0, last_written_at: now }
     }
 
     /// Records a queued PINGREQ that ends at this stream position.
-    pub(super) fn sent(&mut self, end: u64) {
-        self.awaited = Some(AwaitedPacket { end, written_at: None });
+    pub(super) fn record_sent(&mut self, end: u64) {
+        self.awaited = Some(AwaitedPacket { end_position: end, written_at: None });
     }
 
-    pub(super) fn answered(&mut self) {
-        self.answered_end = self.awaited.take().map_or(self.answered_end, |awaited| awaited.end);
+    pub(super) fn record_answer(&mut self) {
+        self.answered_end_position =
+            self.awaited.take().map_or(self.answered_end_position, |awaited| awaited.end_position);
     }
 
     pub(super) fn is_pending(&self) -> bool {
         self.awaited.is_some()
     }
 
-    /// Whether the remote is unresponsive. Nothing has arrived for 1.5 times `keep_alive`, and the remote has had half
-    /// of `keep_alive` to answer. PINGREQ may reach it up to `transit_ms` milliseconds after being written.
+    /// Whether the remote is unresponsive: nothing has arrived for 1.5 times `keep_alive`, and the remote has had half
+    /// of `keep_alive` to answer. PINGREQ may reach the remote up to `transit_ms` milliseconds after being written.
     pub(super) fn is_overdue(
         &mut self,
-        position: Position,
+        position: StreamPosition,
         received_at: Tick,
         now: Tick,
         (keep_alive, transit_ms): (u64, u64),
     ) -> bool {
-        if position.written != self.written {
-            (self.written, self.progress_at) = (position.written, now);
+        if position.written_bytes != self.written_bytes {
+            (self.written_bytes, self.last_written_at) = (position.written_bytes, now);
         }
         let Some(awaited) = &mut self.awaited else { return false };
         awaited.update(position, now);
         let may_answer = match awaited.written_at {
             Some(at) => now.since(at) >= keep_alive / 2 + transit_ms,
-            None => now.since(self.progress_at) >= keep_alive + keep_alive / 2 + transit_ms,
+            None => now.since(self.last_written_at) >= keep_alive + keep_alive / 2 + transit_ms,
         };
         may_answer && now.since(received_at) >= keep_alive + keep_alive / 2
     }
@@ -154,34 +164,37 @@ impl Ping {
 mod tests {
     use super::*;
 
-    fn at(written: u64, queued: u64) -> Position {
-        Position { written, queued }
+    fn stream_position(written: u64, queued: u64) -> StreamPosition {
+        StreamPosition { written_bytes: written, queued_bytes: queued }
     }
 
     #[test]
     fn a_message_is_overdue_only_after_it_was_written() {
         let mut oldest = OldestUnacked::default();
-        assert!(!oldest.is_overdue(Some(1), at(0, 100), Tick(0), 10));
-        assert!(!oldest.is_overdue(Some(1), at(50, 300), Tick(1_000), 10), "the message is still being written");
-        assert!(!oldest.is_overdue(Some(1), at(100, 300), Tick(1_001), 10));
-        assert!(oldest.is_overdue(Some(1), at(200, 900), Tick(1_011), 10), "later output does not matter");
-        assert!(!oldest.is_overdue(Some(2), at(200, 900), Tick(1_011), 10));
-        assert!(!oldest.is_overdue(None, at(900, 900), Tick(9_000), 10));
+        assert!(!oldest.is_overdue(Some(1), stream_position(0, 100), Tick(0), 10));
+        assert!(
+            !oldest.is_overdue(Some(1), stream_position(50, 300), Tick(1_000), 10),
+            "the message is still being written"
+        );
+        assert!(!oldest.is_overdue(Some(1), stream_position(100, 300), Tick(1_001), 10));
+        assert!(oldest.is_overdue(Some(1), stream_position(200, 900), Tick(1_011), 10), "later output does not matter");
+        assert!(!oldest.is_overdue(Some(2), stream_position(200, 900), Tick(1_011), 10));
+        assert!(!oldest.is_overdue(None, stream_position(900, 900), Tick(9_000), 10));
     }
 
     #[test]
     fn incoming_data_may_delay_an_acknowledgement_until_a_later_ping_is_answered() {
         let (mut oldest, mut ping, mut inflow) = (OldestUnacked::default(), Ping::new(Tick(0)), Inflow::new(Tick(0)));
-        ping.sent(50);
-        oldest.is_overdue(Some(1), at(100, 100), Tick(0), 10);
-        ping.answered();
+        ping.record_sent(50);
+        oldest.is_overdue(Some(1), stream_position(100, 100), Tick(0), 10);
+        ping.record_answer();
         assert!(!oldest.is_overtaken_by(&ping));
-        ping.sent(102);
-        ping.answered();
+        ping.record_sent(102);
+        ping.record_answer();
         assert!(oldest.is_overtaken_by(&ping));
         for (bytes, now, is_busy) in [(100, 1_000, false), (5_000, 2_000, true), (0, 3_000, true), (9, 4_000, false)] {
             inflow.add(bytes);
-            inflow.check(Tick(now));
+            inflow.update_rate(Tick(now));
             assert_eq!(inflow.was_busy(Tick(now), 2_000), is_busy, "{now}");
         }
     }
@@ -189,15 +202,21 @@ mod tests {
     #[test]
     fn a_ping_is_overdue_only_if_the_remote_could_have_answered() {
         let mut ping = Ping::new(Tick(0));
-        assert!(!ping.is_overdue(at(0, 0), Tick(0), Tick(900), (100, 0)));
-        ping.sent(500);
-        assert!(!ping.is_overdue(at(100, 500), Tick(0), Tick(1_000), (100, 0)), "a large message precedes PINGREQ");
-        assert!(ping.is_overdue(at(100, 500), Tick(0), Tick(1_150), (100, 0)), "no bytes are written");
-        assert!(!ping.is_overdue(at(500, 500), Tick(0), Tick(1_200), (100, 0)));
-        assert!(!ping.is_overdue(at(900, 900), Tick(1_220), Tick(1_250), (100, 0)), "data has arrived");
-        assert!(ping.is_overdue(at(900, 900), Tick(0), Tick(1_250), (100, 0)));
-        assert!(!ping.is_overdue(at(900, 900), Tick(0), Tick(1_250), (100, 1)), "the system still holds a message");
-        ping.answered();
+        assert!(!ping.is_overdue(stream_position(0, 0), Tick(0), Tick(900), (100, 0)));
+        ping.record_sent(500);
+        assert!(
+            !ping.is_overdue(stream_position(100, 500), Tick(0), Tick(1_000), (100, 0)),
+            "a large message precedes PINGREQ"
+        );
+        assert!(ping.is_overdue(stream_position(100, 500), Tick(0), Tick(1_150), (100, 0)), "no bytes are written");
+        assert!(!ping.is_overdue(stream_position(500, 500), Tick(0), Tick(1_200), (100, 0)));
+        assert!(!ping.is_overdue(stream_position(900, 900), Tick(1_220), Tick(1_250), (100, 0)), "data has arrived");
+        assert!(ping.is_overdue(stream_position(900, 900), Tick(0), Tick(1_250), (100, 0)));
+        assert!(
+            !ping.is_overdue(stream_position(900, 900), Tick(0), Tick(1_250), (100, 1)),
+            "the system still holds a message"
+        );
+        ping.record_answer();
         assert!(!ping.is_pending());
     }
 }

@@ -7,7 +7,7 @@ use nightjar_policy::Direction;
 use nightjar_sink::Origin;
 use nightjar_sink::internal::{Input, Selector};
 
-/// Why the bridge does not forward a message that has the local topic `topic`. `None` if it does.
+/// Why `exclude` or `filter` removes a message with the local topic `topic`. `None` if the message is forwarded.
 pub(crate) fn exclusion_reason(
     selector: Option<&Selector>,
     direction: Direction,

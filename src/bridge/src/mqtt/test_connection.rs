@@ -17,7 +17,7 @@ use std::time::Duration;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Succeeds if any address accepts the login, and the message if there is one.
+/// Tests the bridge's addresses. Succeeds if one of them accepts the login, and also `record` if that is given.
 pub(crate) async fn run(queue: &Queue, record: Option<&Record>) -> Result<(), String> {
     let versions: &[Version] = match queue.config.bridge.version {
         Setting::Auto => &[Version::V5, Version::V311],
@@ -31,8 +31,8 @@ pub(crate) async fn run(queue: &Queue, record: Option<&Record>) -> Result<(), St
         for &version in versions {
             let login = Login { queue, address, version, client_id: &client_id };
             match login.open(false).await {
-                Ok(session) => return login.finish(session, record).await,
-                Err(failure) if failure.may_be_version && Some(&version) != versions.last() => {}
+                Ok(session) => return login.publish_and_close(session, record).await,
+                Err(failure) if failure.may_be_version_mismatch && Some(&version) != versions.last() => {}
                 Err(failure) => {
                     errors.push(format!("{address}: {}", failure.why));
                     break;
@@ -46,12 +46,12 @@ pub(crate) async fn run(queue: &Queue, record: Option<&Record>) -> Result<(), St
 struct Failure {
     why: String,
     /// An older protocol version may work.
-    may_be_version: bool,
+    may_be_version_mismatch: bool,
 }
 
 impl From<String> for Failure {
     fn from(why: String) -> Self {
-        Self { why, may_be_version: false }
+        Self { why, may_be_version_mismatch: false }
     }
 }
 
@@ -77,7 +77,7 @@ impl Login<'_> {
         connect.properties.session_expiry = if connect.clean_start { 0 } else { session_expiry(bridge) };
         let (mut connection, mut input) = (Dialer::new(self.queue).dial(self.address, self.version).await?, Vec::new());
         encode(&Packet::Connect(Box::new(connect)), self.version, &mut connection.output);
-        let (why, may_be_version) = match self.exchange(&mut connection, &mut input).await {
+        let (why, may_be_version_mismatch) = match self.flush_and_receive(&mut connection, &mut input).await {
             Ok(Packet::ConnAck(connack)) if !connack.reason.is_error() => {
                 return Ok(Session { connection, input, connack: *connack });
             }
@@ -88,22 +88,26 @@ impl Login<'_> {
             Ok(packet) => (format!("expected CONNACK, but the remote sent {}", packet.kind().name()), false),
             Err(error) => (error.to_string(), true),
         };
-        Err(Failure { why, may_be_version })
+        Err(Failure { why, may_be_version_mismatch })
     }
 
-    async fn exchange(&self, connection: &mut MqttConnection, input: &mut Vec<u8>) -> Result<Packet, ConnectionError> {
+    async fn flush_and_receive(
+        &self,
+        connection: &mut MqttConnection,
+        input: &mut Vec<u8>,
+    ) -> Result<Packet, ConnectionError> {
         connection.flush_all().await?;
         connection.receive(self.version, input).await
     }
 
-    async fn finish(&self, mut session: Session, record: Option<&Record>) -> Result<(), String> {
+    async fn publish_and_close(&self, mut session: Session, record: Option<&Record>) -> Result<(), String> {
         let result = match record {
             Some(record) => self.publish(&mut session, record).await,
             None => Ok(()),
         };
         let is_new = !session.connack.session_present;
         self.close(session).await;
-        // MQTT 3.1 does not report whether the session existed.
+        // A session that the test created is removed with a clean session. MQTT 3.1 does not report whether it existed.
         if is_new
             && self.version == Version::V311
             && let Ok(session) = self.open(true).await
@@ -124,7 +128,7 @@ impl Login<'_> {
             return Ok(());
         }
         loop {
-            match self.exchange(&mut session.connection, &mut session.input).await {
+            match self.flush_and_receive(&mut session.connection, &mut session.input).await {
                 Ok(Packet::PubAck(ack)) if ack.reason.is_error() => {
                     return Err(format!("the remote refused the message: {}", ack.reason));
                 }

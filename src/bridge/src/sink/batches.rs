@@ -12,22 +12,22 @@ use nightjar_sink::{Record, Rejection};
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
 /// Bytes that may be buffered in addition to two batches.
-const SPARE_BYTES: usize = 4 << 20;
+const EXTRA_BUFFER_BYTES: usize = 4 << 20;
 
-/// A message that is not acknowledged yet.
+/// A message that was read from this broker, and that the sink has not committed yet.
 #[derive(Debug)]
 pub(super) struct PendingMessage {
     pub(super) record: Record,
-    /// `None` if the message has bypassed the queue.
+    /// The message's entry in the queue. `None` for a QoS 0 message that has bypassed the queue.
     pub(super) entry: Option<StoredEntry>,
     /// The index of the message's topic rule.
-    pub(super) rule: usize,
-    /// Whether the message is held after an ambiguous rejection.
+    pub(super) rule_index: usize,
+    /// Whether to keep the message queued after a rejection that may be the endpoint's fault.
     pub(super) may_hold: bool,
     /// The sink has accepted a later message, so any error response turns this one into a dead letter.
     pub(super) is_last_attempt: bool,
-    /// The message has failed alone during a search.
-    pub(super) has_failed: bool,
+    /// A batch with only this message has failed during the search for the cause of repeated errors.
+    pub(super) has_failed_alone: bool,
 }
 
 impl PendingMessage {
@@ -35,7 +35,7 @@ impl PendingMessage {
         self.record.origin.sequence
     }
 
-    fn memory(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.record.message.size() + self.record.size()
     }
 }
@@ -51,8 +51,8 @@ pub(super) struct DeadLetter {
 #[derive(Default)]
 struct Lane {
     items: VecDeque<PendingMessage>,
-    /// The sizes of the next batches while a rejected batch is halved, last one first.
-    sizes: Vec<usize>,
+    /// The sizes of the next batches while a rejected batch is being bisected. The last element is used first.
+    next_batch_sizes: Vec<usize>,
 }
 
 /// The messages that were read from the queue and are not acknowledged.
@@ -61,18 +61,18 @@ pub(super) struct Batches {
     lanes: Vec<Lane>,
     max_messages: usize,
     max_bytes: usize,
-    /// Held messages with the reasons for their rejection, in order.
+    /// Rejected messages that stay queued until it is known whether the endpoint works, in order, each with its error.
     held: Vec<(PendingMessage, String)>,
-    /// How many held messages have failed with an error that blames no message.
-    failed: usize,
+    /// How many of the `held` messages failed with a general error, rather than a rejection of their content.
+    failed_count: usize,
     /// All messages on these topics are held, while other topics are tried.
-    blocked: HashSet<String>,
-    dead: VecDeque<DeadLetter>,
-    /// The number of messages and their memory, including batches in flight.
-    count: usize,
-    memory: usize,
+    blocked_topics: HashSet<String>,
+    dead_letters: VecDeque<DeadLetter>,
+    /// The number of messages and the bytes of memory that they use, including batches in flight.
+    message_count: usize,
+    memory_bytes: usize,
     /// How many of the messages have bypassed the queue.
-    pub(super) unqueued: u64,
+    pub(super) unqueued_count: u64,
 }
 
 impl Batches {
@@ -82,11 +82,11 @@ impl Batches {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.count
+        self.message_count
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.memory < 2 * self.max_bytes + SPARE_BYTES
+        self.memory_bytes < 2 * self.max_bytes + EXTRA_BUFFER_BYTES
     }
 
     /// Whether further messages could not enlarge the next batch of any lane.
@@ -96,13 +96,13 @@ impl Batches {
 
     /// Adds a message. `encoded` is the result of encoding it for the sink.
     pub(super) fn push(&mut self, item: PendingMessage, encoded: Result<(), (Reason, String)>) {
-        self.count += 1;
-        self.memory += item.memory();
-        self.unqueued += u64::from(item.entry.is_none());
+        self.message_count += 1;
+        self.memory_bytes += item.memory_bytes();
+        self.unqueued_count += u64::from(item.entry.is_none());
         match encoded {
-            Ok(()) if self.blocked.contains(&item.record.topic) => self.held.push((item, String::new())),
+            Ok(()) if self.blocked_topics.contains(&item.record.topic) => self.held.push((item, String::new())),
             Ok(()) => self.lane_of(&item).items.push_back(item),
-            Err((reason, why)) => self.dead.push_back(DeadLetter { item, why, reason }),
+            Err((reason, why)) => self.dead_letters.push_back(DeadLetter { item, why, reason }),
         }
     }
 
@@ -112,11 +112,12 @@ impl Batches {
         &mut self.lanes[index as usize]
     }
 
-    /// Takes a batch from the idle lane with the oldest message.
-    pub(super) fn next(&mut self, is_idle: impl Fn(usize) -> bool) -> Option<(usize, Vec<PendingMessage>)> {
+    /// Takes the next batch from the idle lane (topic partition) with the oldest message. Also returns the lane's
+    /// index.
+    pub(super) fn take_next_batch(&mut self, is_idle: impl Fn(usize) -> bool) -> Option<(usize, Vec<PendingMessage>)> {
         let ready = self.lanes.iter_mut().enumerate().filter(|(index, lane)| is_idle(*index) && !lane.items.is_empty());
         let (index, lane) = ready.min_by_key(|(_, lane)| lane.items.front().map(PendingMessage::sequence))?;
-        let size = lane.sizes.pop().unwrap_or_else(|| {
+        let size = lane.next_batch_sizes.pop().unwrap_or_else(|| {
             let mut bytes = 0;
             let fits = |item: &&PendingMessage| {
                 bytes += item.record.size() + 1;
@@ -128,23 +129,25 @@ impl Batches {
     }
 
     /// Records that the sink has committed a batch, which also shows that the endpoint works.
-    pub(super) fn accepted(&mut self, batch: &[PendingMessage]) {
-        batch.iter().for_each(|item| self.forget(item));
+    pub(super) fn record_accepted(&mut self, batch: &[PendingMessage]) {
+        batch.iter().for_each(|item| self.remove_from_totals(item));
         if batch.iter().any(|item| item.is_last_attempt) {
-            // The suspect's topic works, so the other messages are no longer suspects.
+            // A suspected message has succeeded on its last attempt, so the other messages are no longer suspected.
             self.lanes.iter_mut().flat_map(|lane| &mut lane.items).for_each(|item| item.is_last_attempt = false);
         }
         self.release_held();
     }
 
-    /// Records that the sink would accept a batch. It is written after the held messages are resolved.
-    pub(super) fn probed(&mut self, lane: usize, batch: Vec<PendingMessage>) {
-        self.lanes[lane].sizes.push(batch.len());
+    /// Records that a trial write, which is not committed, has succeeded. The batch is written after the held messages
+    /// are resolved.
+    pub(super) fn record_probe_accepted(&mut self, lane: usize, batch: Vec<PendingMessage>) {
+        self.lanes[lane].next_batch_sizes.push(batch.len());
         self.put_back(lane, batch);
         self.release_held();
     }
 
-    /// Records that the sink has accepted a control message, so the held topics are at fault.
+    /// Records that the sink has accepted a test message of another topic, so the topics of the held messages are at
+    /// fault.
     pub(super) fn blame_held(&mut self) {
         let topics: HashSet<&str> = self.held.iter().map(|(item, _)| item.record.topic.as_str()).collect();
         for item in self.lanes.iter_mut().flat_map(|lane| &mut lane.items) {
@@ -154,77 +157,92 @@ impl Batches {
     }
 
     /// The hashes of the local topics of the waiting and held messages.
-    pub(super) fn topics(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn topic_hashes(&self) -> impl Iterator<Item = u64> {
         let items = self.lanes.iter().flat_map(|lane| &lane.items).chain(self.held.iter().map(|(item, _)| item));
         items.map(|item| fnv1a(item.record.message.topic_bytes()))
     }
 
     fn release_held(&mut self) {
-        self.blocked.clear();
-        let has_failures = std::mem::take(&mut self.failed) > 0;
+        self.blocked_topics.clear();
+        let has_failures = std::mem::take(&mut self.failed_count) > 0;
         if self.held.len() == 1 && !has_failures {
             return self.dead_letter_held();
         }
-        // The endpoint may have rejected everything until just now, so each of these gets a last attempt.
+        // The endpoint may have rejected everything until just now, so each held message gets a last attempt.
         while let Some((item, _)) = self.held.pop() {
             let lane = self.lane_of(&item);
             lane.items.push_front(PendingMessage { may_hold: false, is_last_attempt: has_failures, ..item });
-            lane.sizes.push(1);
+            lane.next_batch_sizes.push(1);
         }
         if has_failures {
             self.lanes.iter_mut().for_each(|lane| lane.items.make_contiguous().sort_by_key(PendingMessage::sequence));
         }
     }
 
-    /// Records that a batch keeps failing, although the error blames no message. `may_reorder` allows the next message
-    /// of the same topic as a test.
-    pub(super) fn failed(&mut self, lane: usize, mut batch: Vec<PendingMessage>, why: String, may_reorder: bool) {
+    /// Records that a batch keeps failing with an error that names no message. With `may_reorder`, the next message of
+    /// the same topic may be sent first to test the endpoint.
+    pub(super) fn record_failed(
+        &mut self,
+        lane: usize,
+        mut batch: Vec<PendingMessage>,
+        why: String,
+        may_reorder: bool,
+    ) {
         let is_alone = batch.len() == 1;
         let Some(item) = batch.pop_if(|item| is_alone && !item.is_last_attempt) else {
-            return self.rejected(lane, batch, Rejection::Invalid, why);
+            return self.record_rejected(lane, batch, Rejection::Invalid, why);
         };
         let topic = item.record.topic.clone();
-        self.held.push((PendingMessage { has_failed: true, ..item }, why));
-        self.failed += 1;
-        // Another topic is the better test, and trying it first cannot reorder this topic.
+        self.held.push((PendingMessage { has_failed_alone: true, ..item }, why));
+        self.failed_count += 1;
+        // A message of another topic tests the endpoint better, and sending it first cannot reorder this topic.
         if !may_reorder || self.lanes.iter().flat_map(|lane| &lane.items).any(|item| item.record.topic != topic) {
             let (same, others): (VecDeque<_>, _) =
                 self.lanes[lane].items.drain(..).partition(|item| item.record.topic == topic);
             self.held.extend(same.into_iter().map(|item| (item, String::new())));
-            self.lanes[lane].sizes = vec![1; others.len().min(1)];
+            self.lanes[lane].next_batch_sizes = vec![1; others.len().min(1)];
             self.lanes[lane].items = others;
-            self.blocked.insert(topic);
+            self.blocked_topics.insert(topic);
         }
     }
 
-    /// Whether a search for failing messages is unfinished, or `batch` is its last step.
+    /// Whether the search for the message that causes repeated errors is unfinished, or `batch` is its last step.
     pub(super) fn is_searching(&self, batch: &[PendingMessage]) -> bool {
-        self.failed > 0 || batch.iter().any(|item| item.is_last_attempt)
+        self.failed_count > 0 || batch.iter().any(|item| item.is_last_attempt)
     }
 
-    /// The first error, if `max_attempts` messages have failed or no other message is left to try.
-    pub(super) fn search_error(&self, max_attempts: usize) -> Option<String> {
-        let has_ended = self.failed >= max_attempts || (self.failed > 0 && self.only_held().is_some());
+    /// The error with which to give up the search for a failing message, once `max_attempts` messages have failed or no
+    /// other message is left to try.
+    pub(super) fn error_if_search_exhausted(&self, max_attempts: usize) -> Option<String> {
+        let has_ended =
+            self.failed_count >= max_attempts || (self.failed_count > 0 && self.held_if_nothing_else().is_some());
         self.held.first().filter(|_| has_ended).map(|(_, why)| why.clone())
     }
 
     /// Records that the sink has rejected a batch of `lane`.
-    pub(super) fn rejected(&mut self, lane: usize, batch: Vec<PendingMessage>, rejection: Rejection, why: String) {
+    pub(super) fn record_rejected(
+        &mut self,
+        lane: usize,
+        batch: Vec<PendingMessage>,
+        rejection: Rejection,
+        why: String,
+    ) {
         match <[PendingMessage; 1]>::try_from(batch) {
             Ok([item]) if rejection == Rejection::Ambiguous && item.may_hold => self.held.push((item, why)),
             Ok([item]) => {
                 let reason = if rejection == Rejection::TooLarge { Reason::TooLarge } else { Reason::Rejected };
-                self.dead.push_back(DeadLetter { item, why, reason });
+                self.dead_letters.push_back(DeadLetter { item, why, reason });
             }
             Err(batch) => {
-                self.lanes[lane].sizes.extend([batch.len().div_ceil(2), batch.len() / 2]);
+                self.lanes[lane].next_batch_sizes.extend([batch.len().div_ceil(2), batch.len() / 2]);
                 self.put_back(lane, batch);
             }
         }
     }
 
-    /// Records that the sink has rejected the messages at these indexes. The others are written again.
-    pub(super) fn blamed(
+    /// Records that the sink has rejected the messages at the indexes in `blamed`. The rest of the batch is written
+    /// again.
+    pub(super) fn record_rejected_messages(
         &mut self,
         lane: usize,
         batch: Vec<PendingMessage>,
@@ -234,11 +252,11 @@ impl Batches {
         let mut others = Vec::new();
         for (index, item) in batch.into_iter().enumerate() {
             match blamed.remove(&index) {
-                Some(why) => self.rejected(lane, vec![item], rejection, why),
+                Some(why) => self.record_rejected(lane, vec![item], rejection, why),
                 None => others.push(item),
             }
         }
-        self.lanes[lane].sizes.extend(Some(others.len()).filter(|size| *size > 0));
+        self.lanes[lane].next_batch_sizes.extend(Some(others.len()).filter(|size| *size > 0));
         self.put_back(lane, others);
     }
 
@@ -247,9 +265,12 @@ impl Batches {
         batch.into_iter().rev().for_each(|item| self.lanes[lane].items.push_front(item));
     }
 
-    /// If only held messages remain: their number, and the reason for the last rejection.
-    pub(super) fn only_held(&self) -> Option<(usize, &str)> {
-        self.held.last().filter(|_| self.held.len() == self.count).map(|(_, why)| (self.count, why.as_str()))
+    /// If all remaining messages are held after a rejection: their number, and the reason for the last rejection.
+    pub(super) fn held_if_nothing_else(&self) -> Option<(usize, &str)> {
+        self.held
+            .last()
+            .filter(|_| self.held.len() == self.message_count)
+            .map(|(_, why)| (self.message_count, why.as_str()))
     }
 
     pub(super) fn has_held(&self) -> bool {
@@ -258,19 +279,23 @@ impl Batches {
 
     /// Turns the held messages into dead letters.
     pub(super) fn dead_letter_held(&mut self) {
-        self.dead.extend(self.held.drain(..).map(|(item, why)| DeadLetter { item, why, reason: Reason::Rejected }));
+        self.dead_letters.extend(self.held.drain(..).map(|(item, why)| DeadLetter {
+            item,
+            why,
+            reason: Reason::Rejected,
+        }));
     }
 
-    pub(super) fn next_dead_letter(&mut self) -> Option<DeadLetter> {
-        let letter = self.dead.pop_front()?;
-        self.forget(&letter.item);
+    pub(super) fn take_dead_letter(&mut self) -> Option<DeadLetter> {
+        let letter = self.dead_letters.pop_front()?;
+        self.remove_from_totals(&letter.item);
         Some(letter)
     }
 
-    fn forget(&mut self, item: &PendingMessage) {
-        self.count -= 1;
-        self.unqueued -= u64::from(item.entry.is_none());
-        self.memory -= item.memory();
+    fn remove_from_totals(&mut self, item: &PendingMessage) {
+        self.message_count -= 1;
+        self.unqueued_count -= u64::from(item.entry.is_none());
+        self.memory_bytes -= item.memory_bytes();
     }
 }
 
@@ -294,10 +319,10 @@ mod tests {
                 PendingMessage {
                     record,
                     entry: None,
-                    rule: 0,
+                    rule_index: 0,
                     may_hold: true,
                     is_last_attempt: false,
-                    has_failed: false,
+                    has_failed_alone: false,
                 },
                 Ok(()),
             );
@@ -305,20 +330,21 @@ mod tests {
         batches
     }
 
-    /// Writes all batches. Returns the stored messages and the dead letters.
-    fn write(batches: &mut Batches, mut rejects: impl FnMut(u64) -> bool) -> (Vec<u64>, Vec<u64>) {
+    /// Writes all batches to a simulated sink. Returns the sequence numbers of the stored messages and the dead
+    /// letters.
+    fn write_all_batches(batches: &mut Batches, mut rejects: impl FnMut(u64) -> bool) -> (Vec<u64>, Vec<u64>) {
         let mut stored = Vec::new();
-        while let Some((lane, batch)) = batches.next(|_| true) {
+        while let Some((lane, batch)) = batches.take_next_batch(|_| true) {
             if batch.iter().any(|item| rejects(item.sequence().unwrap_or_default())) {
-                batches.rejected(lane, batch, Rejection::Ambiguous, String::new());
+                batches.record_rejected(lane, batch, Rejection::Ambiguous, String::new());
             } else {
                 stored.extend(batch.iter().map(|item| item.sequence().unwrap_or_default()));
-                batches.accepted(&batch);
+                batches.record_accepted(&batch);
             }
         }
         (
             stored,
-            std::iter::from_fn(|| batches.next_dead_letter())
+            std::iter::from_fn(|| batches.take_dead_letter())
                 .map(|letter| letter.item.sequence().unwrap_or_default())
                 .collect(),
         )
@@ -329,18 +355,18 @@ mod tests {
         for bad in 0..1 << 10 {
             let mut batches = batches_with(11, 1 << 20);
             let is_bad = |id: u64| bad & (1 << id) != 0;
-            assert_eq!(write(&mut batches, is_bad), (0..11).partition(|id| !is_bad(*id)));
-            assert_eq!((batches.len(), batches.memory), (0, 0));
+            assert_eq!(write_all_batches(&mut batches, is_bad), (0..11).partition(|id| !is_bad(*id)));
+            assert_eq!((batches.len(), batches.memory_bytes), (0, 0));
         }
     }
 
     #[test]
     fn an_endpoint_that_rejects_everything_for_a_while_causes_no_dead_letters() {
         let mut batches = batches_with(20, 1 << 20);
-        assert_eq!(write(&mut batches, |_| true), (vec![], vec![]));
-        assert_eq!(batches.only_held(), Some((20, "")));
+        assert_eq!(write_all_batches(&mut batches, |_| true), (vec![], vec![]));
+        assert_eq!(batches.held_if_nothing_else(), Some((20, "")));
         let mut requests = 0;
-        let (stored, dead) = write(&mut batches_with(20, 1 << 20), |_| {
+        let (stored, dead) = write_all_batches(&mut batches_with(20, 1 << 20), |_| {
             requests += 1;
             requests < 20
         });
@@ -350,7 +376,7 @@ mod tests {
     #[test]
     fn a_batch_is_limited_by_bytes_but_never_empty() {
         for (max_bytes, size) in [(350, 3), (10, 1), (10_000, 8)] {
-            assert_eq!(batches_with(20, max_bytes).next(|_| true).map(|(_, batch)| batch.len()), Some(size));
+            assert_eq!(batches_with(20, max_bytes).take_next_batch(|_| true).map(|(_, batch)| batch.len()), Some(size));
         }
     }
 }

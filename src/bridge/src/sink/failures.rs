@@ -2,32 +2,36 @@
 
 use nightjar_base::Tick;
 
-/// The search begins when the same batch has failed this often, and for this long.
-const MIN_FAILURES: usize = 3;
-const MIN_DURATION_MS: u64 = 3_000;
-/// The maximum number of messages that may fail on one connection.
-const MAX_ATTEMPTS: usize = 64;
+/// The search for a message that causes errors begins when the same batch has failed this often, and for this long.
+const MIN_FAILURES_BEFORE_SEARCH: usize = 3;
+const MIN_FAILING_MS_BEFORE_SEARCH: u64 = 3_000;
+/// The upper limit on the messages that may fail on one connection before the endpoint is blamed.
+const MAX_FAILED_MESSAGES: usize = 64;
 
-/// The connections in a row that have ended with an error for the same first message.
+/// Counts consecutive connections that failed on a batch with the same first message.
 #[derive(Debug, Default)]
 pub(super) struct RepeatedFailures {
-    sequence: Option<u64>,
+    first_sequence: Option<u64>,
     count: usize,
-    since: Tick,
+    first_failure_at: Tick,
 }
 
 impl RepeatedFailures {
-    /// Records an error of the batch that begins with `sequence`. Returns whether to search.
+    /// Records an error of the batch whose first message has this `sequence` number. Returns whether to start searching
+    /// for a message that causes the error.
     pub(super) fn record(&mut self, sequence: Option<u64>, now: Tick) -> bool {
-        if sequence != self.sequence {
-            *self = Self { sequence, count: 0, since: now };
+        if sequence != self.first_sequence {
+            *self = Self { first_sequence: sequence, count: 0, first_failure_at: now };
         }
         self.count += 1;
-        sequence.is_some() && self.count >= MIN_FAILURES && now.since(self.since) >= MIN_DURATION_MS
+        sequence.is_some()
+            && self.count >= MIN_FAILURES_BEFORE_SEARCH
+            && now.since(self.first_failure_at) >= MIN_FAILING_MS_BEFORE_SEARCH
     }
 
-    /// How many messages may fail before the endpoint is blamed. It grows slowly, because an outage is the usual cause.
+    /// How many messages may fail before the endpoint is blamed. The limit grows slowly, because an outage is the usual
+    /// cause.
     pub(super) fn max_attempts(&self) -> usize {
-        self.count.clamp(MIN_FAILURES, MAX_ATTEMPTS)
+        self.count.clamp(MIN_FAILURES_BEFORE_SEARCH, MAX_FAILED_MESSAGES)
     }
 }

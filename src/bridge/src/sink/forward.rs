@@ -21,14 +21,14 @@ use nightjar_sink::{Connection, Record, WriteError, Writer};
 use std::time::Duration;
 
 /// How often the queue's state is sampled.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long writes in flight may take when the connection ends. A completed write is not sent again.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long held messages wait for a later message that shows whether the endpoint works.
-const HOLD_MS: u64 = 2_000;
-/// How long the search for failing messages continues after it has begun or has found one.
-const SEARCH_MS: u64 = 10_000;
-const CONTROLS_PER_CONNECTION: usize = 16;
+const FINISH_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long rejected messages are held, waiting for a later message that shows whether the endpoint works.
+const REJECTED_HOLD_MS: u64 = 2_000;
+/// How long the search for messages that cause errors continues after it has begun or has found such a message.
+const FAILURE_SEARCH_MS: u64 = 10_000;
+const CONTROL_MESSAGES_PER_CONNECTION: usize = 16;
 /// The burst size of a rate limit is the rate per second divided by this number.
 const BURST_DIVISOR: u64 = 10;
 
@@ -37,7 +37,7 @@ struct WriteOutcome {
     lane: usize,
     writer: Writer,
     batch: Vec<PendingMessage>,
-    /// The batch was only tested.
+    /// The write was a trial that the sink did not commit.
     is_probe: bool,
     result: Result<(), WriteError>,
 }
@@ -46,19 +46,19 @@ pub(super) struct Forwarder<'a> {
     remote: &'a mut SinkRemote,
     queue: &'a mut Queue,
     connection: Connection,
-    /// The writer of each lane, unless it is busy.
-    idle: Vec<Option<Writer>>,
+    /// The writer for each lane (topic partition), or `None` while it is writing.
+    idle_writers: Vec<Option<Writer>>,
     writes: FuturesUnordered<LocalBoxFuture<'static, WriteOutcome>>,
     batches: Batches,
     reader: Reader,
     rates: Rates,
     /// The rate limit allows the next write at this time.
-    next_write: Tick,
+    next_write_at: Tick,
     /// When the bridge was reported as connected.
     connected_at: Option<Tick>,
     last_activity: Tick,
     held_since: Option<Tick>,
-    /// Until then, an error response does not end the connection.
+    /// Until this time, an error response continues the search for a failing message instead of ending the connection.
     search_until: Tick,
 }
 
@@ -83,12 +83,12 @@ impl<'a> Forwarder<'a> {
             remote,
             queue,
             connection,
-            idle,
+            idle_writers: idle,
             writes: FuturesUnordered::new(),
             batches,
             reader,
             rates: Rates::with_burst(limit, BURST_DIVISOR),
-            next_write: now,
+            next_write_at: now,
             connected_at: None,
             last_activity: now,
             held_since: None,
@@ -101,21 +101,21 @@ impl<'a> Forwarder<'a> {
         let error = self.forward(commands).await.err();
         let finish = async {
             while let Some(written) = self.writes.next().await {
-                // The first error is the one to report.
+                // Errors of the remaining writes are ignored, because the first error is the one to report.
                 let _ = self.on_written(written);
             }
         };
-        let _ = task::timeout(FINISH_TIMEOUT, finish).await;
+        let _ = task::timeout(FINISH_WRITES_TIMEOUT, finish).await;
         self.writes.clear();
         let uptime_ms = self.connected_at.map(|at| self.now().since(at));
-        self.queue.node.handle.count_missed_qos0(&self.queue.client_id, self.batches.unqueued);
+        self.queue.node.handle.count_missed_qos0(&self.queue.client_id, self.batches.unqueued_count);
         self.reader.close().await;
         self.queue.status.update(|status| status.in_flight = 0);
         Outcome { uptime_ms, error }
     }
 
     async fn forward(&mut self, mut commands: Commands) -> Result<(), String> {
-        let mut poll = task::interval(POLL_INTERVAL);
+        let mut poll = task::interval(QUEUE_POLL_INTERVAL);
         let mut has_written = false;
         loop {
             // The settings may have changed while the session was opened, and an outdated filter would discard
@@ -127,18 +127,21 @@ impl<'a> Forwarder<'a> {
             if !(std::mem::take(&mut has_written) && self.batches.has_full_batch()) {
                 self.read().await?;
             }
-            let stall = self.batches.search_error(self.remote.failures.max_attempts()).or_else(|| self.resolve_held());
+            let stall = self
+                .batches
+                .error_if_search_exhausted(self.remote.failures.max_attempts())
+                .or_else(|| self.resolve_held());
             if let Some(why) = stall.as_ref().filter(|_| self.writes.is_empty()) {
                 self.remote.is_failing = tokio::select! {
                     _ = commands.changed() => return Ok(()),
-                    is_accepted = self.look_ahead() => !is_accepted?,
+                    is_accepted = self.try_control_messages() => !is_accepted?,
                 };
                 if self.remote.is_failing {
                     return Err(why.clone());
                 }
                 continue;
             }
-            // A later batch moves the sink's progress past a dead letter, so the dead letter is stored first.
+            // Dead letters are stored first, because the next batch moves the sink's recorded progress past them.
             self.store_dead_letters().await?;
             if stall.is_none() {
                 self.start_writes();
@@ -148,7 +151,7 @@ impl<'a> Forwarder<'a> {
             if self.connected_at.is_none() && !self.remote.is_failing {
                 self.report_connected().await;
             }
-            let (now, has_room) = (self.now(), self.room() > 0);
+            let (now, has_room) = (self.now(), self.free_message_slots() > 0);
             let lost = self.connection.lost.as_mut();
             tokio::select! {
                 biased;
@@ -158,11 +161,11 @@ impl<'a> Forwarder<'a> {
                     self.on_written(written)?;
                 }
                 Some(why) = async { lost?.await.ok() } => return Err(why),
-                _ = poll.tick() => if self.poll() {
+                _ = poll.tick() => if self.sample_queue_and_check_done() {
                     return Ok(());
                 },
-                () = task::sleep_until(now, self.next_write), if now < self.next_write => {}
-                () = self.reader.ready(has_room) => {
+                () = task::sleep_until(now, self.next_write_at), if now < self.next_write_at => {}
+                () = self.reader.wait_until_ready(has_room) => {
                     // A long backlog is always readable, and must not starve the tasks of the sink's connections.
                     task::yield_now().await;
                 }
@@ -171,13 +174,13 @@ impl<'a> Forwarder<'a> {
     }
 
     /// How many more messages may be read.
-    fn room(&self) -> usize {
+    fn free_message_slots(&self) -> usize {
         let window = usize::from(self.queue.config.bridge.max_inflight);
         if self.batches.has_room() { window.saturating_sub(self.batches.len()) } else { 0 }
     }
 
     async fn read(&mut self) -> Result<(), String> {
-        let room = self.room();
+        let room = self.free_message_slots();
         if room == 0 {
             return Ok(());
         }
@@ -201,13 +204,13 @@ impl<'a> Forwarder<'a> {
 
     async fn store_dead_letters(&mut self) -> Result<(), String> {
         let mut letters = Vec::new();
-        while let Some(DeadLetter { item, why, reason }) = self.batches.next_dead_letter() {
+        while let Some(DeadLetter { item, why, reason }) = self.batches.take_dead_letter() {
             self.queue.announce_dead_letter(reason, &why, Some(&item.record.message)).await?;
             let counts = self.queue.status.counts();
             let count = if reason == Reason::TooLarge { &counts.too_large } else { &counts.refused };
             count.add(1);
             if item.is_last_attempt {
-                self.search_until = self.now().plus_millis(SEARCH_MS);
+                self.search_until = self.now().plus_millis(FAILURE_SEARCH_MS);
             }
             letters.extend(item.entry.map(|entry| (entry, reason, why)));
         }
@@ -217,16 +220,18 @@ impl<'a> Forwarder<'a> {
     fn start_writes(&mut self) {
         let (now, timeout) = (self.now(), self.queue.config.bridge.ack_timeout);
         // Until the sink has accepted something, it gets one request at a time.
-        while now >= self.next_write && (self.remote.retry_hint.has_progressed || self.writes.is_empty()) {
-            let Some((lane, batch)) = self.batches.next(|lane| self.idle[lane].is_some()) else { return };
-            let mut writer = self.idle[lane].take().expect("the lane is idle");
+        while now >= self.next_write_at && (self.remote.retry_hint.has_accepted_messages || self.writes.is_empty()) {
+            let Some((lane, batch)) = self.batches.take_next_batch(|lane| self.idle_writers[lane].is_some()) else {
+                return;
+            };
+            let mut writer = self.idle_writers[lane].take().expect("the lane is idle");
             let (counts, mut bytes) = (self.queue.status.counts(), 0);
             for item in &batch {
-                counts.rules[item.rule].sent.add(item.record.message.payload().len());
+                counts.rules[item.rule_index].sent.add(item.record.message.payload().len());
                 bytes += item.record.size() as u64;
             }
-            self.next_write = now.plus_millis(self.rates.take(batch.len() as u64, bytes, now));
-            // A commit would move the sink's position past the held messages.
+            self.next_write_at = now.plus_millis(self.rates.take(batch.len() as u64, bytes, now));
+            // While messages are held, the write is only a trial: a commit would move the sink's progress past them.
             let is_probe = writer.is_ordered() && self.batches.has_held();
             self.writes.push(Box::pin(async move {
                 let result = write(&mut writer, &batch, is_probe, timeout).await;
@@ -238,11 +243,11 @@ impl<'a> Forwarder<'a> {
     fn on_stored(&mut self, batch: &[PendingMessage]) {
         let acknowledged = self.reader.acknowledge(batch);
         self.queue.status.counts().acknowledged.add(acknowledged as u64);
-        if batch.iter().any(|item| item.has_failed) {
-            // The endpoint was at fault.
+        if batch.iter().any(|item| item.has_failed_alone) {
+            // A message that had failed is now stored, so the endpoint was at fault and the search ends.
             self.search_until = self.last_activity;
         }
-        self.batches.accepted(batch);
+        self.batches.record_accepted(batch);
         self.record_success();
     }
 
@@ -259,20 +264,20 @@ impl<'a> Forwarder<'a> {
         }
         let is_http = self.remote.sink.settings().address.kind == SinkKind::Http;
         match result {
-            Ok(()) if is_probe => self.batches.probed(lane, batch),
+            Ok(()) if is_probe => self.batches.record_probe_accepted(lane, batch),
             Ok(()) => self.on_stored(&batch),
             Err(WriteError { blamed, rejection: Some(rejection), .. }) if !blamed.is_empty() => {
-                self.batches.blamed(lane, batch, rejection, blamed)
+                self.batches.record_rejected_messages(lane, batch, rejection, blamed)
             }
             Err(WriteError { why, rejection: Some(rejection), .. }) => {
-                self.batches.rejected(lane, batch, rejection, why)
+                self.batches.record_rejected(lane, batch, rejection, why)
             }
-            // Only an HTTP writer is usable without a response. Timeouts make the search slow, so an outage may well
-            // end during it, and must not reorder a topic.
+            // After an error without a response, only an HTTP writer can be used again. Timeouts make the search for a
+            // failing message slow, so an outage may well end during it, and the search must then not reorder a topic.
             Err(WriteError { why, is_response, retry_after: None, .. })
                 if (is_response || is_http) && self.may_blame_batch(&batch) =>
             {
-                self.batches.failed(lane, batch, why, is_response);
+                self.batches.record_failed(lane, batch, why, is_response);
             }
             Err(WriteError { why, retry_after, .. }) => {
                 let hint = &mut self.remote.retry_hint;
@@ -282,7 +287,7 @@ impl<'a> Forwarder<'a> {
             }
         }
         self.held_since = self.batches.has_held().then(|| self.held_since.unwrap_or(self.last_activity));
-        self.idle[lane] = Some(writer);
+        self.idle_writers[lane] = Some(writer);
         Ok(())
     }
 
@@ -295,13 +300,13 @@ impl<'a> Forwarder<'a> {
         if now >= self.search_until
             && self.remote.failures.record(batch.first().and_then(PendingMessage::sequence), now)
         {
-            self.search_until = now.plus_millis(SEARCH_MS);
+            self.search_until = now.plus_millis(FAILURE_SEARCH_MS);
         }
         now < self.search_until
     }
 
-    /// Samples the queue. Returns whether the bridge has no reason to stay connected.
-    fn poll(&mut self) -> bool {
+    /// Records the queue's state in the status. Returns whether to disconnect, because the bridge is idle or drained.
+    fn sample_queue_and_check_done(&mut self) -> bool {
         let (state, now) = (self.queue.state(), self.now());
         self.queue.status.record_queue(&state, now);
         if state.messages > 0 || self.batches.len() > 0 {
@@ -313,11 +318,11 @@ impl<'a> Forwarder<'a> {
         is_idle || bridge.mode == Mode::Draining
     }
 
-    /// Decides about held messages when no other message has followed. One rejection is blamed on the message. Several
-    /// in a row are blamed on the endpoint, and its error is returned.
+    /// Resolves held messages when no other message has followed within [`REJECTED_HOLD_MS`]. A single rejection is
+    /// blamed on the message. Several in a row are blamed on the endpoint, and the error is returned.
     fn resolve_held(&mut self) -> Option<String> {
-        self.held_since.filter(|since| self.now().since(*since) >= HOLD_MS)?;
-        let (count, why) = self.batches.only_held()?;
+        self.held_since.filter(|since| self.now().since(*since) >= REJECTED_HOLD_MS)?;
+        let (count, why) = self.batches.held_if_nothing_else()?;
         if std::mem::replace(&mut self.remote.is_rejecting, true) || count > 1 {
             return Some(format!(
                 "the remote rejects every message, so they stay queued (check address and format or statement, or set \
@@ -329,12 +334,12 @@ impl<'a> Forwarder<'a> {
         None
     }
 
-    /// Tries control messages from beyond the window. Returns whether the sink accepts one.
-    async fn look_ahead(&mut self) -> Result<bool, String> {
-        self.batches.topics().for_each(|topic| self.remote.look_ahead.record(topic));
-        self.remote.look_ahead.repeat(CONTROLS_PER_CONNECTION);
-        for _ in 0..CONTROLS_PER_CONNECTION {
-            if self.send_control().await? {
+    /// Tests the sink with queued messages of untried topics that were not read yet. Returns whether it accepts one.
+    async fn try_control_messages(&mut self) -> Result<bool, String> {
+        self.batches.topic_hashes().for_each(|topic| self.remote.look_ahead.record_failed_topic(topic));
+        self.remote.look_ahead.allow_repeats(CONTROL_MESSAGES_PER_CONNECTION);
+        for _ in 0..CONTROL_MESSAGES_PER_CONNECTION {
+            if self.send_control_message().await? {
                 return Ok(true);
             }
             task::yield_now().await;
@@ -342,13 +347,16 @@ impl<'a> Forwarder<'a> {
         Ok(false)
     }
 
-    async fn send_control(&mut self) -> Result<bool, String> {
+    async fn send_control_message(&mut self) -> Result<bool, String> {
         let (handle, client_id) = (&self.queue.node.handle, &self.queue.client_id);
-        let unread = self.reader.first_unread();
-        let Some(entry) = self.remote.look_ahead.find(|from| handle.peek(client_id, from.max(unread))) else {
+        let unread = self.reader.first_unread_sequence();
+        let Some(entry) = self.remote.look_ahead.find_control_message(|from| handle.peek(client_id, from.max(unread)))
+        else {
             return Ok(false);
         };
-        let (Some(mut item), Some(writer)) = (self.reader.control(self.queue, &entry), self.idle[0].as_mut()) else {
+        let (Some(mut item), Some(writer)) =
+            (self.reader.control_message(self.queue, &entry), self.idle_writers[0].as_mut())
+        else {
             return Ok(false);
         };
         let is_probe = writer.is_ordered();
@@ -370,7 +378,7 @@ impl<'a> Forwarder<'a> {
 
     fn record_success(&mut self) {
         (self.remote.is_failing, self.remote.is_rejecting, self.remote.look_ahead) = Default::default();
-        self.remote.retry_hint.has_progressed = true;
+        self.remote.retry_hint.has_accepted_messages = true;
     }
 
     async fn report_connected(&mut self) {
@@ -390,7 +398,7 @@ impl<'a> Forwarder<'a> {
     }
 }
 
-/// Writes a batch, or only tests it.
+/// Writes a batch. With `is_probe`, only tests whether the sink would accept it.
 async fn write(
     writer: &mut Writer,
     batch: &[PendingMessage],

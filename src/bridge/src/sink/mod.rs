@@ -64,8 +64,8 @@ impl SinkRemote {
         self.retry_hint
     }
 
-    /// Runs one connection. The local session is opened last, so that an unreachable sink has no messages in flight,
-    /// which the queue's limits would not count.
+    /// Connects to the sink and forwards messages until the connection ends. The local session is opened last, so that
+    /// an unreachable sink has no messages in flight, which the queue's limits would not count.
     pub(crate) async fn run(&mut self, queue: &mut Queue, mut commands: Commands) -> Outcome {
         self.retry_hint = RetryHint::default();
         queue.status.update(|status| status.address = Some(self.sink.settings().address.to_string()));
@@ -97,7 +97,7 @@ pub(crate) fn load_tls(queue: &Queue, sink: &Sink) -> Result<Option<DialTls>, St
     sink.settings().address.tls.then(load).transpose().map_err(|problem| problem.to_string())
 }
 
-/// Identifies this broker or cluster, also after a restore or a conversion to a cluster.
+/// An ID of this broker or cluster that stays the same after a restore or a conversion to a cluster.
 fn broker_id(queue: &Queue) -> u64 {
     queue.node.handle.broker_id() & LASTING
 }

@@ -19,38 +19,45 @@ use nightjar_policy::{Direction, Stamp};
 use nightjar_sink::{Origin, Progress, Record};
 use std::time::Duration;
 
-/// Timeout for releasing the session.
+/// Timeout for disconnecting from the bridge's session at this broker.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An MQTT DISCONNECT without a reason.
 const DISCONNECT: [u8; 2] = [0xe0, 0];
 
-/// Access to the local session.
+/// Reads and acknowledges the messages in a sink's session at this broker.
 pub(super) struct Reader {
     consumer: Consumer,
     connection: MqttConnection,
     input: Vec<u8>,
     /// The IDs of the broker and the session.
     queue_id: (u64, u64),
-    /// The sink's progress, if the queue has confirmed it.
-    stored: Option<Progress>,
+    /// How far the sink has already stored this queue. `None` unless the queue has the message that the sink names.
+    stored_progress: Option<Progress>,
 }
 
 impl Reader {
-    /// Connects. `progress` must have been read before this call. The queue is then at least as recent as the progress,
-    /// even on a node that was frozen in between.
+    /// Connects to the session at this broker. `progress` must have been read from the sink before this call. The queue
+    /// is then at least as recent as the progress, even on a node that was frozen in between.
     pub(super) async fn open(queue: &Queue, progress: Option<Progress>) -> Result<Self, String> {
-        // Acknowledgements of an earlier connection can remove the message before or after the session is attached.
-        let was_confirmed = progress.as_ref().is_some_and(|progress| queue_confirms(queue, progress));
+        // The last stored message is looked up both before and after connecting, because acknowledgements of an earlier
+        // connection can remove it at either time.
+        let was_confirmed = progress.as_ref().is_some_and(|progress| queue_has_last_stored_message(queue, progress));
         let mut input = Vec::new();
         let connection = queue.connect(queue.config.bridge.max_inflight, None, &mut input).await?;
         let consumer = queue.node.handle.consumer(&queue.client_id).ok_or("the bridge has lost its local session")?;
-        let stored = progress.filter(|progress| was_confirmed || queue_confirms(queue, progress));
-        Ok(Self { queue_id: (broker_id(queue), consumer.session().0), consumer, connection, input, stored })
+        let stored = progress.filter(|progress| was_confirmed || queue_has_last_stored_message(queue, progress));
+        Ok(Self {
+            queue_id: (broker_id(queue), consumer.session().0),
+            consumer,
+            connection,
+            input,
+            stored_progress: stored,
+        })
     }
 
     /// Waits until [`Self::read`] or [`Self::flush`] has work.
-    pub(super) async fn ready(&self, wants_input: bool) {
-        // The next read or write reports an error.
+    pub(super) async fn wait_until_ready(&self, wants_input: bool) {
+        // Socket errors are ignored here, because the next read or write reports them.
         tokio::select! {
             () = self.consumer.ready(), if wants_input => {}
             _ = self.connection.socket.readable(), if wants_input => {}
@@ -66,11 +73,12 @@ impl Reader {
         let mut unmatched = Vec::new();
         for entry in self.consumer.read(limit).await? {
             let origin = origin(self.queue_id, &entry);
-            // An MQTT bridge queues copies of retained messages, which the sink may have stored when they were
-            // published.
-            if entry.identifiers.is_some() || self.stored.as_ref().is_some_and(|stored| stored.covers(&origin)) {
+            // Skip the copies of retained messages that were queued while this was an MQTT bridge, because the sink may
+            // have stored the originals.
+            if entry.identifiers.is_some() || self.stored_progress.as_ref().is_some_and(|stored| stored.covers(&origin))
+            {
                 skipped.push(entry.sequence);
-            } else if let Some(item) = item(queue, &entry.message, Some(&entry), origin) {
+            } else if let Some(item) = pending_message(queue, &entry.message, Some(&entry), origin) {
                 items.push(item);
             } else {
                 unmatched.push((entry, Reason::Unmatched, String::new()));
@@ -84,13 +92,13 @@ impl Reader {
         Ok(items)
     }
 
-    pub(super) fn first_unread(&self) -> u64 {
+    pub(super) fn first_unread_sequence(&self) -> u64 {
         self.consumer.first_unread()
     }
 
-    /// Converts a control message.
-    pub(super) fn control(&self, queue: &Queue, entry: &StoredEntry) -> Option<PendingMessage> {
-        item(queue, &entry.message, Some(entry), origin(self.queue_id, entry))
+    /// Converts a queue entry that is sent ahead of its turn to test the sink. `None` if no rule matches it.
+    pub(super) fn control_message(&self, queue: &Queue, entry: &StoredEntry) -> Option<PendingMessage> {
+        pending_message(queue, &entry.message, Some(entry), origin(self.queue_id, entry))
     }
 
     fn read_unqueued(&mut self, queue: &Queue, items: &mut Vec<PendingMessage>) -> Result<(), ConnectionError> {
@@ -105,9 +113,9 @@ impl Reader {
                 message.retain = publish.retain;
                 let mut origin = Origin::new(self.queue_id, None, stamp(message.properties()));
                 origin.nonce = entropy::u64();
-                items.extend(item(queue, &message, None, origin));
+                items.extend(pending_message(queue, &message, None, origin));
             } else if let Packet::PubRel(release) = decode(&frame, Version::V5)? {
-                // An MQTT bridge has left this exchange open.
+                // This QoS 2 exchange is left over from when the bridge forwarded to an MQTT broker.
                 encode_ack(
                     PacketType::PubComp,
                     Version::V5,
@@ -138,15 +146,20 @@ impl Reader {
         self.connection.flush().map_err(|error| format!("local broker error: {error}"))
     }
 
-    /// Releases the session.
+    /// Disconnects from the session at this broker.
     pub(super) async fn close(mut self) {
         self.connection.output.extend(DISCONNECT);
         let _ = task::timeout(CLOSE_TIMEOUT, self.connection.finish()).await;
     }
 }
 
-/// Returns `None` if no rule matches the message.
-fn item(queue: &Queue, source: &Message, entry: Option<&StoredEntry>, origin: Origin) -> Option<PendingMessage> {
+/// Converts a message for the sink. Returns `None` if no rule matches it.
+fn pending_message(
+    queue: &Queue,
+    source: &Message,
+    entry: Option<&StoredEntry>,
+    origin: Origin,
+) -> Option<PendingMessage> {
     let (name, rules) = (source.topic(), &queue.config.rules);
     let Some((rule, topic)) = rules.map(Direction::Out, name) else {
         queue.status.counts().unmatched.add(1);
@@ -160,20 +173,28 @@ fn item(queue: &Queue, source: &Message, entry: Option<&StoredEntry>, origin: Or
     message.qos = entry.map_or(source.qos, |entry| entry.qos);
     message.retain = entry.map_or(source.retain, |entry| entry.retain) && !rules.rules()[rule].drops_retain();
     let bridge = &queue.config.bridge;
-    // Holding relies on the queue to deliver the message again. A rejected dead letter is no new evidence.
+    // Only a queued message can be held, because only the queue delivers it again. A dead letter is not held, because
+    // its rejection says nothing new about the endpoint.
     let may_hold = entry.is_some()
         && bridge.sink.as_ref().is_some_and(|sink| sink.hold_rejected)
         && !bridge.dead_letter.as_ref().is_some_and(|prefix| name.starts_with(prefix.as_str()));
     let record = Record::new(message, topic, origin, queue.node.clock.now());
-    Some(PendingMessage { record, entry: entry.cloned(), rule, may_hold, is_last_attempt: false, has_failed: false })
+    Some(PendingMessage {
+        record,
+        entry: entry.cloned(),
+        rule_index: rule,
+        may_hold,
+        is_last_attempt: false,
+        has_failed_alone: false,
+    })
 }
 
-/// The record for a test. A queued message has the ID and time with which the bridge will send it.
+/// The record with which to test a bridge's settings. A queued message gets the ID and time that the bridge will send.
 pub(crate) fn sample_record(queue: &Queue, message: &Message, entry: Option<&StoredEntry>) -> Option<Record> {
     let mut unqueued = Origin::new(queue_id(queue), None, None);
     unqueued.nonce = entropy::u64();
     let origin = entry.map_or(unqueued, |entry| origin(unqueued.queue, entry));
-    item(queue, message, entry, origin).map(|item| item.record)
+    pending_message(queue, message, entry, origin).map(|item| item.record)
 }
 
 fn queue_id(queue: &Queue) -> (u64, u64) {
@@ -189,7 +210,7 @@ fn origin(queue_id: (u64, u64), entry: &StoredEntry) -> Origin {
 
 /// Whether the queue still has the message that `progress` names. Messages are acknowledged in order, so there is
 /// nothing to skip once that message is gone.
-fn queue_confirms(queue: &Queue, progress: &Progress) -> bool {
+fn queue_has_last_stored_message(queue: &Queue, progress: &Progress) -> bool {
     let handle = &queue.node.handle;
     let queue_id = queue_id(queue);
     let page = handle.browse(&queue.client_id, Start::Sequence(progress.upto), 1).unwrap_or_default();

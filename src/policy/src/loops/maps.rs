@@ -3,22 +3,24 @@
 use nightjar_base::Tick;
 use std::collections::{HashMap, VecDeque};
 
-/// Maximum number of contents remembered within the window. Beyond it the oldest are forgotten early.
-pub(super) const MAX_REMEMBERED: usize = 262_144;
-/// How many contents are remembered after their window has ended.
-pub(super) const KEPT_CONTENTS: usize = 16_384;
+/// The maximum number of distinct messages that are remembered. Beyond it, the oldest are forgotten before their loop
+/// window ends.
+pub(super) const MAX_REMEMBERED_MESSAGES: usize = 262_144;
+/// How many distinct messages stay remembered after their loop window has ended.
+pub(super) const MESSAGES_KEPT_AFTER_WINDOW: usize = 16_384;
 
-/// A map that forgets its oldest entries when it is full. It holds at least the last `kept`, and at most twice as many.
+/// A map that forgets its oldest entries when it is full. It holds at least the last `generation_size`, and at most
+/// twice as many.
 #[derive(Debug)]
 pub(super) struct RecentMap<T> {
     pub(super) newer: HashMap<u64, T>,
     pub(super) older: HashMap<u64, T>,
-    kept: usize,
+    generation_size: usize,
 }
 
 impl<T> RecentMap<T> {
     pub(super) fn new(kept: usize) -> Self {
-        Self { newer: HashMap::new(), older: HashMap::new(), kept }
+        Self { newer: HashMap::new(), older: HashMap::new(), generation_size: kept }
     }
 
     pub(super) fn get(&self, key: u64) -> Option<&T> {
@@ -40,13 +42,13 @@ impl<T> RecentMap<T> {
     }
 
     fn make_room(&mut self) {
-        if self.newer.len() >= self.kept {
+        if self.newer.len() >= self.generation_size {
             self.older = std::mem::take(&mut self.newer);
         }
     }
 }
 
-/// A map whose values expire, except for the last [`KEPT_CONTENTS`].
+/// A map whose values expire, except for the last [`MESSAGES_KEPT_AFTER_WINDOW`].
 #[derive(Debug)]
 pub(super) struct ExpiringMap<T> {
     pub(super) values: HashMap<u64, Option<T>>,
@@ -69,8 +71,8 @@ impl<T> ExpiringMap<T> {
 
     pub(super) fn remove_expired(&mut self, now: Tick, window: u64) {
         while let Some((at, key)) = self.order.front().copied() {
-            let is_kept = now.since(at) < window || self.order.len() < KEPT_CONTENTS;
-            if is_kept && self.order.len() < MAX_REMEMBERED {
+            let is_kept = now.since(at) < window || self.order.len() < MESSAGES_KEPT_AFTER_WINDOW;
+            if is_kept && self.order.len() < MAX_REMEMBERED_MESSAGES {
                 break;
             }
             self.order.pop_front();

@@ -1,4 +1,4 @@
-//! The stamps that a node has seen.
+//! The origin stamps of the messages that a node has seen.
 //!
 //! The newest stamps are stored individually. Older ones are merged into ranges of numbers per origin and topic: a
 //! connection delivers such messages in order, so nothing is missing between two numbers that it delivered. A range has
@@ -17,9 +17,10 @@ use std::hash::{BuildHasher, RandomState};
 const MAX_RECENT_STAMPS: usize = 100_000;
 /// The minimum number of (origin, topic) pairs whose ranges are kept. Seven eighths of a power of two is the most that
 /// a `HashMap` holds before it grows.
-const KEPT_TOPICS: usize = 57_344;
-/// The maximum number of ranges per origin and topic. Beyond it, the oldest range is merged into its bridge's next one.
-const MAX_RANGES: usize = 16;
+const MIN_TOPICS_WITH_RANGES: usize = 57_344;
+/// The maximum number of stamp ranges per origin and topic. Beyond it, the oldest range is merged into the next range
+/// of the same bridge.
+const MAX_RANGES_PER_TOPIC: usize = 16;
 
 /// The path over which a message arrived: a bridge and one of its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,15 +36,15 @@ pub struct Way {
 struct Range {
     way: Way,
     quality: Quality,
-    first: u64,
-    last: u64,
+    first_number: u64,
+    last_number: u64,
 }
 
 /// An individually stored stamp: its hash, the hash of its origin and topic, and a range that holds only its number.
 #[derive(Debug)]
 struct RecentStamp {
-    key: u64,
-    source: u64,
+    stamp_hash: u64,
+    origin_topic_hash: u64,
     range: Range,
 }
 
@@ -59,7 +60,7 @@ impl AcceptedCopy {
     /// Whether `other` may be a retransmission of this copy, which must be accepted because the first may have been
     /// refused. A copy that looped, or took another path before this bridge, has a different hop count or uses the same
     /// connection. Retained messages are also resent on the same connection.
-    fn may_be_repeated_as(self, other: Self) -> bool {
+    fn may_be_retransmitted_as(self, other: Self) -> bool {
         let is_resent = self.way.connection != other.way.connection || other.quality.retain;
         self.way.bridge == other.way.bridge && self.hops == other.hops && is_resent
     }
@@ -68,12 +69,12 @@ impl AcceptedCopy {
 #[derive(Debug)]
 pub(super) struct SeenStamps {
     hasher: RandomState,
-    /// The best copy of each recent stamp.
-    best: HashMap<u64, AcceptedCopy>,
-    /// Oldest first.
+    /// The best accepted copy of each recent message, by the hash of its stamp.
+    best_copies: HashMap<u64, AcceptedCopy>,
+    /// The individually stored stamps, oldest first.
     recent: VecDeque<RecentStamp>,
-    kept: usize,
-    /// By origin and topic, oldest first.
+    max_recent: usize,
+    /// The ranges of older stamp numbers, oldest first, by the hash of their origin and topic.
     ranges: RecentMap<Vec<Range>>,
 }
 
@@ -87,7 +88,13 @@ impl SeenStamps {
     /// Creates a set that stores the last `kept` stamps individually.
     pub(super) fn new(kept: usize) -> Self {
         let (best, recent) = (HashMap::new(), VecDeque::new());
-        Self { hasher: RandomState::new(), best, recent, kept, ranges: RecentMap::new(KEPT_TOPICS) }
+        Self {
+            hasher: RandomState::new(),
+            best_copies: best,
+            recent,
+            max_recent: kept,
+            ranges: RecentMap::new(MIN_TOPICS_WITH_RANGES),
+        }
     }
 
     /// The hashes of a message's origin and topic, and of the message itself.
@@ -97,26 +104,26 @@ impl SeenStamps {
     }
 
     pub(super) fn forget(&mut self, stamp: &Stamp, topic: &str) {
-        self.best.remove(&self.hashes(stamp, topic).1);
+        self.best_copies.remove(&self.hashes(stamp, topic).1);
     }
 
     /// Whether this message has already arrived over another path with at least this quality. If not, records it.
     pub(super) fn is_duplicate(&mut self, stamp: &Stamp, topic: &str, way: Way, quality: Quality) -> bool {
         let (source, key) = self.hashes(stamp, topic);
         let copy = AcceptedCopy { way, hops: stamp.hops, quality };
-        match self.best.get(&key) {
-            Some(first) if first.quality.covers(quality) => return !first.may_be_repeated_as(copy),
+        match self.best_copies.get(&key) {
+            Some(first) if first.quality.covers(quality) => return !first.may_be_retransmitted_as(copy),
             None if self.is_in_other_range(source, stamp.number, way.bridge, quality) => return true,
             _ => {}
         }
-        self.best.insert(key, copy);
-        let range = Range { way, quality, first: stamp.number, last: stamp.number };
-        self.recent.push_back(RecentStamp { key, source, range });
-        if self.recent.len() > self.kept
+        self.best_copies.insert(key, copy);
+        let range = Range { way, quality, first_number: stamp.number, last_number: stamp.number };
+        self.recent.push_back(RecentStamp { stamp_hash: key, origin_topic_hash: source, range });
+        if self.recent.len() > self.max_recent
             && let Some(oldest) = self.recent.pop_front()
         {
-            self.best.remove(&oldest.key);
-            self.add_range(oldest.source, oldest.range);
+            self.best_copies.remove(&oldest.stamp_hash);
+            self.add_range(oldest.origin_topic_hash, oldest.range);
         }
         false
     }
@@ -130,7 +137,8 @@ impl SeenStamps {
         let is_as_good = |range: &&Range| {
             range.quality.retain == quality.retain && range.quality.is_acknowledged >= quality.is_acknowledged
         };
-        let mut found = ranges.iter().filter(is_as_good).filter(|range| (range.first..=range.last).contains(&number));
+        let mut found =
+            ranges.iter().filter(is_as_good).filter(|range| (range.first_number..=range.last_number).contains(&number));
         found.next().is_some_and(|first| first.way.bridge != bridge && found.all(|range| range.way.bridge != bridge))
     }
 
@@ -141,7 +149,7 @@ impl SeenStamps {
         }
         ranges.reserve_exact(1);
         ranges.push(new);
-        if ranges.len() > MAX_RANGES {
+        if ranges.len() > MAX_RANGES_PER_TOPIC {
             let oldest = ranges.remove(0);
             let is_next = |range: &&mut Range| range.way.bridge == oldest.way.bridge && range.quality == oldest.quality;
             ranges.iter_mut().find(is_next).into_iter().for_each(|next| next.join(oldest));
@@ -151,7 +159,8 @@ impl SeenStamps {
 
 impl Range {
     fn join(&mut self, other: Self) {
-        (self.first, self.last) = (self.first.min(other.first), self.last.max(other.last));
+        (self.first_number, self.last_number) =
+            (self.first_number.min(other.first_number), self.last_number.max(other.last_number));
     }
 }
 
@@ -184,7 +193,7 @@ mod tests {
         assert!((0..count).all(|number| !seen.is_duplicate(&stamp(number), topic(number), way(1, 1), AT_QOS_1)));
         assert!((0..count).all(|number| seen.is_duplicate(&stamp(number), topic(number), way(2, 1), AT_QOS_1)));
         assert!(!seen.is_duplicate(&stamp(count), "a", way(2, 1), AT_QOS_1), "a new one");
-        assert!(seen.best.len() <= MAX_RECENT_STAMPS && seen.recent.len() <= MAX_RECENT_STAMPS);
+        assert!(seen.best_copies.len() <= MAX_RECENT_STAMPS && seen.recent.len() <= MAX_RECENT_STAMPS);
     }
 
     #[test]
@@ -216,7 +225,7 @@ mod tests {
     fn frequent_reconnects_merge_ranges_without_forgetting_stamps() {
         let mut seen = SeenStamps::new(0);
         assert!((0..100).all(|number| !seen.is_duplicate(&stamp(number), "a", way(1, number), AT_QOS_1)));
-        assert!(seen.ranges.newer.values().all(|ranges| ranges.len() == MAX_RANGES));
+        assert!(seen.ranges.newer.values().all(|ranges| ranges.len() == MAX_RANGES_PER_TOPIC));
         assert!((0..100).all(|number| seen.is_duplicate(&stamp(number), "a", way(2, 1), AT_QOS_1)));
     }
 }

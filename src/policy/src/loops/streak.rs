@@ -4,29 +4,30 @@
 //! itself. A *trial* distinguishes the two: the message is dropped for one lap, which ends a loop. A client keeps
 //! publishing, and its message is exempt for an hour after the second trial.
 //!
-//! A trial loses messages, so it requires evidence of a cycle. A repeated retained value can provide that without loss: one
-//! copy is *marked* by clearing its redundant retain flag, and only a cycle brings that copy back.
+//! A trial loses messages, so it requires evidence of a cycle. A repeated retained value can provide that without loss:
+//! one copy is *marked* by clearing its redundant retain flag, and only a cycle brings that copy back.
 
 use nightjar_base::Tick;
 
-/// The minimum number of returns, and the minimum duration in laps, of a streak before a trial starts.
-const REQUIRED_RETURNS: u32 = 32;
-const REQUIRED_LAPS: u64 = 2;
-/// A marked copy can be lost, so marking is repeated at this interval.
+/// How many repetitions a streak needs, and for how many loop times it must last, before its message is dropped on
+/// trial.
+const RETURNS_BEFORE_TRIAL: u32 = 32;
+const LAPS_BEFORE_TRIAL: u64 = 2;
+/// A copy whose retain flag was cleared to test for a loop can be lost, so the test is repeated at this interval.
 const MARKING_INTERVAL_MS: u64 = 60_000;
-/// How long a message that survived its trials is exempt from further trials, in milliseconds.
-pub(super) const EXEMPTION_MS: u64 = 3_600_000;
+/// How long a message that kept arriving despite two trial drops is exempt from further trials, in milliseconds.
+pub(super) const TRIAL_EXEMPTION_MS: u64 = 3_600_000;
 
 /// A run of equal messages that arrive over one bridge in quick succession.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Streak {
     returns: u32,
     started_at: Tick,
-    /// The end of the current or latest trial.
+    /// The end of the current or latest period in which the message is dropped on trial.
     trial_until: Option<Tick>,
-    /// The message kept arriving after the first trial.
+    /// The message kept arriving after the first trial drop.
     survived_trial: bool,
-    /// When a copy was last marked.
+    /// When a copy last had its retain flag cleared to test for a loop.
     marked_at: Option<Tick>,
 }
 
@@ -35,30 +36,32 @@ pub(super) struct Streak {
 pub(super) enum StreakAction {
     Pass,
     Drop,
-    /// The message survived both trials, so it is not looping. Pass it, and exempt it from further trials.
+    /// The message kept arriving despite two trial drops, so it is not looping. Pass it, and exempt it from further
+    /// trials.
     Exempt,
 }
 
 impl Streak {
-    /// Returns whether to mark this copy. Call it after [`Self::next`].
+    /// Returns whether to clear this copy's retain flag as a test for a loop. Call it after
+    /// [`Self::record_repetition`].
     pub(super) fn should_mark(&mut self, now: Tick, lap: u64) -> bool {
         let is_due = self.is_long(now, lap) && self.marked_at.is_none_or(|at| now.since(at) > MARKING_INTERVAL_MS);
         self.marked_at = if is_due { Some(now) } else { self.marked_at };
         is_due
     }
 
-    /// Whether a copy without the retain flag is the marked one.
+    /// Whether a copy that arrives without the retain flag is the one whose flag was cleared to test for a loop.
     pub(super) fn is_marked_copy(&mut self, now: Tick, window: u64) -> bool {
         self.marked_at.take().is_some_and(|at| now.since(at) <= window)
     }
 
     fn is_long(&self, now: Tick, lap: u64) -> bool {
-        self.returns >= REQUIRED_RETURNS && now.since(self.started_at) >= REQUIRED_LAPS * lap
+        self.returns >= RETURNS_BEFORE_TRIAL && now.since(self.started_at) >= LAPS_BEFORE_TRIAL * lap
     }
 
     /// Counts a message that arrived over the same bridge as the previous one. `continues` is true if it arrived within
     /// `longest` after the previous one was forwarded. `lap` and `longest` are in milliseconds.
-    pub(super) fn next(
+    pub(super) fn record_repetition(
         &mut self,
         continues: bool,
         now: Tick,

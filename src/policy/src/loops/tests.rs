@@ -1,15 +1,15 @@
 #![allow(clippy::unwrap_used)]
 
-use super::maps::{KEPT_CONTENTS, MAX_REMEMBERED};
+use super::maps::{MAX_REMEMBERED_MESSAGES, MESSAGES_KEPT_AFTER_WINDOW};
 use super::*;
 
-const WINDOW: u64 = 1_000;
+const WINDOW_MS: u64 = 1_000;
 const AT_QOS_0: Quality = Quality::new(QoS::AtMostOnce, false);
 const AT_QOS_1: Quality = Quality::new(QoS::AtLeastOnce, false);
-const X: (&str, &[u8]) = ("a", b"x");
+const CONTENT_X: (&str, &[u8]) = ("a", b"x");
 
 fn is_repetition_of_x(guard: &mut LoopGuard, by: PublisherKind, stamped: bool, now: u64) -> bool {
-    guard.is_repetition(X, (by, stamped), AT_QOS_1, Tick(now), WINDOW)
+    guard.is_repetition(CONTENT_X, (by, stamped), AT_QOS_1, Tick(now), WINDOW_MS)
 }
 
 /// A guard that has detected a loop.
@@ -17,7 +17,13 @@ fn guard_with_loop() -> LoopGuard {
     let mut guard = LoopGuard::default();
     for payload in [b"1", b"2", b"3"] {
         for link in [1, 2] {
-            guard.is_repetition(("evidence", payload), (PublisherKind::Bridge(link), false), AT_QOS_1, Tick(0), WINDOW);
+            guard.is_repetition(
+                ("evidence", payload),
+                (PublisherKind::Bridge(link), false),
+                AT_QOS_1,
+                Tick(0),
+                WINDOW_MS,
+            );
         }
     }
     guard
@@ -27,13 +33,13 @@ fn guard_with_loop() -> LoopGuard {
 fn messages_that_are_equal_by_chance_are_all_accepted() {
     let mut guard = LoopGuard::default();
     let (one, two) = (PublisherKind::Bridge(1), PublisherKind::Bridge(2));
-    // Occasionally, and never within a lap.
+    // Equal messages arrive occasionally, and never quickly enough to suggest a loop.
     for round in 0..100 {
         let at = Tick(round * 10_000);
         assert!(!guard.is_repetition(("alarm", b"1"), (one, false), AT_QOS_1, at, 10_000));
         assert!(!guard.is_repetition(("alarm", b"1"), (two, false), AT_QOS_1, at.plus_millis(5_000), 10_000));
     }
-    // Within a lap, but rarely.
+    // Equal messages arrive quickly enough to suggest a loop, but rarely.
     for round in 0..10 {
         let at = Tick(10_000_000 + round * 100_000);
         assert!(!guard.is_repetition(("alarm", b"2"), (one, false), AT_QOS_1, at, 10_000));
@@ -47,12 +53,17 @@ fn a_loop_is_detected_quickly_and_remembered_for_a_while() {
     let mut taken = 0;
     for lap in 0..20 {
         for link in [1, 2] {
-            taken +=
-                u32::from(!guard.is_repetition(X, (PublisherKind::Bridge(link), false), AT_QOS_1, Tick(lap), 10_000));
+            taken += u32::from(!guard.is_repetition(
+                CONTENT_X,
+                (PublisherKind::Bridge(link), false),
+                AT_QOS_1,
+                Tick(lap),
+                10_000,
+            ));
         }
     }
-    // Each lap delivers it once more by the same bridge, like a loop without a guard.
-    assert!(taken <= 20 + REQUIRED_EVIDENCE as u32, "{taken}");
+    // Each round delivers the message once more over the same bridge, like a loop without a guard.
+    assert!(taken <= 20 + RETURNS_TO_CONFIRM_LOOP as u32, "{taken}");
     assert!(!guard.is_repetition(("b", b"y"), (PublisherKind::Bridge(1), false), AT_QOS_1, Tick(50_000), 10_000));
     assert!(guard.is_repetition(("b", b"y"), (PublisherKind::Bridge(2), false), AT_QOS_1, Tick(58_000), 10_000));
 }
@@ -60,7 +71,7 @@ fn a_loop_is_detected_quickly_and_remembered_for_a_while() {
 #[test]
 fn a_local_message_must_return_twice_to_confirm_a_loop() {
     let mut guard = LoopGuard::default();
-    // A local client and one at another broker publish the same within a second.
+    // A local client and a client of another broker publish the same message within a second.
     for round in 0..10 {
         let at = Tick(round * 100_000);
         assert!(!guard.is_repetition(("door", b"open"), (PublisherKind::Client, false), AT_QOS_1, at, 10_000));
@@ -91,8 +102,8 @@ fn messages_already_in_a_loop_stop_when_it_is_detected() {
     assert!(!is_repetition_of_x(&mut guard, PublisherKind::Bridge(1), false, 0));
     assert!(!is_repetition_of_x(&mut guard, PublisherKind::Bridge(2), false, 1));
     assert!(!is_repetition_of_x(&mut guard, PublisherKind::Bridge(1), false, 2));
-    // The third piece of evidence. From here on all copies are dropped: each path has dropped fewer than the other
-    // delivered.
+    // This is the third piece of evidence, which confirms the loop. From here on all copies are dropped, because each
+    // path has dropped fewer copies than the other delivered.
     assert!(is_repetition_of_x(&mut guard, PublisherKind::Bridge(2), false, 3));
     assert!(is_repetition_of_x(&mut guard, PublisherKind::Bridge(1), false, 4));
 }
@@ -103,15 +114,15 @@ fn the_limit_for_a_lap_follows_the_slowest_remote() {
         let mut guard = LoopGuard::default();
         guard.record_round_trip(round_trip, Tick(0));
         guard.record_round_trip(1, Tick(10));
-        guard.is_repetition(X, (PublisherKind::Client, false), AT_QOS_1, Tick(20), 10_000);
-        guard.is_repetition(X, (PublisherKind::Bridge(1), false), AT_QOS_1, Tick(3_020), 10_000);
-        guard.is_repetition(X, (PublisherKind::Bridge(1), false), AT_QOS_1, Tick(3_020), 10_000)
+        guard.is_repetition(CONTENT_X, (PublisherKind::Client, false), AT_QOS_1, Tick(20), 10_000);
+        guard.is_repetition(CONTENT_X, (PublisherKind::Bridge(1), false), AT_QOS_1, Tick(3_020), 10_000);
+        guard.is_repetition(CONTENT_X, (PublisherKind::Bridge(1), false), AT_QOS_1, Tick(3_020), 10_000)
     };
     assert!(!come_back(700) && come_back(800));
     let mut guard = LoopGuard::default();
     guard.record_round_trip(5_000, Tick(0));
     guard.record_round_trip(1, Tick(EVIDENCE_WINDOW_MS + 1));
-    assert_eq!(guard.max_lap(), MIN_LAP_MS, "the old measurement has expired");
+    assert_eq!(guard.max_lap_ms(), MIN_LAP_MS, "the old measurement has expired");
 }
 
 fn way(bridge: u64) -> Way {
@@ -173,8 +184,12 @@ fn a_better_copy_counts_even_if_it_comes_second() {
         assert_eq!(guard.is_duplicate(&stamp(2), "a", way(2), second), is_known, "{first:?} {second:?}");
         assert!(guard.is_duplicate(&stamp(2), "a", way(3), second), "once is enough");
         let (mut guard, ways) = (guard_with_loop(), [PublisherKind::Bridge(1), PublisherKind::Bridge(2)]);
-        assert!(!guard.is_repetition(X, (ways[0], false), first, Tick(0), WINDOW));
-        assert_eq!(guard.is_repetition(X, (ways[1], false), second, Tick(1), WINDOW), is_known, "{first:?} {second:?}");
+        assert!(!guard.is_repetition(CONTENT_X, (ways[0], false), first, Tick(0), WINDOW_MS));
+        assert_eq!(
+            guard.is_repetition(CONTENT_X, (ways[1], false), second, Tick(1), WINDOW_MS),
+            is_known,
+            "{first:?} {second:?}"
+        );
     }
 }
 
@@ -221,7 +236,7 @@ fn a_streak_gets_two_trials_and_only_with_evidence_of_a_loop() {
     // Sends a message every 100 ms for two minutes, and returns the indexes of the dropped ones.
     let dropped = |mut guard: LoopGuard, stamped, quality| -> Vec<u64> {
         let by = (PublisherKind::Bridge(1), stamped);
-        (0..1_200).filter(|number| guard.is_repetition(X, by, quality, Tick(number * 100), 10_000)).collect()
+        (0..1_200).filter(|number| guard.is_repetition(CONTENT_X, by, quality, Tick(number * 100), 10_000)).collect()
     };
     let trials: Vec<u64> = (32..42).chain(74..84).collect();
     assert_eq!(dropped(guard_with_loop(), false, AT_QOS_1), trials);
@@ -234,7 +249,7 @@ fn a_streak_gets_two_trials_and_only_with_evidence_of_a_loop() {
 fn a_message_stamped_at_its_origin_is_no_copy_of_a_local_message() {
     let mut guard = guard_with_loop();
     assert!(!is_repetition_of_x(&mut guard, PublisherKind::Client, false, 0));
-    assert!(!guard.is_repetition_of_original(X, PublisherKind::Bridge(1), AT_QOS_1, Tick(1), WINDOW));
+    assert!(!guard.is_repetition_of_original(CONTENT_X, PublisherKind::Bridge(1), AT_QOS_1, Tick(1), WINDOW_MS));
     assert!(is_repetition_of_x(&mut guard, PublisherKind::Bridge(2), true, 2), "it may have been stamped on its way");
 }
 
@@ -253,13 +268,15 @@ fn the_number_of_remembered_messages_is_limited() {
     (0..100).for_each(|key| map.insert(key, key));
     assert!(map.newer.len() <= 10 && map.older.len() <= 10);
     assert!((90..100).all(|key| map.get(key) == Some(&key)) && map.get(70).is_none());
-    for number in 0..MAX_REMEMBERED + 10 {
+    for number in 0..MAX_REMEMBERED_MESSAGES + 10 {
         let topic = number.to_string();
-        guard.is_repetition((&topic, b""), (PublisherKind::Client, false), AT_QOS_1, Tick(0), WINDOW);
+        guard.is_repetition((&topic, b""), (PublisherKind::Client, false), AT_QOS_1, Tick(0), WINDOW_MS);
     }
-    assert!(guard.contents.order.len() <= MAX_REMEMBERED && guard.contents.values.len() <= MAX_REMEMBERED);
-    guard.is_repetition(X, (PublisherKind::Client, false), AT_QOS_1, Tick(WINDOW), WINDOW);
-    assert!(guard.contents.values.len() <= KEPT_CONTENTS, "beyond the window only the last ones are kept");
+    assert!(
+        guard.contents.order.len() <= MAX_REMEMBERED_MESSAGES && guard.contents.values.len() <= MAX_REMEMBERED_MESSAGES
+    );
+    guard.is_repetition(CONTENT_X, (PublisherKind::Client, false), AT_QOS_1, Tick(WINDOW_MS), WINDOW_MS);
+    assert!(guard.contents.values.len() <= MESSAGES_KEPT_AFTER_WINDOW, "beyond the window only the last ones are kept");
 }
 
 #[test]
@@ -268,7 +285,8 @@ fn a_circulating_retained_value_ends_when_its_marked_copy_returns() {
     let mut retain = true;
     let last_lap = (0..100).find(|lap| {
         let quality = Quality::new(QoS::AtLeastOnce, retain);
-        let is_dropped = guard.is_repetition(X, (PublisherKind::Bridge(1), false), quality, Tick(lap * 100), 10_000);
+        let is_dropped =
+            guard.is_repetition(CONTENT_X, (PublisherKind::Bridge(1), false), quality, Tick(lap * 100), 10_000);
         retain &= !guard.take_marking();
         is_dropped
     });
@@ -280,7 +298,8 @@ fn equal_messages_of_two_sites_are_accepted_by_a_hub_unless_they_multiply() {
     let first_drop = |quality, interval: u64| {
         let mut guard = LoopGuard::default();
         let site = |number: u64| (PublisherKind::Bridge(number % 2), false);
-        (0..3_000).find(|&number| guard.is_repetition(X, site(number), quality, Tick(number * interval), 10_000))
+        (0..3_000)
+            .find(|&number| guard.is_repetition(CONTENT_X, site(number), quality, Tick(number * interval), 10_000))
     };
     assert_eq!(first_drop(AT_QOS_1.forwarded(false), 1), None);
     assert_eq!(first_drop(AT_QOS_1.one_way(true), 50), None);

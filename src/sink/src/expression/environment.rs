@@ -9,15 +9,16 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-/// MiniJinja charges one unit for an instruction, or for 64 bytes that it creates or examines.
-pub(super) const FUEL: u64 = 500_000;
+/// The limit on the work of expressions for one message. MiniJinja charges one unit for an instruction, or for 64 bytes
+/// that it creates or examines.
+pub(super) const MAX_FUEL_PER_MESSAGE: u64 = 500_000;
 /// Tells MiniJinja not to cache the lookup of a test or filter.
-const UNCACHED: u8 = u8::MAX;
+const UNCACHED_LOOKUP_ID: u8 = u8::MAX;
 
 pub(super) static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(|| {
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
-    environment.set_fuel(Some(FUEL));
+    environment.set_fuel(Some(MAX_FUEL_PER_MESSAGE));
     let mut add_comparison = |names: &[&'static str], holds: fn(Ordering) -> bool| {
         for name in names {
             environment.add_test(*name, move |a: &Value, b: &Value| compare(a, b).map(holds));
@@ -28,7 +29,7 @@ pub(super) static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(||
     add_comparison(&[">", "gt", "greaterthan"], Ordering::is_gt);
     add_comparison(&[">=", "ge"], Ordering::is_ge);
     environment.add_filter("-", negate);
-    // The library's versions of these filters do not report a missing value as such.
+    // These filters are wrapped, because MiniJinja's own versions do not report a missing value as undefined.
     environment.add_filter("length", |value: &Value| filters::length(require_value(value)?));
     environment.add_filter("count", |value: &Value| filters::length(require_value(value)?));
     environment.add_filter("round", |value: &Value, digits: Option<i32>, method: Option<&str>, named: Kwargs| {
@@ -61,13 +62,13 @@ pub(super) fn has_test(name: &str) -> bool {
 /// Replaces comparisons and negation with stricter versions. MiniJinja orders values of different types by their type,
 /// so `"unavailable" > 80` and `none < 10` would be true. Its negation does not report a missing value as such.
 pub(super) fn replace_operator(instruction: &mut Instruction<'_>) {
-    let test = |name| Instruction::PerformTest(name, Some(2), UNCACHED);
+    let test = |name| Instruction::PerformTest(name, Some(2), UNCACHED_LOOKUP_ID);
     *instruction = match instruction {
         Instruction::Lt => test("<"),
         Instruction::Lte => test("<="),
         Instruction::Gt => test(">"),
         Instruction::Gte => test(">="),
-        Instruction::Neg => Instruction::ApplyFilter("-", Some(1), UNCACHED),
+        Instruction::Neg => Instruction::ApplyFilter("-", Some(1), UNCACHED_LOOKUP_ID),
         _ => return,
     };
 }
@@ -82,12 +83,14 @@ fn negate(value: &Value) -> Result<Value, Error> {
 fn compare(a: &Value, b: &Value) -> Result<Ordering, Error> {
     match (require_value(a)?.kind(), require_value(b)?.kind()) {
         (ValueKind::Number, ValueKind::Number) | (ValueKind::String, ValueKind::String) => Ok(a.cmp(b)),
-        (a, b) => Err(invalid(format!("cannot compare {a} with {b}: add `| float`, or test `is number` first"))),
+        (a, b) => {
+            Err(invalid_operation(format!("cannot compare {a} with {b}: add `| float`, or test `is number` first")))
+        }
     }
 }
 
 fn nanos(value: &Value) -> Result<u64, Error> {
-    time::nanos(require_value(value)?).map_err(invalid)
+    time::nanos(require_value(value)?).map_err(invalid_operation)
 }
 
 fn select_keys(state: &State, map: &Value, keys: &[Value], keeps_listed: bool) -> Result<Value, Error> {
@@ -110,7 +113,7 @@ fn require_value(value: &Value) -> Result<&Value, Error> {
     if value.is_undefined() || value.is_none() { Err(ErrorKind::UndefinedError.into()) } else { Ok(value) }
 }
 
-fn invalid(why: String) -> Error {
+fn invalid_operation(why: String) -> Error {
     Error::new(ErrorKind::InvalidOperation, why)
 }
 

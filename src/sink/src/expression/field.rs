@@ -6,29 +6,29 @@ use minijinja::machinery::{Instruction, Instructions};
 
 /// A variable with at least one constant key, such as `payload.meter['L1']`.
 pub(super) struct Field {
-    /// The index in [`VARIABLES`].
-    pub(super) variable: usize,
+    /// The index of the field's variable in [`VARIABLES`].
+    pub(super) variable_index: usize,
     keys: Vec<Value>,
     /// The field's path in expression syntax.
     pub(super) name: String,
     /// Whether the expression begins with this field, so that every evaluation reads it.
-    pub(super) is_first: bool,
+    pub(super) starts_expression: bool,
 }
 
 impl Field {
-    pub(super) fn is_in(&self, variable: &Value) -> bool {
+    pub(super) fn exists_in(&self, variable: &Value) -> bool {
         let found = self.keys.iter().try_fold(variable.clone(), |value, key| value.get_item(key).ok());
         found.is_some_and(|value| !value.is_undefined())
     }
 
     /// Whether `self` is `other` or a part of it.
     fn is_within(&self, other: &Self) -> bool {
-        self.variable == other.variable && self.keys.starts_with(&other.keys)
+        self.variable_index == other.variable_index && self.keys.starts_with(&other.keys)
     }
 }
 
 /// The fields that a program reads, except those that it guards with `is defined` or `default`.
-pub(super) fn required(program: &Instructions<'_>) -> Vec<Field> {
+pub(super) fn required_fields(program: &Instructions<'_>) -> Vec<Field> {
     let instructions: Vec<_> = (0..).map_while(|index| program.get(index)).collect();
     let (mut required, mut optional) = (Vec::new(), Vec::new());
     for (field, rest) in (0..instructions.len()).filter_map(|index| parse(&instructions[index..], index == 0)) {
@@ -47,7 +47,8 @@ pub(super) fn required(program: &Instructions<'_>) -> Vec<Field> {
 fn parse<'a, 's>(all: &'a [&'a Instruction<'s>], is_first: bool) -> Option<(Field, &'a [&'a Instruction<'s>])> {
     let (Instruction::Lookup(name), mut rest) = all.split_first()? else { return None };
     let variable = VARIABLES.iter().position(|known| known == name)?;
-    let mut field = Field { variable, keys: Vec::new(), name: (*name).to_owned(), is_first };
+    let mut field =
+        Field { variable_index: variable, keys: Vec::new(), name: (*name).to_owned(), starts_expression: is_first };
     loop {
         let (key, text, after) = match rest {
             [Instruction::GetAttr(key), after @ ..] => (Value::from(*key), format!(".{key}"), after),

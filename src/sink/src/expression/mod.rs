@@ -17,7 +17,7 @@ mod tests;
 pub(crate) mod time;
 
 pub use scope::Input;
-pub(crate) use scope::{Missing, Scope};
+pub(crate) use scope::{MissingFieldHandling, Scope};
 pub use selector::Selector;
 
 use crate::{SettingError, excerpt};
@@ -38,13 +38,13 @@ self_cell::self_cell! {
     }
 }
 
-/// The compiled value of a setting.
+/// The compiled expression of one setting.
 pub(crate) struct Expression {
     setting: &'static str,
     program: Program,
     /// The indexes in [`VARIABLES`] that the expression reads. The other variables are never computed.
     variables: Vec<usize>,
-    /// The fields for which the expression has no fallback.
+    /// The fields that the expression reads without `is defined` or `default`.
     fields: Vec<Field>,
 }
 
@@ -82,7 +82,7 @@ impl Expression {
             Ok(instructions)
         });
         let program = program.map_err(|problem| (setting, problem))?;
-        Ok(Some(Self { setting, fields: field::required(program.borrow_dependent()), program, variables }))
+        Ok(Some(Self { setting, fields: field::required_fields(program.borrow_dependent()), program, variables }))
     }
 
     pub(crate) fn error(&self, why: &str) -> Failure {
@@ -90,7 +90,8 @@ impl Expression {
     }
 }
 
-/// Enforces the limits, and rejects keys without quotes. In `{text: topic}`, the key would be the payload.
+/// Enforces the limits on tokens and nesting, and rejects map keys without quotes: in `{text: topic}`, the key would be
+/// the value of the variable `text`.
 fn check_tokens(source: &str) -> Result<(), String> {
     // Whether each open bracket is a brace.
     let mut brackets = Vec::new();

@@ -1,6 +1,6 @@
 //! Evaluates expressions for one message, within its limits on work and memory.
 
-use super::environment::{ENVIRONMENT, FUEL, is_missing};
+use super::environment::{ENVIRONMENT, MAX_FUEL_PER_MESSAGE, is_missing};
 use super::field::Field;
 use super::{Expression, Failure, time};
 use crate::format::payload;
@@ -16,15 +16,16 @@ use std::sync::Arc;
 
 pub(super) const VARIABLES: [&str; 9] =
     ["payload", "text", "topic", "levels", "properties", "retain", "arrival", "direction", "item"];
-const PAYLOAD: usize = 0;
-const ITEM: usize = VARIABLES.len() - 1;
+const PAYLOAD_INDEX: usize = 0;
+const ITEM_INDEX: usize = VARIABLES.len() - 1;
 
-/// The results for a message are limited relative to its size, because a sink encodes many messages at once.
+/// The output of expressions for a message is limited relative to its size, because a sink encodes many messages at
+/// once.
 const BASE_OUTPUT_BYTES: usize = 64 << 10;
 const OUTPUT_PER_INPUT_BYTE: usize = 64;
 const MAX_OUTPUT_BYTES: usize = 32 << 20;
-/// The memory of one converted value without its text.
-const VALUE_BYTES: usize = 32;
+/// The bytes that each value converted to JSON counts toward the output limit, in addition to its text.
+const VALUE_OVERHEAD_BYTES: usize = 32;
 
 /// A message as expressions see it.
 #[derive(Clone, Copy, Debug)]
@@ -89,7 +90,7 @@ impl Object for Variables {
 
 /// How to treat a missing field inside a result.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Missing {
+pub(crate) enum MissingFieldHandling {
     Error,
     Null,
 }
@@ -99,18 +100,19 @@ pub(crate) struct Scope<'a> {
     pub(crate) input: Input<'a>,
     variables: Arc<Variables>,
     used_fuel: u64,
-    free_bytes: usize,
+    remaining_output_bytes: usize,
 }
 
 impl<'a> Scope<'a> {
     pub(crate) fn new(input: Input<'a>) -> Self {
         let size = input.topic.len() + input.properties.len() + input.payload.len();
-        let free_bytes = size.saturating_mul(OUTPUT_PER_INPUT_BYTE).min(MAX_OUTPUT_BYTES) + BASE_OUTPUT_BYTES;
-        Self { input, variables: Arc::default(), used_fuel: 0, free_bytes }
+        let remaining_output_bytes =
+            size.saturating_mul(OUTPUT_PER_INPUT_BYTE).min(MAX_OUTPUT_BYTES) + BASE_OUTPUT_BYTES;
+        Self { input, variables: Arc::default(), used_fuel: 0, remaining_output_bytes }
     }
 
     pub(crate) fn set_item(&mut self, item: Value) {
-        Arc::make_mut(&mut self.variables).0[ITEM] = Some(item);
+        Arc::make_mut(&mut self.variables).0[ITEM_INDEX] = Some(item);
     }
 
     /// Evaluates an expression. The result is never undefined.
@@ -133,27 +135,28 @@ impl<'a> Scope<'a> {
         )
         .map_err(|error| match error.kind() {
             ErrorKind::OutOfFuel => too_much_work(),
-            _ if is_missing(&error) => self.missing(expression),
+            _ if is_missing(&error) => self.missing_field_error(expression),
             kind => expression.error(error.detail().unwrap_or(&kind.to_string())),
         })?;
         self.used_fuel += state.fuel_levels().map_or(0, |(used, _)| used);
-        if self.used_fuel > FUEL {
+        if self.used_fuel > MAX_FUEL_PER_MESSAGE {
             return Err(too_much_work());
         }
-        value.filter(|value| !value.is_undefined()).ok_or_else(|| self.missing(expression))
+        value.filter(|value| !value.is_undefined()).ok_or_else(|| self.missing_field_error(expression))
     }
 
     /// Whether the message has `field`. The field's expression must already have been evaluated.
-    pub(super) fn has(&self, field: &Field) -> bool {
-        self.variables.0[field.variable].as_ref().is_some_and(|variable| field.is_in(variable))
+    pub(super) fn has_field(&self, field: &Field) -> bool {
+        self.variables.0[field.variable_index].as_ref().is_some_and(|variable| field.exists_in(variable))
     }
 
-    /// The failure of an expression that has read a missing field.
-    pub(crate) fn missing(&self, expression: &Expression) -> Failure {
-        let field = expression.fields.iter().find(|field| !self.has(field));
-        let payload = self.variables.0[PAYLOAD].as_ref().filter(|_| expression.variables.contains(&PAYLOAD));
+    /// Builds the error for an expression that has read a missing field, and names that field if possible.
+    pub(crate) fn missing_field_error(&self, expression: &Expression) -> Failure {
+        let field = expression.fields.iter().find(|field| !self.has_field(field));
+        let payload =
+            self.variables.0[PAYLOAD_INDEX].as_ref().filter(|_| expression.variables.contains(&PAYLOAD_INDEX));
         let is_text = payload.is_some_and(|payload| matches!(payload.kind(), ValueKind::String | ValueKind::Bytes));
-        let why = if is_text && field.is_none_or(|field| field.variable == PAYLOAD) {
+        let why = if is_text && field.is_none_or(|field| field.variable_index == PAYLOAD_INDEX) {
             "the payload is not a valid JSON object, so it has no fields".to_owned()
         } else {
             let field = field.map_or("a field that the expression needs", |field| &field.name);
@@ -163,26 +166,36 @@ impl<'a> Scope<'a> {
     }
 
     /// Counts output of `expression` towards the message's limit.
-    pub(crate) fn charge(&mut self, expression: &Expression, bytes: usize) -> Result<(), Failure> {
-        let rest = self.free_bytes.checked_sub(bytes);
-        self.free_bytes = rest.ok_or_else(|| expression.error("the result is too large for a message of this size"))?;
+    pub(crate) fn charge_output(&mut self, expression: &Expression, bytes: usize) -> Result<(), Failure> {
+        let rest = self.remaining_output_bytes.checked_sub(bytes);
+        self.remaining_output_bytes =
+            rest.ok_or_else(|| expression.error("the result is too large for a message of this size"))?;
         Ok(())
     }
 
-    /// Converts a result of `expression`. Fuel does not bound its size, because lists can be lazy or share their items.
-    pub(crate) fn json(&mut self, expression: &Expression, value: &Value, missing: Missing) -> Result<Json, Failure> {
-        self.charge(expression, VALUE_BYTES + value.as_bytes().map_or(0, <[u8]>::len))?;
+    /// Converts a result of `expression` to JSON, and counts it toward the output limit. MiniJinja's fuel limit does
+    /// not bound its size, because lists can be lazy or share their items.
+    pub(crate) fn convert_to_json(
+        &mut self,
+        expression: &Expression,
+        value: &Value,
+        missing: MissingFieldHandling,
+    ) -> Result<Json, Failure> {
+        self.charge_output(expression, VALUE_OVERHEAD_BYTES + value.as_bytes().map_or(0, <[u8]>::len))?;
         let items = || value.try_iter().map_err(|error| expression.error(&error.to_string()));
         Ok(match value.kind() {
-            ValueKind::Undefined if missing == Missing::Error => return Err(self.missing(expression)),
-            ValueKind::Bytes => STANDARD.encode(value.as_bytes().unwrap_or_default()).into(),
-            ValueKind::Seq | ValueKind::Iterable => {
-                Json::Array(items()?.map(|item| self.json(expression, &item, missing)).collect::<Result<_, _>>()?)
+            ValueKind::Undefined if missing == MissingFieldHandling::Error => {
+                return Err(self.missing_field_error(expression));
             }
+            ValueKind::Bytes => STANDARD.encode(value.as_bytes().unwrap_or_default()).into(),
+            ValueKind::Seq | ValueKind::Iterable => Json::Array(
+                items()?.map(|item| self.convert_to_json(expression, &item, missing)).collect::<Result<_, _>>()?,
+            ),
             ValueKind::Map => {
                 let member = |key: Value| {
-                    let member = self.json(expression, &value.get_item(&key).unwrap_or_default(), missing)?;
-                    Ok((self.name(expression, &key)?, member))
+                    let member =
+                        self.convert_to_json(expression, &value.get_item(&key).unwrap_or_default(), missing)?;
+                    Ok((self.convert_to_name(expression, &key)?, member))
                 };
                 Json::Object(items()?.map(member).collect::<Result<_, _>>()?)
             }
@@ -191,14 +204,14 @@ impl<'a> Scope<'a> {
         })
     }
 
-    /// Converts a result of `expression` that serves as a name, a tag or a key.
-    pub(crate) fn name(&mut self, expression: &Expression, value: &Value) -> Result<String, Failure> {
+    /// Converts a result of `expression` to text that serves as a name, a tag or a key.
+    pub(crate) fn convert_to_name(&mut self, expression: &Expression, value: &Value) -> Result<String, Failure> {
         let name = match value.kind() {
             ValueKind::String | ValueKind::Number => value.to_string(),
             ValueKind::Bool => value.is_true().to_string(),
-            ValueKind::Undefined | ValueKind::None => return Err(self.missing(expression)),
+            ValueKind::Undefined | ValueKind::None => return Err(self.missing_field_error(expression)),
             kind => return Err(expression.error(&format!("expected text or a number, found {kind}"))),
         };
-        self.charge(expression, name.len()).map(|()| name)
+        self.charge_output(expression, name.len()).map(|()| name)
     }
 }

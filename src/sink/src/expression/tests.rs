@@ -3,7 +3,7 @@ use crate::record::tests::record;
 use minijinja::Value;
 use nightjar_config::internal::Bridge;
 
-fn selects(filter: &str, payload: &str) -> Result<bool, String> {
+fn filter_accepts(filter: &str, payload: &str) -> Result<bool, String> {
     let bridge = Bridge { filter: Some(filter.to_owned()), ..Bridge::default() };
     let selector = Selector::new(&bridge).map_err(|(_, problem)| problem)?.expect("there is a filter");
     Ok(selector.check(record("a/b", payload.as_bytes()).input())?.is_none())
@@ -22,7 +22,7 @@ fn filters_can_read_every_variable() {
         ("{(topic): [text, levels[1:]]}['a/b'][0] == 'x'", "x"),
         ("payload | pick('a') == payload | omit(['b'])", r#"{"a":1,"b":2}"#),
     ] {
-        assert_eq!(selects(filter, payload), Ok(true), "{filter}");
+        assert_eq!(filter_accepts(filter, payload), Ok(true), "{filter}");
     }
 }
 
@@ -54,12 +54,12 @@ fn a_missing_field_makes_a_filter_false() {
         "payload.t is lt(1)",
         "levels[7] != 'a'",
     ] {
-        let results = ["{}", "", "offline", "5"].map(|payload| selects(filter, payload));
+        let results = ["{}", "", "offline", "5"].map(|payload| filter_accepts(filter, payload));
         wrong.extend(results.into_iter().find(|result| *result != Ok(false)).map(|result| (filter, result)));
     }
     assert_eq!(wrong, []);
     for filter in ["payload.t < 1", "payload.t * 2 < 1"] {
-        assert_eq!(selects(filter, r#"{"t":null}"#), Ok(false), "{filter}");
+        assert_eq!(filter_accepts(filter, r#"{"t":null}"#), Ok(false), "{filter}");
     }
 }
 
@@ -113,7 +113,7 @@ fn errors_name_their_cause() {
         ("([1] * payload.n) | sum", "more work or memory"),
         (&"1+".repeat(3_000), "at most 800 tokens"),
     ] {
-        let result = selects(filter, r#"{"t":"unavailable","n":90000000}"#);
+        let result = filter_accepts(filter, r#"{"t":"unavailable","n":90000000}"#);
         assert!(result.as_ref().is_err_and(|why| why.contains(expected)), "{filter}: {result:?}");
     }
 }
@@ -124,7 +124,7 @@ fn long_expressions_do_not_overflow_the_stack() {
         [("payload", "+1"), ("payload", ".a"), ("payload", "|d"), ("", "-"), ("", "["), ("", "dict(")]
     {
         for count in [MAX_NESTING, MAX_TOKENS / 2 - 2, MAX_TOKENS - 4, 10_000] {
-            assert_ne!(selects(&format!("{start}{}1 == 0", repeated.repeat(count)), "1"), Ok(true));
+            assert_ne!(filter_accepts(&format!("{start}{}1 == 0", repeated.repeat(count)), "1"), Ok(true));
         }
     }
 }

@@ -5,24 +5,25 @@ use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
 
-const MEASUREMENT: &str = "_measurement";
-const FIELD: &str = "_field";
+const MEASUREMENT_PLACEHOLDER: &str = "_measurement";
+const FIELD_PLACEHOLDER: &str = "_field";
 /// Names that InfluxDB does not allow for tags and fields.
-const RESERVED: [&str; 3] = ["time", MEASUREMENT, FIELD];
+const RESERVED_NAMES: [&str; 3] = ["time", MEASUREMENT_PLACEHOLDER, FIELD_PLACEHOLDER];
 const DEFAULT_MEASUREMENT: &str = "mqtt";
-/// Each field repeats the names of its parents, so a small payload could otherwise produce a huge line.
+/// The size limit for the fields of one point. Each field repeats the names of its parents, so a small payload could
+/// otherwise produce a huge line.
 const MAX_FIELD_BYTES: usize = 4 << 20;
 
-/// The identity of a point, apart from its time.
+/// The measurement and tags that, together with a time, identify an InfluxDB point.
 pub(crate) struct Series<'a> {
     pub(crate) measurement: &'a str,
     /// The field name for a payload that is a single value.
     field: Option<&'a str>,
-    /// Sorted by name, as InfluxDB prefers.
+    /// The tags, sorted by name as InfluxDB prefers.
     pub(crate) tags: BTreeMap<&'a str, &'a str>,
 }
 
-fn placeholder(level: &str) -> Option<&str> {
+fn placeholder_name(level: &str) -> Option<&str> {
     level.strip_prefix('{')?.strip_suffix('}')
 }
 
@@ -31,7 +32,7 @@ pub(crate) fn check_template(template: &str) -> Result<(), String> {
     let (mut names, last) = (HashSet::new(), template.matches('/').count());
     for (index, level) in template.split('/').enumerate() {
         let is_wildcard = level == "+" || (level == "#" && index == last);
-        let name = placeholder(level);
+        let name = placeholder_name(level);
         if !is_wildcard && (name == Some("") || name.unwrap_or(level).contains(['{', '}', '+', '#'])) {
             return Err(format!("expected each level to be a name, {{TAG}}, + or a final #, found {level:?}"));
         }
@@ -53,12 +54,12 @@ fn match_template<'a>(template: &'a str, topic: &'a str) -> Option<Series<'a>> {
         if pattern == "#" {
             return Some(series);
         }
-        match (placeholder(pattern), levels.next()?) {
+        match (placeholder_name(pattern), levels.next()?) {
             (None, level) if pattern != "+" && pattern != level => return None,
-            // The protocol has no empty names or tag values.
+            // Line protocol does not allow empty names or tag values, so an empty level is skipped.
             (None, _) | (_, "") => {}
-            (Some(MEASUREMENT), level) => series.measurement = level,
-            (Some(FIELD), level) => series.field = Some(level),
+            (Some(MEASUREMENT_PLACEHOLDER), level) => series.measurement = level,
+            (Some(FIELD_PLACEHOLDER), level) => series.field = Some(level),
             (Some(name), level) => drop(series.tags.insert(name, level)),
         }
     }
@@ -75,21 +76,22 @@ impl<'a> Series<'a> {
     }
 }
 
-/// Whether a tag or field needs the suffix `_`.
+/// Whether InfluxDB does not allow this name for a tag or field, so that it needs the suffix `_`.
 pub(crate) fn is_reserved(name: &str) -> bool {
-    name.is_empty() || RESERVED.contains(&name)
+    name.is_empty() || RESERVED_NAMES.contains(&name)
 }
 
 /// The line for one point, with its line feed. It is empty if the payload has no values.
-pub(crate) fn line(series: &Series<'_>, payload: &Value, time_ns: u64) -> Result<String, &'static str> {
-    // A field keeps the type of its first value, so each type of single value has its own field.
+pub(crate) fn encode_line(series: &Series<'_>, payload: &Value, time_ns: u64) -> Result<String, &'static str> {
+    // InfluxDB fixes a field's type at its first value, so a payload that is a single value gets a field name for its
+    // type.
     let name = match payload {
         Value::Object(_) => series.field.unwrap_or(""),
         Value::String(_) => series.field.unwrap_or("text"),
         Value::Bool(_) => series.field.unwrap_or("boolean"),
         _ => series.field.unwrap_or("value"),
     };
-    let mut fields = Fields { series, values: BTreeMap::new(), bytes: 0 };
+    let mut fields = Fields { series, values: BTreeMap::new(), total_bytes: 0 };
     fields.add(name, payload)?;
     if fields.values.is_empty() {
         return Ok(String::new());
@@ -113,13 +115,13 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Value, &'static str> {
 struct Fields<'a> {
     series: &'a Series<'a>,
     values: BTreeMap<String, String>,
-    bytes: usize,
+    total_bytes: usize,
 }
 
 impl Fields<'_> {
     fn add(&mut self, name: &str, value: &Value) -> Result<(), &'static str> {
-        self.bytes += name.len() + value.as_str().map_or(1, str::len);
-        if self.bytes > MAX_FIELD_BYTES {
+        self.total_bytes += name.len() + value.as_str().map_or(1, str::len);
+        if self.total_bytes > MAX_FIELD_BYTES {
             return Err("the InfluxDB fields of the payload exceed 4 MiB");
         }
         let child = |key: &str| if name.is_empty() { key.to_owned() } else { format!("{name}_{key}") };
@@ -133,7 +135,7 @@ impl Fields<'_> {
                     .try_for_each(|(index, item)| self.add(&child(&index.to_string()), item));
             }
             Value::Bool(flag) => flag.to_string(),
-            Value::Number(number) => float(number.as_f64().unwrap_or_default()),
+            Value::Number(number) => format_float(number.as_f64().unwrap_or_default()),
             Value::String(text) => quote(text),
         };
         let is_taken = is_reserved(name) || self.series.tags.contains_key(name);
@@ -144,7 +146,7 @@ impl Fields<'_> {
     }
 }
 
-fn float(number: f64) -> String {
+fn format_float(number: f64) -> String {
     if number == 0.0 || (1e-9..1e18).contains(&number.abs()) { number.to_string() } else { format!("{number:e}") }
 }
 
@@ -172,9 +174,10 @@ fn quote(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn point(template: &str, topic: &str, payload: &[u8]) -> Result<String, &'static str> {
+    fn encode_point(template: &str, topic: &str, payload: &[u8]) -> Result<String, &'static str> {
         assert_eq!(check_template(template), Ok(()));
-        line(&Series::from_topic(Some(template), topic), &parse(payload)?, 7).map(|line| line.replace(" 7\n", ""))
+        encode_line(&Series::from_topic(Some(template), topic), &parse(payload)?, 7)
+            .map(|line| line.replace(" 7\n", ""))
     }
 
     #[test]
@@ -187,7 +190,7 @@ mod tests {
             ("plant/{line}", "plant/1/2", "mqtt,topic=plant/1/2 value=21"),
             ("+/{b}/{a}/{_field}/#", "x/1/2/temp/y/z", "mqtt,a=2,b=1 temp=21"),
         ] {
-            assert_eq!(point(template, topic, b"21").as_deref(), Ok(expected));
+            assert_eq!(encode_point(template, topic, b"21").as_deref(), Ok(expected));
         }
         for template in ["a/{}", "a/{b}c", "#/a", "{a}/{a}", "{time}"] {
             assert!(check_template(template).is_err(), "{template}");
@@ -207,14 +210,14 @@ mod tests {
             (r#"{"a":{"b":1,"c":[true,null,"x"]}}"#, r#"a_b=1,a_c_0=true,a_c_2="x""#),
             (r#"{"time":1,"tag":2,"":3,"a \"b":4}"#, r"_=3,a\ _b=4,tag_=2,time_=1"),
         ] {
-            assert_eq!(point("{tag}", "t", payload.as_bytes()), Ok(format!("mqtt,tag=t {expected}")));
+            assert_eq!(encode_point("{tag}", "t", payload.as_bytes()), Ok(format!("mqtt,tag=t {expected}")));
         }
         let huge = format!("{{\"{}\":[{}0]}}", "k".repeat(10_000), "0,".repeat(10_000));
         for payload in [&b""[..], b"null", b"{}", b"{\"a\":[]}"] {
-            assert_eq!(point("{tag}", "t", payload).as_deref(), Ok(""));
+            assert_eq!(encode_point("{tag}", "t", payload).as_deref(), Ok(""));
         }
         for payload in [b"\xff", huge.as_bytes()] {
-            assert!(point("{tag}", "t", payload).is_err());
+            assert!(encode_point("{tag}", "t", payload).is_err());
         }
     }
 }

@@ -8,21 +8,22 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 
-/// Parsers limit nesting. With its object and the batch's array, a payload stays below the common limit of 128.
+/// The deepest nesting of a payload that is embedded as JSON. With the message's object and the batch's array, it stays
+/// below the common parser limit of 128.
 const MAX_EMBEDDED_DEPTH: usize = 100;
 /// The digits that PostgreSQL's `numeric` allows before and after the decimal point.
 const MAX_INTEGER_DIGITS: i64 = 131_072;
 const MAX_FRACTION_DIGITS: i64 = 16_383;
 
-/// The object for one message. A JSON payload is embedded verbatim, so that its numbers keep their precision. Everything is
-/// written to one buffer, because escaping can make a text six times as large.
-pub(crate) fn object(record: &Record) -> Vec<u8> {
+/// Encodes one message as a JSON object. A JSON payload is embedded verbatim, so that its numbers keep their precision.
+/// Everything is written to one buffer, because escaping can make a text six times as large.
+pub(crate) fn encode_object(record: &Record) -> Vec<u8> {
     let payload = record.message.payload();
     let mut out = format!("{{\"id\":\"{}\",\"time\":\"{}\"", record.id(), record.date_time()).into_bytes();
     out.reserve(record.topic.len() + payload.len() + 64);
     append(&mut out, ",\"topic\":", &record.topic);
     append(&mut out, ",\"retain\":", &record.message.retain);
-    match (portable(payload, MAX_EMBEDDED_DEPTH), str::from_utf8(payload)) {
+    match (as_portable_json(payload, MAX_EMBEDDED_DEPTH), str::from_utf8(payload)) {
         (Some(text), _) => {
             out.extend_from_slice(b",\"encoding\":\"json\",\"payload\":");
             out.extend_from_slice(text.trim().as_bytes());
@@ -67,7 +68,7 @@ fn append_properties(out: &mut Vec<u8>, properties: &[u8]) {
 
 /// The payload as text, if it is JSON that PostgreSQL's `jsonb` accepts. The grammar of JSON also allows `\u0000`,
 /// unpaired surrogates, and numbers and nesting of any size.
-pub(crate) fn portable(payload: &[u8], max_depth: usize) -> Option<&str> {
+pub(crate) fn as_portable_json(payload: &[u8], max_depth: usize) -> Option<&str> {
     let text = str::from_utf8(payload).ok()?;
     serde_json::from_str::<IgnoredAny>(text).ok()?;
     let (mut at, mut depth) = (0, 0);
@@ -90,7 +91,7 @@ pub(crate) fn portable(payload: &[u8], max_depth: usize) -> Option<&str> {
     Some(text)
 }
 
-/// Replaces the escapes of non-ASCII characters in [`portable`] JSON with the characters themselves.
+/// Replaces the escapes of non-ASCII characters in [`as_portable_json`] JSON with the characters themselves.
 pub(crate) fn unescape(mut text: &str) -> Option<String> {
     let mut out = String::with_capacity(text.len());
     while let Some(start) = text.find('"') {
@@ -139,13 +140,13 @@ mod tests {
     #[test]
     fn only_json_that_jsonb_accepts_is_portable() {
         for text in [r#"{"v":1}"#, " 21.5\n", r#""\\u0000 \ud83d\ude00 é [[[""#, "[[-1e400],[]]", "null"] {
-            assert_eq!(portable(text.as_bytes(), 2), Some(text));
+            assert_eq!(as_portable_json(text.as_bytes(), 2), Some(text));
         }
         for text in ["", "on", "1 2", r#""\u0000""#, r#""\ud83d""#, r#"{"\ude00":1}"#, "1e131072", "1e-16384", "[[[]]]"]
         {
-            assert_eq!(portable(text.as_bytes(), 2), None, "{text}");
+            assert_eq!(as_portable_json(text.as_bytes(), 2), None, "{text}");
         }
-        assert_eq!(portable(b"\"\xff\"", 2), None);
+        assert_eq!(as_portable_json(b"\"\xff\"", 2), None);
     }
 
     #[test]
@@ -156,7 +157,7 @@ mod tests {
             (b"", "text", json!("")),
             (b"\0\xff", "base64", json!("AP8=")),
         ] {
-            let found: Value = serde_json::from_slice(&object(&record("a\"\n", payload))).expect("JSON");
+            let found: Value = serde_json::from_slice(&encode_object(&record("a\"\n", payload))).expect("JSON");
             assert_eq!((&found["encoding"], &found["payload"]), (&json!(encoding), &expected));
             assert_eq!(found["topic"], "a\"\n");
         }

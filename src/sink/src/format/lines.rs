@@ -11,7 +11,7 @@ pub(crate) struct Line<'a> {
 }
 
 /// Splits at the first separator that is neither escaped nor, with `has_strings`, inside a string.
-fn split(text: &str, separator: u8, has_strings: bool) -> (&str, &str) {
+fn split_unescaped(text: &str, separator: u8, has_strings: bool) -> (&str, &str) {
     let (mut bytes, mut is_in_string) = (text.bytes().enumerate(), false);
     while let Some((at, byte)) = bytes.next() {
         match byte {
@@ -24,11 +24,11 @@ fn split(text: &str, separator: u8, has_strings: bool) -> (&str, &str) {
     (text, "")
 }
 
-fn pairs(mut text: &str, has_strings: bool) -> Vec<(&str, &str)> {
+fn parse_pairs(mut text: &str, has_strings: bool) -> Vec<(&str, &str)> {
     let mut pairs = Vec::new();
     while !text.is_empty() {
-        let (pair, rest) = split(text, b',', has_strings);
-        pairs.push(split(pair, b'=', false));
+        let (pair, rest) = split_unescaped(text, b',', has_strings);
+        pairs.push(split_unescaped(pair, b'=', false));
         text = rest;
     }
     pairs
@@ -36,9 +36,10 @@ fn pairs(mut text: &str, has_strings: bool) -> Vec<(&str, &str)> {
 
 impl<'a> Line<'a> {
     pub(crate) fn parse(text: &'a str) -> Self {
-        let (series, rest) = split(text, b' ', false);
-        let ((measurement, tags), (fields, time)) = (split(series, b',', false), split(rest, b' ', true));
-        Self { measurement, tags: pairs(tags, false), fields: pairs(fields, true), time }
+        let (series, rest) = split_unescaped(text, b' ', false);
+        let ((measurement, tags), (fields, time)) =
+            (split_unescaped(series, b',', false), split_unescaped(rest, b' ', true));
+        Self { measurement, tags: parse_pairs(tags, false), fields: parse_pairs(fields, true), time }
     }
 }
 
@@ -51,7 +52,7 @@ pub(crate) fn type_of(value: &str) -> &'static str {
 }
 
 /// Shifts the timestamp of each line that would overwrite a value of an earlier line, in steps of a nanosecond.
-pub(crate) fn separate_times(body: &str) -> String {
+pub(crate) fn make_timestamps_distinct(body: &str) -> String {
     let (mut out, mut delays) = (String::with_capacity(body.len()), HashMap::<_, HashMap<&str, u64>>::new());
     for text in body.split_terminator('\n') {
         let Line { measurement, tags, fields, time } = Line::parse(text);

@@ -3,10 +3,11 @@
 use nightjar_base::internal::JsonSize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-/// A parsed value can need a hundred times as much memory as its text.
+/// The limit on the JSON values in a payload, because a parsed value can need a hundred times as much memory as its
+/// text.
 const MAX_JSON_VALUES: usize = 65_536;
 
-/// The payload without padding, unless it is binary.
+/// The payload as text, without surrounding white space, byte order mark and trailing NULs. `None` if it is not UTF-8.
 pub(crate) fn text(payload: &[u8]) -> Option<&str> {
     // Windows programs can start a text with a byte order mark, and C programs can send its terminating NUL.
     Some(str::from_utf8(payload).ok()?.trim_start_matches('\u{feff}').trim_end_matches('\0').trim())
@@ -18,7 +19,8 @@ where
     T: DeserializeOwned + From<&'a str> + From<f64> + From<()>,
 {
     if text.len() > MAX_JSON_VALUES && JsonSize::of(text.as_bytes()).values > MAX_JSON_VALUES {
-        // Invalid JSON is text, but the parser would allocate everything before the error.
+        // Invalid JSON counts as text. It is checked without building values, which the parser would allocate up to the
+        // error.
         return match serde_json::from_str::<IgnoredAny>(text) {
             Ok(_) => Err("the payload has more than 65,536 JSON values"),
             Err(_) => Ok(text.into()),

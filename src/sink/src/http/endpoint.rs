@@ -17,8 +17,9 @@ use std::time::Duration;
 
 /// The ASCII characters of a topic that are percent-encoded in a header.
 const ENCODED_IN_HEADER: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
-/// Shorter values of the query and of headers are not masked in responses, because they occur in ordinary words.
-const MIN_TOKEN_BYTES: usize = 8;
+/// Query and header values shorter than this are not masked as secrets in responses, because they occur in ordinary
+/// words.
+const MIN_MASKED_SECRET_BYTES: usize = 8;
 
 /// The settings and headers that all requests to an endpoint share.
 pub(crate) struct Endpoint {
@@ -64,7 +65,7 @@ impl Endpoint {
         for part in path.split('/').chain([path]).rev() {
             endpoint.secrets.extend([part.to_owned(), percent_decode_str(part).decode_utf8_lossy().into_owned()]);
         }
-        endpoint.secrets.retain(|value| value.len() >= MIN_TOKEN_BYTES);
+        endpoint.secrets.retain(|value| value.len() >= MIN_MASKED_SECRET_BYTES);
         // InfluxDB 1 takes its password, of any length, in the parameter `p`.
         endpoint.secrets.extend(address.query().filter(|(name, _)| matches!(*name, "p" | "password")).map(decoded));
         endpoint.set_credentials(bridge, settings)?;
@@ -162,7 +163,7 @@ impl Endpoint {
 
     /// The target of a redirect that may be followed. It must keep the method, which only 307 and 308 do. It must also
     /// keep the origin, so that no other server receives the credentials or the messages.
-    pub(super) fn redirect(&self, response: &Response<Vec<u8>>) -> Option<Uri> {
+    pub(super) fn redirect_target(&self, response: &Response<Vec<u8>>) -> Option<Uri> {
         let location = response.headers().get(LOCATION).filter(|_| matches!(response.status().as_u16(), 307 | 308))?;
         let location = location.to_str().ok()?;
         if location.starts_with('/') && !location.starts_with("//") {
@@ -175,7 +176,7 @@ impl Endpoint {
     }
 
     /// Masks the credentials in a text from the server.
-    pub(super) fn mask(&self, text: &str) -> String {
+    pub(super) fn mask_secrets(&self, text: &str) -> String {
         let query = self.uri.query().filter(|query| !query.is_empty());
         let text = query.map_or_else(|| text.to_owned(), |query| text.replace(query, "***"));
         self.secrets.iter().fold(text, |text, secret| text.replace(secret, "***"))

@@ -13,7 +13,7 @@ pub(crate) use names::FieldRenamer;
 
 use crate::format::lines;
 use crate::stream::Stream;
-use crate::{Dialer, Record, Sink, WriteError, excerpt, with_causes};
+use crate::{Dialer, Record, Sink, WriteError, excerpt, format_with_causes};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -31,16 +31,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const MAX_REDIRECTS: usize = 3;
-/// A longer response body is not read to its end, and its connection is closed. InfluxDB 3 lists every rejected line.
-const MAX_BODY_BYTES: usize = 1 << 20;
+/// The limit for a response body, in which InfluxDB 3 lists every rejected line. A longer body is not read to its end,
+/// and its connection is closed.
+const MAX_RESPONSE_BODY_BYTES: usize = 1 << 20;
 /// The maximum number of times that one batch is resent with renamed fields. Most servers report one conflict per
 /// response.
-const MAX_RENAMES: usize = 100;
+const MAX_RESENDS_AFTER_RENAME: usize = 100;
 /// InfluxDB's error mentions one of these words if the address lacks a query parameter.
-const ADDRESS_PARTS: [&str; 5] = ["database", "bucket", "orgID", "'db'", "precision"];
+const MISSING_PARAMETER_WORDS: [&str; 5] = ["database", "bucket", "orgID", "'db'", "precision"];
 /// The timeout for a response body. The status alone decides the batch's result, so a slow body must not delay the
 /// sink.
-const BODY_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends one request at a time. The clients of a sink share their connections, and open one only if none is idle.
 #[derive(Clone)]
@@ -48,8 +49,8 @@ pub(crate) struct Client {
     endpoint: Arc<Endpoint>,
     target: Target,
     clock: Clock,
-    idle: Arc<Mutex<Vec<HttpConnection>>>,
-    names: Arc<Mutex<FieldRenamer>>,
+    idle_connections: Arc<Mutex<Vec<HttpConnection>>>,
+    field_renamer: Arc<Mutex<FieldRenamer>>,
 }
 
 struct HttpConnection {
@@ -59,9 +60,15 @@ struct HttpConnection {
 
 /// Creates a client after checking that the endpoint is reachable.
 pub(crate) async fn connect(sink: &Sink, dialer: &Dialer, clock: &Clock) -> Result<Client, String> {
-    let (endpoint, address, names) = (sink.endpoint()?, &sink.settings.address, Arc::clone(&sink.names));
+    let (endpoint, address, names) = (sink.endpoint()?, &sink.settings.address, Arc::clone(&sink.field_renamer));
     let target = dialer.target(&address.host, address.port);
-    let client = Client { endpoint: Arc::new(endpoint), target, clock: clock.clone(), idle: Arc::default(), names };
+    let client = Client {
+        endpoint: Arc::new(endpoint),
+        target,
+        clock: clock.clone(),
+        idle_connections: Arc::default(),
+        field_renamer: names,
+    };
     // This connection is not kept, because a single-threaded server would wait for its request and serve no other
     // client.
     client.dial().await?;
@@ -70,19 +77,20 @@ pub(crate) async fn connect(sink: &Sink, dialer: &Dialer, clock: &Clock) -> Resu
 
 impl Client {
     pub(crate) async fn write(&self, batch: &[&Record]) -> Result<(), WriteError> {
-        let encode = || Bytes::from(self.names.lock().apply(self.endpoint.body(batch)));
+        let encode = || Bytes::from(self.field_renamer.lock().rename_fields(self.endpoint.body(batch)));
         let (mut body, mut renames, mut has_set_types) = (encode(), 0, false);
         loop {
             let response = self.post(batch, body.clone()).await?;
-            let error = match response::interpret(&response, &self.endpoint, self.clock.now()) {
+            let error = match response::classify_response(&response, &self.endpoint, self.clock.now()) {
                 Err(error) if self.endpoint.format == SinkFormat::Influx => error,
                 result => return result,
             };
-            let reports = report::reports(response.body());
-            self.learn(&reports, &body, renames == 0);
+            let reports = report::parse_errors(response.body());
+            self.learn_conflicts(&reports, &body, renames == 0);
             // Resending is safe, because points that a partial write has stored are overwritten with the same values.
             let renamed = encode();
-            // InfluxDB 1 and 2 do not name a field that is new and has several types within the request.
+            // InfluxDB 1 and 2 do not name a new field that has several types within the request. Writing only the
+            // lines with its first type fixes that type, so that the next error names the field.
             if renamed == body
                 && !has_set_types
                 && reports.iter().any(|report| report.text.contains("field type conflict"))
@@ -92,8 +100,8 @@ impl Client {
                 has_set_types = true;
                 continue;
             }
-            if renamed == body || renames == MAX_RENAMES {
-                let blamed = if renamed == body { self.blame(batch, &reports) } else { BTreeMap::new() };
+            if renamed == body || renames == MAX_RESENDS_AFTER_RENAME {
+                let blamed = if renamed == body { self.rejected_records(batch, &reports) } else { BTreeMap::new() };
                 return Err(WriteError { blamed, ..error });
             }
             (body, renames, has_set_types) = (renamed, renames + 1, false);
@@ -106,7 +114,9 @@ impl Client {
             return Ok(false);
         }
         match self.write(&[]).await {
-            Err(error) if error.rejection.is_none() || ADDRESS_PARTS.iter().any(|part| error.why.contains(part)) => {
+            Err(error)
+                if error.rejection.is_none() || MISSING_PARAMETER_WORDS.iter().any(|part| error.why.contains(part)) =>
+            {
                 Err(error)
             }
             // Some servers reject an empty body, after they have accepted the credentials.
@@ -114,10 +124,10 @@ impl Client {
         }
     }
 
-    fn learn(&self, reports: &[ServerError], body: &[u8], may_log: bool) {
-        let (body, mut names) = (String::from_utf8_lossy(body), self.names.lock());
+    fn learn_conflicts(&self, reports: &[ServerError], body: &[u8], may_log: bool) {
+        let (body, mut names) = (String::from_utf8_lossy(body), self.field_renamer.lock());
         let lines: Vec<&str> = body.split_terminator('\n').collect();
-        let fields: Vec<String> = reports.iter().filter_map(|report| names.learn(report, &lines)).collect();
+        let fields: Vec<String> = reports.iter().filter_map(|report| names.learn_conflict(report, &lines)).collect();
         if may_log && !fields.is_empty() {
             let (bridge, fields) = (&self.endpoint.bridge, excerpt(&fields.join(" ")));
             tracing::info!(bridge, fields, "fields exist with another type: the sink appends the type to their names");
@@ -125,11 +135,12 @@ impl Client {
     }
 
     /// The indexes of the records whose lines the server has rejected, with its error messages.
-    fn blame(&self, batch: &[&Record], reports: &[ServerError]) -> BTreeMap<usize, String> {
+    fn rejected_records(&self, batch: &[&Record], reports: &[ServerError]) -> BTreeMap<usize, String> {
         let lines = |index: usize| batch[index].body().iter().filter(|byte| **byte == b'\n').map(move |_| index);
         let records: Vec<usize> = (0..batch.len()).flat_map(lines).collect();
-        let blame =
-            |report: &ServerError| Some((*records.get(report.line?)?, excerpt(&self.endpoint.mask(&report.text))));
+        let blame = |report: &ServerError| {
+            Some((*records.get(report.line?)?, excerpt(&self.endpoint.mask_secrets(&report.text))))
+        };
         reports.iter().filter_map(blame).collect()
     }
 
@@ -138,7 +149,7 @@ impl Client {
         let mut redirects = 0;
         loop {
             let response = self.send(&request).await.map_err(WriteError::retry)?;
-            match self.endpoint.redirect(&response).filter(|_| redirects < MAX_REDIRECTS) {
+            match self.endpoint.redirect_target(&response).filter(|_| redirects < MAX_REDIRECTS) {
                 Some(uri) => *request.uri_mut() = uri,
                 None => return Ok(response),
             }
@@ -147,18 +158,21 @@ impl Client {
     }
 
     async fn send(&self, request: &Request<Full<Bytes>>) -> Result<Response<Vec<u8>>, String> {
-        // A server may close an idle connection at any moment, so a failure on it deserves one more attempt.
-        let idle = self.idle.lock().pop();
+        // A server may close an idle connection at any moment, so a request that fails on one is retried on a new
+        // connection.
+        let idle = self.idle_connections.lock().pop();
         if let Some(connection) = idle
-            && let Ok(response) = self.exchange(connection, request).await
+            && let Ok(response) = self.send_on_connection(connection, request).await
         {
             return Ok(response);
         }
         let connection = self.dial().await?;
-        self.exchange(connection, request).await.map_err(|error| format!("the request failed: {}", with_causes(&error)))
+        self.send_on_connection(connection, request)
+            .await
+            .map_err(|error| format!("the request failed: {}", format_with_causes(&error)))
     }
 
-    async fn exchange(
+    async fn send_on_connection(
         &self,
         mut connection: HttpConnection,
         request: &Request<Full<Bytes>>,
@@ -166,8 +180,8 @@ impl Client {
         connection.sender.ready().await?;
         let (head, incoming) = connection.sender.send_request(request.clone()).await?.into_parts();
         let mut body = Vec::new();
-        if task::timeout(BODY_TIMEOUT, read_body(incoming, &mut body)).await == Ok(true) {
-            self.idle.lock().push(connection);
+        if task::timeout(RESPONSE_BODY_TIMEOUT, read_body(incoming, &mut body)).await == Ok(true) {
+            self.idle_connections.lock().push(connection);
         }
         Ok(Response::from_parts(head, body))
     }
@@ -176,15 +190,15 @@ impl Client {
         let dialed = task::timeout(self.endpoint.connect_timeout, dial(&self.target)).await;
         let socket = dialed.map_err(|_| "connection timed out".to_owned())?.map_err(|error| error.to_string())?;
         let (sender, connection) =
-            handshake(TokioIo::new(Stream(socket))).await.map_err(|error| with_causes(&error))?;
-        // The next request reports a failure of the connection.
+            handshake(TokioIo::new(Stream(socket))).await.map_err(|error| format_with_causes(&error))?;
+        // A failure of the connection is ignored here, because the next request reports it.
         Ok(HttpConnection { sender, _driver: task::spawn_owned(async move { drop(connection.await) }) })
     }
 }
 
-/// Returns whether the body is complete.
+/// Reads up to [`MAX_RESPONSE_BODY_BYTES`] of a response into `body`. Returns whether the body is complete.
 async fn read_body(mut incoming: Incoming, body: &mut Vec<u8>) -> bool {
-    while body.len() < MAX_BODY_BYTES {
+    while body.len() < MAX_RESPONSE_BODY_BYTES {
         match incoming.frame().await {
             Some(Ok(frame)) => body.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
             end => return end.is_none(),

@@ -5,17 +5,18 @@ use crate::format::lines::{Line, type_of};
 use nightjar_base::fnv1a;
 use std::collections::HashSet;
 
-/// Beyond this number, the conflicts are forgotten and learnt again.
+/// How many field type conflicts are remembered. Beyond that, they are forgotten and learnt again.
 const MAX_CONFLICTS: usize = 100_000;
-/// A renamed field can conflict again, but a server that rejects every name must not cause endless renaming.
+/// How many type suffixes a field can get. A renamed field can conflict again, but a server that rejects every name
+/// must not cause endless renaming.
 const MAX_SUFFIXES: usize = 3;
-const INVALID_IN_TABLE: &str = "?,'\"/:()+*%~\u{feff}";
-const INVALID_IN_COLUMN: &str = "?,'\"/:()+*%~\u{feff}.-";
+const INVALID_TABLE_CHARS: &str = "?,'\"/:()+*%~\u{feff}";
+const INVALID_COLUMN_CHARS: &str = "?,'\"/:()+*%~\u{feff}.-";
 
 /// The naming conflicts and restrictions that a sink has learnt from its server's errors.
 #[derive(Debug, Default)]
 pub(crate) struct FieldRenamer {
-    /// Hashes of a measurement, a field and the type that it cannot have.
+    /// The known conflicts, each a hash of a measurement, a field and a type that the field cannot have.
     conflicts: HashSet<u64>,
     has_questdb_rules: bool,
     reserves_timestamp: bool,
@@ -25,14 +26,15 @@ fn conflict_hash(measurement: &str, field: &str, value: &str) -> u64 {
     fnv1a([measurement, "\n", field, "\n", type_of(value)].iter().flat_map(|part| part.as_bytes()))
 }
 
-fn is_named(escaped: &str, name: &str) -> bool {
+fn equals_ignoring_escapes(escaped: &str, name: &str) -> bool {
     let plain = |byte: &u8| *byte != b'\\';
     escaped.bytes().filter(plain).eq(name.bytes().filter(plain))
 }
 
 impl FieldRenamer {
-    /// Learns from an error about the request that had these lines. Returns the field if its conflict is new.
-    pub(super) fn learn(&mut self, report: &ServerError, lines: &[&str]) -> Option<String> {
+    /// Records the naming conflict in a server error about the request with these `lines`. Returns the field's name if
+    /// the conflict is new.
+    pub(super) fn learn_conflict(&mut self, report: &ServerError, lines: &[&str]) -> Option<String> {
         let (measurement, field, rejected) = match report.cause()? {
             Cause::Conflict { measurement, field, rejected } => (measurement, field, rejected),
             cause => {
@@ -45,9 +47,9 @@ impl FieldRenamer {
         let mut suspects = Vec::new();
         for line in candidates.iter().map(|line| Line::parse(line)) {
             let is_suspect = |(name, value): &&(&str, &str)| {
-                is_named(name, field)
+                equals_ignoring_escapes(name, field)
                     && rejected.is_none_or(|rejected| rejected == type_of(value))
-                    && measurement.is_none_or(|measurement| is_named(line.measurement, measurement))
+                    && measurement.is_none_or(|measurement| equals_ignoring_escapes(line.measurement, measurement))
             };
             suspects.extend(
                 line.fields.iter().find(is_suspect).map(|(name, value)| conflict_hash(line.measurement, name, value)),
@@ -62,22 +64,24 @@ impl FieldRenamer {
         self.conflicts.insert(suspect).then(|| field.to_owned())
     }
 
-    /// Applies the changed names to a request body.
-    pub(super) fn apply(&self, body: Vec<u8>) -> Vec<u8> {
+    /// Renames the fields in a request body that the server is known to reject.
+    pub(super) fn rename_fields(&self, body: Vec<u8>) -> Vec<u8> {
         if self.conflicts.is_empty() && !self.has_questdb_rules && !self.reserves_timestamp {
             return body;
         }
         let mut out = String::with_capacity(body.len());
-        String::from_utf8_lossy(&body).split_terminator('\n').for_each(|line| self.write(&Line::parse(line), &mut out));
+        String::from_utf8_lossy(&body)
+            .split_terminator('\n')
+            .for_each(|line| self.write_renamed_line(&Line::parse(line), &mut out));
         out.into_bytes()
     }
 
-    fn write(&self, line: &Line<'_>, out: &mut String) {
-        let measurement = self.table(line.measurement);
+    fn write_renamed_line(&self, line: &Line<'_>, out: &mut String) {
+        let measurement = self.valid_table_name(line.measurement);
         out.push_str(&measurement);
         let mut taken: Option<HashSet<String>> = None;
         for (index, &(original, value)) in line.tags.iter().chain(&line.fields).enumerate() {
-            let mut name = self.column(original);
+            let mut name = self.valid_column_name(original);
             for _ in 0..MAX_SUFFIXES {
                 if name != original {
                     let all = || line.tags.iter().chain(&line.fields).map(|(name, _)| (*name).to_owned()).collect();
@@ -96,18 +100,21 @@ impl FieldRenamer {
         out.extend([" ", line.time, "\n"]);
     }
 
-    fn table(&self, name: &str) -> String {
+    fn valid_table_name(&self, name: &str) -> String {
         // A table name may have single dots between other characters.
         let has_stray_dot = name.split('.').any(str::is_empty);
-        self.replace(name, |character| INVALID_IN_TABLE.contains(character) || (character == '.' && has_stray_dot))
+        self.replace_invalid_chars(name, |character| {
+            INVALID_TABLE_CHARS.contains(character) || (character == '.' && has_stray_dot)
+        })
     }
 
-    fn column(&self, name: &str) -> String {
+    fn valid_column_name(&self, name: &str) -> String {
         let is_reserved = self.reserves_timestamp && name.eq_ignore_ascii_case("timestamp");
-        self.replace(name, |character| INVALID_IN_COLUMN.contains(character)) + if is_reserved { "_" } else { "" }
+        self.replace_invalid_chars(name, |character| INVALID_COLUMN_CHARS.contains(character))
+            + if is_reserved { "_" } else { "" }
     }
 
-    fn replace(&self, name: &str, is_invalid: impl Fn(char) -> bool) -> String {
+    fn replace_invalid_chars(&self, name: &str, is_invalid: impl Fn(char) -> bool) -> String {
         if self.has_questdb_rules { name.replace("\\,", ",").replace(is_invalid, "_") } else { name.to_owned() }
     }
 }
@@ -115,13 +122,15 @@ impl FieldRenamer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::report::reports;
+    use crate::http::report::parse_errors;
     use serde_json::{Value, json};
 
-    fn renamed(body: &str, response: &Value) -> String {
+    fn body_after_renaming(body: &str, response: &Value) -> String {
         let (mut names, lines) = (FieldRenamer::default(), body.lines().collect::<Vec<_>>());
-        reports(response.to_string().as_bytes()).iter().for_each(|report| drop(names.learn(report, &lines)));
-        String::from_utf8(names.apply(body.into())).expect("text")
+        parse_errors(response.to_string().as_bytes())
+            .iter()
+            .for_each(|report| drop(names.learn_conflict(report, &lines)));
+        String::from_utf8(names.rename_fields(body.into())).expect("text")
     }
 
     #[test]
@@ -137,18 +146,21 @@ mod tests {
             json!({"data": {"line_number": 2, "error_message": "in line protocol for field 'a b' on line 1"}}),
             json!({"line": 2, "message": "table: m, column: a b; cast error from protocol type: STRING"}),
         ] {
-            assert_eq!(renamed(body, &response), body.replace("b=\"", "b_string=\""), "{response}");
+            assert_eq!(body_after_renaming(body, &response), body.replace("b=\"", "b_string=\""), "{response}");
         }
         for response in
             [json!({"message": "invalid column type for column 'a b'"}), json!({"line": 9, "message": v3}), json!([])]
         {
-            assert_eq!(renamed(body, &response), body, "{response}");
+            assert_eq!(body_after_renaming(body, &response), body, "{response}");
         }
     }
 
     #[test]
     fn a_new_name_replaces_no_other_field() {
-        let found = renamed("a.b:c,t-1=x-y a\\,b=1,a.b=2,a_b=3 1\n", &json!({"message": "invalid column name: a.b"}));
+        let found = body_after_renaming(
+            "a.b:c,t-1=x-y a\\,b=1,a.b=2,a_b=3 1\n",
+            &json!({"message": "invalid column name: a.b"}),
+        );
         assert_eq!(found, "a.b_c,t_1=x-y a_b_1=1,a_b_2=2,a_b=3 1\n");
     }
 }

@@ -10,7 +10,7 @@ pub(super) struct ServerError {
     pub(super) text: String,
 }
 
-/// A cause of rejection that renaming can avoid.
+/// A cause of rejection that renaming a field or table can avoid.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Cause<'a> {
     /// The field exists with another type. Servers that name no line report the rejected type instead.
@@ -22,7 +22,7 @@ pub(super) enum Cause<'a> {
 }
 
 /// Parses the errors in a response body.
-pub(super) fn reports(body: &[u8]) -> Vec<ServerError> {
+pub(super) fn parse_errors(body: &[u8]) -> Vec<ServerError> {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     let report = |line: &Value, text: &Value| {
         let line = line.as_u64().and_then(|number| usize::try_from(number).ok()?.checked_sub(1));
@@ -48,12 +48,12 @@ impl ServerError {
                 .into_iter()
                 .find(|name| after(start).is_some_and(|rest| rest.starts_with(name)))
         };
-        // InfluxDB 1 and 2.
+        // The error format of InfluxDB 1 and 2.
         if let Some(field) = between("input field \"", "\" on measurement") {
             let measurement = between("on measurement \"", "\" is type");
             return Some(Cause::Conflict { measurement, field, rejected: type_after("\" is type ") });
         }
-        // Two generations of InfluxDB 3, and QuestDB.
+        // The error formats of two generations of InfluxDB 3, and of QuestDB.
         let field = between("column type for column '", "', expected")
             .or_else(|| between("column type for column '", "'"))
             .or_else(|| between("line protocol for field '", "' on line"))

@@ -8,10 +8,14 @@ use nightjar_base::Wall;
 use nightjar_config::{SinkFormat, shown_address};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A wrong header or clock must not stop the sink for days.
+/// The longest `Retry-After` that is honored, so that a wrong header or clock cannot stop the sink for days.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
 
-pub(super) fn interpret(response: &Response<Vec<u8>>, endpoint: &Endpoint, now: Wall) -> Result<(), WriteError> {
+pub(super) fn classify_response(
+    response: &Response<Vec<u8>>,
+    endpoint: &Endpoint,
+    now: Wall,
+) -> Result<(), WriteError> {
     let status = response.status();
     if status.is_success() {
         return Ok(());
@@ -29,7 +33,7 @@ pub(super) fn interpret(response: &Response<Vec<u8>>, endpoint: &Endpoint, now: 
     };
     let advice = match status.as_u16() {
         300..=399 => {
-            let location = excerpt(&endpoint.mask(&shown_address(header(LOCATION).unwrap_or("another URL"))));
+            let location = excerpt(&endpoint.mask_secrets(&shown_address(header(LOCATION).unwrap_or("another URL"))));
             format!(" (the sink does not follow this redirect to {location}: set address to the final URL)")
         }
         401 | 403 => " (check the credentials and their permissions)".to_owned(),
@@ -37,7 +41,7 @@ pub(super) fn interpret(response: &Response<Vec<u8>>, endpoint: &Endpoint, now: 
         415 => " (check format)".to_owned(),
         _ => String::new(),
     };
-    let quoted = excerpt(&endpoint.mask(&body));
+    let quoted = excerpt(&endpoint.mask_secrets(&body));
     let why = format!("HTTP {status}{advice}{}{quoted}", if quoted.is_empty() { "" } else { ": " });
     Err(WriteError {
         rejection,

@@ -17,8 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// Kafka creates a topic asynchronously, and reports it as unknown meanwhile.
-const CREATION_POLLS: usize = 10;
+/// How often to ask again for a new topic's metadata. Kafka creates a topic asynchronously, and reports it as unknown
+/// meanwhile.
+const MAX_TOPIC_CREATION_POLLS: usize = 10;
 const CREATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NO_LEADER: i32 = -1;
 
@@ -31,13 +32,14 @@ pub(super) struct Connector {
     dialer: Dialer,
     sasl: Option<SaslConfig>,
     client_id: Arc<str>,
-    may_create: bool,
-    /// The limit for one step, so that an unreachable broker leaves time for the others.
-    timeout: Duration,
+    may_create_topic: bool,
+    /// The timeout for connecting to one broker or reading its metadata, so that an unreachable broker leaves time for
+    /// the others.
+    step_timeout: Duration,
 }
 
 impl Connector {
-    pub(super) fn new(sink: &Sink, dialer: Dialer, may_create: bool) -> Result<Self, String> {
+    pub(super) fn new(sink: &Sink, dialer: Dialer, may_create_topic: bool) -> Result<Self, String> {
         let (bridge, address) = (&sink.bridge, &sink.settings.address);
         let password = password(bridge).map_err(|(_, problem)| problem)?.unwrap_or_default();
         let credentials = Credentials::new(bridge.username.clone().unwrap_or_default(), password);
@@ -52,8 +54,8 @@ impl Connector {
             dialer,
             sasl,
             client_id: format!("nightjar-{}", bridge.name).into(),
-            may_create,
-            timeout: bridge.connect_timeout / 2,
+            may_create_topic,
+            step_timeout: bridge.connect_timeout / 2,
         })
     }
 
@@ -68,31 +70,32 @@ impl Connector {
         })?;
         if let Some(sasl) = &self.sasl {
             connection.do_sasl(sasl.clone()).await.map_err(|error| match error {
-                SaslError::ApiError(error) => describe(error),
+                SaslError::ApiError(error) => describe_error(error),
                 error => format!("SASL failed: {error}"),
             })?;
         }
         Ok(connection)
     }
 
-    /// Limits the time of a step, and adds the address to its error.
-    async fn step<T>(
+    /// Runs `work` for one broker with the timeout, and adds the broker's address to its error.
+    async fn run_with_timeout<T>(
         &self,
         (host, port): &Address,
         work: impl Future<Output = Result<T, String>>,
     ) -> Result<T, String> {
-        let result = task::timeout(self.timeout, work).await.unwrap_or_else(|_| Err("connection timed out".to_owned()));
+        let result =
+            task::timeout(self.step_timeout, work).await.unwrap_or_else(|_| Err("connection timed out".to_owned()));
         result.map_err(|why| excerpt(&format!("{host}:{port}: {why}")))
     }
 
-    async fn metadata(&self, address: &Address) -> Result<MetadataResponse, String> {
+    async fn fetch_metadata(&self, address: &Address) -> Result<MetadataResponse, String> {
         let connection = self.open(address).await?;
         let request = MetadataRequest {
             topics: Some(vec![MetadataRequestTopic { name: String_(self.topic.clone()) }]),
-            allow_auto_topic_creation: Some(Boolean(self.may_create)),
+            allow_auto_topic_creation: Some(Boolean(self.may_create_topic)),
         };
         let advice = if self.sasl.is_none() { " (if the listener requires SASL, set sasl_mechanism)" } else { "" };
-        let mut polls = if self.may_create { CREATION_POLLS } else { 0 };
+        let mut polls = if self.may_create_topic { MAX_TOPIC_CREATION_POLLS } else { 0 };
         loop {
             let response = connection
                 .request(&request)
@@ -101,10 +104,10 @@ impl Connector {
             match response.topics.first().and_then(|topic| topic.error) {
                 None => return Ok(response),
                 Some(Error::UnknownTopicOrPartition | Error::LeaderNotAvailable) if polls > 0 => polls -= 1,
-                Some(error @ Error::UnknownTopicOrPartition) if !self.may_create => {
-                    return Err(describe(error) + "; Kafka may create it automatically once a message is sent");
+                Some(error @ Error::UnknownTopicOrPartition) if !self.may_create_topic => {
+                    return Err(describe_error(error) + "; Kafka may create it automatically once a message is sent");
                 }
-                Some(error) => return Err(describe(error)),
+                Some(error) => return Err(describe_error(error)),
             }
             task::sleep(CREATION_POLL_INTERVAL).await;
         }
@@ -121,10 +124,11 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Asks the configured and the `known` brokers at once, and uses the first answer.
+    /// Connects to the partition leaders. Asks the configured and the `known` brokers for the metadata at once, and
+    /// uses the first answer.
     pub(super) async fn connect(connector: &Connector, known: &[Address]) -> Result<Self, String> {
         let addresses: BTreeSet<&Address> = connector.bootstrap.iter().chain(known).collect();
-        let fetch_metadata = |address| Box::pin(connector.step(address, connector.metadata(address)));
+        let fetch_metadata = |address| Box::pin(connector.run_with_timeout(address, connector.fetch_metadata(address)));
         let metadata = select_ok(addresses.into_iter().map(fetch_metadata)).await?.0;
         let partitions = metadata.topics.iter().flat_map(|topic| &topic.partitions);
         let by_index: BTreeMap<i32, i32> = partitions.map(|one| (one.partition_index.0, one.leader_id.0)).collect();
@@ -137,19 +141,19 @@ impl Cluster {
             .map(|broker| (broker.node_id.0, (broker.host.0, u16::try_from(broker.port.0).unwrap_or(0))))
             .unzip();
         let connections =
-            join_all(brokers.iter().map(|address| connector.step(address, connector.open(address)))).await;
+            join_all(brokers.iter().map(|address| connector.run_with_timeout(address, connector.open(address)))).await;
         Ok(Self { leaders, brokers, connections: ids.into_iter().zip(connections).collect() })
     }
 
     pub(super) fn connection(&self, leader: i32) -> Result<&Messenger<Stream>, String> {
-        let connection = self.connections.get(&leader).ok_or_else(|| describe(Error::LeaderNotAvailable))?;
+        let connection = self.connections.get(&leader).ok_or_else(|| describe_error(Error::LeaderNotAvailable))?;
         connection
             .as_ref()
             .map_err(|why| format!("cannot reach broker {leader} at the address in its advertised.listeners: {why}"))
     }
 }
 
-pub(super) fn describe(error: Error) -> String {
+pub(super) fn describe_error(error: Error) -> String {
     let advice = match error {
         Error::UnknownTopicOrPartition => " (create the topic, or check address)",
         Error::TopicAuthorizationFailed => " (allow this user to write to the topic)",

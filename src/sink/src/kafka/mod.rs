@@ -6,10 +6,10 @@
 mod cluster;
 mod records;
 
-pub(crate) use records::{overhead, preview};
+pub(crate) use records::{overhead_bytes, preview};
 
 use crate::{Dialer, Record, Rejection, Sink, WriteError};
-use cluster::{Cluster, Connector, describe};
+use cluster::{Cluster, Connector, describe_error};
 use futures_util::future::join_all;
 use nightjar_base::Tick;
 use nightjar_config::internal::Compression;
@@ -22,11 +22,11 @@ use std::collections::BTreeMap;
 const ACKS_ALL: Int16 = Int16(-1);
 /// How long a leader waits for its replicas, as with Java's producer.
 const REPLICATION_TIMEOUT_MS: i32 = 30_000;
-/// Metadata and connections are renewed at this age. That finds new partitions, and precedes Kafka's idle timeout.
-const MAX_AGE_MS: u64 = 300_000;
+/// Metadata and connections are renewed at this age, to find new partitions and to stay below Kafka's idle timeout.
+const MAX_CONNECTION_AGE_MS: u64 = 300_000;
 
-/// The indexes in a batch of the records for each partition.
-type Partitions = BTreeMap<i32, Vec<usize>>;
+/// For each partition, the indexes of its records within a batch.
+type RecordsByPartition = BTreeMap<i32, Vec<usize>>;
 
 /// A producer for one topic.
 pub(crate) struct Client {
@@ -38,9 +38,15 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// `may_create` lets Kafka create a missing topic, if its configuration allows that.
-    pub(crate) async fn connect(sink: &Sink, dialer: Dialer, may_create: bool, clock: &Clock) -> Result<Self, String> {
-        let connector = Connector::new(sink, dialer, may_create)?;
+    /// Connects to the topic's partition leaders. `may_create_topic` lets Kafka create a missing topic, if its
+    /// configuration allows that.
+    pub(crate) async fn connect(
+        sink: &Sink,
+        dialer: Dialer,
+        may_create_topic: bool,
+        clock: &Clock,
+    ) -> Result<Self, String> {
+        let connector = Connector::new(sink, dialer, may_create_topic)?;
         let cluster = Cluster::connect(&connector, &[]).await?;
         Ok(Self {
             connector,
@@ -57,12 +63,12 @@ impl Client {
     }
 
     pub(crate) async fn write(&mut self, batch: &[&Record]) -> Result<(), WriteError> {
-        if self.clock.tick().since(self.connected_at) >= MAX_AGE_MS {
+        if self.clock.tick().since(self.connected_at) >= MAX_CONNECTION_AGE_MS {
             self.reconnect().await?;
         }
         let mut is_stored = vec![false; batch.len()];
         let mut result = self.produce(batch, &mut is_stored).await;
-        // Leaders move during normal operation, which should cause neither a warning nor a delay.
+        // Leaders move during normal operation, so the write is retried once, without a warning or a delay.
         if result.as_ref().is_err_and(|error| error.rejection.is_none()) && self.reconnect().await.is_ok() {
             result = self.produce(batch, &mut is_stored).await;
         }
@@ -75,9 +81,10 @@ impl Client {
         Ok(())
     }
 
-    /// Sends the records that are not stored yet. A partition stores all of its records or none, which keeps their order.
+    /// Sends the records that are not stored yet. A partition stores all of its records or none, which keeps their
+    /// order.
     async fn produce(&self, batch: &[&Record], is_stored: &mut [bool]) -> Result<(), WriteError> {
-        let mut by_leader: BTreeMap<i32, Partitions> = BTreeMap::new();
+        let mut by_leader: BTreeMap<i32, RecordsByPartition> = BTreeMap::new();
         for (index, record) in batch.iter().enumerate().filter(|(index, _)| !is_stored[*index]) {
             let partition = records::partition(record, self.cluster.leaders.len());
             by_leader
@@ -96,22 +103,23 @@ impl Client {
                 match response.as_ref().map(|results| results.get(partition)) {
                     Ok(Some(None)) => indexes.iter().for_each(|index| is_stored[*index] = true),
                     Ok(Some(Some(error))) => {
-                        errors.push(WriteError { rejection: rejection(*error), ..failure(&describe(*error)) })
+                        errors.push(WriteError { rejection: rejection(*error), ..failure(&describe_error(*error)) })
                     }
                     Ok(None) => errors.push(failure("Kafka's response omits it")),
                     Err(why) => errors.push(failure(why)),
                 }
             }
         }
-        // Records are blamed only if nothing else has failed.
+        // A retryable error takes precedence, so that records are rejected only if nothing else has failed.
         errors.into_iter().min_by_key(|error| error.rejection.is_some()).map_or(Ok(()), Err)
     }
 
-    /// Returns the result for each partition. A throttled response needs no handling: Kafka delays the next request.
+    /// Sends a Produce request to `leader`, and returns the result for each partition. A throttled response needs no
+    /// handling: Kafka delays the next request.
     async fn send(
         &self,
         leader: i32,
-        partitions: &Partitions,
+        partitions: &RecordsByPartition,
         batch: &[&Record],
     ) -> Result<BTreeMap<i32, Option<Error>>, String> {
         let connection = self.cluster.connection(leader)?;

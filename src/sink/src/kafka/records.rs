@@ -10,18 +10,21 @@ use rskafka::protocol::record::{
 };
 
 /// An upper bound for the framing of a record and for the headers that all records have, without the topic.
-const RECORD_BYTES: usize = 150;
-/// An upper bound for the name and framing of a property's header.
-const HEADER_BYTES: usize = 24;
+const RECORD_OVERHEAD_BYTES: usize = 150;
+/// An upper bound for the name and framing of the Kafka header that carries one MQTT property.
+const HEADER_OVERHEAD_BYTES: usize = 24;
 
 fn key(record: &Record) -> Option<&str> {
     record.mapped.as_ref().and_then(|mapped| mapped.key.as_ref()).map_or(Some(&record.topic), Option::as_deref)
 }
 
 /// The bytes that each record needs in addition to the topic and the value.
-pub(crate) fn overhead(record: &Record) -> usize {
+pub(crate) fn overhead_bytes(record: &Record) -> usize {
     let properties = record.message.properties();
-    RECORD_BYTES + key(record).map_or(0, str::len) + properties.len() + forwarded_in(properties).count() * HEADER_BYTES
+    RECORD_OVERHEAD_BYTES
+        + key(record).map_or(0, str::len)
+        + properties.len()
+        + forwarded_in(properties).count() * HEADER_OVERHEAD_BYTES
 }
 
 /// The partition that Java's producer chooses for the key. Without a key, the MQTT topic decides.
@@ -48,7 +51,7 @@ fn headers(record: &Record, id: String) -> Vec<RecordHeader> {
     headers
 }
 
-/// The Kafka records of a message. Their timestamps are still relative to 1970.
+/// The Kafka records of a message. Their `timestamp_delta` is still the Unix time, not relative to the batch.
 fn records(record: &Record) -> impl Iterator<Item = kafka::Record> {
     let (mut id, is_single) = (record.id(), record.readings().len() == 1);
     record.readings().enumerate().map(move |(index, (time_ns, body))| kafka::Record {

@@ -1,14 +1,14 @@
 //! Classifies database errors as rejections or reasons to retry.
 
-use crate::{Rejection, WriteError, excerpt, with_causes};
+use crate::{Rejection, WriteError, excerpt, format_with_causes};
 use tokio_postgres::Error;
 use tokio_postgres::error::DbError;
 
-/// The error with its SQLSTATE. The detail is left out, because it quotes entire rows.
+/// Describes an error with its SQLSTATE. PostgreSQL's DETAIL field is left out, because it quotes entire rows.
 pub(super) fn describe(error: Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("PostgreSQL error {}: {}", error.code().code(), excerpt(error.message())),
-        None => match with_causes(&error) {
+        None => match format_with_causes(&error) {
             text if text.ends_with("password missing") => {
                 "the server requires a password: set password_file".to_owned()
             }
@@ -17,7 +17,8 @@ pub(super) fn describe(error: Error) -> String {
     }
 }
 
-/// Only errors that a row has caused reject a batch. With any other error, the sink waits and loses nothing.
+/// Converts a database error. Only errors that a row has caused reject a batch: with any other error, the sink waits
+/// and loses nothing.
 pub(super) fn classify(error: Error, is_table: bool) -> WriteError {
     let rejection = error.as_db_error().and_then(|error| rejection(error, is_table));
     WriteError { is_response: error.as_db_error().is_some(), rejection, ..WriteError::retry(describe(error)) }
@@ -33,10 +34,10 @@ fn rejection(error: &DbError, is_table: bool) -> Option<Rejection> {
         "23514" if error.routine() == Some("ExecFindPartition") => None,
         // A row-level security policy rejects this row, or all rows.
         "42501" if error.routine() == Some("ExecWithCheckOptions") => Some(Rejection::Ambiguous),
-        // For example, the value is too large for an index.
+        // A program limit is exceeded: for example, the value is too large for an index.
         "54000" => Some(Rejection::TooLarge),
         code if !code.starts_with("22") && !code.starts_with("23") => None,
-        // A wrong statement fails in the same way as a wrong message.
+        // A custom `statement` that is wrong fails in the same way as an invalid message.
         _ => Some(if is_table { Rejection::Invalid } else { Rejection::Ambiguous }),
     }
 }

@@ -12,20 +12,21 @@ pub(crate) use values::preview;
 
 use crate::postgres::errors::{classify, describe};
 use crate::postgres::progress::ProgressRow;
-use crate::postgres::rows::Rows;
+use crate::postgres::rows::InsertStatement;
 use crate::postgres::session::Session;
 use crate::{Connection, Dialer, Record, Sink, WriteError, Writer, WriterKind};
 use futures_util::future::join3;
 
 /// Starts a transaction. A commit must be durable before its messages leave the queue, so `synchronous_commit = off` is
-/// overridden. Its other values all wait for the local disk. The settings are local, which suits connection poolers.
-const BEGIN: &str = "begin isolation level read committed; \
+/// overridden. Its other values all wait for the local disk. The settings apply only to the transaction, which suits
+/// connection poolers.
+const BEGIN_TRANSACTION: &str = "begin isolation level read committed; \
     set local lock_timeout = '5s'; \
     set local idle_in_transaction_session_timeout = '30s'; \
     select set_config('synchronous_commit', 'on', true) where current_setting('synchronous_commit') = 'off'";
 
-/// Ends the old transactions of this bridge's other connections. A frozen or partitioned former owner would otherwise
-/// hold its locks indefinitely, because no server timeout interrupts a COPY that waits for data.
+/// Ends the old transactions of this bridge's other connections. A frozen or partitioned node that ran the bridge
+/// before would otherwise hold its locks indefinitely, because no server timeout interrupts a COPY that waits for data.
 const END_STALE_TRANSACTIONS: &str = "select pg_terminate_backend(pid) from pg_stat_activity \
     where application_name = current_setting('application_name') and usename = session_user \
     and datname = current_database() and pid <> pg_backend_pid() and xact_start < now() - interval '5s'";
@@ -34,21 +35,22 @@ const END_STALE_TRANSACTIONS: &str = "select pg_terminate_backend(pid) from pg_s
 pub(crate) struct Client {
     session: Session,
     progress: ProgressRow,
-    rows: Rows,
+    insert_statement: InsertStatement,
 }
 
 pub(crate) async fn connect(sink: &Sink, dialer: &Dialer, broker: u64) -> Result<Connection, String> {
     let (bridge, broker) = (&sink.bridge.name, format!("{broker:016x}"));
     let mut session = Session::open(sink, dialer, &format!("nightjar {broker} {bridge}")).await?;
     let client = &session.client;
-    // Some servers do not permit this. The idle timeout of each transaction then covers most cases.
+    // Some servers do not permit ending other transactions. The idle timeout of each transaction then covers most
+    // cases.
     let _ = client.batch_execute(END_STALE_TRANSACTIONS).await;
-    client.batch_execute(BEGIN).await.map_err(describe)?;
-    let rows = Rows::prepare(client, &sink.settings, !sink.has_seen_table).await?;
+    client.batch_execute(BEGIN_TRANSACTION).await.map_err(describe)?;
+    let rows = InsertStatement::prepare(client, &sink.settings, !sink.has_seen_table).await?;
     let progress = ProgressRow::open(client, sink.settings.table.as_deref(), bridge, broker).await.map_err(describe)?;
     client.batch_execute("commit").await.map_err(describe)?;
-    let (stored, lost) = (progress.stored().clone(), session.lost.take());
-    let writer = Writer(WriterKind::Postgres(Box::new(Client { session, progress, rows })));
+    let (stored, lost) = (progress.stored().clone(), session.close_reason.take());
+    let writer = Writer(WriterKind::Postgres(Box::new(Client { session, progress, insert_statement: rows })));
     Ok(Connection { writers: vec![writer], progress: Some(stored), lost, protocol: "PostgreSQL" })
 }
 
@@ -58,8 +60,8 @@ pub(crate) async fn test(sink: &Sink, dialer: &Dialer, batch: &[&Record]) -> Res
     let session = Session::open(sink, dialer, "nightjar test").await?;
     let client = &session.client;
     let values = values::representable_rows(client, batch).await.map_err(describe)?;
-    client.batch_execute(BEGIN).await.map_err(describe)?;
-    let rows = Rows::prepare(client, &sink.settings, true).await?;
+    client.batch_execute(BEGIN_TRANSACTION).await.map_err(describe)?;
+    let rows = InsertStatement::prepare(client, &sink.settings, true).await?;
     let write = async {
         client.batch_execute("savepoint progress").await?;
         ProgressRow::open(client, sink.settings.table.as_deref(), &sink.bridge.name, "test".to_owned()).await?;
@@ -71,15 +73,15 @@ pub(crate) async fn test(sink: &Sink, dialer: &Dialer, batch: &[&Record]) -> Res
 
 impl Client {
     pub(crate) async fn write(&mut self, batch: &[&Record], commits: bool) -> Result<(), WriteError> {
-        let next = self.progress.stored().after(batch);
-        let Self { session: Session { client, is_utf8, .. }, progress, rows } = &*self;
+        let next = self.progress.stored().after_batch(batch);
+        let Self { session: Session { client, is_utf8, .. }, progress, insert_statement: rows } = &*self;
         let retry = |error| WriteError::retry(describe(error));
         let converted =
             if *is_utf8 { None } else { Some(values::representable_rows(client, batch).await.map_err(retry)?) };
-        // The progress comes first. A batch that another node has stored then fails here, and not later at a unique
-        // constraint, which would make dead letters of its messages.
+        // The progress row is updated first. A batch that another node has stored then fails here, and not later at a
+        // unique constraint, which would make dead letters of its messages.
         let (started, advanced, insert) =
-            join3(client.batch_execute(BEGIN), progress.advance(client, &next), rows.start(client)).await;
+            join3(client.batch_execute(BEGIN_TRANSACTION), progress.advance(client, &next), rows.start(client)).await;
         if !started.and(advanced).map_err(retry)? {
             return Err(WriteError::retry(
                 "another connection has changed this bridge's row in nightjar_progress, so the batch was not written",
@@ -90,7 +92,7 @@ impl Client {
             Some(values) => insert.finish(client, values.into_iter(), commits).await,
             None => insert.finish(client, values::rows(batch), commits).await,
         };
-        committed.map_err(|error| classify(error, self.rows.is_table()))?;
+        committed.map_err(|error| classify(error, self.insert_statement.writes_to_table()))?;
         if commits {
             self.progress.set_stored(next);
         }

@@ -1,23 +1,23 @@
 //! The table `nightjar_progress`, which records how much of each queue the database has stored.
 //!
-//! A sequence alone proves nothing. A restored backup or disk snapshot, a power failure without syncs and a new session
-//! all give old sequences to new messages. The row therefore also identifies the message at that sequence, and the
-//! bridge skips messages only if its queue still has that message there. Any doubt results in a duplicate.
+//! A sequence number alone proves nothing. A restored backup or disk snapshot, a power failure without syncs and a new
+//! session all give old numbers to new messages. The row therefore also identifies the message with that number, and
+//! the bridge skips messages only if its queue still has that message there. Any doubt results in a duplicate.
 
-use crate::postgres::tables::{create_if_missing, find_progress};
+use crate::postgres::tables::{create_if_missing, find_progress_table};
 use crate::{Origin, Record};
 use tokio_postgres::{Client, Error, Statement};
 
-const COLUMNS: &str = "bridge text not null, broker text not null, upto bigint not null default 0, \
+const PROGRESS_COLUMNS: &str = "bridge text not null, broker text not null, upto bigint not null default 0, \
     message_id text not null default '', newest_stamp bigint not null default 0, primary key (bridge, broker)";
 
 /// The position up to which a queue's messages are stored, or are dead letters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
-    /// The sequence of the last stored message.
+    /// The queue sequence number of the last stored message.
     pub upto: u64,
-    /// The ID of that message.
+    /// The idempotency ID of the last stored message.
     pub message_id: String,
     /// The highest stamp number of any stored message. It is halved to fit a `bigint`.
     newest_stamp: u64,
@@ -35,7 +35,7 @@ impl Progress {
 
     /// The progress after `batch`. A message without an arrival time or a stamp cannot mark the position, because its
     /// ID may recur.
-    pub(super) fn after(&self, batch: &[&Record]) -> Self {
+    pub(super) fn after_batch(&self, batch: &[&Record]) -> Self {
         let newest_stamp = batch.iter().map(|record| stamp_number(&record.origin)).fold(self.newest_stamp, u64::max);
         let mark = |record: &&Record| {
             let Origin { sequence, stamp, arrived, .. } = record.origin;
@@ -51,7 +51,7 @@ fn stamp_number(origin: &Origin) -> u64 {
     origin.identifying_stamp().map_or(0, |stamp| stamp.number >> 1)
 }
 
-/// The row of one bridge of one broker or cluster.
+/// The row in `nightjar_progress` for one bridge of one broker or cluster.
 pub(super) struct ProgressRow {
     bridge: String,
     broker: String,
@@ -60,19 +60,19 @@ pub(super) struct ProgressRow {
 }
 
 impl ProgressRow {
-    /// Reads the row in the current transaction, after creating it and its table if necessary. `messages` is the setting
-    /// `table`.
+    /// Reads the progress row in the current transaction, after creating it and its table if necessary. `messages` is
+    /// the name of the table that stores the messages, if the sink has one.
     pub(super) async fn open(
         client: &Client,
         messages: Option<&str>,
         bridge: &str,
         broker: String,
     ) -> Result<Self, Error> {
-        let table = find_progress(client, messages, bridge, &broker).await?;
-        create_if_missing(client, &table, COLUMNS).await?;
+        let table = find_progress_table(client, messages, bridge, &broker).await?;
+        create_if_missing(client, &table, PROGRESS_COLUMNS).await?;
         let insert = format!("insert into {table} (bridge, broker) values ($1, $2) on conflict do nothing");
         client.execute(&insert, &[&bridge, &broker]).await?;
-        // The lock waits for a commit of an earlier connection that is still running.
+        // `for update` waits until a running transaction of an earlier connection has ended.
         let select =
             format!("select upto, message_id, newest_stamp from {table} where bridge = $1 and broker = $2 for update");
         let row = client.query_one(&select, &[&bridge, &broker]).await?;
@@ -93,8 +93,8 @@ impl ProgressRow {
         self.stored = committed;
     }
 
-    /// Updates the row in the current transaction. Returns false if it no longer has the value that this connection
-    /// knows, which fences a former owner of the bridge.
+    /// Updates the progress row in the current transaction. Returns false if another connection has changed it, which
+    /// stops a node that ran the bridge before from writing.
     pub(super) async fn advance(&self, client: &Client, next: &Progress) -> Result<bool, Error> {
         let Self { bridge, broker, stored, update } = self;
         let [upto, newest, old_upto] = [next.upto, next.newest_stamp, stored.upto].map(u64::cast_signed);

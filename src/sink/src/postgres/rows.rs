@@ -12,43 +12,45 @@ use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{Client, CopyInSink, Error, Statement};
 
 const COLUMNS: &str = r#""time", topic, payload, "json""#;
-const DEFINITION: &str = r#""time" timestamptz not null, topic text not null, payload bytea not null, "json" jsonb"#;
-const TYPES: [Type; 4] = [Type::TIMESTAMPTZ, Type::TEXT, Type::BYTEA, Type::JSONB];
+const COLUMN_DEFINITIONS: &str =
+    r#""time" timestamptz not null, topic text not null, payload bytea not null, "json" jsonb"#;
+const COLUMN_TYPES: [Type; 4] = [Type::TIMESTAMPTZ, Type::TEXT, Type::BYTEA, Type::JSONB];
 
 /// The signature, flags and extension length that start binary COPY data.
 const COPY_HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
-/// The data is sent in pieces of this size, so that the server works on one while the next is encoded.
-const CHUNK_BYTES: usize = 16 * 1024;
+/// COPY data is sent in pieces of this size, so that the server works on one while the next is encoded.
+const COPY_CHUNK_BYTES: usize = 16 * 1024;
 /// 2000-01-01, from which PostgreSQL counts time, in microseconds since 1970.
-const EPOCH_MICROS: i64 = 946_684_800_000_000;
+const POSTGRES_EPOCH_MICROS: i64 = 946_684_800_000_000;
 const JSONB_VERSION: &[u8] = &[1];
 
 /// The prepared statement that stores messages.
-pub(super) enum Rows {
+pub(super) enum InsertStatement {
     Copy(Statement),
     /// For a table with row-level security, which COPY does not support.
     Insert(Statement),
     Execute(Statement),
 }
 
-impl Rows {
+impl InsertStatement {
     pub(super) async fn prepare(client: &Client, settings: &Sink, may_create: bool) -> Result<Self, String> {
         let Some(table) = &settings.table else {
             // All four types are declared, so that the statement may leave parameters unused.
-            let prepared = client.prepare_typed(settings.statement.as_deref().unwrap_or_default(), &TYPES).await;
+            let prepared = client.prepare_typed(settings.statement.as_deref().unwrap_or_default(), &COLUMN_TYPES).await;
             let statement = prepared.map_err(describe)?;
-            if statement.params().len() > TYPES.len() {
+            if statement.params().len() > COLUMN_TYPES.len() {
                 return Err("statement may use only the parameters $1 to $4".to_owned());
             }
             return Ok(Self::Execute(statement));
         };
         let table = quote_name(table);
         if may_create {
-            create_if_missing(client, &table, DEFINITION).await.map_err(describe)?;
+            create_if_missing(client, &table, COLUMN_DEFINITIONS).await.map_err(describe)?;
         }
-        // Binary COPY does not convert types, and would misread the data. Preparing a query needs no SELECT privilege.
+        // The column types are checked, because binary COPY does not convert them. Preparing a query needs no SELECT
+        // privilege.
         let query = client.prepare(&format!("select {COLUMNS} from {table}")).await.map_err(describe)?;
-        for (column, expected) in query.columns().iter().zip(&TYPES) {
+        for (column, expected) in query.columns().iter().zip(&COLUMN_TYPES) {
             let (name, found) = (column.name(), column.type_());
             if found != expected && (found, expected) != (&Type::VARCHAR, &Type::TEXT) {
                 return Err(format!(
@@ -59,13 +61,13 @@ impl Rows {
         let has_policies = client.query_one("select row_security_active($1::text)", &[&table]).await;
         if has_policies.and_then(|row| row.try_get(0)).map_err(describe)? {
             let insert = format!("insert into {table} ({COLUMNS}) values ($1, $2, $3, $4)");
-            return client.prepare_typed(&insert, &TYPES).await.map(Self::Insert).map_err(describe);
+            return client.prepare_typed(&insert, &COLUMN_TYPES).await.map(Self::Insert).map_err(describe);
         }
         let copy = format!("copy {table} ({COLUMNS}) from stdin (format binary)");
         client.prepare(&copy).await.map(Self::Copy).map_err(describe)
     }
 
-    pub(super) fn is_table(&self) -> bool {
+    pub(super) fn writes_to_table(&self) -> bool {
         !matches!(self, Self::Execute(_))
     }
 
@@ -85,8 +87,8 @@ pub(super) enum Insert<'a> {
 }
 
 impl Insert<'_> {
-    /// Inserts the batch in order, and ends the transaction. After an error, COMMIT rolls it back. Deferred constraints
-    /// fail at the COMMIT itself. Without `commits`, the transaction is always rolled back.
+    /// Inserts the rows in order, and ends the transaction: with COMMIT if `commits` is set, otherwise with ROLLBACK.
+    /// After an error, COMMIT also rolls back. Deferred constraints fail at the COMMIT itself.
     pub(super) async fn finish(
         self,
         client: &Client,
@@ -96,13 +98,14 @@ impl Insert<'_> {
         let end = if commits { "commit" } else { "rollback" };
         let (inserted, committed) = match self {
             // The library queues the COMMIT behind the end of the COPY, which saves a round trip.
-            Self::Copy(sink) => join(copy(sink, rows), client.batch_execute(end)).await,
+            Self::Copy(sink) => join(copy_rows(sink, rows), client.batch_execute(end)).await,
             Self::Execute(statement) => {
                 let execute = |row| async move {
-                    let time = time(&row);
+                    let time = encode_time(&row);
                     client.execute_raw(statement, values(&row, &time)).await
                 };
-                // The executions are pipelined. Only the first error is a cause: it aborts the transaction.
+                // The statements are pipelined. Only the first error is reported, because it aborts the transaction and
+                // causes the others.
                 let results = join_all(rows.map(execute)).await;
                 let inserted = results.into_iter().try_for_each(|result| result.map(drop));
                 let end = if inserted.is_ok() { end } else { "rollback" };
@@ -114,18 +117,18 @@ impl Insert<'_> {
 }
 
 /// Sends the rows. If this ends early, dropping `sink` fails the COPY, and with it the transaction.
-async fn copy(mut sink: Pin<Box<CopyInSink<Bytes>>>, rows: impl Iterator<Item = Row<'_>>) -> Result<(), Error> {
-    let mut data = BytesMut::with_capacity(2 * CHUNK_BYTES);
+async fn copy_rows(mut sink: Pin<Box<CopyInSink<Bytes>>>, rows: impl Iterator<Item = Row<'_>>) -> Result<(), Error> {
+    let mut data = BytesMut::with_capacity(2 * COPY_CHUNK_BYTES);
     data.put_slice(COPY_HEADER);
     for row in rows {
-        data.put_i16(TYPES.len() as i16);
-        for value in values(&row, &time(&row)) {
+        data.put_i16(COLUMN_TYPES.len() as i16);
+        for value in values(&row, &encode_time(&row)) {
             // MQTT limits a packet to 256 MiB, so the length fits.
             data.put_i32(value.0.map_or(-1, |[prefix, bytes]| (prefix.len() + bytes.len()) as i32));
             value.put(&mut data);
         }
-        if data.len() >= CHUNK_BYTES {
-            sink.send(std::mem::replace(&mut data, BytesMut::with_capacity(2 * CHUNK_BYTES)).freeze()).await?;
+        if data.len() >= COPY_CHUNK_BYTES {
+            sink.send(std::mem::replace(&mut data, BytesMut::with_capacity(2 * COPY_CHUNK_BYTES)).freeze()).await?;
         }
     }
     data.put_i16(-1);
@@ -133,35 +136,35 @@ async fn copy(mut sink: Pin<Box<CopyInSink<Bytes>>>, rows: impl Iterator<Item = 
     sink.as_mut().finish().await.map(drop)
 }
 
-fn time(row: &Row<'_>) -> [u8; 8] {
-    ((row.time_ns / 1_000).cast_signed() - EPOCH_MICROS).to_be_bytes()
+fn encode_time(row: &Row<'_>) -> [u8; 8] {
+    ((row.time_ns / 1_000).cast_signed() - POSTGRES_EPOCH_MICROS).to_be_bytes()
 }
 
-/// The values of a row, in the order of [`TYPES`].
-fn values<'a>(row: &'a Row<'_>, time: &'a [u8]) -> [Binary<'a>; 4] {
-    let plain = |bytes| Binary(Some([&[], bytes]));
+/// The values of a row, in the order of [`COLUMN_TYPES`].
+fn values<'a>(row: &'a Row<'_>, time: &'a [u8]) -> [BinaryValue<'a>; 4] {
+    let plain = |bytes| BinaryValue(Some([&[], bytes]));
     let json = row.json.as_ref().map(|text| [JSONB_VERSION, text.as_bytes()]);
-    [plain(time), plain(row.topic.as_bytes()), plain(row.payload), Binary(json)]
+    [plain(time), plain(row.topic.as_bytes()), plain(row.payload), BinaryValue(json)]
 }
 
 /// A value in PostgreSQL's binary format, as a prefix and the rest. `None` is NULL.
 #[derive(Debug)]
-struct Binary<'a>(Option<[&'a [u8]; 2]>);
+struct BinaryValue<'a>(Option<[&'a [u8]; 2]>);
 
-impl Binary<'_> {
+impl BinaryValue<'_> {
     fn put(&self, out: &mut BytesMut) {
         self.0.iter().flatten().for_each(|part| out.put_slice(part));
     }
 }
 
-impl ToSql for Binary<'_> {
+impl ToSql for BinaryValue<'_> {
     fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
         self.put(out);
         Ok(if self.0.is_some() { IsNull::No } else { IsNull::Yes })
     }
 
     fn accepts(kind: &Type) -> bool {
-        TYPES.contains(kind)
+        COLUMN_TYPES.contains(kind)
     }
 
     to_sql_checked!();

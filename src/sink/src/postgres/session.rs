@@ -23,7 +23,7 @@ pub(super) struct Session {
     pub(super) client: Client,
     pub(super) is_utf8: bool,
     /// Reports why the connection has ended.
-    pub(super) lost: Option<oneshot::Receiver<String>>,
+    pub(super) close_reason: Option<oneshot::Receiver<String>>,
     _driver: AbortOnDrop,
 }
 
@@ -57,7 +57,7 @@ impl Session {
         if !is_read_only.map_err(describe)?.is_empty() {
             return Err("the server is read-only: the address must include the primary".to_owned());
         }
-        Ok(Self { client, is_utf8, lost: Some(lost), _driver: driver })
+        Ok(Self { client, is_utf8, close_reason: Some(lost), _driver: driver })
     }
 }
 

@@ -2,14 +2,15 @@
 
 use tokio_postgres::{Client, Error};
 
-const PROGRESS: &str = "nightjar_progress";
+const PROGRESS_TABLE: &str = "nightjar_progress";
 
-/// The roles that default privileges have given access to a new table.
-const GRANTEES: &str = "select distinct case grantee when 0 then 'public' else grantee::regrole::text end \
+/// A query for the roles that default privileges have given access to the new table `$1`.
+const GRANTEES_QUERY: &str = "select distinct case grantee when 0 then 'public' else grantee::regrole::text end \
     from pg_class, aclexplode(relacl) where oid = to_regclass($1::text) and grantee <> relowner";
 
-/// The possible names of the progress table, best first, and whether each exists. `$1` is the table of the messages.
-const PROGRESS_TABLES: &str = "select quote_ident(nspname) || '.nightjar_progress', progress.oid is not null \
+/// A query for the possible names of the progress table, best first, and whether each exists. `$1` is the table of the
+/// messages.
+const PROGRESS_TABLES_QUERY: &str = "select quote_ident(nspname) || '.nightjar_progress', progress.oid is not null \
     from pg_namespace space \
     left join pg_class progress on progress.relnamespace = space.oid and progress.relname = 'nightjar_progress' \
     left join pg_class messages on messages.relnamespace = space.oid and messages.oid = to_regclass($1::text) \
@@ -29,7 +30,7 @@ pub(super) async fn create_if_missing(client: &Client, quoted_name: &str, column
     // `IF NOT EXISTS` would need the CREATE privilege even for an existing table.
     if client.query_one("select to_regclass($1::text) is null", &[&quoted_name]).await?.try_get(0)? {
         client.batch_execute(&format!("create table {quoted_name} ({columns})")).await?;
-        for row in client.query(GRANTEES, &[&quoted_name]).await? {
+        for row in client.query(GRANTEES_QUERY, &[&quoted_name]).await? {
             client.batch_execute(&format!("revoke all on {quoted_name} from {}", row.try_get::<_, &str>(0)?)).await?;
         }
     }
@@ -37,13 +38,13 @@ pub(super) async fn create_if_missing(client: &Client, quoted_name: &str, column
 }
 
 /// The quoted name of the progress table. A table that has the bridge's row is always preferred.
-pub(super) async fn find_progress(
+pub(super) async fn find_progress_table(
     client: &Client,
     messages: Option<&str>,
     bridge: &str,
     broker: &str,
 ) -> Result<String, Error> {
-    let candidates = client.query(PROGRESS_TABLES, &[&messages.map(quote_name)]).await?;
+    let candidates = client.query(PROGRESS_TABLES_QUERY, &[&messages.map(quote_name)]).await?;
     for candidate in &candidates {
         let name: String = candidate.try_get(0)?;
         let select = format!("select from {name} where bridge = $1 and broker = $2");
@@ -52,5 +53,5 @@ pub(super) async fn find_progress(
         }
     }
     // Without a candidate, the server's error for the plain name tells which privilege is missing.
-    candidates.first().map_or(Ok(PROGRESS.to_owned()), |candidate| candidate.try_get(0))
+    candidates.first().map_or(Ok(PROGRESS_TABLE.to_owned()), |candidate| candidate.try_get(0))
 }

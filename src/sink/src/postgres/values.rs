@@ -12,7 +12,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 
-/// Deeper JSON could exceed the server's stack limit.
+/// The deepest nesting that is stored as `jsonb`. Deeper JSON could exceed the server's stack limit.
 const MAX_JSON_DEPTH: usize = 500;
 
 pub(super) struct Row<'a> {
@@ -28,15 +28,15 @@ pub(super) fn rows<'a>(batch: &'a [&'a Record]) -> impl Iterator<Item = Row<'a>>
             time_ns,
             topic: Cow::Borrowed(&record.topic),
             payload,
-            json: json::portable(payload, MAX_JSON_DEPTH).map(Cow::Borrowed),
+            json: json::as_portable_json(payload, MAX_JSON_DEPTH).map(Cow::Borrowed),
         })
     })
 }
 
-/// The rows for a database whose encoding is not UTF-8. Only the server knows which characters that encoding has, and it
-/// reports the others as errors, so the caller must not be in a transaction.
+/// The rows for a database whose encoding is not UTF-8. Only the server knows which characters that encoding has, and
+/// it reports the others as errors, so the caller must not be in a transaction.
 pub(super) async fn representable_rows<'a>(client: &Client, batch: &'a [&'a Record]) -> Result<Vec<Row<'a>>, Error> {
-    // SQL_ASCII accepts all characters, but not their escapes.
+    // A SQL_ASCII database accepts all characters in JSON, but not the `\u` escapes of non-ASCII ones.
     let unescape = |row: Row<'a>| Row { json: row.json.and_then(|text| json::unescape(&text)).map(Cow::Owned), ..row };
     let mut rows: Vec<_> = rows(batch).map(unescape).collect();
     let non_ascii = |text: &str| text.replace(|character: char| character.is_ascii(), "");

@@ -13,8 +13,8 @@ pub(crate) enum EndReason {
     Silent(String),
     /// The remote closed the connection. `is_explained`: its DISCONNECT blames a packet.
     Closed { why: String, is_explained: bool },
-    /// The remote refused CONNECT, or temporarily refused a message. `packet_id` identifies the message, if the remote
-    /// did.
+    /// The remote refused CONNECT, or temporarily refused a message. `packet_id` is set if the remote named the refused
+    /// message.
     Refused { why: String, reason: ReasonCode, packet_id: Option<u16> },
     /// Another client has the same client ID.
     TakenOver(String),
@@ -22,7 +22,7 @@ pub(crate) enum EndReason {
     Stopped,
     /// The bridge was removed.
     Removed,
-    /// The first address accepts connections again.
+    /// The bridge uses a fallback address, and its first address accepts connections again.
     PrimaryRecovered,
     /// A lazy bridge was idle for `idle_timeout`.
     Idle,
@@ -30,9 +30,10 @@ pub(crate) enum EndReason {
     Drained,
     /// The connection has completed a step of a client ID change.
     Finished,
-    /// The connection tested a suspicion and succeeded.
+    /// The connection only tested whether a suspected feature or message causes failures, and it did not fail.
     ProbePassed,
-    /// The connection was to test a message other than the suspect, but the queue has none.
+    /// The connection should have tested the remote with a message other than the suspected one, but the queue has
+    /// none.
     NothingToProbe,
 }
 
@@ -42,7 +43,7 @@ impl EndReason {
         Self::Closed { why: "the remote closed the connection".to_owned(), is_explained: false }
     }
 
-    /// A remote that closes with unread data in its buffer causes a reset, so a reset counts as a close.
+    /// Classifies a socket error. A reset counts as a close, because a remote that closes with unread data causes one.
     pub(crate) fn from_socket_error(error: &io::Error) -> Self {
         let why = error.to_string();
         match error.kind() {
@@ -105,7 +106,8 @@ fn blames_packet(reason: ReasonCode) -> bool {
     )
 }
 
-/// Whether the cause may be either a packet or the current state of the remote.
+/// Whether this DISCONNECT reason is ambiguous: either a packet or a temporary condition at the remote may be the
+/// cause.
 fn is_temporary(reason: ReasonCode) -> bool {
     matches!(reason, ReasonCode::UnspecifiedError | ReasonCode::ImplementationSpecificError | ReasonCode::QuotaExceeded)
 }

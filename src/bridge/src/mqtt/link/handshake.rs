@@ -1,4 +1,4 @@
-//! CONNECT and CONNACK.
+//! The handshake with the remote: builds CONNECT and evaluates CONNACK.
 
 use super::leave::Role;
 use super::{Action, EndReason, Io, Link, Now, Phase, io};
@@ -29,7 +29,7 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    pub(super) fn has(&self, feature: &Feature) -> bool {
+    pub(super) fn uses_feature(&self, feature: &Feature) -> bool {
         self.features.contains(feature)
     }
 
@@ -39,10 +39,10 @@ impl Attempt {
             Version::V311 => "3.1.1",
             Version::V5 => "5",
         };
-        format!("MQTT {version}{}", if self.has(&Feature::BridgeFlag) { " with the bridge flag" } else { "" })
+        format!("MQTT {version}{}", if self.uses_feature(&Feature::BridgeFlag) { " with the bridge flag" } else { "" })
     }
 
-    fn unsupported(&self) -> EndReason {
+    fn unsupported_version_error(&self) -> EndReason {
         let why = format!("the remote does not support {}", self.describe());
         EndReason::Refused { why, reason: ReasonCode::UnsupportedProtocolVersion, packet_id: None }
     }
@@ -51,7 +51,7 @@ impl Attempt {
     fn take_connack(&self, input: &mut Vec<u8>) -> Result<Option<ConnAck>, EndReason> {
         // A server without MQTT 5 responds with a CONNACK of its own version, which has no properties.
         if self.version == Version::V5 && matches!(input[..], [0x20, 2, _, _, ..]) {
-            return Err(self.unsupported());
+            return Err(self.unsupported_version_error());
         }
         let invalid = |error: DecodeError| EndReason::Lost(format!("invalid MQTT: {error}"));
         let Some(frame) = frame::peek(input, MAX_RESPONSE_BYTES, self.version).map_err(invalid)? else {
@@ -64,12 +64,12 @@ impl Attempt {
         };
         let detail = match connack.reason {
             ReasonCode::Success => return Ok(Some(*connack)),
-            ReasonCode::UnsupportedProtocolVersion => return Err(self.unsupported()),
+            ReasonCode::UnsupportedProtocolVersion => return Err(self.unsupported_version_error()),
             // Some brokers report an unknown protocol level as malformed.
             ReasonCode::MalformedPacket | ReasonCode::ProtocolError
-                if self.has(&Feature::BridgeFlag) || self.version == Version::V5 =>
+                if self.uses_feature(&Feature::BridgeFlag) || self.version == Version::V5 =>
             {
-                return Err(self.unsupported());
+                return Err(self.unsupported_version_error());
             }
             ReasonCode::ClientIdentifierNotValid
                 if self.version == Version::V31 && self.client_id.len() > MAX_CLIENT_ID_V31 =>
@@ -86,14 +86,14 @@ impl Attempt {
     }
 }
 
-/// A remote that has accepted the bridge.
+/// What the handshake has shown about a remote that accepted the bridge's connection.
 #[derive(Debug)]
 pub(super) struct RemoteInfo {
     pub(super) attempt: Attempt,
     pub(super) connack: ConnAck,
     pub(super) role: Role,
     /// The broker ID, if the remote is a Nightjar broker.
-    pub(super) nightjar: Option<String>,
+    pub(super) nightjar_broker_id: Option<String>,
     /// How long the handshake took.
     pub(super) round_trip_ms: u64,
 }
@@ -103,7 +103,7 @@ impl RemoteInfo {
         self.attempt.version
     }
 
-    pub(super) fn has_identifiers(&self) -> bool {
+    pub(super) fn supports_subscription_ids(&self) -> bool {
         self.version() == Version::V5 && self.connack.properties.identifiers_available != Some(false)
     }
 }
@@ -112,7 +112,7 @@ impl Link {
     /// Starts a connection attempt. Returns the address to dial and the MQTT version. CONNECT is in the output.
     pub(crate) fn connect(&mut self, password: Option<Vec<u8>>, now: Now) -> (Remote, Version) {
         (self.io, self.cx.now) = (Io::default(), now);
-        self.capabilities_mut().expire(false, now.tick);
+        self.capabilities_mut().expire_findings(false, now.tick);
         let address = self.address().clone();
         self.cx.status.update(|status| status.address = Some(address.to_string()));
         let attempt = self.next_attempt();
@@ -141,7 +141,7 @@ impl Link {
         ];
         let features = candidates.into_iter().filter(|(feature, applies)| *applies && capabilities.uses(feature));
         Attempt {
-            client_id: self.transient.id_change.old_id().map_or_else(|| self.configured_id(), str::to_owned),
+            client_id: self.transient.id_change.old_id().map_or_else(|| self.configured_client_id(), str::to_owned),
             version,
             features: features.map(|(feature, _)| feature).collect(),
             began_at: now,
@@ -152,31 +152,31 @@ impl Link {
     fn connect_packet(&self, attempt: &Attempt, password: Option<Vec<u8>>) -> Connect {
         let bridge = &self.cx.config.bridge;
         let mut connect = Connect::new(attempt.version, &attempt.client_id);
-        connect.bridge = attempt.has(&Feature::BridgeFlag);
+        connect.bridge = attempt.uses_feature(&Feature::BridgeFlag);
         connect.clean_start = bridge.clean_start || self.must_end_session();
         connect.keep_alive = bridge.keep_alive;
         (connect.username, connect.password) = (bridge.username.clone(), password);
-        connect.will = attempt.has(&Feature::Will).then(|| Will {
+        connect.will = attempt.uses_feature(&Feature::Will).then(|| Will {
             topic: self.state_topic(&attempt.client_id),
             payload: b"0".to_vec(),
             qos: QoS::AtLeastOnce.min(self.cx.config.max_qos()),
-            retain: attempt.has(&Feature::RetainedWill),
+            retain: attempt.uses_feature(&Feature::RetainedWill),
             ..Will::default()
         });
         let (properties, max_packet) = (&mut connect.properties, self.cx.broker.limits().max_packet);
         properties.session_expiry = if connect.clean_start { 0 } else { session_expiry(bridge) };
         properties.receive_maximum = bridge.receive_maximum;
         properties.maximum_packet_size = u32::try_from(max_packet).ok().filter(|_| max_packet < MAX_PACKET_SIZE);
-        if attempt.has(&Feature::Identity) {
-            properties.user_properties.push((BRIDGE_PROPERTY.to_owned(), self.cx.broker.identity().name));
+        if attempt.uses_feature(&Feature::Identity) {
+            properties.user_properties.push((BRIDGE_PROPERTY.to_owned(), self.cx.broker.identity().id_hex));
         }
         connect
     }
 
     /// The client ID at the remote, according to the settings.
-    pub(super) fn configured_id(&self) -> String {
+    pub(super) fn configured_client_id(&self) -> String {
         let bridge = &self.cx.config.bridge;
-        bridge.client_id.clone().unwrap_or_else(|| format!("{}.{}", bridge.name, self.cx.broker.identity().stable_name))
+        bridge.client_id.clone().unwrap_or_else(|| format!("{}.{}", bridge.name, self.cx.broker.identity().stable_id))
     }
 
     /// Whether the settings ask for a state topic at the remote.
@@ -191,13 +191,13 @@ impl Link {
     pub(super) fn poll_handshake(&mut self) -> Result<(), EndReason> {
         let Phase::Handshake(attempt) = &self.phase else { return Ok(()) };
         match attempt.take_connack(&mut self.io.input.remote)? {
-            Some(connack) => self.accept(attempt.clone(), connack),
+            Some(connack) => self.handle_accepted_connack(attempt.clone(), connack),
             None if self.cx.now.tick < attempt.deadline => Ok(()),
             None => Err(EndReason::Silent("timed out waiting for CONNACK".to_owned())),
         }
     }
 
-    fn accept(&mut self, attempt: Attempt, mut connack: ConnAck) -> Result<(), EndReason> {
+    fn handle_accepted_connack(&mut self, attempt: Attempt, mut connack: ConnAck) -> Result<(), EndReason> {
         let property = |wanted| {
             let mut properties = connack.properties.user_properties.iter();
             properties.find(|(name, _)| name == wanted).map(|(_, value)| value.clone())
@@ -206,13 +206,14 @@ impl Link {
         let session = (self.transient.address_index, attempt.client_id.clone());
         connack.session_present &= self.transient.probed_session.as_ref() != Some(&session);
         if self.transient.address_index == 0 {
-            self.transient.primary_returns = 0;
+            self.transient.failed_primary_returns = 0;
         }
-        let is_probe = self.capabilities().is_retrying(Stage::Connect);
-        self.capabilities_mut().passed(Stage::Connect);
+        let is_probe = self.capabilities().is_omitting_suspect(Stage::Connect);
+        self.capabilities_mut().record_success(Stage::Connect);
         let round_trip_ms = self.cx.now.tick.since(attempt.began_at);
         self.io.actions.push_back(Action::RecordRoundTrip(round_trip_ms));
-        let mut remote = RemoteInfo { attempt, connack, role: Role::Forward, nightjar, round_trip_ms };
+        let mut remote =
+            RemoteInfo { attempt, connack, role: Role::Forward, nightjar_broker_id: nightjar, round_trip_ms };
         let result = if self.must_end_session() {
             Err(EndReason::Finished)
         } else if is_probe {
@@ -220,7 +221,7 @@ impl Link {
                 self.transient.probed_session = Some(session);
             }
             Err(EndReason::ProbePassed)
-        } else if remote.nightjar == Some(self.cx.broker.identity().name) {
+        } else if remote.nightjar_broker_id == Some(self.cx.broker.identity().id_hex) {
             let why = "the remote is this broker, or uses a copy of its data directory: loop detection would drop all \
                        messages";
             Err(EndReason::Lost(why.to_owned()))
@@ -228,7 +229,7 @@ impl Link {
             remote.role = self.choose_role(&remote);
             self.report_connection(&remote);
             self.io.actions.extend(clock.map(Action::ObserveClock));
-            // An operator may have deleted the session since the last connection.
+            // An operator may have deleted the bridge's session at this broker since the last connection.
             self.io.actions.push_back(Action::PrepareSession);
             Ok(())
         };
@@ -241,7 +242,7 @@ impl Link {
             return;
         }
         let mut protocol = remote.attempt.describe();
-        if let Some(node) = &remote.nightjar {
+        if let Some(node) = &remote.nightjar_broker_id {
             protocol = format!("{protocol}, to Nightjar node {}", escape(node));
         }
         let (bridge, address) = (&self.cx.config.bridge.name, self.address().to_string());
@@ -257,12 +258,12 @@ impl Link {
 
     /// Ends a connection that the remote has accepted, before any message was forwarded.
     pub(super) fn close_accepted(&mut self, remote: &RemoteInfo, end: &EndReason) {
-        self.prove_connect(remote);
+        self.record_connect_features_work(remote);
         if self.must_end_session() {
-            self.session_ended();
+            self.record_session_end_requested();
         }
         if end.is_failure() {
-            self.next_address();
+            self.switch_to_next_address();
         } else {
             // After DISCONNECT the remote does not publish the will.
             let disconnect = Packet::Disconnect(Disconnect::new(ReasonCode::Success));
@@ -270,17 +271,17 @@ impl Link {
         }
     }
 
-    pub(super) fn prove_connect(&mut self, remote: &RemoteInfo) {
+    pub(super) fn record_connect_features_work(&mut self, remote: &RemoteInfo) {
         let now = self.cx.now.tick;
         for feature in &remote.attempt.features {
-            self.capabilities_mut().prove(Stage::Connect, feature, now);
+            self.capabilities_mut().mark_working(Stage::Connect, feature, now);
         }
     }
 
     /// Ends an attempt that the remote has not accepted. Returns the error, or `None` to retry immediately.
     pub(super) fn close_handshake(&mut self, attempt: &Attempt, end: &EndReason) -> Option<String> {
         if self.must_end_session() {
-            self.session_ended();
+            self.record_session_end_requested();
             return None;
         }
         let error = match end {
@@ -288,17 +289,18 @@ impl Link {
             _ => end.error()?,
         };
         let retries = match self.transient.id_change.old_id() {
-            Some(_) => self.old_session_unreachable(end),
+            Some(_) => self.handle_old_session_failure(end),
             None => self.evaluate_connect_failure(attempt, end),
         };
         if retries {
             return None;
         }
-        self.next_address();
+        self.switch_to_next_address();
         Some(error.to_owned())
     }
 
-    /// Learns from a failed attempt. Returns whether a different CONNECT is worth trying immediately.
+    /// Updates the remote's capabilities after a failed attempt. Returns whether to retry immediately with a different
+    /// CONNECT.
     fn evaluate_connect_failure(&mut self, attempt: &Attempt, end: &EndReason) -> bool {
         use Feature::{BridgeFlag, Identity, Mqtt5, RetainedWill, Will};
         use ReasonCode::{
@@ -317,13 +319,14 @@ impl Link {
             },
             _ => return false,
         };
-        let suspects: Vec<Feature> = candidates.iter().filter(|feature| attempt.has(feature)).cloned().collect();
+        let suspects: Vec<Feature> =
+            candidates.iter().filter(|feature| attempt.uses_feature(feature)).cloned().collect();
         let now = self.cx.now.tick;
         if let Some(feature) = suspects.first().filter(|_| is_explicit) {
-            self.capabilities_mut().reject(Stage::Connect, feature, now);
+            self.capabilities_mut().mark_missing(Stage::Connect, feature, now);
             return true;
         }
-        match self.capabilities_mut().failed(&Failure::new(Stage::Connect, suspects, 1), now) {
+        match self.capabilities_mut().record_failure(&Failure::new(Stage::Connect, suspects, 1), now) {
             Verdict::Missing(_) => true,
             // A refusal more likely means wrong credentials, and repeated attempts can get the bridge banned.
             Verdict::Omit => matches!(end, EndReason::Closed { .. }),

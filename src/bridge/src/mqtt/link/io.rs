@@ -1,7 +1,7 @@
 //! The inputs and outputs of a link.
 
-use crate::mqtt::memory::VALUE_NOTES;
-use crate::mqtt::progress::Position;
+use crate::mqtt::memory::VALUE_RECORD_COUNT;
+use crate::mqtt::progress::StreamPosition;
 use crate::mqtt::splice::{Buffers, DeadLetterReason, LocalLimits};
 use crate::status::BridgeState;
 use nightjar_base::{Tick, Wall};
@@ -12,7 +12,7 @@ use nightjar_policy::Stamp;
 use std::collections::VecDeque;
 
 /// An empty input buffer with more capacity than this is freed.
-const MAX_IDLE_CAPACITY: usize = 256 * 1024;
+const MAX_IDLE_BUFFER_BYTES: usize = 256 * 1024;
 
 /// The current time.
 #[derive(Clone, Copy, Debug, Default)]
@@ -28,47 +28,52 @@ pub(crate) struct Io {
     pub(crate) output: Buffers,
     pub(crate) actions: VecDeque<Action>,
     /// Bytes that the driver has written to the remote on this connection.
-    pub(crate) written: u64,
+    pub(crate) written_bytes: u64,
     /// Bytes that the driver has taken from `output.remote`.
-    taken: u64,
+    taken_bytes: u64,
 }
 
 impl Io {
     /// Moves the output for the remote to the end of `out`.
     pub(crate) fn take_remote_output(&mut self, out: &mut Vec<u8>) {
-        self.taken += self.output.remote.len() as u64;
+        self.taken_bytes += self.output.remote.len() as u64;
         out.append(&mut self.output.remote);
     }
 
-    pub(super) fn position(&self) -> Position {
-        Position { written: self.written, queued: self.taken + self.output.remote.len() as u64 }
+    pub(super) fn stream_position(&self) -> StreamPosition {
+        StreamPosition {
+            written_bytes: self.written_bytes,
+            queued_bytes: self.taken_bytes + self.output.remote.len() as u64,
+        }
     }
 
-    pub(super) fn save_values(&mut self, notes: Vec<(usize, Vec<u8>)>) {
-        self.actions.extend(notes.into_iter().map(|(number, payload)| Action::Save(Note::Values(number), payload)));
+    pub(super) fn save_values(&mut self, records: Vec<(usize, Vec<u8>)>) {
+        self.actions
+            .extend(records.into_iter().map(|(number, payload)| Action::Save(StateRecord::Values(number), payload)));
     }
 }
 
 /// Removes `count` handled bytes from an input buffer.
 pub(super) fn consume(input: &mut Vec<u8>, count: usize) {
     input.drain(..count);
-    if input.is_empty() && input.capacity() > MAX_IDLE_CAPACITY {
+    if input.is_empty() && input.capacity() > MAX_IDLE_BUFFER_BYTES {
         *input = Vec::new();
     }
 }
 
-/// A piece of the link's state that is saved durably.
+/// Identifies one record of the link's saved state. Each record is stored as a retained message at this broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Note {
+pub(crate) enum StateRecord {
     Session,
     Subscriptions,
-    /// A part of the remote's retained values. The driver need not wait until this note is durable.
+    /// One of the records with the hashes of the remote's retained messages. The driver need not wait until it is
+    /// durable.
     Values(usize),
 }
 
-impl Note {
+impl StateRecord {
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        [Self::Session, Self::Subscriptions].into_iter().chain((0..VALUE_NOTES).map(Self::Values))
+        [Self::Session, Self::Subscriptions].into_iter().chain((0..VALUE_RECORD_COUNT).map(Self::Values))
     }
 }
 
@@ -77,19 +82,21 @@ impl Note {
 pub(crate) enum Action {
     /// Create the bridge's session if it is missing, then call [`Link::resume`](super::Link::resume).
     PrepareSession,
-    /// Connect to this broker, which may then have `window` messages in flight.
+    /// Connect to this broker, which may then have `window` messages in flight to the bridge.
     Attach { window: u16, nightjar: Option<String> },
-    /// Remove a delivered control message from the queue, durably.
+    /// Durably remove a message from the queue that was sent ahead of its turn and that the remote has accepted.
     Acknowledge { sequence: u64 },
-    /// Store a note. An empty payload deletes it.
-    Save(Note, Vec<u8>),
+    /// Store a record of the link's state. An empty payload deletes the record.
+    Save(StateRecord, Vec<u8>),
     /// Set the bridge's state, and publish that it is connected.
     Announce(BridgeState),
     /// Store a dead letter, then call [`Link::dead_letter_stored`](super::Link::dead_letter_stored).
     DeadLetter { packet_id: u16, qos: QoS, why: DeadLetterReason, message: Option<Message> },
-    /// Store an incoming message, then call [`Link::unmatched_stored`](super::Link::unmatched_stored).
+    /// Store an incoming message that matches no rule, then call
+    /// [`Link::unmatched_stored`](super::Link::unmatched_stored).
     KeepUnmatched { packet_id: u16, message: Message },
-    /// Queue the retained message of `topic` again, or its deletion. `older` is the stamp of the remote's value.
+    /// Queue the retained message of `topic` again, or its deletion. `older` is the origin stamp of the outdated
+    /// retained message at the remote.
     ResendRetained { topic: String, qos: QoS, older: Option<Stamp> },
     /// Advance this broker's logical clock to that of the remote.
     ObserveClock(String),
@@ -103,14 +110,14 @@ pub(crate) enum Action {
 /// The identity of this broker.
 #[derive(Clone, Debug)]
 pub(crate) struct BrokerIdentity {
-    /// The ID in this broker's stamps.
+    /// The broker ID in the origin stamps that this broker adds to messages for loop detection.
     pub(crate) id: u64,
-    /// That ID as other Nightjar brokers see it.
-    pub(crate) name: String,
-    /// The part of the ID that survives a restore, for the automatic client ID.
-    pub(crate) stable_name: String,
-    /// See [`BridgeHost::place`](crate::BridgeHost::place).
-    pub(crate) place: Option<u32>,
+    /// The broker ID in hexadecimal, as other Nightjar brokers see it in CONNECT and CONNACK.
+    pub(crate) id_hex: String,
+    /// The part of the broker ID that survives a restore from backup. The default client ID contains it.
+    pub(crate) stable_id: String,
+    /// Distinguishes the data directory from its copies, see [`BridgeHost::place`](crate::BridgeHost::place).
+    pub(crate) data_directory_id: Option<u32>,
 }
 
 /// Read access to this broker, and to the bridge's session there.
@@ -122,12 +129,12 @@ pub(crate) trait LocalBroker: Send + Sync {
     fn queue(&self) -> BridgeQueue;
 
     /// The queued message with this packet identifier.
-    fn message(&self, packet_id: u16) -> Option<Message>;
+    fn queued_message(&self, packet_id: u16) -> Option<Message>;
 
-    /// A page of deliverable messages from the sequence `from` on, and the sequence after that page.
-    fn peek(&self, from: u64) -> Option<(Vec<StoredEntry>, u64)>;
+    /// A page of the queue's deliverable messages from the sequence number `from` on, and the number after that page.
+    fn peek_queue(&self, from: u64) -> Option<(Vec<StoredEntry>, u64)>;
     /// The packet identifiers of incoming QoS 2 messages that await PUBREL.
-    fn unreleased(&self) -> Vec<u16>;
+    fn unreleased_packet_ids(&self) -> Vec<u16>;
 
     /// The filters whose retained messages are not all queued yet.
     fn pending_replays(&self) -> Vec<String>;
@@ -137,9 +144,9 @@ pub(crate) trait LocalBroker: Send + Sync {
     /// One page of the retained topics that match `filter`, and the cursor of the next page.
     fn retained_topics(&self, filter: &str, cursor: Option<&str>, limit: usize) -> (Vec<String>, Option<String>);
 
-    /// Whether a message can have more than one path.
+    /// Whether this broker has several bridges, so that a message can arrive over more than one path.
     fn has_several_bridges(&self) -> bool;
 
-    /// Whether the remote's own bridge forwards the message with this topic and payload.
-    fn other_way(&self, content: (&str, &[u8]), timeout_ms: Option<u64>) -> OtherWay;
+    /// Whether the remote's own bridge to this broker carries the message with this topic and payload.
+    fn check_reverse_bridge(&self, content: (&str, &[u8]), timeout_ms: Option<u64>) -> OtherWay;
 }

@@ -11,20 +11,21 @@ use nightjar_config::Mode;
 use nightjar_mqtt::{ReasonCode, Version};
 use nightjar_telemetry::escape;
 
-/// If the remote accepts the new client ID this often and the old session is still not reached, the network is not the
-/// cause. The remote closes the connection because of the old ID or a filter.
-const MAX_ATTEMPTS: u32 = 5;
+/// How often the bridge tries to reach the session of its old client ID. If the remote accepts the new client ID each
+/// time, the network is not the cause: the remote closes the connection because of the old ID or a filter.
+const MAX_OLD_SESSION_ATTEMPTS: u32 = 5;
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The new client ID already has a session. Receives its backlog, which predates that of the old session.
+    /// Receives the backlog of a session that already exists for the new client ID. That backlog predates the one of
+    /// the old session.
     ReceiveBacklog,
     /// Subscribes under the new client ID, and acknowledges no message.
     Subscribe,
     /// Unsubscribes under the old client ID, completes its in-flight messages and receives its backlog.
     DrainOld,
-    /// Normal operation.
+    /// Forwards messages normally, under the configured client ID.
     Forward,
 }
 
@@ -38,15 +39,15 @@ impl Role {
 /// The progress of a client ID change.
 #[derive(Debug, Default)]
 pub(super) struct ClientIdChange {
-    /// The client ID of the next connection, if it is the old one.
+    /// The old client ID, if the next connection must use it.
     old_id: Option<String>,
-    /// The next connection only ends a session. Before MQTT 5, that requires a clean session in its place.
+    /// The next connection only ends a remote session. Before MQTT 5, that requires connecting with Clean Session set.
     ends_session: bool,
-    /// How often the link has subscribed under the new ID without reaching the old session.
+    /// How often the link has subscribed under the new client ID without reaching the session of the old one.
     attempts: u32,
-    /// The remote had no session for the new ID, so that session holds no packet identifiers.
-    is_new_unused: bool,
-    /// The messages that the existing session of the new ID has delivered.
+    /// The remote had no session for the new client ID, so the new session holds no stale packet identifiers.
+    is_new_session_unused: bool,
+    /// The messages that the already existing session of the new client ID has delivered.
     pub(super) received: Handover,
 }
 
@@ -66,23 +67,24 @@ impl Link {
         if self.transient.id_change.old_id.is_some() {
             return Role::DrainOld;
         }
-        let Some(old) = self.abandoned_id(remote) else { return Role::Forward };
+        let Some(old) = self.previous_client_id(remote) else { return Role::Forward };
         let (bridge, client_id) = (&self.cx.config.bridge.name, escape(old));
-        let last_place = self.memory.session.as_ref().and_then(|session| session.place);
-        if last_place.zip(self.cx.broker.identity().place).is_some_and(|(last, current)| last != current) {
+        let last_place = self.memory.session.as_ref().and_then(|session| session.data_directory_id);
+        if last_place.zip(self.cx.broker.identity().data_directory_id).is_some_and(|(last, current)| last != current) {
             tracing::warn!(bridge, %client_id, "this data directory is a copy: the original broker's session is left unchanged");
             return Role::Forward;
         }
-        if self.transient.id_change.attempts >= MAX_ATTEMPTS {
+        if self.transient.id_change.attempts >= MAX_OLD_SESSION_ATTEMPTS {
             self.abandon_old_session();
             return Role::Forward;
         }
         tracing::info!(bridge, %client_id, "removing the session of the previous client ID");
         self.transient.id_change.attempts += 1;
         if !remote.connack.session_present {
-            (self.prepared_id, self.transient.id_change.is_new_unused) = (Some(remote.attempt.client_id.clone()), true);
+            (self.prepared_client_id, self.transient.id_change.is_new_session_unused) =
+                (Some(remote.attempt.client_id.clone()), true);
         }
-        if self.prepared_id.as_ref() == Some(&remote.attempt.client_id) {
+        if self.prepared_client_id.as_ref() == Some(&remote.attempt.client_id) {
             Role::Subscribe
         } else {
             Role::ReceiveBacklog
@@ -90,15 +92,16 @@ impl Link {
     }
 
     /// The previous client ID, if its session is at this remote.
-    fn abandoned_id(&self, remote: &RemoteInfo) -> Option<&str> {
+    fn previous_client_id(&self, remote: &RemoteInfo) -> Option<&str> {
         let (last, bridge) = (self.memory.session.as_ref()?, &self.cx.config.bridge);
-        let is_here =
-            last.address == self.address().authority() || (last.node.is_some() && last.node == remote.nightjar);
+        let is_here = last.address == self.address().authority()
+            || (last.broker_id.is_some() && last.broker_id == remote.nightjar_broker_id);
         let has_changed = !last.client_id.is_empty() && last.client_id != remote.attempt.client_id;
         (is_here && has_changed && !bridge.clean_start && bridge.mode == Mode::Running).then_some(&last.client_id)
     }
 
-    /// Moves to the next step after a connection has ended. `session_drain` has the messages that it received.
+    /// Advances the client ID change after a connection has ended. `session_drain` has the messages that the connection
+    /// received.
     pub(super) fn advance_id_change(
         &mut self,
         remote: &RemoteInfo,
@@ -110,35 +113,35 @@ impl Link {
         match remote.role {
             Role::ReceiveBacklog if is_finished => {
                 self.handover.extend(&received);
-                (self.prepared_id, self.transient.id_change.received) =
+                (self.prepared_client_id, self.transient.id_change.received) =
                     (Some(remote.attempt.client_id.clone()), received);
             }
             Role::Subscribe if is_finished => {
                 self.transient.id_change.old_id = self.memory.session.as_ref().map(|session| session.client_id.clone());
             }
-            // This also applies after a failure, because the next connection redelivers what this broker did not
-            // accept.
+            // The messages are recorded even after a failure, because the next connection redelivers those that this
+            // broker did not accept.
             Role::DrainOld => self.handover.extend(received),
             _ => {}
         }
         if is_finished && remote.role == Role::DrainOld || matches!(end, EndReason::Removed) {
             self.transient.id_change.ends_session = true;
             if remote.version() == Version::V5 {
-                self.session_ended();
+                self.record_session_end_requested();
             }
         }
     }
 
     /// Records that the bridge has asked the remote to end a session.
-    pub(super) fn session_ended(&mut self) {
+    pub(super) fn record_session_end_requested(&mut self) {
         let id_change = std::mem::take(&mut self.transient.id_change);
         if id_change.old_id.is_some() {
-            self.forget_old_session(id_change.is_new_unused);
+            self.forget_old_session(id_change.is_new_session_unused);
         }
     }
 
     /// Handles a failed attempt with the old client ID. Returns whether the link has abandoned that session.
-    pub(super) fn old_session_unreachable(&mut self, end: &EndReason) -> bool {
+    pub(super) fn handle_old_session_failure(&mut self, end: &EndReason) -> bool {
         use ReasonCode::{ConnectionRateExceeded, QuotaExceeded, ServerBusy, ServerUnavailable};
         match end {
             EndReason::Refused {
@@ -149,7 +152,7 @@ impl Link {
                 self.abandon_old_session();
                 return true;
             }
-            // An attempt with the new ID shows whether the network is the cause.
+            // Retry with the new client ID, which shows whether the network is the cause.
             _ => self.transient.id_change.old_id = None,
         }
         false
@@ -159,15 +162,15 @@ impl Link {
         let client_id = escape(self.memory.session.as_ref().map_or("", |old| &old.client_id));
         let bridge = &self.cx.config.bridge.name;
         tracing::warn!(bridge, %client_id, "cannot remove the previous session: its messages remain queued");
-        // This broker may not have accepted every message of that session.
+        // This broker may not have accepted every message of the old session, so their copies must not be dropped.
         self.handover.clear();
         let id_change = std::mem::take(&mut self.transient.id_change);
-        self.forget_old_session(id_change.is_new_unused);
+        self.forget_old_session(id_change.is_new_session_unused);
     }
 
-    fn forget_old_session(&mut self, is_new_unused: bool) {
-        self.prepared_id = None;
-        self.memory.record_session_ended(is_new_unused);
+    fn forget_old_session(&mut self, is_new_session_unused: bool) {
+        self.prepared_client_id = None;
+        self.memory.record_session_ended(is_new_session_unused);
         self.save_session();
     }
 }

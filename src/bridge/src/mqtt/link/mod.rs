@@ -11,7 +11,7 @@
 //!
 //! 1. Append the received bytes to [`Io::input`] and call [`Link::poll`].
 //! 2. Perform all [`Io::actions`], in order.
-//! 3. Only then write [`Io::output`]. Some packets must not leave before a note is durable.
+//! 3. Only then write [`Io::output`]. Some packets must not be sent before the saved state is durable.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
@@ -34,7 +34,7 @@ mod retained;
 mod verdict;
 
 pub(super) use end::EndReason;
-pub(super) use io::{Action, BrokerIdentity, Io, LocalBroker, Note, Now};
+pub(super) use io::{Action, BrokerIdentity, Io, LocalBroker, Now, StateRecord};
 
 use crate::destination::Outcome;
 use crate::internal::BridgeConfig;
@@ -58,8 +58,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use verdict::Suspicion;
 
-/// The interval between probes of the first address grows at most by `2^MAX_INTERVAL_DOUBLINGS`.
-const MAX_INTERVAL_DOUBLINGS: u32 = 7;
+/// While the bridge uses a fallback address, the interval between probes of its first address doubles at most this
+/// often.
+const MAX_PROBE_INTERVAL_DOUBLINGS: u32 = 7;
 
 /// The filters that the bridge has requested at the remote, and whether the remote has granted each.
 type Subscriptions = BTreeMap<String, bool>;
@@ -68,7 +69,7 @@ type Subscriptions = BTreeMap<String, bool>;
 enum Phase {
     #[default]
     Offline,
-    /// CONNECT is sent.
+    /// The link has sent CONNECT and waits for CONNACK.
     Handshake(Attempt),
     /// The remote has accepted the connection. The link waits for [`Link::resume`].
     Accepted(Box<RemoteInfo>),
@@ -94,31 +95,31 @@ pub(super) struct Link {
     memory: RemoteMemory,
     /// Incoming messages that this broker refuses temporarily.
     refusals: RefusalTracker,
-    /// The last messages from the session of a previous client ID.
+    /// The last messages from the session of a previous client ID, to recognize their copies in the new session.
     handover: Handover,
-    /// Replays that were requested on an earlier connection and may still be queued at the remote.
-    unmarked: UnmarkedReplays,
-    /// The client ID whose session this link has created or emptied in preparation for a change.
-    prepared_id: Option<String>,
+    /// Replays of retained messages that were requested on an earlier connection and may still be queued at the remote.
+    unmarked_replays: UnmarkedReplays,
+    /// The new client ID during a change of ID, once this link has created or emptied its remote session.
+    prepared_client_id: Option<String>,
     transient: TransientState,
 }
 
 /// The state that a change of settings resets.
 #[derive(Default)]
 struct TransientState {
-    /// One entry for each address.
+    /// The detected capabilities of the remote at each configured address.
     capabilities: Vec<Capabilities>,
     suspicion: Suspicion,
     id_change: ClientIdChange,
     address_index: usize,
-    /// How often the bridge has left a working connection for the first address, which then rejected it.
-    primary_returns: u32,
-    /// The address and client ID of a session that a probing connection has created. The next CONNACK reports it as
-    /// present, but the bridge must treat it as new.
+    /// How often the bridge has left a working connection to return to its first address, and was rejected there.
+    failed_primary_returns: u32,
+    /// The address index and client ID of a remote session that was created by a connection that only tested CONNECT.
+    /// The next CONNACK reports that session as present, but the bridge must treat it as new.
     probed_session: Option<(usize, String)>,
-    /// Until when this broker has all retained messages of the remote.
-    synced_at: Option<Tick>,
-    /// A drain has removed the remote subscriptions and received their backlog.
+    /// The time up to which this broker has received all retained messages of the remote.
+    retained_synced_at: Option<Tick>,
+    /// The draining bridge has removed its remote subscriptions and received their backlog.
     has_unsubscribed: bool,
 }
 
@@ -137,8 +138,8 @@ impl Link {
             memory: RemoteMemory::default(),
             refusals: RefusalTracker::default(),
             handover: Handover::new(),
-            unmarked: UnmarkedReplays::default(),
-            prepared_id: None,
+            unmarked_replays: UnmarkedReplays::default(),
+            prepared_client_id: None,
             transient: TransientState::default(),
         };
         link.reconfigure(config);
@@ -151,22 +152,23 @@ impl Link {
         (self.cx.config, self.transient) = (config, TransientState { capabilities, ..TransientState::default() });
     }
 
-    /// Restores a note that [`Action::Save`] has stored. Call it in the order of [`Note::all`].
-    pub(super) fn restore(&mut self, note: Note, payload: &[u8], session: &BridgeSessionState) {
-        match note {
-            Note::Session => self.memory.read(payload, session),
-            Note::Subscriptions => self.cx.subscriptions = serde_json::from_slice(payload).unwrap_or_default(),
-            Note::Values(number) => self.memory.values.read(number, payload),
+    /// Restores a state record that [`Action::Save`] has stored. Call it in the order of [`StateRecord::all`].
+    pub(super) fn restore(&mut self, record: StateRecord, payload: &[u8], session: &BridgeSessionState) {
+        match record {
+            StateRecord::Session => self.memory.restore_from_json(payload, session),
+            StateRecord::Subscriptions => self.cx.subscriptions = serde_json::from_slice(payload).unwrap_or_default(),
+            StateRecord::Values(number) => self.memory.values.restore_record(number, payload),
         }
     }
 
-    /// Rewrites the notes in the form that earlier releases read completely.
-    pub(super) fn compact_notes(&mut self) {
-        self.io.save_values(self.memory.values.take_compacted());
+    /// Merges the saved changes of the remote's retained values into the base records, because earlier releases read
+    /// only those.
+    pub(super) fn compact_state_records(&mut self) {
+        self.io.save_values(self.memory.values.take_compacted_records());
     }
 
-    /// Reports the state of the queue while the link is offline.
-    pub(super) fn observe(&mut self, queue: &BridgeQueue) {
+    /// Checks, while the link is offline, whether the queue has dropped messages, and saves that fact.
+    pub(super) fn observe_queue_state(&mut self, queue: &BridgeQueue) {
         let had_dropped = self.memory.gaps.has_dropped_messages;
         self.memory.gaps.record_overflow(queue.overflowed);
         if self.memory.gaps.has_dropped_messages && !had_dropped {
@@ -238,17 +240,18 @@ impl Link {
     /// The first address and the interval at which to probe it, while the link uses a fallback address.
     pub(super) fn primary_probe(&self) -> Option<(Remote, Duration)> {
         let bridge = &self.cx.config.bridge;
-        // Each return ends a working connection, so an address that accepts TCP but not the bridge is probed less
-        // often.
-        let interval = bridge.home_interval * (1 << self.transient.primary_returns.min(MAX_INTERVAL_DOUBLINGS));
+        // Returning to the first address ends a working connection, so the interval grows if that address accepts TCP
+        // connections but rejects the bridge.
+        let interval =
+            bridge.home_interval * (1 << self.transient.failed_primary_returns.min(MAX_PROBE_INTERVAL_DOUBLINGS));
         (!bridge.round_robin && self.transient.address_index != 0).then(|| (bridge.address[0].clone(), interval))
     }
 
-    /// Reports that the first address is reachable. It may be another broker, so in-flight messages are completed
-    /// first.
+    /// Starts returning to the first address, which is reachable again. That address may be another broker, so
+    /// in-flight messages are completed first.
     pub(super) fn return_to_primary(&mut self, now: Now) {
         if let Phase::Relay(relay) = &mut self.phase {
-            relay.finish_by.get_or_insert(now.tick.plus_millis(millis(self.cx.config.bridge.ack_timeout)));
+            relay.finish_deadline.get_or_insert(now.tick.plus_millis(millis(self.cx.config.bridge.ack_timeout)));
             relay.splice.is_finishing = true;
         }
     }
@@ -269,11 +272,11 @@ impl Link {
 
     /// Whether [`Self::poll`] would consume input from this broker now.
     pub(super) fn accepts_local_input(&self) -> bool {
-        self.relay().is_some_and(|relay| relay.splice.paused_until.is_none() && !relay.splice.is_blocked)
+        self.relay().is_some_and(|relay| relay.splice.paused_until.is_none() && !relay.splice.is_local_input_blocked)
     }
 
     /// Whether the output for this broker has contained messages, not only acknowledgements, since the last call.
-    pub(super) fn take_has_messages(&mut self) -> bool {
+    pub(super) fn take_has_new_messages(&mut self) -> bool {
         let Phase::Relay(relay) = &mut self.phase else { return false };
         std::mem::take(&mut relay.splice.has_new_messages)
     }
@@ -287,7 +290,7 @@ impl Link {
         &self.cx.config.bridge.address[self.transient.address_index]
     }
 
-    fn next_address(&mut self) {
+    fn switch_to_next_address(&mut self) {
         self.transient.address_index = (self.transient.address_index + 1) % self.cx.config.bridge.address.len();
     }
 
@@ -300,7 +303,7 @@ impl Link {
     }
 
     fn save_session(&mut self) {
-        self.io.actions.push_back(Action::Save(Note::Session, self.memory.to_text().into_bytes()));
+        self.io.actions.push_back(Action::Save(StateRecord::Session, self.memory.to_json_text().into_bytes()));
     }
 }
 
@@ -316,7 +319,7 @@ impl Link {
         self.relay().is_some_and(|relay| {
             relay.role == leave::Role::Forward
                 && relay.pending_subscribes.is_empty()
-                && relay.splice.reconciler.has_requested()
+                && relay.splice.reconciler.has_requested_replay()
         })
     }
 

@@ -1,11 +1,11 @@
 //! The start of the relay phase: the bridge publishes its state at the remote and subscribes to the incoming rules.
 //!
-//! Queued messages wait until the remote has responded. A remote that closes the connection because of these packets
-//! then causes no message to be blamed.
+//! Queued messages wait until the remote has responded. If the remote closes the connection because of these packets,
+//! no queued message is blamed for that.
 
 use super::leave::Role;
 use super::relay::Relay;
-use super::{Action, Context, EndReason, Io, Link, Note, Subscriptions};
+use super::{Action, Context, EndReason, Io, Link, StateRecord, Subscriptions};
 use crate::mqtt::Filters;
 use crate::mqtt::capabilities::{Feature, Stage};
 use crate::mqtt::overlap::Overlaps;
@@ -22,22 +22,23 @@ use nightjar_policy::{Direction, overlaps};
 use nightjar_telemetry::escape;
 use std::collections::{BTreeSet, VecDeque};
 
-/// How long queued messages wait for the remote's response.
-const MAX_WAIT_MS: u64 = 1_000;
-/// Bytes of SUBSCRIBE and UNSUBSCRIBE besides the filters, and of a filter besides its text.
-const PACKET_OVERHEAD: usize = 64;
-const FILTER_OVERHEAD: usize = 3;
-/// Half of all packet identifiers: the largest distance from those of in-flight messages.
+/// How long queued messages wait for the remote to respond to the bridge's initial packets.
+const MAX_OPENING_WAIT_MS: u64 = 1_000;
+/// The bytes that a SUBSCRIBE or UNSUBSCRIBE needs in addition to its filters, and each filter in addition to its text.
+const PACKET_OVERHEAD_BYTES: usize = 64;
+const FILTER_OVERHEAD_BYTES: usize = 3;
+/// The distance between the packet identifiers of in-flight messages and those of the bridge's own SUBSCRIBE and
+/// UNSUBSCRIBE packets. Half of all identifiers is the largest possible distance.
 const PACKET_ID_OFFSET: u64 = 32_767;
 
-/// The state topic at the remote.
+/// The topic at the remote on which the bridge publishes whether it is connected.
 #[derive(Debug)]
-pub(super) struct RemoteState {
+pub(super) struct RemoteStateTopic {
     pub(super) topic: String,
     pub(super) retain: bool,
 }
 
-impl RemoteState {
+impl RemoteStateTopic {
     /// Appends a PUBLISH with the bridge's state to `out`. It has QoS 0, because packet identifiers belong to the
     /// forwarded messages. If it is lost, so is the connection, and the remote publishes the will.
     pub(super) fn publish(&self, is_connected: bool, version: Version, out: &mut Vec<u8>) {
@@ -50,101 +51,105 @@ impl RemoteState {
     }
 }
 
-/// The progress of the bridge's own packets.
+/// The progress of the *opening*: the packets after CONNACK that publish the bridge's state and subscribe at the
+/// remote.
 #[derive(Debug, Default)]
 pub(super) struct Opening {
     /// The subscriptions of the incoming rules, without those that the remote rejects.
     pub(super) filters: Filters,
-    /// Whether the remote rejects a filter.
-    pub(super) has_refused: bool,
-    /// The features that were sent.
-    pub(super) features: Vec<Feature>,
-    /// A suspect is omitted, so the connection ends as soon as the remote has responded.
+    /// Whether the remote has rejected at least one filter.
+    pub(super) has_refused_filter: bool,
+    /// The features (state topic and filters) whose packets were sent.
+    pub(super) sent_features: Vec<Feature>,
+    /// The connection only tests the opening without a suspected feature, so it ends as soon as the remote has
+    /// responded.
     pub(super) is_probe: bool,
     /// Each packet waits for the response to the previous one, which shows the packet that causes a failure.
     is_stepwise: bool,
     detects_reverse_bridge: bool,
-    unsent: VecDeque<Feature>,
-    /// How many of the last `features` have no response yet.
-    unanswered: usize,
-    /// An UNSUBSCRIBE whose response shows that the remote continues after the message on the state topic.
-    state_check: Option<u16>,
+    unsent_features: VecDeque<Feature>,
+    /// How many of the last `sent_features` have no response yet.
+    unanswered_count: usize,
+    /// The packet identifier of an UNSUBSCRIBE that follows the message on the state topic. Its UNSUBACK shows that the
+    /// remote still processes packets after that message.
+    state_check_packet_id: Option<u16>,
     /// Queued messages wait at most until this time.
-    until: Option<Tick>,
+    hold_messages_until: Option<Tick>,
     /// When the connection times out. Some remotes stop at a packet that they reject, and leave the connection open.
     /// `None` once the remote has responded to everything.
     deadline: Option<Tick>,
-    /// Filters of earlier rules that overlap the current ones. They remain until those are in place, so no message is
-    /// lost.
-    replaced: Vec<String>,
+    /// Filters of earlier rules that overlap the current filters. They stay subscribed until the current filters are in
+    /// place, so no message is lost.
+    replaced_filters: Vec<String>,
 }
 
 impl Opening {
-    /// The features to which the remote has not responded. `None` once the opening is complete.
-    pub(super) fn unanswered(&self) -> Option<&[Feature]> {
-        self.deadline.map(|_| &self.features[self.features.len() - self.unanswered..])
+    /// The features whose packets the remote has not answered. `None` once the opening is complete.
+    pub(super) fn unanswered_features(&self) -> Option<&[Feature]> {
+        self.deadline.map(|_| &self.sent_features[self.sent_features.len() - self.unanswered_count..])
     }
 
-    /// Whether queued messages have to wait.
+    /// Whether queued messages still have to wait for the remote's response to the opening packets.
     pub(super) fn is_pending(&self) -> bool {
-        self.until.is_some()
+        self.hold_messages_until.is_some()
     }
 
     /// When queued messages stop waiting for a slow response.
-    pub(super) fn until(&self) -> Option<Tick> {
-        self.until.filter(|_| self.unsent.is_empty() && !self.is_probe)
+    pub(super) fn hold_messages_until(&self) -> Option<Tick> {
+        self.hold_messages_until.filter(|_| self.unsent_features.is_empty() && !self.is_probe)
     }
 }
 
 impl Link {
     /// Publishes the bridge's state, subscribes to the incoming rules, and unsubscribes from obsolete filters.
-    pub(super) fn open(&mut self, relay: &mut Relay) {
+    pub(super) fn start_opening(&mut self, relay: &mut Relay) {
         let is_draining = self.cx.config.bridge.mode == Mode::Draining || relay.role == Role::DrainOld;
         let subscribes = !is_draining && relay.role != Role::ReceiveBacklog;
         let mut wanted = if subscribes { self.cx.config.filters(Direction::In) } else { Vec::new() };
         if relay.role.uses_queue() {
             self.remove_obsolete_filters(relay, &wanted, is_draining);
         }
-        wanted.retain(|(filter, _)| self.is_usable(filter, relay));
+        wanted.retain(|(filter, _)| self.check_filter_usable(filter, relay));
         relay.opening.filters.clone_from(&wanted);
         if relay.remote.version() != Version::V5 {
-            // Before MQTT 5, each SUBSCRIBE requests all retained messages, and it is too early for that. But a filter
-            // that replaces another may still have the lower QoS of its earlier rule.
-            if relay.role != Role::Subscribe && relay.opening.replaced.is_empty() {
+            // Before MQTT 5, each SUBSCRIBE also requests all retained messages, which must come later, so granted
+            // filters are skipped. If a filter replaces another, all are sent, because a granted filter may still have
+            // the lower QoS of its earlier rule.
+            if relay.role != Role::Subscribe && relay.opening.replaced_filters.is_empty() {
                 wanted.retain(|(filter, _)| self.cx.subscriptions.get(filter) != Some(&true));
             }
-            relay.splice.reconciler.unmarked.expect(wanted.iter().map(|(filter, _)| filter));
+            relay.splice.reconciler.unmarked.expect_replay_of(wanted.iter().map(|(filter, _)| filter));
         }
-        if relay.remote.has_identifiers() {
-            relay.splice.overlaps = Overlaps::take_from(&mut wanted);
-            // The remote's queued messages will carry these identifiers, so the list is saved before the bridge
-            // subscribes.
-            if self.memory.record_filter_list(relay.splice.overlaps.list()) {
+        if relay.remote.supports_subscription_ids() {
+            relay.splice.overlaps = Overlaps::extract_overlapping(&mut wanted);
+            // The remote's queued messages will carry the subscription identifiers of this filter list, so the list is
+            // saved before the bridge subscribes.
+            if self.memory.record_filter_list(relay.splice.overlaps.filter_list()) {
                 self.save_session();
             }
-            relay.splice.overlaps.remember(self.memory.lists.iter().cloned());
+            relay.splice.overlaps.remember_earlier_lists(self.memory.filter_lists.iter().cloned());
         }
         let (capabilities, opening, now) = (self.capabilities(), &mut relay.opening, self.cx.now.tick);
         opening.detects_reverse_bridge = relay.role == Role::Forward
             && subscribes
-            && relay.remote.nightjar.is_none()
+            && relay.remote.nightjar_broker_id.is_none()
             && capabilities.uses(&Feature::StateTopic)
             && self.may_have_reverse_bridge();
-        let uses_state = relay.state.is_some() || opening.detects_reverse_bridge;
-        opening.unsent.extend(uses_state.then_some(Feature::StateTopic));
-        opening.unsent.extend(wanted.into_iter().map(|(filter, _)| Feature::Filter(filter)));
-        opening.is_probe = capabilities.is_retrying(Stage::Opening);
+        let uses_state = relay.state_topic.is_some() || opening.detects_reverse_bridge;
+        opening.unsent_features.extend(uses_state.then_some(Feature::StateTopic));
+        opening.unsent_features.extend(wanted.into_iter().map(|(filter, _)| Feature::Filter(filter)));
+        opening.is_probe = capabilities.is_omitting_suspect(Stage::Opening);
         let mut features = opening.filters.iter().map(|(filter, _)| Feature::Filter(filter.clone()));
-        opening.is_stepwise = capabilities.failures(Stage::Opening).1 > 0
+        opening.is_stepwise = capabilities.failure_streak(Stage::Opening).1 > 0
             || capabilities.is_unconfirmed(&Feature::StateTopic)
             || features.any(|feature| capabilities.is_unconfirmed(&feature));
-        opening.until = Some(now.plus_millis(MAX_WAIT_MS));
+        opening.hold_messages_until = Some(now.plus_millis(MAX_OPENING_WAIT_MS));
         opening.deadline = Some(now.plus_millis(millis(self.cx.config.bridge.connect_timeout)));
         relay.send_opening(&self.cx, &mut self.io);
     }
 
     /// Whether to subscribe to `filter`. Reports a filter that the remote does not support.
-    fn is_usable(&self, filter: &str, relay: &mut Relay) -> bool {
+    fn check_filter_usable(&self, filter: &str, relay: &mut Relay) -> bool {
         let feature = Feature::Filter(filter.to_owned());
         if relay.remote.connack.properties.wildcard_available == Some(false) && topic::has_wildcard(filter) {
             relay.report_refused(filter, "the remote does not support wildcard subscriptions", &self.cx);
@@ -169,7 +174,7 @@ impl Link {
             requested.entry(filter.clone()).or_insert(false);
         }
         requested.extend(obsolete.iter().map(|filter| (filter.clone(), false)));
-        // The note is saved before subscribing, so that a crash leaves no unknown subscription at the remote.
+        // The filters are saved before subscribing, so that a crash leaves no unknown subscription at the remote.
         self.cx.save_subscriptions(requested, &mut self.io);
         if !obsolete.is_empty() {
             let (bridge, filters) = (&self.cx.config.bridge.name, Vec::from_iter(obsolete.iter().cloned()).join(", "));
@@ -177,7 +182,7 @@ impl Link {
         }
         let is_replaced = |filter: &String| wanted.iter().any(|(wanted, _)| overlaps(wanted, filter));
         let (replaced, others) = obsolete.into_iter().partition(is_replaced);
-        relay.opening.replaced = replaced;
+        relay.opening.replaced_filters = replaced;
         relay.unsubscribe(others, &self.cx, &mut self.io);
     }
 
@@ -197,7 +202,7 @@ impl Context {
         if subscriptions != self.subscriptions {
             let text =
                 if subscriptions.is_empty() { String::new() } else { serde_json::json!(subscriptions).to_string() };
-            io.actions.push_back(Action::Save(Note::Subscriptions, text.into_bytes()));
+            io.actions.push_back(Action::Save(StateRecord::Subscriptions, text.into_bytes()));
             self.subscriptions = subscriptions;
         }
     }
@@ -207,47 +212,48 @@ impl Relay {
     /// Sends the next packets of the opening, followed by PINGREQ.
     fn send_opening(&mut self, cx: &Context, io: &mut Io) {
         let opening = &mut self.opening;
-        let count = if opening.is_stepwise { opening.unsent.len().min(1) } else { opening.unsent.len() };
-        let mut features: Vec<Feature> = opening.unsent.drain(..count).collect();
+        let count =
+            if opening.is_stepwise { opening.unsent_features.len().min(1) } else { opening.unsent_features.len() };
+        let mut features: Vec<Feature> = opening.unsent_features.drain(..count).collect();
         let is_included = |filter: &String| features.contains(&Feature::Filter(filter.clone()));
         let plain: Filters = opening.filters.iter().filter(|(filter, _)| is_included(filter)).cloned().collect();
         let has_state = features.contains(&Feature::StateTopic);
         // Overlapping filters are requested one at a time, because each identifier depends on the earlier responses.
-        let overlapping = self.splice.overlaps.next().filter(|_| !opening.is_stepwise || count == 0);
-        let is_last = opening.unsent.is_empty()
+        let overlapping = self.splice.overlaps.next_filter().filter(|_| !opening.is_stepwise || count == 0);
+        let is_last = opening.unsent_features.is_empty()
             && if overlapping.is_some() {
-                !self.splice.overlaps.has_more()
+                !self.splice.overlaps.has_more_filters()
             } else {
-                self.splice.overlaps.next().is_none()
+                self.splice.overlaps.next_filter().is_none()
             };
         if let Some((filter, identifier)) = overlapping {
             features.push(Feature::Filter(filter.0.clone()));
-            self.request(vec![filter], Some(identifier), Vec::new(), cx, io);
+            self.subscribe_and_track(vec![filter], Some(identifier), Vec::new(), cx, io);
         }
         if has_state {
             self.send_state(cx, io);
         }
         for filters in self.split_into_packets(plain, |(filter, _)| filter, cx) {
-            self.request(filters, self.splice.overlaps.plain_identifier(), Vec::new(), cx, io);
+            self.subscribe_and_track(filters, self.splice.overlaps.non_overlapping_identifier(), Vec::new(), cx, io);
         }
         if is_last {
-            let replaced = std::mem::take(&mut self.opening.replaced);
+            let replaced = std::mem::take(&mut self.opening.replaced_filters);
             self.unsubscribe(replaced, cx, io);
         }
-        self.opening.unanswered = features.len();
+        self.opening.unanswered_count = features.len();
         if !features.is_empty() || self.opening.is_probe {
-            self.ping(cx, io);
+            self.send_ping(cx, io);
         }
-        self.opening.features.append(&mut features);
+        self.opening.sent_features.append(&mut features);
     }
 
     fn send_state(&mut self, cx: &Context, io: &mut Io) {
-        if let Some(state) = &self.state {
+        if let Some(state) = &self.state_topic {
             state.publish(true, self.splice.version(), &mut io.output.remote);
-            self.opening.state_check = self.unsubscribe(vec![state.topic.clone()], cx, io);
+            self.opening.state_check_packet_id = self.unsubscribe(vec![state.topic.clone()], cx, io);
         }
         if self.opening.detects_reverse_bridge {
-            // The response does not matter: if the remote rejects this filter, only the detection is lost.
+            // The SUBACK does not matter: if the remote rejects this filter, its own bridges merely go undetected.
             let options = SubscriptionOptions { qos: QoS::AtMostOnce, ..SubscriptionOptions::default() };
             self.subscribe(vec![(bridge_state_topic("+"), options)], None, Vec::new(), cx, io);
         }
@@ -257,23 +263,24 @@ impl Relay {
     pub(super) fn poll_opening(&mut self, cx: &Context, io: &mut Io) -> Result<(), EndReason> {
         let (now, Some(deadline)) = (cx.now.tick, self.opening.deadline) else { return Ok(()) };
         let timeout = millis(cx.config.bridge.connect_timeout);
-        if !self.ping.is_pending() && self.opening.state_check.is_none() && self.pending_subscribes.is_empty() {
-            if self.opening.unsent.is_empty() && self.splice.overlaps.next().is_none() {
-                (self.opening.until, self.opening.deadline) = (None, None);
+        if !self.ping.is_pending() && self.opening.state_check_packet_id.is_none() && self.pending_subscribes.is_empty()
+        {
+            if self.opening.unsent_features.is_empty() && self.splice.overlaps.next_filter().is_none() {
+                (self.opening.hold_messages_until, self.opening.deadline) = (None, None);
                 return if self.opening.is_probe { Err(EndReason::ProbePassed) } else { Ok(()) };
             }
             self.opening.deadline = Some(now.plus_millis(timeout));
             self.send_opening(cx, io);
             return Ok(());
         }
-        if self.opening.until().is_some_and(|until| now >= until) {
-            self.opening.until = None;
+        if self.opening.hold_messages_until().is_some_and(|until| now >= until) {
+            self.opening.hold_messages_until = None;
         }
         if now < deadline {
             return Ok(());
         }
         // The response may be behind a backlog of messages.
-        let extended = self.received_at.plus_millis(timeout);
+        let extended = self.last_received_at.plus_millis(timeout);
         if now < extended && (self.splice.has_acknowledged() || self.inflow.was_busy(now, timeout)) {
             self.opening.deadline = Some(extended);
             return Ok(());
@@ -281,8 +288,8 @@ impl Relay {
         Err(EndReason::Silent("the remote did not respond to the packets sent after CONNECT".to_owned()))
     }
 
-    /// Sends a SUBSCRIBE for filters of the rules, and expects its response.
-    pub(super) fn request(
+    /// Sends a SUBSCRIBE for filters of the incoming rules, and records it so that its SUBACK is checked.
+    pub(super) fn subscribe_and_track(
         &mut self,
         filters: Filters,
         identifier: Option<u32>,
@@ -304,7 +311,7 @@ impl Relay {
         cx: &Context,
         io: &mut Io,
     ) -> u16 {
-        let packet_id = self.own_packet_id(cx);
+        let packet_id = self.allocate_own_packet_id(cx);
         let mut subscribe = Subscribe { packet_id, properties: Default::default(), filters };
         (subscribe.properties.identifier, subscribe.properties.user_properties) = (identifier, user_properties);
         encode(&Packet::Subscribe(subscribe), self.splice.version(), &mut io.output.remote);
@@ -315,7 +322,7 @@ impl Relay {
     pub(super) fn unsubscribe(&mut self, filters: Vec<String>, cx: &Context, io: &mut Io) -> Option<u16> {
         let mut last = None;
         for filters in self.split_into_packets(filters, |filter| filter, cx) {
-            let packet_id = *last.insert(self.own_packet_id(cx));
+            let packet_id = *last.insert(self.allocate_own_packet_id(cx));
             let unsubscribe = Unsubscribe { packet_id, user_properties: Vec::new(), filters };
             encode(&Packet::Unsubscribe(unsubscribe), self.splice.version(), &mut io.output.remote);
         }
@@ -332,12 +339,12 @@ impl Relay {
         let (max_filters, max_packet) = (cx.config.bridge.max_filters, self.splice.max_packet());
         let (mut packets, mut bytes): (Vec<Vec<T>>, usize) = (Vec::new(), 0);
         for filter in filters {
-            let size = text(&filter).len() + FILTER_OVERHEAD;
+            let size = text(&filter).len() + FILTER_OVERHEAD_BYTES;
             match packets.last_mut() {
                 Some(last) if last.len() < max_filters && bytes + size <= max_packet => last.push(filter),
                 _ => {
                     packets.push(vec![filter]);
-                    bytes = PACKET_OVERHEAD;
+                    bytes = PACKET_OVERHEAD_BYTES;
                 }
             }
             bytes += size;
@@ -345,14 +352,14 @@ impl Relay {
         packets
     }
 
-    /// A packet identifier far from those of in-flight messages.
-    fn own_packet_id(&mut self, cx: &Context) -> u16 {
-        self.own_packets = (self.own_packets + 1) % (PACKET_ID_OFFSET / 2);
-        packet_id(cx.broker.queue().head + PACKET_ID_OFFSET + self.own_packets)
+    /// Allocates a packet identifier for SUBSCRIBE or UNSUBSCRIBE, far from those of in-flight messages.
+    fn allocate_own_packet_id(&mut self, cx: &Context) -> u16 {
+        self.own_packet_count = (self.own_packet_count + 1) % (PACKET_ID_OFFSET / 2);
+        packet_id(cx.broker.queue().head + PACKET_ID_OFFSET + self.own_packet_count)
     }
 
     pub(super) fn on_unsuback(&mut self, packet_id: u16) {
-        self.opening.state_check.take_if(|awaited| *awaited == packet_id);
+        self.opening.state_check_packet_id.take_if(|awaited| *awaited == packet_id);
     }
 
     pub(super) fn on_suback(&mut self, response: &SubAck, cx: &Context) {
@@ -371,25 +378,25 @@ impl Relay {
     }
 
     fn report_refused(&mut self, filter: &str, reason: &str, cx: &Context) {
-        self.opening.has_refused = true;
+        self.opening.has_refused_filter = true;
         let bridge = &cx.config.bridge.name;
         tracing::error!(bridge, filter = %escape(filter), reason, "the remote rejected a subscription");
         cx.status.update(|status| status.refused_filters.push(filter.to_owned()));
     }
 
-    /// Reports the bridge as connected once the remote has granted the subscriptions and this broker has started its
-    /// replay. The state topic thus covers both directions.
+    /// Reports the bridge as connected once the remote has granted the subscriptions and this broker has started to
+    /// replay its retained messages. "Connected" on the state topic thus applies to both directions.
     pub(super) fn announce_if_ready(&mut self, cx: &mut Context, io: &mut Io) {
-        let is_subscribed = self.pending_subscribes.is_empty() && self.splice.overlaps.next().is_none();
+        let is_subscribed = self.pending_subscribes.is_empty() && self.splice.overlaps.next_filter().is_none();
         if self.awaits_replay || !is_subscribed || self.opening.is_pending() || self.role != Role::Forward {
             return;
         }
         self.is_announced = true;
         let (bridge, parallel) = (&cx.config.bridge, &self.splice.parallel);
         let is_draining = bridge.mode == Mode::Draining;
-        // Another bridge may rely on this one only if this one receives every message.
-        if !self.opening.has_refused && !is_draining && !bridge.clean_start && cx.config.selector.is_none() {
-            parallel.parallel_bridges.connected(
+        // A parallel bridge may leave messages to this bridge only if this bridge receives all of them.
+        if !self.opening.has_refused_filter && !is_draining && !bridge.clean_start && cx.config.selector.is_none() {
+            parallel.parallel_bridges.register_connected(
                 &parallel.bridge,
                 &parallel.remote,
                 &cx.config.rules,

@@ -3,7 +3,7 @@
 
 use super::handshake::RemoteInfo;
 use super::leave::Role;
-use super::opening::RemoteState;
+use super::opening::RemoteStateTopic;
 use super::relay::Relay;
 use super::verdict::Probe;
 use super::{Action, EndReason, Link, Now, Phase};
@@ -21,14 +21,14 @@ use std::mem::take;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The QoS 2 messages that mosquitto holds by default. Before MQTT 5 it cannot announce this limit, and it acknowledges
-/// and drops further messages.
-const QOS2_WINDOW_BEFORE_5: u16 = 20;
-/// The default of `max_inflight`. An operator who sets another value knows the remote.
-const DEFAULT_WINDOW: u16 = 1_000;
+/// How many in-flight QoS 2 messages mosquitto accepts by default. Before MQTT 5 it cannot announce this limit, and it
+/// acknowledges and drops further messages.
+const QOS2_WINDOW_BEFORE_MQTT5: u16 = 20;
+/// The default of `max_inflight`. Any other value is trusted, and not lowered to [`QOS2_WINDOW_BEFORE_MQTT5`].
+const DEFAULT_MAX_INFLIGHT: u16 = 1_000;
 
 impl Link {
-    /// Continues after [`Action::PrepareSession`].
+    /// Starts the relay phase, after the driver has performed [`Action::PrepareSession`].
     pub(crate) fn resume(&mut self, session: BridgeSessionState, now: Now) {
         self.cx.now = now;
         let remote = match take(&mut self.phase) {
@@ -37,37 +37,37 @@ impl Link {
         };
         let (role, is_present, head) = (remote.role, remote.connack.session_present, session.head);
         let (releases_inbound, unfinished) = match role {
-            // The old session remains the current one until it is drained.
+            // During a client ID change, the old session remains the current one until it is drained.
             Role::ReceiveBacklog | Role::Subscribe => (false, Vec::new()),
             Role::DrainOld | Role::Forward => self.switch_session(&remote, session),
         };
         let mut splice = self.new_splice(&remote);
         let probe = if role.uses_queue() { self.plan_probe(&mut splice, head) } else { Probe::None };
         if releases_inbound {
-            splice.release_inbound(&self.cx.broker.unreleased(), &mut self.io.output);
+            splice.release_inbound(&self.cx.broker.unreleased_packet_ids(), &mut self.io.output);
         }
         unfinished.iter().for_each(|sequences| splice.release_unfinished(sequences.clone(), &mut self.io.output));
         if role != Role::Subscribe {
             let window = match probe {
-                Probe::None => self.window(&remote),
+                Probe::None => self.send_window(&remote),
                 Probe::SuspectAlone => 1,
-                // Only one message is sent, but it may be far behind the suspect.
+                // Only one test message is sent, but it may be far behind the suspected message in the queue.
                 Probe::OtherMessage => u16::MAX,
             };
-            self.io.actions.push_back(Action::Attach { window, nightjar: remote.nightjar.clone() });
+            self.io.actions.push_back(Action::Attach { window, nightjar: remote.nightjar_broker_id.clone() });
         }
-        let is_synced = is_present && remote.nightjar.is_some() && !self.memory.gaps.has_lost_data;
-        let state = self.remote_state(&remote).filter(|_| role.uses_queue());
+        let is_synced = is_present && remote.nightjar_broker_id.is_some() && !self.memory.gaps.has_lost_data;
+        let state = self.remote_state_topic(&remote).filter(|_| role.uses_queue());
         let mut relay = Relay::new(remote, splice, &self.cx);
-        (relay.probe, relay.unfinished, relay.state) = (probe, unfinished, state);
-        relay.synced_at = self.transient.synced_at.filter(|_| is_synced);
-        relay.may_verify = self.capabilities().uses(&Feature::Verification);
+        (relay.probe, relay.unfinished_sequences, relay.state_topic) = (probe, unfinished, state);
+        relay.retained_synced_at = self.transient.retained_synced_at.filter(|_| is_synced);
+        relay.may_verify_retained = self.capabilities().uses(&Feature::Verification);
         // A remote with a new session may not have this broker's retained messages either.
         if !is_present && role.uses_queue() && self.cx.config.bridge.mode != Mode::Draining {
             let pending = self.cx.broker.pending_replays();
             relay.awaits_replay = self.cx.request_retained(|filter| !pending.contains(filter), &mut self.io);
         }
-        self.open(&mut relay);
+        self.start_opening(&mut relay);
         self.phase = Phase::Relay(Box::new(relay));
     }
 
@@ -77,13 +77,13 @@ impl Link {
         let (bridge, is_present) = (&self.cx.config.bridge, remote.connack.session_present);
         let session = RemoteSession {
             address: self.address().authority(),
-            node: remote.nightjar.clone(),
+            broker_id: remote.nightjar_broker_id.clone(),
             client_id: remote.attempt.client_id.clone(),
-            // Clients may read the note, and some services use the user name as an access token.
+            // The user name is hashed: clients may read the saved state, and some services use the name as a token.
             user: bridge.username.as_deref().map(|user| format!("{:x}", fnv1a(user.as_bytes()))),
-            place: self.cx.broker.identity().place,
+            data_directory_id: self.cx.broker.identity().data_directory_id,
         };
-        let continuation = self.memory.connected(session, is_present, bridge.address.len() > 1, queue);
+        let continuation = self.memory.record_connection(session, is_present, bridge.address.len() > 1, queue);
         let unfinished = Some(self.memory.take_unfinished()).filter(|_| is_present).unwrap_or_default();
         if continuation.has_changed || !unfinished.is_empty() {
             self.save_session();
@@ -91,7 +91,7 @@ impl Link {
         (continuation.releases_inbound, unfinished)
     }
 
-    /// Creates the splice, which owns the state of the remote session until [`Self::reclaim_state`].
+    /// Creates the [`Splice`] that forwards packets. It owns the remote session's state until [`Self::reclaim_state`].
     fn new_splice(&mut self, remote: &RemoteInfo) -> Splice {
         let (limits, parallel) = (self.remote_limits(remote), self.parallel_view(remote));
         let reconciler = self.new_reconciler(remote, limits.retain);
@@ -100,14 +100,16 @@ impl Link {
             Splice::new(Arc::clone(&cx.config.rules), cx.status.counts(), limits, cx.broker.limits(), reconciler);
         splice.rate_limit = SendRateLimit::new(bridge.publish_rate, bridge.publish_bytes);
         (splice.pacer, splice.parallel) = (Pacer::new(bridge), parallel);
-        (splice.selector, splice.filtered) = (cx.config.selector.clone(), Arc::clone(&cx.status.filtered));
+        (splice.selector, splice.filtered_count) = (cx.config.selector.clone(), Arc::clone(&cx.status.filtered));
         (splice.refusals, splice.handover) = (take(&mut self.refusals), take(&mut self.handover));
         splice.identifiers = take(&mut self.memory.identifiers);
         splice.refusals.start_connection();
         (splice.forwarding, splice.session_drain) = match remote.role {
             Role::ReceiveBacklog => (Forwarding::Incoming, Some(SessionDrain::default())),
             Role::Subscribe => (Forwarding::Nothing, None),
-            Role::DrainOld => (Forwarding::Both, Some(SessionDrain::after(self.transient.id_change.received.clone()))),
+            Role::DrainOld => {
+                (Forwarding::Both, Some(SessionDrain::with_delivered(self.transient.id_change.received.clone())))
+            }
             Role::Forward => (Forwarding::Both, None),
         };
         splice
@@ -119,26 +121,28 @@ impl Link {
         let mut tracker = ValueTracker::new(lookup, cx.broker.identity().id, take(&mut self.memory.values));
         tracker.has_other_bridges = cx.broker.has_several_bridges();
         let mut reconciler = Reconciler::new(tracker, self.memory.gaps, remote.version() != Version::V5, cx.now.tick);
-        // The queue does not count the messages that it drops for their age.
+        // The queue does not count the messages that it drops for their age, so assume that it has dropped some.
         reconciler.gaps.has_dropped_messages |= bridge.queue_age.is_some();
         if remote.connack.session_present {
             let queued_since = if cx.broker.queue().messages == 0 { cx.now.wall } else { Wall(0) };
             // A Nightjar broker stores what it acknowledges, so it needs no verification.
-            let verifies =
-                bridge.verify_retained && bridge.mode != Mode::Draining && sends_retain && remote.nightjar.is_none();
+            let verifies = bridge.verify_retained
+                && bridge.mode != Mode::Draining
+                && sends_retain
+                && remote.nightjar_broker_id.is_none();
             let filters = cx.config.filters(Direction::Out).into_iter().map(|(filter, _)| filter);
-            reconciler.resume(queued_since, take(&mut self.unmarked), verifies.then(|| filters.collect()));
+            reconciler.resume(queued_since, take(&mut self.unmarked_replays), verifies.then(|| filters.collect()));
         }
         reconciler
     }
 
     /// How many messages may be in flight to the remote.
-    fn window(&self, remote: &RemoteInfo) -> u16 {
+    fn send_window(&self, remote: &RemoteInfo) -> u16 {
         let (setting, mut rules) = (self.cx.config.bridge.max_inflight, self.cx.config.rules.rules().iter());
         let has_qos2 = self.max_qos(remote) == QoS::ExactlyOnce
             && rules.any(|rule| rule.carries(Direction::Out) && rule.qos() == QoS::ExactlyOnce);
-        if has_qos2 && remote.version() != Version::V5 && setting == DEFAULT_WINDOW {
-            return QOS2_WINDOW_BEFORE_5;
+        if has_qos2 && remote.version() != Version::V5 && setting == DEFAULT_MAX_INFLIGHT {
+            return QOS2_WINDOW_BEFORE_MQTT5;
         }
         remote.connack.properties.receive_maximum.unwrap_or(u16::MAX).min(setting)
     }
@@ -146,7 +150,7 @@ impl Link {
     /// Identifies the bridges that lead to the same remote as the same users. Other users may have fewer permissions.
     fn parallel_view(&self, remote: &RemoteInfo) -> ParallelView {
         let bridge = &self.cx.config.bridge;
-        let remote = remote.nightjar.clone().unwrap_or_else(|| self.address().authority());
+        let remote = remote.nightjar_broker_id.clone().unwrap_or_else(|| self.address().authority());
         let remote = format!("{remote} {:?} {:?}", bridge.username, bridge.local_user);
         ParallelView { parallel_bridges: Arc::clone(&self.parallel_bridges), bridge: bridge.name.clone(), remote }
     }
@@ -157,7 +161,7 @@ impl Link {
         [remote.connack.properties.maximum_qos, detected].into_iter().flatten().fold(self.cx.config.max_qos(), QoS::min)
     }
 
-    /// Whether no failure suggests that the remote lacks retained messages.
+    /// Whether the remote may support retained messages, that is, no failure has suggested otherwise.
     fn may_retain(&self) -> bool {
         self.capabilities().uses(&Feature::Retain) && self.capabilities().uses(&Feature::RetainedWill)
     }
@@ -167,15 +171,19 @@ impl Link {
         self.cx.config.bridge.retain_available && is_announced && self.may_retain()
     }
 
-    /// The state topic at the remote. Without a will, the topic would keep reporting a lost connection as connected.
-    fn remote_state(&self, remote: &RemoteInfo) -> Option<RemoteState> {
-        (remote.attempt.has(&Feature::Will) && self.capabilities().uses(&Feature::StateTopic)).then(|| RemoteState {
-            topic: self.state_topic(&remote.attempt.client_id),
-            retain: self.cx.config.bridge.outgoing_retain && self.supports_retain(remote),
+    /// The topic for the bridge's state at the remote. `None` without a will, because the topic would then keep
+    /// reporting a lost connection as connected.
+    fn remote_state_topic(&self, remote: &RemoteInfo) -> Option<RemoteStateTopic> {
+        (remote.attempt.uses_feature(&Feature::Will) && self.capabilities().uses(&Feature::StateTopic)).then(|| {
+            RemoteStateTopic {
+                topic: self.state_topic(&remote.attempt.client_id),
+                retain: self.cx.config.bridge.outgoing_retain && self.supports_retain(remote),
+            }
         })
     }
 
-    /// What the remote accepts, according to its CONNACK, the settings and earlier failures. Reports the limitations.
+    /// The remote's limits, according to its CONNACK, the settings and earlier failures. Adds each feature that the
+    /// remote lacks to the bridge's status.
     fn remote_limits(&self, remote: &RemoteInfo) -> RemoteLimits {
         let (bridge, properties) = (&self.cx.config.bridge, &remote.connack.properties);
         let report = |limitation: &str| self.cx.status.update(|status| status.add_limitation(limitation));
@@ -188,17 +196,17 @@ impl Link {
         if !self.supports_retain(remote) {
             report("retained messages");
         }
-        if self.publishes_state() && self.remote_state(remote).is_none() {
+        if self.publishes_state() && self.remote_state_topic(remote).is_none() {
             report("the bridge's state topic");
         }
         let sizes = [Some(bridge.max_packet_size), properties.maximum_packet_size].into_iter().flatten();
-        let may_echo = remote.version() != Version::V5 && !remote.attempt.has(&Feature::BridgeFlag);
+        let may_echo = remote.version() != Version::V5 && !remote.attempt.uses_feature(&Feature::BridgeFlag);
         RemoteLimits {
             version: remote.version(),
             max_packet: sizes.filter_map(|size| usize::try_from(size).ok()).fold(MAX_PACKET_SIZE, usize::min),
             max_qos,
             retain: bridge.outgoing_retain && self.supports_retain(remote),
-            keeps_newest_value: remote.nightjar.is_some(),
+            keeps_newest_value: remote.nightjar_broker_id.is_some(),
             max_topic_length: bridge.max_topic_length,
             max_topic_levels: bridge.max_topic_levels,
             echo_window_ms: bridge.loop_window.filter(|_| may_echo).map(millis),
@@ -207,28 +215,29 @@ impl Link {
 
     /// Ends a connection in the relay phase.
     pub(super) fn close_relay(&mut self, mut relay: Relay, end: &EndReason) {
-        self.parallel_bridges.disconnected(&self.cx.config.bridge.name);
+        self.parallel_bridges.unregister(&self.cx.config.bridge.name);
         if !end.is_failure() {
             let ends_session = matches!(end, EndReason::Removed | EndReason::Drained)
                 || (matches!(end, EndReason::Finished) && relay.role == Role::DrainOld);
             self.disconnect(&mut relay, ends_session);
         }
-        // If the retain flag was cleared by mistake, the next connection resends the values.
+        // If the bridge wrongly omitted the retain flag, the next connection must resend the retained messages.
         relay.splice.reconciler.gaps.has_dropped_messages |= !self.may_retain();
-        self.transient.synced_at = relay.synced_until().filter(|_| !relay.opening.has_refused);
+        self.transient.retained_synced_at = relay.retained_synced_until().filter(|_| !relay.opening.has_refused_filter);
         self.transient.has_unsubscribed = matches!(end, EndReason::Drained);
         self.evaluate_connection(&relay, end);
         self.transient.probed_session = None;
         self.reclaim_state(&mut relay);
         self.advance_id_change(&relay.remote, end, relay.splice.session_drain.take());
         let bridge = &self.cx.config.bridge;
-        self.memory.is_queue_new |= bridge.clean_local && relay.role.uses_queue();
+        self.memory.is_local_queue_deleted |= bridge.clean_local && relay.role.uses_queue();
         match end {
             EndReason::PrimaryRecovered => {
-                (self.transient.address_index, self.transient.primary_returns) = (0, self.transient.primary_returns + 1)
+                (self.transient.address_index, self.transient.failed_primary_returns) =
+                    (0, self.transient.failed_primary_returns + 1)
             }
             _ if !end.is_failure() => {}
-            _ if bridge.round_robin => self.next_address(),
+            _ if bridge.round_robin => self.switch_to_next_address(),
             _ => self.transient.address_index = 0,
         }
         if matches!(end, EndReason::TakenOver(_)) && relay.role.uses_queue() {
@@ -238,23 +247,27 @@ impl Link {
         }
     }
 
-    /// Takes back the state of the remote session from the splice, and saves what has changed.
+    /// Takes back the remote session's state that [`Self::new_splice`] lent to the connection, and saves what has
+    /// changed.
     fn reclaim_state(&mut self, relay: &mut Relay) {
         let splice = &mut relay.splice;
         (self.refusals, self.handover) = (take(&mut splice.refusals), take(&mut splice.handover));
         self.memory.identifiers = take(&mut splice.identifiers);
-        self.memory.identifiers.connection_ended();
-        if splice.is_releasing()
+        self.memory.identifiers.record_connection_end();
+        if splice.awaits_own_pubcomp()
             && !splice.has_acknowledged()
             && let Some(session) = self.memory.session.clone()
         {
-            relay.unfinished.drain(..).for_each(|sequences| self.memory.keep_unfinished(session.clone(), sequences));
+            relay
+                .unfinished_sequences
+                .drain(..)
+                .for_each(|sequences| self.memory.remember_unfinished_messages(session.clone(), sequences));
         }
-        self.unmarked = splice.reconciler.end_connection();
+        self.unmarked_replays = splice.reconciler.end_connection();
         self.memory.values = take(&mut splice.reconciler.tracker.values);
-        self.io.save_values(self.memory.values.take_changed());
+        self.io.save_values(self.memory.values.take_changed_records());
         // A rejected filter changes the subscription identifiers of the others.
-        let list = splice.overlaps.list();
+        let list = splice.overlaps.filter_list();
         let has_other_list = !list.is_empty() && self.memory.record_filter_list(list);
         if std::mem::replace(&mut self.memory.gaps, splice.reconciler.gaps) != splice.reconciler.gaps || has_other_list
         {
@@ -266,13 +279,13 @@ impl Link {
     fn disconnect(&mut self, relay: &mut Relay, ends_session: bool) {
         let (version, mut disconnect) = (relay.splice.version(), Disconnect::new(ReasonCode::Success));
         encode(&Packet::Disconnect(disconnect.clone()), Version::V5, &mut self.io.output.local);
-        if let Some(state) = &relay.state {
+        if let Some(state) = &relay.state_topic {
             state.publish(false, version, &mut self.io.output.remote);
         }
         if ends_session && version == Version::V5 {
             disconnect.properties.session_expiry = Some(0);
         } else if ends_session {
-            // Before MQTT 5, DISCONNECT cannot end the session.
+            // Before MQTT 5, DISCONNECT cannot end the session, so the bridge removes its subscriptions first.
             let filters = self.cx.config.filters(Direction::In).into_iter().map(|(filter, _)| filter);
             relay.unsubscribe(filters.collect(), &self.cx, &mut self.io);
         }

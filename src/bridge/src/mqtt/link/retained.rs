@@ -1,32 +1,36 @@
-//! Sends the packets and saves the notes that synchronize retained messages.
+//! Sends the packets and saves the state needed to synchronize retained messages with the remote.
 //!
-//! The [`Reconciler`](crate::mqtt::retained::Reconciler) decides what is due.
+//! The [`Reconciler`](crate::mqtt::retained::Reconciler) decides which step is due.
 
 use super::leave::Role;
 use super::relay::Relay;
 use super::{Action, Context, Io};
 use crate::mqtt::Filters;
-use crate::mqtt::retained::{Conditions, ExpectedValue, Request, Task};
+use crate::mqtt::retained::{ExpectedValue, ReplayConditions, SubscribeRequest, Task};
 use nightjar_base::Tick;
 use nightjar_broker::RETAINED_WITHIN_PROPERTY;
 use nightjar_config::Mode;
 use nightjar_mqtt::{Packet, QoS, RetainHandling, Subscribe, SubscriptionOptions, Version, encode, topic};
 use nightjar_policy::{Direction, Stamp};
 
-/// A replay has ended after this long without a message.
-const QUIET_MS: u64 = 10_000;
-/// How many seconds before the start of an outage a Nightjar remote is asked to replay.
-const MARGIN_SECONDS: u64 = 10;
-/// After a longer outage, a Nightjar remote is asked for everything, because it may have restarted with stale data.
-const MAX_OUTAGE_MS: u64 = 30_000;
-/// How often the values that arrived with QoS 0 are looked up at this broker.
-pub(super) const CONFIRM_INTERVAL_MS: u64 = 5_000;
-/// The minimum interval between saves of the remote's values, and the write rate that extends it.
-const SAVE_INTERVAL_MS: u64 = 1_000;
+/// The remote's replay of retained messages counts as ended after this long without a message.
+const REPLAY_END_QUIET_MS: u64 = 10_000;
+/// A Nightjar remote is asked to replay the retained messages that changed during an outage, or this many seconds
+/// before.
+const REPLAY_MARGIN_SECONDS: u64 = 10;
+/// After an outage longer than this, a Nightjar remote is asked for all retained messages, because it may have
+/// restarted with stale data.
+const MAX_OUTAGE_FOR_PARTIAL_REPLAY_MS: u64 = 30_000;
+/// How often the bridge checks that this broker has stored the retained messages that arrived with QoS 0.
+pub(super) const QOS0_CONFIRM_INTERVAL_MS: u64 = 5_000;
+/// The minimum interval between saves of the remote's retained values. Each save extends the interval by its size
+/// divided by `SAVED_BYTES_PER_MS`.
+const MIN_SAVE_INTERVAL_MS: u64 = 1_000;
 const SAVED_BYTES_PER_MS: u64 = 64;
 
 impl Context {
-    /// Asks this broker to queue the retained messages of the selected outgoing filters. Returns whether there are any.
+    /// Asks this broker to queue the retained messages of the selected outgoing filters. Returns whether any filter was
+    /// selected.
     pub(super) fn request_retained(&self, is_selected: impl Fn(&String) -> bool, io: &mut Io) -> bool {
         let mut filters = self.config.filters(Direction::Out);
         filters.retain(|(filter, _)| is_selected(filter));
@@ -51,24 +55,24 @@ impl Context {
 impl Relay {
     /// Requests the retained messages of either broker when that is due.
     pub(super) fn poll_replay(&mut self, cx: &Context, io: &mut Io) {
-        let is_subscribed = self.pending_subscribes.is_empty() && self.splice.overlaps.next().is_none();
+        let is_subscribed = self.pending_subscribes.is_empty() && self.splice.overlaps.next_filter().is_none();
         if self.opening.is_pending() || !is_subscribed || self.role != Role::Forward {
             return;
         }
-        let (filters, is_nightjar) = (self.replayed_filters(cx), self.remote.nightjar.is_some());
+        let (filters, is_nightjar) = (self.replayed_filters(cx), self.remote.nightjar_broker_id.is_some());
         let has_qos = filters.iter().any(|(_, options)| options.qos > QoS::AtMostOnce);
-        // A Nightjar broker loses no value unnoticed, and may replay only the changes.
-        let conditions = Conditions {
+        // A Nightjar remote never loses a retained message unnoticed, and may replay only those that changed.
+        let conditions = ReplayConditions {
             queue: cx.broker.pending_replays().is_empty().then(|| cx.broker.queue()),
             detects_losses: !is_nightjar && filters.len() == self.opening.filters.len(),
             may_bypass_queue: !is_nightjar && has_qos && cx.config.bridge.max_filters > 1,
         };
         for task in self.splice.reconciler.poll_replay(&conditions, cx.now.tick, cx.now.wall) {
-            self.perform(task, cx, io);
+            self.perform_task(task, cx, io);
         }
     }
 
-    pub(super) fn perform(&mut self, task: Task, cx: &Context, io: &mut Io) {
+    pub(super) fn perform_task(&mut self, task: Task, cx: &Context, io: &mut Io) {
         let bridge = &cx.config.bridge;
         match task {
             Task::RequestReplay => self.request_replay(cx, io),
@@ -97,33 +101,40 @@ impl Relay {
     }
 
     fn request_replay(&mut self, cx: &Context, io: &mut Io) {
-        let outage = self.synced_at.map(|at| cx.now.tick.since(at)).filter(|outage| *outage < MAX_OUTAGE_MS);
-        let within =
-            outage.map(|outage| (RETAINED_WITHIN_PROPERTY.to_owned(), (outage / 1_000 + MARGIN_SECONDS).to_string()));
+        let outage = self
+            .retained_synced_at
+            .map(|at| cx.now.tick.since(at))
+            .filter(|outage| *outage < MAX_OUTAGE_FOR_PARTIAL_REPLAY_MS);
+        let within = outage
+            .map(|outage| (RETAINED_WITHIN_PROPERTY.to_owned(), (outage / 1_000 + REPLAY_MARGIN_SECONDS).to_string()));
         let filters = self.replayed_filters(cx);
-        let requests = match self.remote.has_identifiers() {
+        let requests = match self.remote.supports_subscription_ids() {
             true => self.splice.reconciler.replay_requests(&filters, &self.splice.overlaps),
             false => self.splice.reconciler.unmarked_requests(&filters, self.remote.version(), cx.now.tick),
         };
-        for Request { filters, identifier, is_atomic } in requests {
-            let packets =
-                if is_atomic { vec![filters] } else { self.split_into_packets(filters, |(filter, _)| filter, cx) };
+        for SubscribeRequest { filters, identifier, needs_single_packet } in requests {
+            let packets = if needs_single_packet {
+                vec![filters]
+            } else {
+                self.split_into_packets(filters, |(filter, _)| filter, cx)
+            };
             for filters in packets {
                 if filters.iter().all(|(_, options)| options.retain_handling == RetainHandling::Never) {
                     self.subscribe(filters, identifier, Vec::new(), cx, io);
                 } else {
-                    self.request(filters, identifier, within.iter().cloned().collect(), cx, io);
+                    self.subscribe_and_track(filters, identifier, within.iter().cloned().collect(), cx, io);
                 }
             }
         }
     }
 
-    /// Subscribes to one page of the values to verify. Resends them instead if the remote does not tolerate that.
+    /// Subscribes at the remote to one page of local retained topics, to verify that it has them. If the remote fails
+    /// on such subscriptions, resends the retained messages instead.
     fn subscribe_page(&mut self, filter: &str, cursor: Option<&str>, cx: &Context, io: &mut Io) {
         let (topics, next) = cx.broker.retained_topics(filter, cursor, cx.config.bridge.max_filters);
         let expected_value = |topic| self.splice.reconciler.expected_value(&cx.config.rules, topic, filter);
         let mut expected: Vec<ExpectedValue> = topics.into_iter().filter_map(expected_value).collect();
-        if !self.may_verify {
+        if !self.may_verify_retained {
             expected.drain(..).for_each(|value| cx.resend_retained(value.local_topic, None, io));
         }
         let filters = expected.iter().map(|value| (value.remote_topic.clone(), SubscriptionOptions::default()));
@@ -133,7 +144,7 @@ impl Relay {
         self.splice.reconciler.on_page_subscribed(expected, next, cx.now.tick);
     }
 
-    /// Resends the values that the remote has not returned before the UNSUBACK with this packet identifier.
+    /// Resends the retained messages that the remote did not return before the UNSUBACK with this packet identifier.
     pub(super) fn resend_unverified(&mut self, packet_id: u16, cx: &Context, io: &mut Io) {
         let missing = self.splice.reconciler.on_unsuback(packet_id);
         if let Some(first) = missing.first().filter(|_| self.log_throttle.admit(cx.now.tick).is_some()) {
@@ -143,27 +154,30 @@ impl Relay {
         missing.into_iter().for_each(|topic| cx.resend_retained(topic, None, io));
     }
 
-    /// Confirms, expires and saves what is known about the remote's values.
-    pub(super) fn maintain_values(&mut self, cx: &Context, io: &mut Io) {
+    /// Periodically confirms, expires and saves the hashes of the remote's retained messages.
+    pub(super) fn maintain_remote_values(&mut self, cx: &Context, io: &mut Io) {
         let (now, retained) = (cx.now.tick, &mut self.splice.reconciler.tracker);
         retained.has_other_bridges = cx.broker.has_several_bridges();
-        if now >= self.confirm_values_at {
-            self.confirm_values_at = now.plus_millis(CONFIRM_INTERVAL_MS);
-            retained.confirm_values();
+        if now >= self.confirm_qos0_values_at {
+            self.confirm_qos0_values_at = now.plus_millis(QOS0_CONFIRM_INTERVAL_MS);
+            retained.confirm_qos0_values();
         }
         retained.values.expire_deletions(now);
         if now >= self.save_values_at {
-            let notes = retained.values.take_changed();
-            let bytes: u64 = notes.iter().map(|(_, payload)| payload.len() as u64).sum();
-            self.save_values_at = now.plus_millis(SAVE_INTERVAL_MS + bytes / SAVED_BYTES_PER_MS);
-            io.save_values(notes);
+            let records = retained.values.take_changed_records();
+            let bytes: u64 = records.iter().map(|(_, payload)| payload.len() as u64).sum();
+            self.save_values_at = now.plus_millis(MIN_SAVE_INTERVAL_MS + bytes / SAVED_BYTES_PER_MS);
+            io.save_values(records);
         }
     }
 
-    /// Until when this broker has all retained messages of the remote, as far as the link can tell.
-    pub(super) fn synced_until(&self) -> Option<Tick> {
-        let is_complete =
-            self.splice.reconciler.replay_active_at().is_some_and(|at| self.received_at.since(at) >= QUIET_MS);
-        if is_complete { Some(self.received_at) } else { self.synced_at }
+    /// The time up to which this broker has received all retained messages of the remote, as far as the link can tell.
+    pub(super) fn retained_synced_until(&self) -> Option<Tick> {
+        let is_complete = self
+            .splice
+            .reconciler
+            .replay_active_at()
+            .is_some_and(|at| self.last_received_at.since(at) >= REPLAY_END_QUIET_MS);
+        if is_complete { Some(self.last_received_at) } else { self.retained_synced_at }
     }
 }

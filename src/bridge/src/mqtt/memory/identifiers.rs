@@ -13,46 +13,49 @@ use std::ops::Range;
 /// How many packet identifiers there are.
 const IDENTIFIER_COUNT: usize = 65_535;
 
-/// Which identifiers the remote may hold for messages that will not be sent again.
+/// Tracks the packet identifiers that the remote may still hold for QoS 2 messages that will not be sent again.
 #[derive(Debug, Default)]
 pub(crate) struct HeldIdentifiers {
-    /// The first queue sequence that was sent to this session. `None` if the remote holds no stale identifier.
-    uncertain_since: Option<u64>,
-    /// The identifiers that have been used since then.
+    /// The first queue sequence number that was sent to this remote session. `None` if the remote holds no stale packet
+    /// identifier.
+    first_uncertain_sequence: Option<u64>,
+    /// The packet identifiers that were released and used since `first_uncertain_sequence`.
     used: HashSet<u16>,
-    /// The remote has answered a release.
+    /// The remote has answered a PUBREL for a possibly stale packet identifier.
     is_confirmed: bool,
 }
 
 impl HeldIdentifiers {
-    /// Restores the state of [`Self::mark_uncertain`] after the messages before `in_flight` were acknowledged. If any
-    /// were, the in-flight identifiers have been released too, and releasing them again would duplicate their messages.
-    pub(crate) fn restore_uncertain(uncertain_since: u64, in_flight: Range<u64>) -> Self {
-        let (mut identifiers, is_confirmed) = (Self::default(), in_flight.start > uncertain_since);
-        let end = if is_confirmed { in_flight.end.max(in_flight.start) } else { uncertain_since };
-        if end - uncertain_since < IDENTIFIER_COUNT as u64 {
+    /// Restores the state of [`Self::mark_uncertain`] after a restart. `in_flight` has the sequence numbers of the
+    /// unacknowledged messages. If any earlier message was acknowledged, the in-flight packet identifiers were released
+    /// too, and releasing them again would duplicate their messages.
+    pub(crate) fn restore_uncertain(first_uncertain_sequence: u64, in_flight: Range<u64>) -> Self {
+        let (mut identifiers, is_confirmed) = (Self::default(), in_flight.start > first_uncertain_sequence);
+        let end = if is_confirmed { in_flight.end.max(in_flight.start) } else { first_uncertain_sequence };
+        if end - first_uncertain_sequence < IDENTIFIER_COUNT as u64 {
             identifiers = Self {
-                uncertain_since: Some(uncertain_since),
-                used: (uncertain_since..end).map(packet_id).collect(),
+                first_uncertain_sequence: Some(first_uncertain_sequence),
+                used: (first_uncertain_sequence..end).map(packet_id).collect(),
                 is_confirmed,
             };
         }
         identifiers
     }
 
-    /// Assumes that the remote may hold any identifier. Messages from the sequence `uncertain_since` on are new to the
-    /// remote.
-    pub(crate) fn mark_uncertain(&mut self, uncertain_since: u64) {
-        *self = Self { uncertain_since: Some(uncertain_since), ..Self::default() };
+    /// Assumes that the remote may hold any packet identifier. Messages from the sequence number
+    /// `first_uncertain_sequence` on are new to the remote.
+    pub(crate) fn mark_uncertain(&mut self, first_uncertain_sequence: u64) {
+        *self = Self { first_uncertain_sequence: Some(first_uncertain_sequence), ..Self::default() };
     }
 
-    /// Records that the remote has answered a release.
-    pub(crate) fn confirm(&mut self) {
+    /// Records that the remote has answered a PUBREL for a possibly stale packet identifier.
+    pub(crate) fn record_release_confirmed(&mut self) {
         self.is_confirmed = true;
     }
 
-    /// Records the end of a connection. If the remote has answered no release so far, it may have received none.
-    pub(crate) fn connection_ended(&mut self) {
+    /// Records the end of a connection. If the remote has answered no PUBREL so far, it may have received none, so all
+    /// packet identifiers must be released again.
+    pub(crate) fn record_connection_end(&mut self) {
         if !self.is_confirmed {
             self.used.clear();
         }
@@ -63,15 +66,15 @@ impl HeldIdentifiers {
         *self = Self::default();
     }
 
-    /// The sequence from which identifiers must be released before their first use, if any.
-    pub(crate) fn uncertain_since(&self) -> Option<u64> {
-        self.uncertain_since
+    /// The sequence number from which packet identifiers must be released before their first use, if any.
+    pub(crate) fn first_uncertain_sequence(&self) -> Option<u64> {
+        self.first_uncertain_sequence
     }
 
-    /// Whether the identifier has to be released before it is used now.
+    /// Records the use of a packet identifier. Returns whether a PUBREL must release it at the remote first.
     #[inline]
-    pub(crate) fn needs_release(&mut self, packet_id: u16) -> bool {
-        if self.uncertain_since.is_none() {
+    pub(crate) fn record_use_and_needs_release(&mut self, packet_id: u16) -> bool {
+        if self.first_uncertain_sequence.is_none() {
             return false;
         }
         let is_first = self.used.insert(packet_id);
@@ -89,27 +92,27 @@ mod tests {
     #[test]
     fn each_identifier_is_released_once() {
         let mut identifiers = HeldIdentifiers::default();
-        assert!(!identifiers.needs_release(1));
+        assert!(!identifiers.record_use_and_needs_release(1));
         identifiers.mark_uncertain(1);
-        assert!((1..=u16::MAX).all(|id| identifiers.needs_release(id)));
-        assert_eq!(identifiers.uncertain_since(), None, "all were used");
-        assert!((1..=u16::MAX).all(|id| !identifiers.needs_release(id)));
-        assert_eq!(HeldIdentifiers::restore_uncertain(5, 65_540..65_540).uncertain_since(), None);
-        assert_eq!(HeldIdentifiers::restore_uncertain(5, 65_539..65_539).uncertain_since(), Some(5));
+        assert!((1..=u16::MAX).all(|id| identifiers.record_use_and_needs_release(id)));
+        assert_eq!(identifiers.first_uncertain_sequence(), None, "all were used");
+        assert!((1..=u16::MAX).all(|id| !identifiers.record_use_and_needs_release(id)));
+        assert_eq!(HeldIdentifiers::restore_uncertain(5, 65_540..65_540).first_uncertain_sequence(), None);
+        assert_eq!(HeldIdentifiers::restore_uncertain(5, 65_539..65_539).first_uncertain_sequence(), Some(5));
     }
 
     #[test]
     fn in_flight_identifiers_are_released_again_only_if_no_release_was_confirmed() {
-        assert!(HeldIdentifiers::restore_uncertain(5, 5..8).needs_release(7));
-        assert!(!HeldIdentifiers::restore_uncertain(5, 6..8).needs_release(7));
+        assert!(HeldIdentifiers::restore_uncertain(5, 5..8).record_use_and_needs_release(7));
+        assert!(!HeldIdentifiers::restore_uncertain(5, 6..8).record_use_and_needs_release(7));
         let mut identifiers = HeldIdentifiers::default();
         identifiers.mark_uncertain(1);
         for _ in 0..2 {
-            identifiers.connection_ended();
-            assert!(identifiers.needs_release(1));
+            identifiers.record_connection_end();
+            assert!(identifiers.record_use_and_needs_release(1));
         }
-        identifiers.confirm();
-        identifiers.connection_ended();
-        assert!(!identifiers.needs_release(1));
+        identifiers.record_release_confirmed();
+        identifiers.record_connection_end();
+        assert!(!identifiers.record_use_and_needs_release(1));
     }
 }

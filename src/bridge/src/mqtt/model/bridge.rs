@@ -1,7 +1,7 @@
 //! The model's driver for a [`Link`]. It replaces the sockets with a lossy, slow network, and the local broker with a
 //! model.
 
-use super::broker::{Broker, Retained, published};
+use super::broker::{Broker, Retained, publication_time};
 use super::{Fault, Random, Time};
 use crate::internal::BridgeConfig;
 use crate::mqtt::link::{Action, BrokerIdentity, EndReason, Link, LocalBroker, Now};
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-/// Shorter than the transfer of a large message on a slow network.
+/// The acknowledgement timeout, which is deliberately shorter than the transfer of a large message on a slow network.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The link's view of its broker. The driver refreshes `session` before each call.
@@ -32,7 +32,12 @@ struct BrokerView {
 
 impl LocalBroker for BrokerView {
     fn identity(&self) -> BrokerIdentity {
-        BrokerIdentity { id: self.id, name: format!("{:x}", self.id), stable_name: String::new(), place: None }
+        BrokerIdentity {
+            id: self.id,
+            id_hex: format!("{:x}", self.id),
+            stable_id: String::new(),
+            data_directory_id: None,
+        }
     }
 
     fn limits(&self) -> LocalLimits {
@@ -44,15 +49,15 @@ impl LocalBroker for BrokerView {
     }
 
     // The link reads a message only to report or retry a refusal, and the model's brokers refuse none.
-    fn peek(&self, _from: u64) -> Option<(Vec<StoredEntry>, u64)> {
+    fn peek_queue(&self, _from: u64) -> Option<(Vec<StoredEntry>, u64)> {
         None
     }
 
-    fn message(&self, _packet_id: u16) -> Option<Message> {
+    fn queued_message(&self, _packet_id: u16) -> Option<Message> {
         None
     }
 
-    fn unreleased(&self) -> Vec<u16> {
+    fn unreleased_packet_ids(&self) -> Vec<u16> {
         if self.fault == Fault::SessionsShareIdentifiers { Vec::new() } else { self.session.lock().1.clone() }
     }
 
@@ -63,7 +68,7 @@ impl LocalBroker for BrokerView {
     fn retained(&self, topic: &str) -> Option<RetainedValue> {
         let value = self.retained.lock().get(topic).cloned().filter(|_| self.fault != Fault::RemoteAlwaysWins)?;
         let message = Arc::new(Message::new(topic, &[], value.0.payload.as_bytes()));
-        Some(RetainedValue { message, at: value.1, published: published(&value, self.id, value.1) })
+        Some(RetainedValue { message, at: value.1, published: publication_time(&value, self.id, value.1) })
     }
 
     fn retained_topics(&self, filter: &str, _cursor: Option<&str>, _limit: usize) -> (Vec<String>, Option<String>) {
@@ -74,12 +79,12 @@ impl LocalBroker for BrokerView {
         self.session.lock().2
     }
 
-    fn other_way(&self, _content: (&str, &[u8]), _timeout_ms: Option<u64>) -> OtherWay {
+    fn check_reverse_bridge(&self, _content: (&str, &[u8]), _timeout_ms: Option<u64>) -> OtherWay {
         OtherWay::None
     }
 }
 
-/// The two directions of a connection to the remote.
+/// A simulated connection to the remote, with the bytes in transit in each direction.
 #[derive(Default)]
 struct Connection {
     client_id: String,
@@ -92,11 +97,11 @@ struct Connection {
 
 pub(super) struct Bridge {
     /// The indexes of the local and the remote broker.
-    pub(super) endpoints: [usize; 2],
-    /// The remote closes the connection at a CONNECT of MQTT 5, so the link has to detect that.
+    pub(super) broker_indexes: [usize; 2],
+    /// The remote closes the connection when it receives an MQTT 5 CONNECT, so the link has to fall back to MQTT 3.
     pub(super) is_mqtt3: bool,
-    /// Bytes per millisecond.
-    pub(super) rate: usize,
+    /// The speed of the network in bytes per millisecond.
+    pub(super) bytes_per_ms: usize,
     pub(super) is_up: bool,
     /// The remote still has subscriptions or a session of earlier rules or an earlier client ID.
     pub(super) is_switching: bool,
@@ -132,9 +137,9 @@ impl Bridge {
         let status = Arc::new(BridgeStatus::new(super::MAX_RULES));
         let link = Link::new(config.clone(), status, Arc::<BrokerView>::clone(&view), Arc::default());
         Self {
-            endpoints,
+            broker_indexes: endpoints,
             is_mqtt3: false,
-            rate: 1_000_000,
+            bytes_per_ms: 1_000_000,
             is_up: true,
             is_switching: true,
             local_client_id: format!("${number}"),
@@ -147,19 +152,19 @@ impl Bridge {
         }
     }
 
-    /// The client ID that the remote must have a session for.
-    pub(super) fn name(&self) -> &str {
+    /// The configured client ID at the remote.
+    pub(super) fn remote_client_id(&self) -> &str {
         self.config.bridge.client_id.as_deref().unwrap_or_default()
     }
 
     pub(super) fn set_rules(&mut self, lines: &[&str], brokers: &mut [Broker], time: Time) {
         self.disconnect(brokers, time);
-        time.trace(format_args!("bridge {} has the rules {lines:?}", self.name()));
+        time.trace(format_args!("bridge {} has the rules {lines:?}", self.remote_client_id()));
         self.old_filters = self.config.filters(Direction::In).into_iter().map(|(filter, _)| filter).collect();
         let rules = lines.iter().map(|line| line.parse().expect("a rule")).collect();
         self.config.rules = Arc::new(TopicRules::new(rules).expect("the rules are valid"));
         self.reconfigure();
-        let (local, wanted) = (&mut brokers[self.endpoints[0]], self.config.filters(Direction::Out));
+        let (local, wanted) = (&mut brokers[self.broker_indexes[0]], self.config.filters(Direction::Out));
         let before =
             std::mem::replace(&mut local.session(&self.local_client_id).filters, wanted.iter().cloned().collect());
         let new = wanted.iter().filter(|(filter, _)| !before.contains_key(filter));
@@ -170,7 +175,7 @@ impl Bridge {
     pub(super) fn change_client_id(&mut self, brokers: &mut [Broker], time: Time) {
         if !self.is_switching {
             self.disconnect(brokers, time);
-            self.config.bridge.client_id = Some(format!("{}+", self.name()));
+            self.config.bridge.client_id = Some(format!("{}+", self.remote_client_id()));
             self.reconfigure();
         }
     }
@@ -182,7 +187,7 @@ impl Bridge {
 
     /// Cuts the connection. Everything in transit is lost.
     pub(super) fn disconnect(&mut self, brokers: &mut [Broker], time: Time) {
-        let [local, remote] = brokers.get_disjoint_mut(self.endpoints).expect("two brokers");
+        let [local, remote] = brokers.get_disjoint_mut(self.broker_indexes).expect("two brokers");
         self.close(EndReason::Lost("the line was cut".to_owned()), local, remote, time);
     }
 
@@ -193,15 +198,16 @@ impl Bridge {
         is_empty == [true; 4] && splice.reconciler.is_idle()
     }
 
-    /// Advances by `elapsed` milliseconds.
+    /// Simulates `elapsed` milliseconds: connects if necessary, transfers bytes and polls the link.
     pub(super) fn step(&mut self, brokers: &mut [Broker], (time, elapsed): (Time, usize), random: &mut Random) {
         if !self.is_up {
             return;
         }
-        let [local, remote] = brokers.get_disjoint_mut(self.endpoints).expect("two brokers");
+        let [local, remote] = brokers.get_disjoint_mut(self.broker_indexes).expect("two brokers");
         let connected = if self.connection.is_some() { Ok(()) } else { self.connect(remote, time) };
         // Occasionally no bytes are transferred, or a packet is split.
-        let mut limit = || [0, 1 + random.below(60), usize::MAX, usize::MAX][random.below(4)].min(self.rate * elapsed);
+        let mut limit =
+            || [0, 1 + random.below(60), usize::MAX, usize::MAX][random.below(4)].min(self.bytes_per_ms * elapsed);
         let (limits, is_local_ready) = ([limit(), limit()], random.below(4) > 0);
         let result = connected.and_then(|()| {
             self.transfer(local, remote, (limits, is_local_ready), time);
@@ -221,7 +227,7 @@ impl Bridge {
         let (_, version) = self.link.connect(None, now(time));
         let (mut bytes, mut connection) = (Vec::new(), Connection::default());
         self.link.io.take_remote_output(&mut bytes);
-        self.link.io.written = bytes.len() as u64;
+        self.link.io.written_bytes = bytes.len() as u64;
         let frame = frame::peek(&bytes, MAX_PACKET_SIZE, version).expect("a packet").expect("the packet is complete");
         let Ok(Packet::Connect(connect)) = decode(&frame, version) else { panic!("expected CONNECT") };
         (connection.client_id, connection.is_clean) = (connect.client_id, connect.clean_start);
@@ -244,7 +250,7 @@ impl Bridge {
         encode(&Packet::ConnAck(Box::new(connack)), version, &mut connection.incoming);
         let filters = match self.fault {
             _ if self.old_filters.is_empty() => Vec::new(),
-            // Only the size matters: it equals that of 65,535 PUBRELs.
+            // These filters only simulate the size of 65,535 PUBREL packets.
             Fault::AllIdentifiersAreReleased => vec!["x".repeat(65_535); 4],
             Fault::OldFiltersGoFirst => std::mem::take(&mut self.old_filters),
             _ => Vec::new(),
@@ -263,7 +269,7 @@ impl Bridge {
         let name = self.config.bridge.client_id.as_ref();
         match self.fault {
             Fault::ValuesAreForgotten | Fault::RemoteAlwaysWins => memory.values.clear(),
-            Fault::OldListsAreForgotten => memory.lists.clear(),
+            Fault::OldListsAreForgotten => memory.filter_lists.clear(),
             Fault::BothSessionsDeliver => handover.clear(),
             Fault::OldSessionStays if memory.session.as_ref().map(|session| &session.client_id) != name => {
                 memory.record_session_ended(false)
@@ -283,15 +289,15 @@ impl Bridge {
         let (Some(connection), io) = (&mut self.connection, &mut self.link.io) else { return };
         io.take_remote_output(&mut connection.outgoing);
         let count = limits[0].min(connection.outgoing.len());
-        io.written += count as u64;
+        io.written_bytes += count as u64;
         remote.receive(&connection.client_id, connection.outgoing.drain(..count).as_slice(), time);
-        connection.incoming.append(&mut remote.send(&connection.client_id, time));
+        connection.incoming.append(&mut remote.take_output(&connection.client_id, time));
         io.input.remote.extend(connection.incoming.drain(..limits[1].min(connection.incoming.len())));
         if connection.is_attached {
             if is_local_ready {
                 local.receive(&self.local_client_id, &std::mem::take(&mut io.output.local), time);
             }
-            io.input.local.append(&mut local.send(&self.local_client_id, time));
+            io.input.local.append(&mut local.take_output(&self.local_client_id, time));
         }
     }
 
@@ -301,8 +307,9 @@ impl Bridge {
         }
         self.refresh_view(local);
         self.link.poll(now(time))?;
-        self.perform(local, time);
-        let is_known_stale = self.connection.as_ref().is_some_and(|connection| connection.client_id != self.name());
+        self.perform_actions(local, time);
+        let is_known_stale =
+            self.connection.as_ref().is_some_and(|connection| connection.client_id != self.remote_client_id());
         let is_early = self.fault == Fault::OldSessionEndsEarly
             && is_known_stale
             && self.link.splice().is_some_and(|splice| !splice.is_opening);
@@ -314,7 +321,7 @@ impl Bridge {
         *self.view.session.lock() = (session.queue(), session.inbound.keys().copied().collect(), has_several);
     }
 
-    fn perform(&mut self, local: &mut Broker, time: Time) {
+    fn perform_actions(&mut self, local: &mut Broker, time: Time) {
         while let Some(action) = self.link.io.actions.pop_front() {
             match action {
                 Action::PrepareSession => {
@@ -327,7 +334,7 @@ impl Bridge {
                     self.connection.iter_mut().for_each(|connection| connection.is_attached = true);
                 }
                 Action::ResendRetained { topic, older, .. } => {
-                    time.trace(format_args!("bridge {} resends its value on {topic}", self.name()));
+                    time.trace(format_args!("bridge {} resends its value on {topic}", self.remote_client_id()));
                     local.resend_retained(&self.local_client_id, topic, older, time);
                 }
                 Action::DeadLetter { packet_id, qos, why, .. } if !why.is_rejection() => {
@@ -335,7 +342,7 @@ impl Bridge {
                 }
                 Action::KeepUnmatched { packet_id, message } => self.link.unmatched_stored(packet_id, message.qos),
                 Action::RecordRoundTrip(round_trip) => local.record_round_trip(round_trip, time),
-                // The model does not restart the process.
+                // The model never restarts the process, so it need not save the link's state.
                 Action::Save(..) | Action::Announce(_) => {}
                 other => panic!("unexpected {other:?}"),
             }
@@ -346,12 +353,12 @@ impl Bridge {
         if self.connection.is_none() {
             return;
         }
-        time.trace(format_args!("bridge {} disconnects: {end:?}", self.name()));
+        time.trace(format_args!("bridge {} disconnects: {end:?}", self.remote_client_id()));
         self.refresh_view(local);
-        self.perform(local, time);
+        self.perform_actions(local, time);
         let is_clean = !end.is_failure();
         self.link.close(end, now(time));
-        self.perform(local, time);
+        self.perform_actions(local, time);
         let Some(mut connection) = self.connection.take() else { return };
         if is_clean {
             if connection.is_attached {

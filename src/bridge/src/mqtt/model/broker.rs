@@ -22,8 +22,8 @@ use std::sync::Arc;
 const LOOP_WINDOW_MS: u64 = 10_000;
 const MAX_HOPS: u8 = 8;
 const MAX_IN_FLIGHT: usize = 4;
-/// The guard remembers so few stamps individually that its ranges are exercised.
-const RECENT_STAMPS: usize = 4;
+/// How many stamps the loop guard remembers individually. It is small, so that the guard also has to use ranges.
+const MAX_RECENT_STAMPS: usize = 4;
 
 #[derive(Clone, Debug)]
 pub(super) struct Message {
@@ -128,24 +128,25 @@ pub(super) struct Broker {
     pub(super) id: u64,
     fault: Fault,
     guard: LoopGuard,
-    last_number: u64,
+    last_stamp_number: u64,
     /// When the last message arrived.
     last_arrival_at: u64,
     pub(super) retained: Arc<Mutex<Retained>>,
     pub(super) sessions: BTreeMap<String, Session>,
-    saved: (Retained, BTreeMap<String, Session>),
+    saved_state: (Retained, BTreeMap<String, Session>),
     /// The maximum number of unsent messages in a queue.
-    pub(super) limit: usize,
+    pub(super) queue_limit: usize,
     /// How many bridges connect to or from this broker.
     pub(super) bridge_count: usize,
     /// The messages that a subscriber with a persistent session would receive.
     pub(super) received: Vec<Message>,
-    /// The messages that a queue has dropped or expired, and whether a bridge compensates for each.
+    /// The messages that a queue has dropped or expired, each with a flag for whether a bridge compensates for the
+    /// loss.
     pub(super) dropped: Vec<(Message, bool)>,
 }
 
-/// When a value was published, as a Nightjar broker reports it.
-pub(super) fn published((message, at): &(Message, Wall), node_id: u64, now: Wall) -> Option<Published> {
+/// When a retained message was published, as a Nightjar broker reports it.
+pub(super) fn publication_time((message, at): &(Message, Wall), node_id: u64, now: Wall) -> Option<Published> {
     let client_stamp = || Stamp::of_retained(node_id, *at, &message.topic, message.payload.as_bytes());
     message.stamp.unwrap_or_else(client_stamp).published(now)
 }
@@ -155,13 +156,13 @@ impl Broker {
         Self {
             id,
             fault,
-            guard: LoopGuard::with_recent_stamps(RECENT_STAMPS),
-            last_number: 0,
+            guard: LoopGuard::with_recent_stamps(MAX_RECENT_STAMPS),
+            last_stamp_number: 0,
             last_arrival_at: 0,
             retained: Arc::default(),
             sessions: BTreeMap::new(),
-            saved: Default::default(),
-            limit: usize::MAX,
+            saved_state: Default::default(),
+            queue_limit: usize::MAX,
             bridge_count: 0,
             received: Vec::new(),
             dropped: Vec::new(),
@@ -173,11 +174,11 @@ impl Broker {
         self.sessions.entry(name.to_owned()).or_insert_with(|| Session { number, ..Session::default() })
     }
 
-    /// Begins a connection. Returns whether there was a session.
+    /// Connects the client `name`. Returns whether it already had a session.
     pub(super) fn connect(&mut self, name: &str, version: Version, time: Time) -> bool {
         let is_present = self.sessions.contains_key(name);
         self.session(name).connection = Some((time.0, version));
-        self.session(name).output = self.send(name, time);
+        self.session(name).output = self.take_output(name, time);
         is_present
     }
 
@@ -194,16 +195,16 @@ impl Broker {
     }
 
     pub(super) fn save(&mut self) {
-        self.saved = (self.retained.lock().clone(), self.sessions.clone());
+        self.saved_state = (self.retained.lock().clone(), self.sessions.clone());
     }
 
     pub(super) fn erase_saved_state(&mut self) {
-        self.saved = Default::default();
+        self.saved_state = Default::default();
     }
 
     pub(super) fn lose_power(&mut self) {
-        (*self.retained.lock(), self.sessions) = self.saved.clone();
-        self.saved.1.clone().keys().for_each(|name| self.disconnect(name));
+        (*self.retained.lock(), self.sessions) = self.saved_state.clone();
+        self.saved_state.1.clone().keys().for_each(|name| self.disconnect(name));
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -222,7 +223,7 @@ impl Broker {
     }
 
     /// Takes the bytes that the broker sends on a connection now.
-    pub(super) fn send(&mut self, name: &str, time: Time) -> Vec<u8> {
+    pub(super) fn take_output(&mut self, name: &str, time: Time) -> Vec<u8> {
         let session = self.session(name);
         let (_, version) = session.connection.expect("the session is connected");
         for entry in session.queue.iter_mut().take(MAX_IN_FLIGHT).filter(|entry| !entry.is_sent_on_connection) {
@@ -252,9 +253,9 @@ impl Broker {
             } else {
                 self.handle_packet(name, decode(&frame, version).expect("a packet"), version, time, &mut answer);
             }
-            // Messages for which this packet has freed the window precede the response to the next packet.
+            // If this packet has freed the send window, the unblocked messages precede the response to the next packet.
             self.session(name).output.append(&mut answer);
-            self.session(name).output = self.send(name, time);
+            self.session(name).output = self.take_output(name, time);
         }
         input.drain(..done);
         self.session(name).input = input;
@@ -279,7 +280,7 @@ impl Broker {
         };
         let mut is_new = true;
         if publish.qos == QoS::ExactlyOnce {
-            // Nightjar detects by a digest that an identifier is reused for another message.
+            // Nightjar uses a digest of the message to detect that a packet identifier is reused for another message.
             let has_digests = self.id != 0 && self.fault != Fault::SessionsShareIdentifiers;
             let before = self.session(name).inbound.insert(publish.packet_id, message.clone());
             is_new = self.id != 0 && before.is_none_or(|before| has_digests && before.payload != message.payload);
@@ -366,20 +367,20 @@ impl Broker {
     /// Queues the retained message of `topic`, or its deletion, again for a bridge of this broker.
     pub(super) fn resend_retained(&mut self, name: &str, topic: String, older: Option<Stamp>, time: Time) {
         let older = older.filter(|older| older.is_timed);
-        let stamp = Some(older.map_or(self.stamp("", true, time), |older| older.of_deletion(self.id)));
+        let stamp = Some(older.map_or(self.next_stamp("", true, time), |older| older.of_deletion(self.id)));
         let value = self.retained.lock().get(&topic).map(|(message, _)| message.clone());
         let deletion = Message { topic, payload: "".into(), qos: QoS::ExactlyOnce, retain: true, stamp, expires: None };
         let message = value.unwrap_or(deletion);
         self.session(name).push(Message { qos: message.qos.max(QoS::AtLeastOnce), ..message }, Vec::new(), time);
     }
 
-    fn stamp(&mut self, payload: &str, is_timed: bool, time: Time) -> Stamp {
-        self.last_number = Stamp::first_number(time.wall()).max(self.last_number + 1);
+    fn next_stamp(&mut self, payload: &str, is_timed: bool, time: Time) -> Stamp {
+        self.last_stamp_number = Stamp::first_number(time.wall()).max(self.last_stamp_number + 1);
         let payload_hash = Stamp::hash_payload(payload.as_bytes());
-        Stamp { node: self.id, number: self.last_number, hops: 0, payload_hash, is_timed }
+        Stamp { node: self.id, number: self.last_stamp_number, hops: 0, payload_hash, is_timed }
     }
 
-    /// A client publishes.
+    /// Publishes a message from an ordinary client.
     pub(super) fn publish(&mut self, message: Message, time: Time) {
         self.accept_message("", message, false, time);
     }
@@ -395,12 +396,15 @@ impl Broker {
         message.retain &= !self.guard.take_marking();
         let is_carried = message.stamp.is_some();
         let forwarded = message.stamp.map(|stamp| Stamp { hops: stamp.hops + 1, ..stamp });
-        let stamp = forwarded.unwrap_or_else(|| self.stamp(&message.payload, from.is_empty(), time));
+        let stamp = forwarded.unwrap_or_else(|| self.next_stamp(&message.payload, from.is_empty(), time));
         message.stamp = Some(stamp);
         let mut is_outdated = false;
         if let Some(value) = stamp.published(time.wall()).filter(|_| message.retain) {
-            let stored =
-                self.retained.lock().get(&message.topic).and_then(|stored| published(stored, self.id, time.wall()));
+            let stored = self
+                .retained
+                .lock()
+                .get(&message.topic)
+                .and_then(|stored| publication_time(stored, self.id, time.wall()));
             is_outdated = self.guard.is_outdated(&message.topic, value, stored) && is_carried;
         }
         self.route(from, &message, !is_outdated || self.fault == Fault::LastValueWins, time);
@@ -441,7 +445,7 @@ impl Broker {
         }
     }
 
-    /// Routes a message to all other sessions. `is_newest`: it replaces the retained value.
+    /// Routes a message to all other sessions. `is_newest` says that it replaces the topic's retained message.
     fn route(&mut self, from: &str, message: &Message, is_newest: bool, time: Time) {
         let (id, number, Message { topic, retain, .. }) = (self.id, message.number(), message);
         time.trace(format_args!(
@@ -478,7 +482,7 @@ impl Broker {
                 session.push(Message { qos, ..message.clone() }, identifiers, time);
             }
             let waiting = session.queue.iter().position(|entry| entry.stage == Stage::Queued);
-            if let Some(oldest) = waiting.filter(|oldest| session.queue.len() - oldest > self.limit) {
+            if let Some(oldest) = waiting.filter(|oldest| session.queue.len() - oldest > self.queue_limit) {
                 self.dropped.extend(session.queue.remove(oldest).map(|entry| (entry.message, is_bridge_session(name))));
                 session.overflowed += 1;
             }

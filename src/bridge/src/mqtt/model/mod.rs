@@ -17,13 +17,13 @@ use nightjar_mqtt::QoS;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-/// More steps than any world needs to become quiet.
+/// The limit on steps, which is more than any simulated network needs to become idle.
 const MAX_STEPS: usize = 20_000;
 /// The bytes per millisecond of a slow network (40 kbit/s), and the size of a large message.
 const SLOW_BYTES_PER_MS: usize = 5;
 const LARGE_MESSAGE_BYTES: usize = 40_000;
 /// Each rule set forwards every topic in both directions at QoS 2.
-const RULES: [&[&str]; 5] = [
+const RULE_SETS: [&[&str]; 5] = [
     &["# both 2"],
     &["a/# both 2", "b/# both 2"],
     &["# both 2", "a/# both 1"],
@@ -31,26 +31,26 @@ const RULES: [&[&str]; 5] = [
     &["+/+ both 2", "b/# both 2"],
 ];
 
-/// The length of the longest of [`RULES`].
+/// The number of rules in the longest rule set of [`RULE_SETS`].
 const MAX_RULES: usize = 3;
 
 /// A bug that can be injected, to show that the model detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     None,
-    /// Stamps are forgotten after the window.
+    /// The loop guard forgets the stamps of messages after the loop window.
     StampsExpire,
     /// An unstamped message that was delayed by an outage is not recognized when it returns.
     ContentExpires,
-    /// The first copy wins, even if a better one follows.
+    /// The first copy of a message is kept, even if a copy with a higher QoS follows.
     FirstCopyWins,
-    /// The remote's value always replaces the local one.
+    /// The remote's retained message always replaces the local one.
     RemoteAlwaysWins,
-    /// The remote's last values are not kept, so a value that was deleted locally or has expired reappears.
+    /// The bridge forgets the remote's retained messages, so one that was deleted locally or has expired reappears.
     ValuesAreForgotten,
-    /// An older value replaces a newer one.
+    /// The last retained message to arrive replaces the stored one, even if it is older.
     LastValueWins,
-    /// A value that the remote lacks entirely is not resent.
+    /// A retained message on a topic that the remote lacks entirely is not resent.
     MissingValuesNotResent,
     /// After a change of rules, all packet identifiers are released in advance.
     AllIdentifiersAreReleased,
@@ -62,11 +62,11 @@ enum Fault {
     OldSessionStays,
     /// The old session is ended while it has queued messages, or before PUBCOMP.
     OldSessionEndsEarly,
-    /// A message that both sessions have received arrives twice.
+    /// A message that the sessions of both the old and the new client ID have received arrives twice.
     BothSessionsDeliver,
     /// Old filters are unsubscribed before their replacements are in place.
     OldFiltersGoFirst,
-    /// All copies that were queued under earlier rules are delivered.
+    /// Earlier filter lists are forgotten, so every copy of a message that was queued under earlier rules is delivered.
     OldListsAreForgotten,
 }
 
@@ -85,7 +85,7 @@ impl Random {
     }
 }
 
-/// Milliseconds since the world began.
+/// Milliseconds since the start of the simulation.
 #[derive(Clone, Copy, Debug)]
 struct Time(u64);
 
@@ -107,7 +107,7 @@ impl Time {
     }
 }
 
-/// The topology of a world, and the events that occur in it besides link failures.
+/// The topology of a simulated network, and the events that occur in it besides link failures.
 #[derive(Clone, Copy, Debug)]
 struct Scenario {
     has_cycle: bool,
@@ -133,8 +133,8 @@ struct World {
     random: Random,
     /// The published messages, indexed by their numbers.
     published: Vec<Message>,
-    /// How many messages were published before mosquitto regained its subscriptions after a power cut. It may have lost
-    /// those.
+    /// How many messages were published before mosquitto regained its subscriptions after a power cut. mosquitto may
+    /// have lost those messages.
     published_before_recovery: usize,
     is_recovering: bool,
     /// The messages that mosquitto received while a bridge had two sessions there, or both old and new subscriptions.
@@ -177,15 +177,15 @@ impl World {
             let mut bridge = Bridge::new(number, *endpoints, &brokers[endpoints[0]], fault);
             bridge.is_mqtt3 = scenario.is_mqtt3 && id(endpoints[1]) == 0;
             let is_worse = scenario.has_qos0_parallel && number == size - 1;
-            let rules = if is_worse { &["# both 0"] } else { RULES[random.below(RULES.len())] };
+            let rules = if is_worse { &["# both 0"] } else { RULE_SETS[random.below(RULE_SETS.len())] };
             bridge.set_rules(rules, &mut brokers, Time(0));
             bridges.push(bridge);
         }
         if scenario.is_slow {
-            bridges[0].rate = SLOW_BYTES_PER_MS;
+            bridges[0].bytes_per_ms = SLOW_BYTES_PER_MS;
         }
         if scenario.has_queue_limits {
-            brokers.iter_mut().for_each(|broker| broker.limit = 3);
+            brokers.iter_mut().for_each(|broker| broker.queue_limit = 3);
         }
         let (time, published, may_repeat) = (Time(0), Vec::new(), BTreeSet::new());
         Self {
@@ -221,7 +221,7 @@ impl World {
 
     /// Whether a bridge to the mosquitto changes its subscriptions there.
     fn is_switching(&self) -> bool {
-        self.bridges.iter().any(|bridge| bridge.is_switching && self.brokers[bridge.endpoints[1]].id == 0)
+        self.bridges.iter().any(|bridge| bridge.is_switching && self.brokers[bridge.broker_indexes[1]].id == 0)
     }
 
     /// Runs until the connected bridges have nothing left to do.
@@ -235,11 +235,12 @@ impl World {
         Err("messages circle, or are stuck".to_owned())
     }
 
-    /// A client publishes.
+    /// Publishes a random message from a client of a random broker.
     fn publish(&mut self) {
         let (scenario, number, random) = (self.scenario, self.published.len(), &mut self.random);
         let (node, retain) = (random.below(self.brokers.len()), random.one_in(2));
-        // mosquitto keeps the last value to arrive, so in its worlds each topic is published on only one broker.
+        // mosquitto keeps the last retained message to arrive, so with mosquitto each topic is published on only one
+        // broker.
         let topic = format!("{}/{}", ["a", "b"][random.below(2)], if scenario.has_mosquitto { node } else { node % 2 });
         let spaces = if scenario.is_slow && random.one_in(15) { LARGE_MESSAGE_BYTES } else { 0 };
         let payload =
@@ -257,7 +258,7 @@ impl World {
 
     fn lose_power(&mut self) {
         let last = self.brokers.len() - 1;
-        for bridge in self.bridges.iter_mut().filter(|bridge| bridge.endpoints[1] == last) {
+        for bridge in self.bridges.iter_mut().filter(|bridge| bridge.broker_indexes[1] == last) {
             bridge.disconnect(&mut self.brokers, self.time);
             bridge.is_switching = true;
         }
@@ -278,7 +279,7 @@ impl World {
             }
             2..=4 => bridge.is_up = true,
             5 if scenario.changes_rules && !(scenario.has_qos0_parallel && number == last) => {
-                bridge.set_rules(RULES[self.random.below(RULES.len())], &mut self.brokers, self.time);
+                bridge.set_rules(RULE_SETS[self.random.below(RULE_SETS.len())], &mut self.brokers, self.time);
             }
             6 if scenario.changes_client_ids => bridge.change_client_id(&mut self.brokers, self.time),
             12 if scenario.loses_power && self.random.one_in(3) => {
@@ -305,7 +306,8 @@ impl World {
         self.bridges.iter_mut().for_each(|bridge| bridge.is_up = true);
         self.settle()?;
         self.check_messages()?;
-        // Values that a connected remote has lost or dropped are repaired at the next connection, one hop per round.
+        // Retained messages that a connected remote has lost or dropped are repaired at the next connection, one hop
+        // per round.
         let Scenario { has_mosquitto, has_queue_limits, has_expiry, .. } = self.scenario;
         for _ in 0..if has_mosquitto || has_queue_limits || has_expiry { self.brokers.len() } else { 0 } {
             self.time.0 += 60_000;
@@ -321,7 +323,8 @@ impl World {
         let dropped = self.brokers.iter().flat_map(|broker| &broker.dropped);
         let dropped: BTreeSet<usize> = dropped.filter_map(|(message, _)| message.number()).collect();
         let is_exact = !scenario.has_mosquitto || !(scenario.has_cycle || scenario.loses_power);
-        // Otherwise retained messages are resent, or cannot be distinguished from a replay.
+        // In these scenarios, retained messages are resent or cannot be distinguished from a replay, so they may
+        // repeat.
         let repeats_no_values = !(scenario.changes_rules
             || scenario.has_queue_limits
             || scenario.has_expiry
@@ -333,7 +336,8 @@ impl World {
                 let times = broker.received.iter().filter(|other| other.number() == Some(number)).count();
                 // Of two retained copies the first one wins, at any QoS.
                 let may_be_missed = dropped.contains(&number) || (message.retain && scenario.has_qos0_parallel);
-                // If a cut has left the old session with the identifier of a replay, its copy is not recognized.
+                // If a disconnect has left the old session with a replay's subscription identifier, the bridge does not
+                // recognize that session's copy as a duplicate.
                 let is_unrecognized = scenario.changes_client_ids && dropped.contains(&number);
                 let may_repeat = !is_exact
                     || self.may_repeat.contains(&number)
@@ -383,7 +387,7 @@ impl World {
     /// Checks that no session of an old client ID remains, unless a power cut has restored it.
     fn check_sessions(&self) -> Result<(), String> {
         let names = self.brokers.iter().flat_map(|broker| broker.sessions.keys()).filter(|name| !name.starts_with('$'));
-        let mut old = names.filter(|name| !self.bridges.iter().any(|bridge| bridge.name() == *name));
+        let mut old = names.filter(|name| !self.bridges.iter().any(|bridge| bridge.remote_client_id() == *name));
         old.find(|_| !self.scenario.loses_power).map_or(Ok(()), |name| Err(format!("the session {name} is left")))
     }
 }
@@ -406,7 +410,7 @@ fn every_message_reaches_every_broker_and_the_newest_values_win() {
 
 #[test]
 fn each_injected_fault_is_detected() {
-    /// Whether a world is worth trying.
+    /// Whether a scenario can reveal the fault.
     type Precondition = fn(Scenario) -> bool;
     let faults: [(Fault, Precondition); 15] = [
         (Fault::StampsExpire, |scenario| scenario.has_cycle),

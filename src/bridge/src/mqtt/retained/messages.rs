@@ -1,21 +1,21 @@
 //! Decides whether and how a retained message is forwarded, in either direction.
 //!
-//! `names` are always the remote and the local topic of a message. A message is *marked* if it has the subscription
-//! identifier of a replay.
+//! A `names` parameter holds the remote and the local topic of a message. A message is *marked* if it has the
+//! subscription identifier with which the bridge requested a replay of the remote's retained messages.
 
 use super::tracker::Comparison;
 use super::{Reconciler, State};
-use crate::mqtt::backlog::POSSIBLY_FULL_LENGTH;
-use crate::mqtt::memory::{OUT_ONLY, hash_topic, hash_value};
+use crate::mqtt::backlog::POSSIBLY_FULL_QUEUE_LENGTH;
+use crate::mqtt::memory::{OUTGOING_ONLY_FLAG, hash_topic, hash_value};
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::{OVERLAPPING_IDENTIFIER, STAMP_PROPERTY};
 use nightjar_mqtt::{Message, PublishRef, QoS, topic};
 use nightjar_policy::{Direction, Stamp, TopicRule, TopicRules};
 
-/// How many values are remembered that overlapping rules queue more than once.
-const MAX_OVERLAPPING: usize = 1_000_000;
+/// How many sent retained messages are remembered, to drop the extra copies that overlapping rules queue.
+const MAX_OVERLAPPING_VALUES: usize = 1_000_000;
 
-/// What happens to a message from the remote.
+/// What the bridge does with a message from the remote.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Decision {
     Forward {
@@ -23,17 +23,18 @@ pub(crate) enum Decision {
         strips_stamp: bool,
     },
     Discard,
-    /// The local value is newer, and is resent. The message had this stamp.
+    /// This broker's retained message is newer, and is resent to the remote. Holds the stamp of the remote's message.
     ResendOurs(Option<Stamp>),
 }
 
 impl Decision {
-    pub(crate) const UNRETAINED: Self = Self::Forward { retain: false, strips_stamp: false };
+    pub(crate) const FORWARD_WITHOUT_RETAIN: Self = Self::Forward { retain: false, strips_stamp: false };
 }
 
 impl Reconciler {
-    /// Handles a message from the remote that this broker would retain. `is_sent_back` tells whether a rule carries the
-    /// topic's values to the remote, and `is_in_flight` whether an unacknowledged value may replace this one there.
+    /// Decides what to do with a message from the remote that this broker would retain. `is_sent_back` says whether an
+    /// outgoing rule covers the topic, and `is_in_flight` whether an unacknowledged outgoing message may replace this
+    /// one at the remote.
     pub(crate) fn on_retained(
         &mut self,
         publish: &PublishRef<'_>,
@@ -43,21 +44,22 @@ impl Reconciler {
         is_sent_back: impl FnOnce() -> bool,
         is_in_flight: impl FnOnce() -> bool,
     ) -> Decision {
-        // No replay contains a deletion.
+        // An empty payload deletes a retained message, and is never part of a replay.
         let is_value = !publish.payload.is_empty();
         let stamp = stamp_of(publish);
         let is_timed = stamp.is_some_and(|stamp| stamp.is_timed);
         let packet_id = (publish.qos != QoS::AtMostOnce).then_some(publish.packet_id);
         let is_replay = is_marked
-            || (is_value && self.may_be_unmarked(names.0, publish.dup, now))
+            || (is_value && self.may_be_unmarked_replay(names.0, publish.dup, now))
             || (is_value && self.unmarked.is_expected() && self.tracker.is_known_stale(names, publish.payload));
         if is_value && publish.properties.message_expiry.is_some() {
-            self.tracker.values.expect_expiring((hash_topic(names), hash_value(publish.payload)));
+            self.tracker.values.record_expiring_in_transit((hash_topic(names), hash_value(publish.payload)));
         }
-        // This connection's replay follows all our values. Any other replay is as old as the backlog.
-        let is_current_replay = is_marked && self.has_requested();
+        // The replay requested on this connection comes after all local retained messages were sent. Any other replay
+        // is as old as the remote's backlog.
+        let is_current_replay = is_marked && self.has_requested_replay();
         if is_current_replay && !is_timed {
-            let would_be_queued = packet_id.is_some() && self.backlog.length() < POSSIBLY_FULL_LENGTH;
+            let would_be_queued = packet_id.is_some() && self.backlog.packet_count() < POSSIBLY_FULL_QUEUE_LENGTH;
             self.tracker.detect_revert(names, publish.payload, would_be_queued);
         }
         if is_replay {
@@ -65,50 +67,54 @@ impl Reconciler {
             self.record_replayed(publish, names, is_marked, comparison, now);
             match comparison {
                 Comparison::RemoteNewer => {}
-                // Before the request, the message belongs to an earlier replay, and our value may be in transit.
-                Comparison::LocalNewer if self.has_requested() => return Decision::ResendOurs(stamp),
-                // It may equally be a new message.
-                Comparison::Superseded if !is_marked => return Decision::UNRETAINED,
+                // Before a replay is requested, the message belongs to an earlier replay, and the local retained
+                // message may still be in transit.
+                Comparison::LocalNewer if self.has_requested_replay() => return Decision::ResendOurs(stamp),
+                // An unmarked message may be newly published rather than replayed, so it is still delivered.
+                Comparison::Superseded if !is_marked => return Decision::FORWARD_WITHOUT_RETAIN,
                 _ => return Decision::Discard,
             }
         }
         if !is_current_replay && !is_timed && (packet_id.is_some() || is_replay) {
-            let was_queued = is_replay || self.backlog.is_running();
-            // If our value is in flight, the two have crossed: the remote sent this one before it acknowledged ours.
+            let was_queued = is_replay || self.backlog.is_arriving();
+            // If a local retained message is in flight, the two have crossed: the remote sent this message before it
+            // acknowledged the local one.
             if self.tracker.may_be_stale(names, (was_queued, is_value), is_sent_back)
-                || (self.tracker.resolves_crossings() && is_in_flight())
+                || (self.tracker.unretains_crossed_messages() && is_in_flight())
             {
-                return Decision::UNRETAINED;
+                return Decision::FORWARD_WITHOUT_RETAIN;
             }
         }
         if packet_id.is_none() {
-            self.tracker.record_overtaking(names.1, is_replay);
+            self.tracker.record_qos0_arrival(names.1, is_replay);
         }
         let is_own = is_timed && stamp.is_some_and(|stamp| self.tracker.is_own(&stamp));
         let strips_stamp = is_replay && (!is_timed || is_own);
-        self.tracker.record(names, publish.payload, (packet_id, is_timed && !strips_stamp), times);
+        self.tracker.record_forwarded(names, publish.payload, (packet_id, is_timed && !strips_stamp), times);
         if let Some(packet_id) = packet_id.filter(|_| is_own || publish.dup) {
             self.tracker.record_origin(packet_id, is_own, publish.dup);
         }
         Decision::Forward { retain: true, strips_stamp }
     }
 
-    /// Whether an unmarked replay repeats a value that this broker receives without the retain flag.
-    pub(crate) fn repeats_unretained(&mut self, publish: &PublishRef<'_>, remote_topic: &str, now: Tick) -> bool {
-        // The entry has no local topic, so that it does not look like a value that was deleted here.
+    /// Records a retained message that this broker gets without the retain flag. Returns whether it is a known payload
+    /// that a replay without a subscription identifier merely repeats.
+    pub(crate) fn check_unretained_replay(&mut self, publish: &PublishRef<'_>, remote_topic: &str, now: Tick) -> bool {
+        // The hash omits the local topic, so that the entry does not look like a retained message that was deleted
+        // here.
         let entry = (hash_topic((remote_topic, "")), hash_value(publish.payload));
-        let is_known = self.tracker.values.get_entry(entry.0) == Some(entry.1);
+        let is_known = self.tracker.values.get_by_topic_hash(entry.0) == Some(entry.1);
         self.tracker.values.record_received(entry);
-        let is_replay = is_known && !publish.dup && self.may_be_unmarked(remote_topic, false, now);
+        let is_replay = is_known && !publish.dup && self.may_be_unmarked_replay(remote_topic, false, now);
         if is_replay {
-            self.record_unmarked(remote_topic, false);
+            self.count_unmarked_replay_message(remote_topic, false);
         }
         is_replay
     }
 
     /// Handles a retained message from the remote that `exclude` or `filter` has removed.
     pub(crate) fn on_filtered(&mut self, publish: &PublishRef<'_>, names: (&str, &str), is_marked: bool, now: Tick) {
-        // Otherwise the value would seem lost, and an older local one would replace it.
+        // Otherwise the remote would seem to have lost this retained message, and an older local one would replace it.
         self.tracker.values.record_seen_on_remote(hash_topic(names));
         if is_marked {
             self.record_replayed(publish, names, true, Comparison::Superseded, now);
@@ -124,25 +130,26 @@ impl Reconciler {
         now: Tick,
     ) {
         let is_known = matches!(comparison, Comparison::Known | Comparison::LocalNewer);
-        self.replayed_at = now;
+        self.last_replay_message_at = now;
         if let State::Replaying { received, .. } = &mut self.state {
             *received += 1;
         }
         if !is_marked && !publish.dup {
-            self.record_unmarked(names.0, !is_known);
+            self.count_unmarked_replay_message(names.0, !is_known);
         }
         if publish.qos == QoS::AtMostOnce {
             if is_known {
-                self.tracker.record_overtaking(names.1, true);
+                self.tracker.record_qos0_arrival(names.1, true);
             }
-        } else if (is_marked || (is_known && !self.unmarked.is_carried_over)) && self.has_requested() {
+        } else if (is_marked || (is_known && !self.unmarked.is_carried_over)) && self.has_requested_replay() {
             self.backlog.record_end();
         }
     }
 
-    /// Whether the remote needs a retained message that this broker has queued again. `entry` is its [`value_entry`].
-    /// `retain`: the remote would retain it. `is_in_flight`: the same value awaits its acknowledgement.
-    pub(crate) fn is_needed(
+    /// Whether the remote needs a retained message that this broker has queued again. `entry` is its
+    /// [`topic_and_payload_hashes`], `retain` says that the remote would retain it, and `is_in_flight` that the same
+    /// payload awaits its acknowledgement.
+    pub(crate) fn remote_needs_retained(
         &mut self,
         publish: &PublishRef<'_>,
         local_topic: &str,
@@ -150,32 +157,34 @@ impl Reconciler {
         retain: bool,
         is_in_flight: bool,
     ) -> bool {
-        let is_out_only = entry.0 & OUT_ONLY != 0;
+        let is_out_only = entry.0 & OUTGOING_ONLY_FLAG != 0;
         let overlaps = publish.properties.identifiers().any(|identifier| identifier == OVERLAPPING_IDENTIFIER);
-        let was_sent = is_in_flight || self.tracker.values.get_entry(entry.0) == Some(entry.1);
+        let was_sent = is_in_flight || self.tracker.values.get_by_topic_hash(entry.0) == Some(entry.1);
         let is_missing = match self.state {
             State::Filling | State::Refilling => retain && !was_sent,
-            // On other topics the remote may have a newer value, which its replay will show.
+            // If an incoming rule covers the topic, the remote may have a newer message, which its replay will show.
             _ => !was_sent || (is_out_only && self.gaps.has_lost_data),
         };
         is_missing
             && (is_out_only || !self.tracker.is_replaced(local_topic, publish.payload))
-            && (!overlaps || self.overlapping_values.len() >= MAX_OVERLAPPING || self.overlapping_values.insert(entry))
+            && (!overlaps
+                || self.overlapping_values.len() >= MAX_OVERLAPPING_VALUES
+                || self.overlapping_values.insert(entry))
     }
 
-    /// Excludes a message that the remote has permanently rejected from resending and from the verification.
+    /// Records that the remote has permanently rejected a message, so that it is neither resent nor verified.
     pub(crate) fn on_rejected(&mut self, rules: &TopicRules, message: &Message) {
         self.tracker.record_refused(message.topic(), message.payload());
         if let Some((_, remote_topic)) = rules.map(Direction::Out, message.topic()).filter(|_| message.retain) {
-            self.tracker.values.forget(hash_topic((&remote_topic, message.topic())) | OUT_ONLY);
+            self.tracker.values.forget(hash_topic((&remote_topic, message.topic())) | OUTGOING_ONLY_FLAG);
         }
     }
 }
 
-/// The hashes of the topic and the payload, under which the value of an outgoing message is recorded.
-pub(crate) fn value_entry(rules: &TopicRules, names: (&str, &str), payload: &[u8]) -> (u64, u32) {
+/// The topic hash and the payload hash under which an outgoing retained message is recorded.
+pub(crate) fn topic_and_payload_hashes(rules: &TopicRules, names: (&str, &str), payload: &[u8]) -> (u64, u32) {
     let is_incoming = |rule: &TopicRule| rule.carries(Direction::In) && topic::matches(rule.remote_filter(), names.0);
-    let flag = if rules.rules().iter().any(is_incoming) { 0 } else { OUT_ONLY };
+    let flag = if rules.rules().iter().any(is_incoming) { 0 } else { OUTGOING_ONLY_FLAG };
     (hash_topic(names) | flag, hash_value(payload))
 }
 

@@ -28,9 +28,9 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `request` | The subscriptions that request a replay |
-//! | `verify` | The right branch |
+//! | `verify` | Verifies the retained messages of outgoing-only topics (the right branch) |
 //! | `messages` | Whether and how each retained message is forwarded |
-//! | `tracker` | Which of two values is newer |
+//! | `tracker` | Which of two retained messages is newer |
 //! | `unmarked` | Recognizes replays that have no subscription identifier |
 
 mod messages;
@@ -39,48 +39,50 @@ mod tracker;
 mod unmarked;
 mod verify;
 
-pub(super) use messages::{Decision, stamp_of, value_entry};
-pub(super) use request::Request;
+pub(super) use messages::{Decision, stamp_of, topic_and_payload_hashes};
+pub(super) use request::SubscribeRequest;
 pub(super) use tracker::ValueTracker;
 pub(super) use unmarked::UnmarkedReplays;
 pub(super) use verify::ExpectedValue;
 
-use crate::mqtt::backlog::{Backlog, POSSIBLY_FULL_LENGTH};
+use crate::mqtt::backlog::{Backlog, POSSIBLY_FULL_QUEUE_LENGTH};
 use crate::mqtt::memory::ValueGaps;
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::BridgeQueue;
 use std::collections::HashSet;
 use verify::Verification;
 
-/// mosquitto's default queue limit. A replay of more values would overflow that queue, and displace new messages.
-const QUEUE_LIMIT: usize = 1_000;
-/// How long the first request waits for the end of the remote's backlog.
+/// mosquitto's default queue limit. A replay of more retained messages would overflow that queue, and displace new
+/// messages.
+const ASSUMED_REMOTE_QUEUE_LIMIT: usize = 1_000;
+/// How long the first request for the remote's retained messages waits for the end of the remote's backlog.
 const BACKLOG_WAIT_MS: u64 = 3_000;
-/// If the remote is never idle, a replay counts as ended after this long, or after the longer time behind a backlog.
+/// If the remote is never idle, a replay counts as ended after `REPLAY_TIMEOUT_MS`, or after
+/// `REPLAY_BEHIND_BACKLOG_TIMEOUT_MS` while the remote is still sending its backlog.
 const REPLAY_TIMEOUT_MS: u64 = 30_000;
-const BACKLOG_TIMEOUT_MS: u64 = 600_000;
-/// A replay has no pause of this length.
-const REPLAY_PAUSE_MS: u64 = 2_000;
+const REPLAY_BEHIND_BACKLOG_TIMEOUT_MS: u64 = 600_000;
+/// A replay of retained messages is assumed never to pause for this long.
+const MAX_REPLAY_PAUSE_MS: u64 = 2_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// This broker queues its own retained messages for the remote.
     Queueing,
-    /// The remote has not yet acknowledged everything before the sequence `end`.
+    /// The remote has not yet acknowledged all queued messages before the sequence number `end`.
     Sending { end: u64 },
-    /// A replay is requested, and has delivered `received` messages. One with QoS 0 bypasses the remote's queue, which
-    /// silently drops the messages that do not fit.
+    /// The remote is replaying its retained messages, and has delivered `received` of them. A replay with QoS 0
+    /// bypasses the remote's queue, which silently drops the messages that do not fit.
     Replaying { received: usize, bypasses_queue: bool },
-    /// The replay has ended, and the remote lacks nothing.
+    /// The replay has ended, and the remote lacks none of this broker's retained messages.
     Complete,
     /// This broker has queued its retained messages again, and the remote gets those that it lacks.
     Filling,
-    /// As `Filling`, after the queue has dropped messages. This state is final, because a small queue may drop some
-    /// again.
+    /// Like `Filling`, but started because the local queue has dropped messages. This state is final, because a small
+    /// queue may drop messages again.
     Refilling,
 }
 
-/// What the link must do.
+/// A step of the reconciliation of retained messages that the link must perform.
 #[derive(Debug)]
 pub(super) enum Task {
     /// Send the subscriptions of [`Reconciler::replay_requests`].
@@ -99,37 +101,38 @@ pub(super) enum Task {
 
 /// The inputs of [`Reconciler::poll_replay`].
 #[derive(Debug)]
-pub(super) struct Conditions {
+pub(super) struct ReplayConditions {
     /// This broker's queue, or `None` while its retained messages are not all queued.
     pub(super) queue: Option<BridgeQueue>,
-    /// A value that the replay omits may have been lost by the remote.
+    /// Whether a retained message that is missing from the replay can be taken as lost by the remote.
     pub(super) detects_losses: bool,
-    /// A replay can be requested with a lower QoS than the rules have.
+    /// Whether the replay can be requested with QoS 0, which bypasses the remote's limited queue.
     pub(super) may_bypass_queue: bool,
 }
 
-/// The reconciliation on one connection.
+/// Reconciles the retained messages of this broker and the remote during one connection.
 pub(super) struct Reconciler {
     state: State,
     verification: Verification,
     /// When the last replay was requested. Before that, when the connection began.
     waiting_since: Tick,
     /// When the last message of a replay arrived.
-    replayed_at: Tick,
+    last_replay_message_at: Tick,
     /// The remote has kept the session, so messages may have been queued there.
     session_present: bool,
     pub(super) backlog: Backlog,
     pub(super) unmarked: UnmarkedReplays,
     pub(super) tracker: ValueTracker,
     pub(super) gaps: ValueGaps,
-    /// `exclude` or `filter` has withheld a retained value, which other settings may pass.
+    /// `exclude` or `filter` has removed an outgoing retained message, which later settings may let through.
     pub(super) has_withheld_value: bool,
-    /// The values that were sent, out of those that overlapping rules queue more than once.
+    /// The topic and payload hashes of sent retained messages that overlapping rules queue more than once.
     overlapping_values: HashSet<(u64, u32)>,
 }
 
 impl Reconciler {
-    /// Starts with a new remote session. `subscribe_replays`: the first SUBSCRIBE requests the retained messages.
+    /// Creates the reconciler for a new remote session. `subscribe_replays` says that the first SUBSCRIBE already
+    /// requests the retained messages, as it does before MQTT 5.
     pub(super) fn new(mut tracker: ValueTracker, gaps: ValueGaps, subscribe_replays: bool, now: Tick) -> Self {
         tracker.values.expect_replay();
         let replaying = State::Replaying { received: 0, bypasses_queue: false };
@@ -137,7 +140,7 @@ impl Reconciler {
             state: if subscribe_replays { replaying } else { State::Queueing },
             verification: Verification::Off,
             waiting_since: now,
-            replayed_at: now,
+            last_replay_message_at: now,
             session_present: false,
             backlog: Backlog::new(false, now),
             unmarked: UnmarkedReplays::default(),
@@ -149,15 +152,15 @@ impl Reconciler {
     }
 
     /// Continues a session that the remote has kept. `unfinished` comes from [`Self::end_connection`], and
-    /// `queued_since` is as in [`ValueTracker::expect_backlog`]. The values of `verified_filters`, if given, are
-    /// verified.
+    /// `queued_since` is as in [`ValueTracker::expect_backlog`]. If `verified_filters` is given, the bridge checks that
+    /// the remote has the retained messages of those filters.
     pub(super) fn resume(
         &mut self,
         queued_since: Wall,
         mut unfinished: UnmarkedReplays,
         verified_filters: Option<Vec<String>>,
     ) {
-        self.tracker.expect_backlog(queued_since, std::mem::take(&mut unfinished.sent));
+        self.tracker.expect_backlog(queued_since, std::mem::take(&mut unfinished.sent_topics));
         self.state = State::Queueing;
         self.verification = verified_filters.map_or(Verification::Off, Verification::Waiting);
         self.session_present = true;
@@ -165,32 +168,32 @@ impl Reconciler {
         self.unmarked = unfinished;
     }
 
-    /// Returns the replays that the next connection must still expect.
+    /// Records the end of the connection. Returns the unfinished replays that the next connection must still expect.
     pub(super) fn end_connection(&mut self) -> UnmarkedReplays {
         let mut unfinished = UnmarkedReplays::default();
         if self.backlog.is_watched() && self.unmarked.is_expected() {
             unfinished = std::mem::take(&mut self.unmarked);
-            (unfinished.is_carried_over, unfinished.sent) = (true, self.tracker.take_sent());
+            (unfinished.is_carried_over, unfinished.sent_topics) = (true, self.tracker.take_sent_topics());
         }
-        unfinished.sent.extend(self.tracker.take_incomplete());
+        unfinished.sent_topics.extend(self.tracker.take_topics_awaiting_pubcomp());
         self.tracker.end_connection();
-        // If the value was filtered by mistake, the next connection resends it.
+        // If a retained message was filtered by mistake, the next connection must resend it.
         self.gaps.has_dropped_messages |= self.has_withheld_value;
         unfinished
     }
 
-    /// Whether a replay was requested on this connection.
-    pub(super) fn has_requested(&self) -> bool {
+    /// Whether the bridge has requested the remote's retained messages on this connection.
+    pub(super) fn has_requested_replay(&self) -> bool {
         !matches!(self.state, State::Queueing | State::Sending { .. })
     }
 
     /// When the replay was requested, or its last message arrived.
     pub(super) fn replay_active_at(&self) -> Option<Tick> {
-        self.has_requested().then(|| self.waiting_since.max(self.replayed_at))
+        self.has_requested_replay().then(|| self.waiting_since.max(self.last_replay_message_at))
     }
 
-    /// Makes the transitions of the left branch that are due.
-    pub(super) fn poll_replay(&mut self, conditions: &Conditions, now: Tick, wall: Wall) -> Vec<Task> {
+    /// Advances the replay's [`State`] as far as is due, and returns the tasks for the link.
+    pub(super) fn poll_replay(&mut self, conditions: &ReplayConditions, now: Tick, wall: Wall) -> Vec<Task> {
         let (queue, mut tasks) = (conditions.queue, Vec::new());
         if let Some(queue) = queue {
             self.gaps.record_overflow(queue.overflowed);
@@ -199,38 +202,40 @@ impl Reconciler {
                 self.tracker.record_queued_until(wall);
             }
         }
-        let may_request = !self.backlog.is_running() || now.since(self.waiting_since) >= BACKLOG_WAIT_MS;
+        let may_request = !self.backlog.is_arriving() || now.since(self.waiting_since) >= BACKLOG_WAIT_MS;
         match self.state {
             State::Sending { end } if may_request && queue.is_some_and(|queue| queue.head >= end) => {
-                let bypasses_queue = conditions.may_bypass_queue && self.tracker.values.count_incoming() > QUEUE_LIMIT;
+                let bypasses_queue = conditions.may_bypass_queue
+                    && self.tracker.values.expected_replay_count() > ASSUMED_REMOTE_QUEUE_LIMIT;
                 tasks.push(self.request_replay(bypasses_queue, now));
-                // The remote has acknowledged this broker's backlog, so it should have every value.
+                // The remote has acknowledged this broker's backlog, so it should have all local retained messages.
                 self.start_verification();
             }
             State::Replaying { received, bypasses_queue } if self.has_replay_ended(now) => {
                 let (needs_another_replay, has_reverted) = self.tracker.end_backlog();
                 self.gaps.has_lost_data |= has_reverted;
                 tasks.extend(has_reverted.then_some(Task::HandleRevert));
-                let may_have_overflowed = self.backlog.length() + received >= POSSIBLY_FULL_LENGTH;
+                let may_have_overflowed = self.backlog.packet_count() + received >= POSSIBLY_FULL_QUEUE_LENGTH;
                 let must_bypass = may_have_overflowed && conditions.may_bypass_queue && !bypasses_queue;
                 if needs_another_replay || must_bypass {
                     tasks.push(self.request_replay(bypasses_queue || must_bypass, now));
                     return tasks;
                 }
-                // A value that is missing from an incomplete replay may be newer than ours, so it is not resent.
+                // A retained message that is missing from an incomplete replay may be newer than the local one, so the
+                // local one is not resent.
                 let is_complete_replay = conditions.detects_losses && !may_have_overflowed && self.backlog.has_ended();
                 let lacks_values = self.tracker.values.end_replay(self.gaps.has_lost_data, is_complete_replay);
                 self.state = State::Complete;
-                self.backlog.stop();
+                self.backlog.stop_watching();
                 tasks.push(Task::EndBacklog);
                 if lacks_values || self.gaps.has_lost_data || self.gaps.has_dropped_messages {
-                    tasks.push(self.fill(State::Filling));
+                    tasks.push(self.start_filling(State::Filling));
                 }
             }
             State::Complete | State::Filling
                 if self.gaps.has_dropped_messages && queue.is_some_and(|queue| queue.messages == 0) =>
             {
-                tasks.push(self.fill(State::Refilling));
+                tasks.push(self.start_filling(State::Refilling));
             }
             _ => {}
         }
@@ -246,13 +251,13 @@ impl Reconciler {
     }
 
     fn has_replay_ended(&self, now: Tick) -> bool {
-        let timeout = if self.backlog.is_running() { BACKLOG_TIMEOUT_MS } else { REPLAY_TIMEOUT_MS };
+        let timeout = if self.backlog.is_arriving() { REPLAY_BEHIND_BACKLOG_TIMEOUT_MS } else { REPLAY_TIMEOUT_MS };
         let waited = now.since(self.waiting_since);
-        let has_timed_out = waited >= timeout && now.since(self.replayed_at) >= REPLAY_PAUSE_MS;
-        self.backlog.has_ended() || has_timed_out || waited >= BACKLOG_TIMEOUT_MS
+        let has_timed_out = waited >= timeout && now.since(self.last_replay_message_at) >= MAX_REPLAY_PAUSE_MS;
+        self.backlog.has_ended() || has_timed_out || waited >= REPLAY_BEHIND_BACKLOG_TIMEOUT_MS
     }
 
-    fn fill(&mut self, state: State) -> Task {
+    fn start_filling(&mut self, state: State) -> Task {
         self.state = state;
         (self.gaps.has_lost_data, self.gaps.has_dropped_messages) = (false, false);
         self.overlapping_values.clear();

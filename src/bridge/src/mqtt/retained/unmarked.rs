@@ -1,32 +1,34 @@
-//! Recognizes *unmarked* replays, which have no subscription identifier.
+//! Recognizes *unmarked* replays of retained messages, which have no subscription identifier.
 //!
 //! Only its position identifies such a replay: it follows SUBSCRIBE without a long pause, and delivers each topic once
 //! for each matching filter.
 
-use super::{REPLAY_PAUSE_MS, Reconciler};
+use super::{MAX_REPLAY_PAUSE_MS, Reconciler};
 use nightjar_base::{Tick, fnv1a};
 use nightjar_mqtt::topic;
 use std::collections::{HashMap, HashSet};
 
-/// Limits of the topics and filters that are remembered.
-const MAX_TOPICS: usize = 1_000_000;
-const MAX_FILTERS: usize = 1_024;
+/// How many topics and filters are remembered to recognize a replay.
+const MAX_REPLAYED_TOPICS: usize = 1_000_000;
+const MAX_EXPECTED_FILTERS: usize = 1_024;
 
-/// The unmarked replays that are expected. An interrupted replay continues on the next connection.
+/// The requested replays of retained messages that have no subscription identifier. An interrupted replay continues on
+/// the next connection.
 #[derive(Debug, Default)]
 pub(crate) struct UnmarkedReplays {
     filters: Vec<String>,
     /// How often each topic has been replayed, by its hash.
-    deliveries: HashMap<u64, usize>,
-    /// Some replays were requested on an earlier connection, so they are not behind the whole backlog.
+    delivery_counts: HashMap<u64, usize>,
+    /// Some replays were requested on an earlier connection, so their messages may be in the middle of the remote's
+    /// backlog.
     pub(super) is_carried_over: bool,
-    /// Hashes of the topics whose values were sent to the remote after those requests.
-    pub(super) sent: HashSet<u64>,
+    /// Hashes of the topics on which retained messages were sent to the remote after these replays were requested.
+    pub(super) sent_topics: HashSet<u64>,
 }
 
 impl UnmarkedReplays {
-    pub(crate) fn expect<'a>(&mut self, filters: impl Iterator<Item = &'a String>) {
-        if self.filters.len() >= MAX_FILTERS {
+    pub(crate) fn expect_replay_of<'a>(&mut self, filters: impl Iterator<Item = &'a String>) {
+        if self.filters.len() >= MAX_EXPECTED_FILTERS {
             *self = Self::default();
         }
         self.filters.extend(filters.cloned());
@@ -38,15 +40,15 @@ impl UnmarkedReplays {
 }
 
 impl Reconciler {
-    /// Whether a retained message may belong to an unmarked replay. A message with the `dup` flag may already be
-    /// counted.
-    pub(super) fn may_be_unmarked(&mut self, name: &str, dup: bool, now: Tick) -> bool {
-        let UnmarkedReplays { filters, deliveries, .. } = &self.unmarked;
+    /// Whether a retained message may belong to a replay that has no subscription identifier. A message with the `dup`
+    /// flag may have been counted already.
+    pub(super) fn may_be_unmarked_replay(&mut self, name: &str, dup: bool, now: Tick) -> bool {
+        let UnmarkedReplays { filters, delivery_counts: deliveries, .. } = &self.unmarked;
         if filters.is_empty() {
             return false;
         }
-        let has_ended = !self.backlog.is_watched() && now.since(self.replayed_at) >= REPLAY_PAUSE_MS;
-        if has_ended || deliveries.len() >= MAX_TOPICS {
+        let has_ended = !self.backlog.is_watched() && now.since(self.last_replay_message_at) >= MAX_REPLAY_PAUSE_MS;
+        if has_ended || deliveries.len() >= MAX_REPLAYED_TOPICS {
             self.unmarked = UnmarkedReplays::default();
             return false;
         }
@@ -54,10 +56,11 @@ impl Reconciler {
         (dup && count > 0) || count < filters.iter().filter(|filter| topic::matches(filter, name)).count()
     }
 
-    /// Counts such a message, unless its value `is_new` and may come from the backlog, with the replay still behind it.
-    pub(super) fn record_unmarked(&mut self, name: &str, is_new: bool) {
+    /// Counts a retained message as replayed. A payload that `is_new` is not counted in a resumed session, because it
+    /// may come from the backlog, ahead of the replay.
+    pub(super) fn count_unmarked_replay_message(&mut self, name: &str, is_new: bool) {
         if !(is_new && self.session_present) {
-            *self.unmarked.deliveries.entry(fnv1a(name.as_bytes())).or_default() += 1;
+            *self.unmarked.delivery_counts.entry(fnv1a(name.as_bytes())).or_default() += 1;
         }
     }
 }
@@ -75,33 +78,42 @@ mod tests {
             reconciler.resume(Wall(0), UnmarkedReplays::default(), None);
         }
         let filters: Vec<String> = filters.iter().map(|filter| (*filter).to_owned()).collect();
-        reconciler.unmarked.expect(filters.iter());
+        reconciler.unmarked.expect_replay_of(filters.iter());
         reconciler
     }
 
-    /// Receives a message. Returns whether it counts as part of a replay.
-    fn receive(reconciler: &mut Reconciler, name: &str, is_new: bool, now: u64) -> bool {
-        reconciler.may_be_unmarked(name, false, Tick(now)) && {
-            reconciler.record_unmarked(name, is_new);
+    /// Simulates the arrival of a retained message. Returns whether it counts as part of a replay.
+    fn receive_and_check_replayed(reconciler: &mut Reconciler, name: &str, is_new: bool, now: u64) -> bool {
+        reconciler.may_be_unmarked_replay(name, false, Tick(now)) && {
+            reconciler.count_unmarked_replay_message(name, is_new);
             true
         }
     }
 
     #[test]
     fn an_unmarked_replay_delivers_each_topic_once_for_each_filter() {
-        assert!(!receive(&mut reconciler_expecting(&[], false), "a", true, 0));
+        assert!(!receive_and_check_replayed(&mut reconciler_expecting(&[], false), "a", true, 0));
         let mut reconciler = reconciler_expecting(&["#", "a"], false);
-        assert_eq!([1, 2, 3].map(|now| receive(&mut reconciler, "a", true, now)), [true, true, false]);
-        assert_eq!([4, 5].map(|now| receive(&mut reconciler, "b", true, now)), [true, false]);
-        assert!(receive(&mut reconciler, "c", true, REPLAY_PAUSE_MS), "the network may be slow");
-        reconciler.backlog.stop();
-        assert!(!receive(&mut reconciler, "d", true, REPLAY_PAUSE_MS));
+        assert_eq!(
+            [1, 2, 3].map(|now| receive_and_check_replayed(&mut reconciler, "a", true, now)),
+            [true, true, false]
+        );
+        assert_eq!([4, 5].map(|now| receive_and_check_replayed(&mut reconciler, "b", true, now)), [true, false]);
+        assert!(receive_and_check_replayed(&mut reconciler, "c", true, MAX_REPLAY_PAUSE_MS), "the network may be slow");
+        reconciler.backlog.stop_watching();
+        assert!(!receive_and_check_replayed(&mut reconciler, "d", true, MAX_REPLAY_PAUSE_MS));
     }
 
     #[test]
     fn backlog_messages_do_not_use_up_the_replay() {
         let mut reconciler = reconciler_expecting(&["#"], true);
-        assert!(receive(&mut reconciler, "a", true, 1) && receive(&mut reconciler, "a", true, 2));
-        assert!(receive(&mut reconciler, "a", false, 3) && !receive(&mut reconciler, "a", false, 4));
+        assert!(
+            receive_and_check_replayed(&mut reconciler, "a", true, 1)
+                && receive_and_check_replayed(&mut reconciler, "a", true, 2)
+        );
+        assert!(
+            receive_and_check_replayed(&mut reconciler, "a", false, 3)
+                && !receive_and_check_replayed(&mut reconciler, "a", false, 4)
+        );
     }
 }

@@ -5,28 +5,28 @@
 //! remote's subscribers after every network failure. The bridge therefore subscribes briefly to each of its own topics,
 //! one page at a time, and resends only the values that the remote does not return.
 
-use super::messages::{stamp_of, value_entry};
+use super::messages::{stamp_of, topic_and_payload_hashes};
 use super::{Reconciler, Task};
-use crate::mqtt::memory::{OUT_ONLY, hash_value};
+use crate::mqtt::memory::{OUTGOING_ONLY_FLAG, hash_value};
 use nightjar_base::{Tick, Wall};
 use nightjar_mqtt::PublishRef;
 use nightjar_policy::{Direction, Published, TopicRules};
 use std::collections::HashMap;
 use std::mem::take;
 
-/// How long the subscriptions remain if a value is missing. Some remotes look up retained messages asynchronously.
-const WAIT_MS: u64 = 500;
+/// How long a verifying subscription waits for a missing retained message. Some remotes look them up asynchronously.
+const MISSING_VALUE_WAIT_MS: u64 = 500;
 
-/// A value that the remote has acknowledged.
+/// A retained message that the remote has acknowledged, and should therefore return to a new subscription.
 #[derive(Debug)]
 pub(crate) struct ExpectedValue {
     pub(crate) local_topic: String,
     pub(crate) remote_topic: String,
-    value: u32,
+    value_hash: u32,
     published: Option<Published>,
 }
 
-/// The states of the verification.
+/// The progress of checking that the remote has the retained messages of outgoing-only topics.
 #[derive(Debug, Default)]
 pub(super) enum Verification {
     #[default]
@@ -38,7 +38,7 @@ pub(super) enum Verification {
         page: Page,
         until: Tick,
     },
-    /// The remote's values precede the response to this UNSUBSCRIBE.
+    /// The bridge waits for UNSUBACK. The remote sends all retained messages that it has for this page before that.
     Unsubscribing {
         page: Page,
         packet_id: Option<u16>,
@@ -46,19 +46,19 @@ pub(super) enum Verification {
     Finished,
 }
 
-/// One page of values, and the position of the next.
+/// One page of the retained messages to verify, and the position of the next page.
 #[derive(Debug, Default)]
 pub(super) struct Page {
-    /// The values by their remote topic. `None` once the remote has returned the value.
+    /// The expected retained messages by their remote topic. `None` once the remote has returned the message.
     values: HashMap<String, Option<ExpectedValue>>,
-    /// The filters that are not completely listed. The cursor belongs to the last one.
+    /// The outgoing filters whose topics are not all verified yet. `cursor` is the position within the last filter.
     filters: Vec<String>,
     cursor: Option<String>,
 }
 
 impl Reconciler {
     pub(super) fn start_verification(&mut self) {
-        // A remote that is known to have lost data gets all values anyway.
+        // A remote that is known to have lost data gets all retained messages again anyway.
         if let Verification::Waiting(filters) = take(&mut self.verification)
             && !self.gaps.has_lost_data
             && self.tracker.values.has_outgoing_only()
@@ -67,7 +67,7 @@ impl Reconciler {
         }
     }
 
-    /// Whether the remote has a subscription of the verification.
+    /// Whether the bridge is currently subscribed at the remote to verify retained messages.
     pub(crate) fn is_verifying(&self) -> bool {
         matches!(self.verification, Verification::Subscribed { .. } | Verification::Unsubscribing { .. })
     }
@@ -102,18 +102,25 @@ impl Reconciler {
         }
     }
 
-    /// The value of `topic`, if the remote should have it, no incoming rule covers it, and `filter` selects its rule.
+    /// The retained message to verify on `topic`. `None` unless the remote should have it, no incoming rule covers the
+    /// topic, and its outgoing rule has `filter`.
     pub(crate) fn expected_value(&self, rules: &TopicRules, topic: String, filter: &str) -> Option<ExpectedValue> {
         let (number, remote_topic) = rules.map(Direction::Out, &topic)?;
         let ours = self.tracker.local_value(&topic).filter(|_| rules.rules()[number].local_filter() == filter)?;
-        let (key, value) = value_entry(rules, (&remote_topic, &topic), ours.message.payload());
-        // After a local crash, the record may lag behind a value that has left the queue.
+        let (key, value) = topic_and_payload_hashes(rules, (&remote_topic, &topic), ours.message.payload());
+        // After a crash of this broker, the saved hash may be older than a message that has already left the queue.
         let is_delivered = |recorded| recorded == value || self.tracker.predates_replay(&ours);
-        let is_expected = key & OUT_ONLY != 0 && self.tracker.values.get_entry(key).is_some_and(is_delivered);
-        is_expected.then_some(ExpectedValue { local_topic: topic, remote_topic, value, published: ours.published })
+        let is_expected =
+            key & OUTGOING_ONLY_FLAG != 0 && self.tracker.values.get_by_topic_hash(key).is_some_and(is_delivered);
+        is_expected.then_some(ExpectedValue {
+            local_topic: topic,
+            remote_topic,
+            value_hash: value,
+            published: ours.published,
+        })
     }
 
-    /// The link has subscribed to these values. `next` is the cursor of the next page.
+    /// Records that the link has subscribed to the topics of `values`. `next` is the cursor of the next page.
     pub(crate) fn on_page_subscribed(&mut self, values: Vec<ExpectedValue>, next: Option<String>, now: Tick) {
         let Verification::Listing(page) = &mut self.verification else { return };
         if next.is_none() {
@@ -122,11 +129,13 @@ impl Reconciler {
         page.cursor = next;
         page.values = values.into_iter().map(|value| (value.remote_topic.clone(), Some(value))).collect();
         if !page.values.is_empty() {
-            self.verification = Verification::Subscribed { page: take(page), until: now.plus_millis(WAIT_MS) };
+            self.verification =
+                Verification::Subscribed { page: take(page), until: now.plus_millis(MISSING_VALUE_WAIT_MS) };
         }
     }
 
-    /// Handles a message that matches no incoming rule. Returns whether the verification has requested it.
+    /// Handles a message that matches no incoming rule. Returns whether it arrived for a subscription that verifies
+    /// retained messages.
     pub(crate) fn on_unmatched(&mut self, topic: &str, publish: &PublishRef<'_>, now: Wall) -> bool {
         let (Verification::Subscribed { page, .. } | Verification::Unsubscribing { page, .. }) = &mut self.verification
         else {
@@ -137,7 +146,7 @@ impl Reconciler {
         awaited.take_if(|expected| {
             // Another Nightjar broker may publish on the same topic.
             let is_newer = published.zip(expected.published).is_some_and(|(theirs, ours)| theirs > ours);
-            publish.retain && (hash_value(publish.payload) == expected.value || is_newer)
+            publish.retain && (hash_value(publish.payload) == expected.value_hash || is_newer)
         });
         true
     }
@@ -148,7 +157,8 @@ impl Reconciler {
         }
     }
 
-    /// Returns the local topics whose values must be resent, because the remote has not returned them.
+    /// Handles UNSUBACK. Returns the local topics whose retained messages must be resent, because the remote has not
+    /// returned them.
     pub(crate) fn on_unsuback(&mut self, acknowledged: u16) -> Vec<String> {
         let mut page = match &mut self.verification {
             Verification::Unsubscribing { page, packet_id } if *packet_id == Some(acknowledged) => take(page),
@@ -156,10 +166,10 @@ impl Reconciler {
         };
         let missing = take(&mut page.values).into_values().flatten();
         self.verification = Verification::Listing(page);
-        // If the local value has changed, the newer one is already queued.
+        // If the local retained message has changed, the newer one is already queued.
         let is_current = |expected: &ExpectedValue| {
             let ours = self.tracker.local_value(&expected.local_topic);
-            ours.is_some_and(|ours| hash_value(ours.message.payload()) == expected.value)
+            ours.is_some_and(|ours| hash_value(ours.message.payload()) == expected.value_hash)
         };
         missing.filter(is_current).map(|expected| expected.local_topic).collect()
     }

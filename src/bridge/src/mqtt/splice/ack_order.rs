@@ -1,37 +1,39 @@
 //! Acknowledges the remote's messages in the order in which they arrived [MQTT-4.6.0-2] [MQTT-4.6.0-3].
 //!
-//! The bridge knows immediately that it drops a message, but this broker needs time to store the earlier ones.
+//! The bridge could acknowledge a message that it drops immediately, but must wait until this broker has stored the
+//! earlier ones.
 
 use nightjar_mqtt::{PacketType, ReasonCode, Version, encode_ack};
 use std::collections::VecDeque;
 
-/// A remote cannot have more unacknowledged messages than there are packet identifiers. Twice that tolerates resends.
-const MAX_PENDING: usize = 2 * 65_535;
+/// The limit on unacknowledged incoming messages: twice the number of packet identifiers, to tolerate retransmissions.
+const MAX_UNACKED_MESSAGES: usize = 2 * 65_535;
 
-/// The incoming messages without an acknowledgement, and the packet type of each acknowledgement that is ready.
+/// The packet identifiers of unacknowledged incoming messages in arrival order, each with the type of its
+/// acknowledgement once that is ready to be sent.
 #[derive(Debug, Default)]
 pub(super) struct AckOrder(VecDeque<(u16, Option<PacketType>)>);
 
 impl AckOrder {
     pub(super) fn is_full(&self) -> bool {
-        self.0.len() >= MAX_PENDING
+        self.0.len() >= MAX_UNACKED_MESSAGES
     }
 
     /// Records a message that this broker will acknowledge.
     #[inline]
-    pub(super) fn forwarded(&mut self, packet_id: u16) {
+    pub(super) fn record_forwarded(&mut self, packet_id: u16) {
         self.0.push_back((packet_id, None));
     }
 
-    /// Acknowledges a message that this broker does not get.
-    pub(super) fn dropped(&mut self, kind: PacketType, packet_id: u16, version: Version, out: &mut Vec<u8>) {
+    /// Acknowledges a message that is not forwarded to this broker, once all earlier messages are acknowledged.
+    pub(super) fn ack_dropped(&mut self, kind: PacketType, packet_id: u16, version: Version, out: &mut Vec<u8>) {
         self.0.push_back((packet_id, Some(kind)));
         self.flush(version, out);
     }
 
-    /// Forwards this broker's PUBACK or PUBREC.
+    /// Forwards this broker's PUBACK or PUBREC to the remote, once all earlier messages are acknowledged.
     #[inline]
-    pub(super) fn acknowledged(&mut self, kind: PacketType, packet_id: u16, version: Version, out: &mut Vec<u8>) {
+    pub(super) fn forward_ack(&mut self, kind: PacketType, packet_id: u16, version: Version, out: &mut Vec<u8>) {
         match self.0.iter_mut().find(|entry| **entry == (packet_id, None)) {
             Some((_, ready)) => *ready = Some(kind),
             None => self.0.push_back((packet_id, Some(kind))),

@@ -1,22 +1,22 @@
-//! Splits the input of each side into packets, and dispatches them.
+//! Splits the input from this broker and from the remote into packets, and dispatches them.
 
 use super::{Buffers, Forwarding, Splice, SpliceError, SpliceEvent};
 use nightjar_broker::OtherWay;
 use nightjar_mqtt::{Packet, PacketType, ReasonCode, Version, decode, decode_publish_from_server, encode_ack, frame};
 
-/// How long a message waits before the splice checks again whether the remote's own bridge forwards it.
+/// How long an outgoing message waits before the next check of whether the remote's own bridge forwards it.
 const REVERSE_BRIDGE_POLL_MS: u64 = 5;
 
 impl Splice {
     /// Handles input from this broker. Returns how many bytes are consumed.
     pub(crate) fn handle_local(&mut self, input: &[u8], out: &mut Buffers) -> Result<usize, SpliceError> {
         let mut consumed = 0;
-        (self.paused_until, self.is_blocked) = (None, false);
+        (self.paused_until, self.is_local_input_blocked) = (None, false);
         while let Some(frame) =
             frame::peek(&input[consumed..], nightjar_mqtt::MAX_PACKET_SIZE, Version::V5).map_err(SpliceError::Local)?
         {
             if self.is_opening && matches!(frame.kind, PacketType::Publish | PacketType::PubRel) {
-                self.is_blocked = true;
+                self.is_local_input_blocked = true;
                 return Ok(consumed);
             }
             if frame.kind == PacketType::Publish {
@@ -35,25 +35,25 @@ impl Splice {
                     self.discard(&decode_publish_from_server(&frame, Version::V5).map_err(SpliceError::Local)?, out);
                     continue;
                 }
-                if self.session_drain.as_mut().is_some_and(|session_drain| session_drain.holds_back(bytes[0]))
+                if self.session_drain.as_mut().is_some_and(|session_drain| session_drain.must_hold_back(bytes[0]))
                     || ((self.is_finishing || self.forwarding != Forwarding::Both) && bytes[0] & 0b110 != 0)
-                    || self.holds_back(&frame, bytes)?
+                    || self.hold_back_for_trial(&frame, bytes)?
                 {
                     continue;
                 }
                 let before = out.remote.len();
-                self.publish_out(&frame, out)?;
+                self.handle_outgoing_publish(&frame, out)?;
                 self.rate_limit.record_sent(out.remote.len() - before, self.now);
                 continue;
             }
             consumed += frame.size;
             match decode(&frame, Version::V5).map_err(SpliceError::Local)? {
-                // The exchange belongs to another session.
+                // This QoS 2 exchange belongs to the remote session of another client ID.
                 Packet::PubRel(_) if self.forwarding != Forwarding::Both => {}
                 Packet::PubRel(ack) => self.forward_pubrel(ack.packet_id, out),
                 Packet::PubAck(ack) => self.handle_local_ack(PacketType::PubAck, ack.packet_id, ack.reason, out)?,
                 Packet::PubRec(ack) => self.handle_local_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
-                Packet::PubComp(ack) if self.unsolicited_ids.remove(&ack.packet_id) => {}
+                Packet::PubComp(ack) if self.locally_released_ids.remove(&ack.packet_id) => {}
                 Packet::PubComp(ack) => {
                     self.handle_local_ack(PacketType::PubComp, ack.packet_id, ReasonCode::Success, out)?;
                 }
@@ -92,29 +92,32 @@ impl Splice {
                 continue;
             }
             if frame.kind == PacketType::Publish {
-                self.publish_in(&frame, out)?;
+                self.handle_incoming_publish(&frame, out)?;
                 continue;
             }
             match decode(&frame, self.remote.version).map_err(SpliceError::Remote)? {
                 Packet::PubAck(ack) => self.handle_remote_ack(PacketType::PubAck, ack.packet_id, ack.reason, out)?,
                 Packet::PubRec(ack) => self.handle_remote_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
-                Packet::PubComp(ack) if self.released_ids.remove(&ack.packet_id) => self.identifiers.confirm(),
+                Packet::PubComp(ack) if self.remotely_released_ids.remove(&ack.packet_id) => {
+                    self.identifiers.record_release_confirmed()
+                }
                 Packet::PubComp(ack) => {
-                    self.reconciler.tracker.record_complete(ack.packet_id);
-                    (self.awaited_pubcomps, self.proven.qos2) = (self.awaited_pubcomps.saturating_sub(1), true);
+                    self.reconciler.tracker.record_pubcomp(ack.packet_id);
+                    (self.awaited_pubcomps, self.proven_features.qos2) =
+                        (self.awaited_pubcomps.saturating_sub(1), true);
                     if let Some(session_drain) = &mut self.session_drain {
-                        session_drain.incomplete.remove(&ack.packet_id);
+                        session_drain.awaiting_pubcomp.remove(&ack.packet_id);
                         self.reconciler.backlog.record_activity(self.now);
                     }
                     encode_ack(PacketType::PubComp, Version::V5, ack.packet_id, ReasonCode::Success, &mut out.local);
                 }
                 Packet::PubRel(ack) => {
-                    self.reconciler.backlog.opened(ack.packet_id, self.now);
+                    self.reconciler.backlog.record_exchange_open(ack.packet_id, self.now);
                     encode_ack(PacketType::PubRel, Version::V5, ack.packet_id, ReasonCode::Success, &mut out.local);
                 }
                 Packet::SubAck(answer) => self.events.push(SpliceEvent::Subscribed(answer)),
                 Packet::PingResp => {
-                    self.reconciler.backlog.ping_answered();
+                    self.reconciler.backlog.record_ping_answered();
                     self.events.push(SpliceEvent::PingResponse);
                 }
                 Packet::UnsubAck(answer) => self.events.push(SpliceEvent::Unsubscribed(answer.packet_id)),

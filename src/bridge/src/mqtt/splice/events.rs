@@ -7,13 +7,14 @@ use nightjar_policy::Stamp;
 /// An event that the relay must handle, besides forwarding bytes.
 #[derive(Debug)]
 pub(crate) enum SpliceEvent {
-    /// The remote will never accept a queued message. Call [`Splice::ack_dropped`](super::Splice::ack_dropped) once it
-    /// is stored as a dead letter. `message` is `None` if it must be read from the queue.
+    /// A queued message cannot be forwarded. Call [`Splice::ack_dropped`](super::Splice::ack_dropped) once it is stored
+    /// as a dead letter. `message` is `None` if it must be read from the queue.
     DeadLetter { packet_id: u16, qos: QoS, why: DeadLetterReason, message: Option<Message> },
     /// No rule matches a message from the remote. Call [`Splice::ack_unmatched`](super::Splice::ack_unmatched) once it
     /// is stored.
     Unmatched { packet_id: u16, message: Message },
-    /// The remote has accepted the control message with this sequence.
+    /// The remote has accepted the queued message with this sequence number, which was sent ahead of its turn as a
+    /// test.
     ControlAccepted { sequence: u64 },
     /// The remote answered SUBSCRIBE.
     Subscribed(SubAck),
@@ -35,7 +36,7 @@ pub(crate) enum SpliceEvent {
     Rejected { topic: String, why: String },
 }
 
-/// Why the remote will never accept a message.
+/// Why a queued message cannot be forwarded, and becomes a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeadLetterReason {
     /// The packet or the topic is too large, or the topic has too many levels.
@@ -55,7 +56,7 @@ pub(crate) enum DeadLetterReason {
 }
 
 impl DeadLetterReason {
-    pub(crate) fn stored(self) -> Reason {
+    pub(crate) fn to_stored_reason(self) -> Reason {
         match self {
             Self::TooLarge => Reason::TooLarge,
             Self::Refused(_) | Self::CausedDisconnect => Reason::Rejected,
@@ -82,7 +83,7 @@ impl DeadLetterReason {
     }
 }
 
-/// Why the two connections can no longer be spliced.
+/// Why forwarding between this broker and the remote cannot continue on the current connections.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SpliceError {
     #[error("the remote sent invalid MQTT: {0}")]

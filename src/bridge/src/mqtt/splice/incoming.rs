@@ -14,11 +14,11 @@ use nightjar_policy::Direction;
 
 impl Splice {
     /// Handles a PUBLISH from the remote.
-    pub(super) fn publish_in(&mut self, frame: &Frame<'_>, out: &mut Buffers) -> Result<(), SpliceError> {
+    pub(super) fn handle_incoming_publish(&mut self, frame: &Frame<'_>, out: &mut Buffers) -> Result<(), SpliceError> {
         let publish = decode_publish_from_server(frame, self.remote.version).map_err(SpliceError::Remote)?;
         let name = topic::validate_name(publish.topic).map_err(SpliceError::Remote)?;
         if publish.qos > QoS::AtMostOnce {
-            self.reconciler.backlog.opened(publish.packet_id, self.now);
+            self.reconciler.backlog.record_exchange_open(publish.packet_id, self.now);
         }
         if self.overlaps.has_preferred_copy(name, publish.properties.identifiers()) {
             self.ack_remote(publish.packet_id, publish.qos, out);
@@ -46,7 +46,7 @@ impl Splice {
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
         }
-        let is_echo = |echoes: &mut crate::mqtt::splice::Echoes| echoes.is_echo(name, publish.payload, self.now);
+        let is_echo = |echoes: &mut crate::mqtt::splice::Echoes| echoes.consume_echo(name, publish.payload, self.now);
         if self.echoes.as_mut().is_some_and(is_echo) {
             self.counts.echoes.add(1);
             self.ack_remote(publish.packet_id, publish.qos, out);
@@ -54,10 +54,10 @@ impl Splice {
         }
         let exclusion = self.exclusion_reason(Direction::In, &renamed, &publish);
         if exclusion != Ok(None) {
-            self.filter_out(&publish, (name, &renamed), exclusion.err(), out);
+            self.handle_filtered_message(&publish, (name, &renamed), exclusion.err(), out);
             return Ok(());
         }
-        let decision = self.decide(&publish, (name, &renamed), retain);
+        let decision = self.decide_forwarding(&publish, (name, &renamed), retain);
         let Decision::Forward { retain, strips_stamp } = decision else {
             if let Decision::ResendOurs(stamp) = decision {
                 self.events.push(SpliceEvent::RemoteValueOutdated { topic: renamed, stamp });
@@ -69,7 +69,8 @@ impl Splice {
         let properties = self.forwarded_properties(Direction::In, &publish, &mut scratch);
         let mut unstamped = Vec::new();
         if strips_stamp {
-            // The winning value may have been published locally, and loop detection would drop it for its stamp.
+            // The replayed message may have been published on this broker, and loop detection would drop it for its
+            // stamp.
             without_user(properties, STAMP_PROPERTY, &mut unstamped);
         }
         let parts = PublishParts {
@@ -89,7 +90,7 @@ impl Splice {
         let fits = publish_size(Version::V5, &parts, &delivery) <= self.local.max_packet && renamed.len() <= 65_535;
         if fits {
             if self.forwarding == Forwarding::Incoming && publish.qos == QoS::ExactlyOnce {
-                // An open exchange of the old session may have the same identifier.
+                // An unfinished QoS 2 exchange from the old client ID's session may have the same packet identifier.
                 self.release_inbound(&[publish.packet_id], out);
             }
             encode_publish(Version::V5, &parts, &delivery, &mut out.local);
@@ -98,7 +99,7 @@ impl Splice {
         if fits {
             self.has_new_messages = true;
             if publish.qos > QoS::AtMostOnce {
-                self.ack_order.forwarded(publish.packet_id);
+                self.ack_order.record_forwarded(publish.packet_id);
             }
             self.counts.rules[number].received.add(publish.payload.len());
         } else {
@@ -114,52 +115,60 @@ impl Splice {
         if publish.qos > QoS::AtMostOnce {
             let mut message = original_message(publish, remote_topic);
             message.expires = publish.properties.message_expiry.map(|seconds| self.wall.plus_seconds(seconds.into()));
-            self.ack_order.forwarded(publish.packet_id);
+            self.ack_order.record_forwarded(publish.packet_id);
             self.events.push(SpliceEvent::Unmatched { packet_id: publish.packet_id, message });
         }
     }
 
     /// Handles a message that `exclude` or `filter` has removed, or on which the filter has failed with `error`.
-    fn filter_out(&mut self, publish: &PublishRef<'_>, names: (&str, &str), error: Option<String>, out: &mut Buffers) {
-        let is_marked = self.is_marked(publish);
+    fn handle_filtered_message(
+        &mut self,
+        publish: &PublishRef<'_>,
+        names: (&str, &str),
+        error: Option<String>,
+        out: &mut Buffers,
+    ) {
+        let is_marked = self.has_replay_identifier(publish);
         if publish.retain {
             self.reconciler.on_filtered(publish, names, is_marked, self.now);
         }
         if is_marked {
-            // A replayed value is not counted again.
+            // A replayed retained message is not counted as filtered again.
         } else if let Some(why) = error {
             self.counts.refused_here.add(1);
             self.events.push(SpliceEvent::Rejected { topic: names.0.to_owned(), why });
             return self.keep_unmatched(publish, names.0);
         } else {
-            self.filtered.add(1);
+            self.filtered_count.add(1);
         }
         self.ack_remote(publish.packet_id, publish.qos, out);
     }
 
-    /// Whether a message is retained and has the subscription identifier of a replay.
+    /// Whether a message is retained and has the subscription identifier with which the bridge requested a replay.
     #[inline]
-    fn is_marked(&self, publish: &PublishRef<'_>) -> bool {
+    fn has_replay_identifier(&self, publish: &PublishRef<'_>) -> bool {
         publish.retain && publish.properties.identifiers().any(|id| self.overlaps.is_replay(id))
     }
 
-    /// Decides on a message with these remote and local topics. `retain`: this broker would retain it.
+    /// Decides whether and how to forward an incoming message. `names` are its remote and local topics, and `retain`
+    /// says that this broker would retain it.
     #[inline]
-    fn decide(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> Decision {
-        // No replay contains a deletion.
+    fn decide_forwarding(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> Decision {
+        // An empty payload deletes a retained message, and is never part of a replay.
         let is_value = publish.retain && !publish.payload.is_empty();
-        let is_marked = is_value && self.is_marked(publish);
+        let is_marked = is_value && self.has_replay_identifier(publish);
         if !is_marked && self.is_handover_duplicate(publish) {
             return Decision::Discard;
         }
         if !retain {
-            let is_replay = is_marked || (is_value && self.reconciler.repeats_unretained(publish, names.0, self.now));
-            return if is_replay { Decision::Discard } else { Decision::UNRETAINED };
+            let is_replay =
+                is_marked || (is_value && self.reconciler.check_unretained_replay(publish, names.0, self.now));
+            return if is_replay { Decision::Discard } else { Decision::FORWARD_WITHOUT_RETAIN };
         }
         let is_sent_back = || self.remote.retain && self.rules.map(Direction::Out, names.1).is_some();
         let is_in_flight = || {
             let topic = hash_topic(names);
-            let mut values = self.unacknowledged.iter().filter_map(|sent| sent.value);
+            let mut values = self.unacknowledged.iter().filter_map(|sent| sent.retained_hashes);
             !self.remote.keeps_newest_value && values.any(|(other, _)| other == topic)
         };
         self.reconciler.on_retained(publish, names, is_marked, (self.now, self.wall), is_sent_back, is_in_flight)
@@ -187,12 +196,12 @@ impl Splice {
             self.events.push(SpliceEvent::Rejected { topic: String::new(), why });
         }
         if kind != PacketType::PubRec {
-            self.reconciler.backlog.completed(packet_id, self.now);
+            self.reconciler.backlog.record_exchange_complete(packet_id, self.now);
         }
         if kind == PacketType::PubComp {
             encode_ack(kind, self.remote.version, packet_id, ReasonCode::Success, &mut out.remote);
         } else {
-            self.ack_order.acknowledged(kind, packet_id, self.remote.version, &mut out.remote);
+            self.ack_order.forward_ack(kind, packet_id, self.remote.version, &mut out.remote);
         }
     }
 
@@ -200,7 +209,8 @@ impl Splice {
     /// 0 if more input is needed, or `None` if the packet is not too large.
     pub(super) fn skip_oversized(&mut self, rest: &[u8], out: &mut Buffers) -> Result<Option<usize>, SpliceError> {
         let Some(size) = frame::needed(rest) else { return Ok(None) };
-        // Mapping topics and removing properties change the size, so [`Self::publish_in`] decides near the limit.
+        // Mapping topics and removing properties change the size, so a packet near the limit is decoded and checked
+        // afterwards.
         if size <= self.local.max_packet.saturating_add(OVERSIZE_SLACK_BYTES) {
             return Ok(None);
         }
@@ -229,13 +239,13 @@ impl Splice {
         self.ack_remote(packet_id, qos, out);
     }
 
-    /// Acknowledges a [`SpliceEvent::Unmatched`] that is now a durable dead letter.
+    /// Acknowledges to the remote the message of a [`SpliceEvent::Unmatched`], once it is stored as a dead letter.
     pub(in crate::mqtt) fn ack_unmatched(&mut self, packet_id: u16, qos: QoS, out: &mut Buffers) {
         let kind = if qos == QoS::ExactlyOnce { PacketType::PubRec } else { PacketType::PubAck };
         if kind == PacketType::PubAck {
-            self.reconciler.backlog.completed(packet_id, self.now);
+            self.reconciler.backlog.record_exchange_complete(packet_id, self.now);
         }
-        self.ack_order.acknowledged(kind, packet_id, self.remote.version, &mut out.remote);
+        self.ack_order.forward_ack(kind, packet_id, self.remote.version, &mut out.remote);
     }
 
     /// Acknowledges a message that is not forwarded to this broker. At QoS 2, the remote's PUBREL is still forwarded,
@@ -247,9 +257,9 @@ impl Splice {
             QoS::ExactlyOnce => PacketType::PubRec,
         };
         if kind == PacketType::PubAck {
-            self.reconciler.backlog.completed(packet_id, self.now);
+            self.reconciler.backlog.record_exchange_complete(packet_id, self.now);
         }
-        self.ack_order.dropped(kind, packet_id, self.remote.version, &mut out.remote);
+        self.ack_order.ack_dropped(kind, packet_id, self.remote.version, &mut out.remote);
     }
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct RemoteLimits {
 }
 
 impl RemoteLimits {
-    /// A remote without QoS 2 may close the connection at PUBREL.
+    /// Whether PUBREL may be sent. A remote without QoS 2 may close the connection when it receives one.
     pub(super) fn supports_pubrel(&self) -> bool {
         self.max_qos == QoS::ExactlyOnce
     }

@@ -61,7 +61,7 @@ pub(super) enum Forwarding {
     Nothing,
 }
 
-/// The features of the messages that the remote has acknowledged.
+/// The features that the remote supports, as shown by the messages that it has acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ProvenFeatures {
     pub(super) qos2: bool,
@@ -72,7 +72,7 @@ pub(super) struct ProvenFeatures {
 /// whether an incoming rule would bring the message back.
 pub(super) type ReverseBridge = Box<dyn Fn(&str, &[u8], bool) -> OtherWay + Send>;
 
-/// One byte buffer for each side.
+/// One byte buffer for the connection to this broker, and one for the connection to the remote.
 #[derive(Debug, Default)]
 pub(crate) struct Buffers {
     pub(super) local: Vec<u8>,
@@ -86,7 +86,7 @@ struct SentMessage {
     /// The QoS with which the message was sent.
     qos: QoS,
     /// Hashes of the topic and the payload, if the message was sent with the retain flag.
-    value: Option<(u64, u32)>,
+    retained_hashes: Option<(u64, u32)>,
     /// The packet size in bytes.
     size: usize,
 }
@@ -104,36 +104,37 @@ pub(super) struct Splice {
     /// Messages that the remote has not acknowledged, in sending order.
     unacknowledged: VecDeque<SentMessage>,
     /// The remote has acknowledged a message that was sent after the oldest unacknowledged one.
-    is_overtaken: bool,
+    is_oldest_overtaken: bool,
     /// The packet identifier of the message that becomes a dead letter when this broker delivers it, and the reason.
     pending_dead_letter: Option<(u16, DeadLetterReason)>,
-    /// Counts the outgoing messages.
-    last_order: u64,
-    proven: ProvenFeatures,
+    /// The `send_order` of the latest outgoing message on this connection.
+    last_send_order: u64,
+    proven_features: ProvenFeatures,
     /// The remote has answered a QoS 2 message with PUBACK.
     lacks_qos2: bool,
     ack_order: AckOrder,
     pub(super) forwarding: Forwarding,
     pub(super) pacer: Pacer,
     pub(super) rejections: rejections::Rejections,
-    /// Set while the connection tests whether the remote accepts messages other than the suspect.
+    /// Set while the connection tests whether the remote accepts messages other than one suspected of causing failures.
     pub(super) trial: Option<SuspectTrial>,
     /// This bridge's view of the other bridges to the same remote.
     pub(super) parallel: ParallelView,
     pub(super) selector: Option<Arc<Selector>>,
-    pub(super) filtered: Arc<Count>,
-    /// Packet identifiers that the remote may hold.
+    pub(super) filtered_count: Arc<Count>,
+    /// Packet identifiers that the remote may still hold for abandoned QoS 2 messages.
     pub(super) identifiers: HeldIdentifiers,
     /// Identifiers for which the bridge has sent its own PUBREL to the remote. Their PUBCOMP is not forwarded.
-    released_ids: HashSet<u16>,
+    remotely_released_ids: HashSet<u16>,
     /// How many PUBREL packets this broker has yet to send.
     awaited_pubrels: usize,
     /// How many forwarded PUBREL packets await PUBCOMP.
     awaited_pubcomps: usize,
-    /// The bridge's own packets await their responses, so outgoing messages wait. Acknowledgements still pass.
+    /// The bridge's initial packets, such as SUBSCRIBE, are unanswered, so outgoing messages wait. Acknowledgements are
+    /// still forwarded.
     pub(super) is_opening: bool,
-    /// The input from this broker starts with a packet that has to wait.
-    pub(super) is_blocked: bool,
+    /// The input from this broker starts with a packet that has to wait until `is_opening` is cleared.
+    pub(super) is_local_input_blocked: bool,
     /// The connection is about to end, so QoS 1 and 2 messages wait for the next one.
     pub(super) is_finishing: bool,
     /// Outgoing QoS 2 messages that were sent with QoS 1, because the remote lacks QoS 2.
@@ -148,17 +149,17 @@ pub(super) struct Splice {
     pub(super) reconciler: Reconciler,
     /// Set while the connection empties a session for a change of the client ID.
     pub(super) session_drain: Option<SessionDrain>,
-    /// The last messages that such a session has delivered.
+    /// The last messages from a session that was emptied for a client ID change, to recognize their duplicates.
     pub(super) handover: Handover,
     /// Set if the remote has its own bridge to this broker.
     pub(super) reverse_bridge: Option<ReverseBridge>,
     /// Packet identifiers that [`Self::release_inbound`] has released. This broker's PUBCOMP for them is not forwarded.
-    unsolicited_ids: HashSet<u16>,
+    locally_released_ids: HashSet<u16>,
     /// Remaining bytes of an oversized packet of the remote.
     bytes_to_skip: usize,
-    acknowledged: bool,
+    has_acknowledged: bool,
     /// An unacknowledged message that is used to measure the round trip, and when it was sent.
-    timed_message: Option<(u16, Tick)>,
+    round_trip_sample: Option<(u16, Tick)>,
     /// The last round trip that was measured, in milliseconds.
     pub(super) round_trip_ms: Option<u64>,
     /// The output for this broker contains messages, not only acknowledgements.
@@ -185,10 +186,10 @@ impl Splice {
             remote,
             local,
             unacknowledged: VecDeque::new(),
-            is_overtaken: false,
+            is_oldest_overtaken: false,
             pending_dead_letter: None,
-            last_order: 0,
-            proven: ProvenFeatures::default(),
+            last_send_order: 0,
+            proven_features: ProvenFeatures::default(),
             lacks_qos2: false,
             ack_order: AckOrder::default(),
             forwarding: Forwarding::Both,
@@ -197,13 +198,13 @@ impl Splice {
             trial: None,
             parallel: ParallelView::default(),
             selector: None,
-            filtered: Arc::default(),
+            filtered_count: Arc::default(),
             identifiers: HeldIdentifiers::default(),
-            released_ids: HashSet::new(),
+            remotely_released_ids: HashSet::new(),
             awaited_pubrels: 0,
             awaited_pubcomps: 0,
             is_opening: false,
-            is_blocked: false,
+            is_local_input_blocked: false,
             is_finishing: false,
             downgraded_ids: HashSet::new(),
             rate_limit: SendRateLimit::default(),
@@ -214,10 +215,10 @@ impl Splice {
             session_drain: None,
             handover: Handover::new(),
             reverse_bridge: None,
-            unsolicited_ids: HashSet::new(),
+            locally_released_ids: HashSet::new(),
             bytes_to_skip: 0,
-            acknowledged: false,
-            timed_message: None,
+            has_acknowledged: false,
+            round_trip_sample: None,
             round_trip_ms: None,
             has_new_messages: false,
             events: Vec::new(),
@@ -237,44 +238,44 @@ impl Splice {
         self.remote.max_packet
     }
 
-    /// Turns the first outgoing message into a dead letter if it has this packet identifier.
+    /// Turns the first outgoing QoS 1 or 2 message into a dead letter if it has this packet identifier.
     pub(super) fn schedule_dead_letter(&mut self, packet_id: u16, why: DeadLetterReason) {
         self.pending_dead_letter = Some((packet_id, why));
     }
 
-    /// The oldest message that the remote has not acknowledged.
+    /// The packet identifier of the oldest message that the remote has not acknowledged.
     pub(super) fn oldest_unacknowledged(&self) -> Option<u16> {
         self.unacknowledged.front().map(|sent| sent.message.packet_id)
     }
 
     /// The QoS and retain flag of the oldest unacknowledged message.
-    pub(super) fn oldest_delivery(&self) -> Option<(QoS, bool)> {
+    pub(super) fn oldest_unacked_qos_and_retain(&self) -> Option<(QoS, bool)> {
         self.unacknowledged.front().map(|sent| (sent.qos, sent.message.retain))
     }
 
     /// The size of the oldest unacknowledged message in bytes, or 0 if there is none.
-    pub(super) fn oldest_size(&self) -> usize {
+    pub(super) fn oldest_unacked_bytes(&self) -> usize {
         self.unacknowledged.front().map_or(0, |sent| sent.size)
     }
 
     /// Whether the remote has acknowledged all messages, and all QoS 2 messages are released.
     pub(super) fn is_finished(&self) -> bool {
-        self.unacknowledged.is_empty() && self.is_released()
+        self.unacknowledged.is_empty() && self.are_qos2_messages_released()
     }
 
     /// Whether this broker has sent PUBREL for each PUBREC.
-    pub(super) fn is_released(&self) -> bool {
+    pub(super) fn are_qos2_messages_released(&self) -> bool {
         self.awaited_pubrels == 0
     }
 
     /// Whether a PUBREL is unanswered, and the remote is not known to support QoS 2.
-    pub(super) fn may_lack_pubrel(&self) -> bool {
-        self.awaited_pubcomps > 0 && !self.proven.qos2
+    pub(super) fn may_not_support_pubrel(&self) -> bool {
+        self.awaited_pubcomps > 0 && !self.proven_features.qos2
     }
 
     /// Whether one of the bridge's own PUBREL packets still awaits PUBCOMP.
-    pub(super) fn is_releasing(&self) -> bool {
-        !self.released_ids.is_empty()
+    pub(super) fn awaits_own_pubcomp(&self) -> bool {
+        !self.remotely_released_ids.is_empty()
     }
 
     /// Whether retain flags are sent.
@@ -284,17 +285,17 @@ impl Splice {
 
     /// Whether the remote has acknowledged a message that was sent after the oldest unacknowledged one.
     pub(super) fn has_overtaken_oldest(&self) -> bool {
-        self.is_overtaken
+        self.is_oldest_overtaken
     }
 
     /// Whether the remote has acknowledged anything on this connection.
     pub(super) fn has_acknowledged(&self) -> bool {
-        self.acknowledged
+        self.has_acknowledged
     }
 
     /// The features that have worked on this connection.
-    pub(super) fn proven(&self) -> ProvenFeatures {
-        self.proven
+    pub(super) fn proven_features(&self) -> ProvenFeatures {
+        self.proven_features
     }
 
     pub(super) fn lacks_qos2(&self) -> bool {
@@ -302,11 +303,11 @@ impl Splice {
     }
 
     /// Records that the remote has restarted with older data. It may hold any packet identifier from an old exchange,
-    /// except those of in-flight messages. Messages from the sequence `next` on are new to the remote.
+    /// except those of in-flight messages. Messages from the sequence number `next` on are new to the remote.
     pub(super) fn on_remote_reverted(&mut self, next: u64) {
         self.identifiers.mark_uncertain(next);
         for sent in &self.unacknowledged {
-            self.identifiers.needs_release(sent.message.packet_id);
+            self.identifiers.record_use_and_needs_release(sent.message.packet_id);
         }
     }
 
@@ -320,7 +321,7 @@ impl Splice {
     pub(super) fn release_inbound(&mut self, packet_ids: &[u16], out: &mut Buffers) {
         for &packet_id in packet_ids {
             encode_ack(PacketType::PubRel, Version::V5, packet_id, ReasonCode::Success, &mut out.local);
-            self.unsolicited_ids.insert(packet_id);
+            self.locally_released_ids.insert(packet_id);
         }
     }
 
@@ -329,7 +330,7 @@ impl Splice {
         let (kind, reason) = match qos {
             QoS::AtMostOnce => return,
             QoS::AtLeastOnce => (PacketType::PubAck, ReasonCode::Success),
-            // An error ends the exchange with this packet [MQTT-4.3.3-9].
+            // A PUBREC with an error reason ends the QoS 2 exchange, so no PUBREL follows [MQTT-4.3.3-9].
             QoS::ExactlyOnce => (PacketType::PubRec, ReasonCode::UnspecifiedError),
         };
         encode_ack(kind, Version::V5, packet_id, reason, &mut out.local);

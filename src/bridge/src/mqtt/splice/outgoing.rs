@@ -1,7 +1,7 @@
 //! Forwards messages from this broker to the remote.
 
 use crate::mqtt::memory::hash_value;
-use crate::mqtt::retained::{stamp_of, value_entry};
+use crate::mqtt::retained::{stamp_of, topic_and_payload_hashes};
 use crate::mqtt::selection;
 use crate::mqtt::splice::pacer::OutgoingMessage;
 use crate::mqtt::splice::{Buffers, DeadLetterReason, SentMessage, Splice, SpliceError, SpliceEvent};
@@ -27,37 +27,44 @@ impl Splice {
         Ok(ask(&name, publish.payload, self.rules.map(Direction::In, &name).is_some()))
     }
 
-    /// Acknowledges a message that the remote does not need.
+    /// Drops an outgoing message that the remote does not need, and acknowledges it to this broker.
     pub(super) fn discard(&mut self, publish: &PublishRef<'_>, out: &mut Buffers) {
         Self::ack_dropped(publish.packet_id, publish.qos, out);
         self.release_abandoned(publish, out);
     }
 
-    /// Turns a message into a dead letter without sending it. QoS 0 messages and replayed values are only discarded.
-    fn set_aside(&mut self, publish: &PublishRef<'_>, name: &str, why: DeadLetterReason, out: &mut Buffers) {
+    /// Turns a message into a dead letter without sending it. QoS 0 messages and replayed retained messages are only
+    /// discarded.
+    fn dead_letter_without_sending(
+        &mut self,
+        publish: &PublishRef<'_>,
+        name: &str,
+        why: DeadLetterReason,
+        out: &mut Buffers,
+    ) {
         if publish.qos == QoS::AtMostOnce || publish.properties.identifiers > 0 {
             return self.discard(publish, out);
         }
-        self.dead_letter(publish, name, why);
+        self.emit_dead_letter(publish, name, why);
         self.release_abandoned(publish, out);
     }
 
-    /// Whether the remote needs a retained message that this broker has queued again. `retain`: the remote would retain
-    /// it.
-    fn needs_replayed(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> bool {
-        let entry = value_entry(&self.rules, names, publish.payload);
-        let is_in_flight = self.unacknowledged.iter().any(|sent| sent.value == Some(entry));
-        self.reconciler.is_needed(publish, names.1, entry, retain, is_in_flight)
+    /// Whether the remote needs a retained message that this broker has queued again. `retain` says that the remote
+    /// would retain it.
+    fn remote_needs_replayed(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> bool {
+        let entry = topic_and_payload_hashes(&self.rules, names, publish.payload);
+        let is_in_flight = self.unacknowledged.iter().any(|sent| sent.retained_hashes == Some(entry));
+        self.reconciler.remote_needs_retained(publish, names.1, entry, retain, is_in_flight)
     }
 
     /// Handles a PUBLISH from this broker.
-    pub(super) fn publish_out(&mut self, frame: &Frame<'_>, out: &mut Buffers) -> Result<(), SpliceError> {
+    pub(super) fn handle_outgoing_publish(&mut self, frame: &Frame<'_>, out: &mut Buffers) -> Result<(), SpliceError> {
         let publish = decode_publish_from_server(frame, Version::V5).map_err(SpliceError::Local)?;
         let name = String::from_utf8_lossy(publish.topic);
         let Some((number, renamed)) = self.rules.map(Direction::Out, &name) else {
             // The message was queued for a rule that has since been deleted.
             self.counts.unmatched.add(1);
-            self.set_aside(&publish, &name, DeadLetterReason::Unmatched, out);
+            self.dead_letter_without_sending(&publish, &name, DeadLetterReason::Unmatched, out);
             return Ok(());
         };
         let retain = publish.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
@@ -65,37 +72,37 @@ impl Splice {
         let exclusion = self.exclusion_reason(Direction::Out, &name, &publish);
         if exclusion != Ok(None) {
             let (count, why) = match exclusion {
-                Ok(_) => (&*self.filtered, DeadLetterReason::Filtered),
+                Ok(_) => (&*self.filtered_count, DeadLetterReason::Filtered),
                 Err(_) => (&self.counts.refused, DeadLetterReason::Expression),
             };
             count.add(u64::from(!is_replayed));
             self.reconciler.has_withheld_value |= retain;
-            self.set_aside(&publish, &name, why, out);
+            self.dead_letter_without_sending(&publish, &name, why, out);
             return Ok(());
         }
-        if (is_replayed && !self.needs_replayed(&publish, (&renamed, &name), retain))
+        if (is_replayed && !self.remote_needs_replayed(&publish, (&renamed, &name), retain))
             || self.parallel.has_preferred_copy(&self.rules, Direction::Out, (&name, &renamed), retain)
         {
             self.discard(&publish, out);
             return Ok(());
         }
         if publish.qos > QoS::AtMostOnce
-            // The pending dead letter is the first message, unless it has left the queue.
+            // The message that was scheduled as a dead letter is delivered first, unless it has left the queue.
             && let Some((_, why)) =
                 self.pending_dead_letter.take().filter(|(packet_id, _)| *packet_id == publish.packet_id)
         {
             let count =
                 if why == DeadLetterReason::CausedDisconnect { &self.counts.closed_at } else { &self.counts.refused };
             count.add(1);
-            self.dead_letter(&publish, &name, why);
+            self.emit_dead_letter(&publish, &name, why);
             self.release_abandoned(&publish, out);
             return Ok(());
         }
-        self.last_order += 1;
+        self.last_send_order += 1;
         let message = OutgoingMessage {
             packet_id: publish.packet_id,
             topic: fnv1a(publish.topic),
-            order: self.last_order,
+            send_order: self.last_send_order,
             retain,
         };
         if publish.qos == QoS::AtMostOnce
@@ -106,24 +113,25 @@ impl Splice {
         Ok(())
     }
 
-    /// Takes a message that the pacer has held and that may be sent now.
+    /// Takes a message that was delayed after a refusal or by `retained_interval`, and that may be sent now.
     #[inline]
-    pub(crate) fn next_paced(&mut self) -> Option<OutgoingMessage> {
-        self.next_paced_at()
+    pub(crate) fn take_delayed_message(&mut self) -> Option<OutgoingMessage> {
+        self.next_delayed_at()
             .filter(|at| *at <= self.now)
-            .and_then(|_| self.rejections.due.pop_front().or_else(|| self.pacer.next(self.now)))
+            .and_then(|_| self.rejections.due_for_retry.pop_front().or_else(|| self.pacer.take_due_message(self.now)))
     }
 
-    /// When [`Self::next_paced`] returns a message.
+    /// The earliest time at which [`Self::take_delayed_message`] will return a message.
     #[inline]
-    pub(crate) fn next_paced_at(&self) -> Option<Tick> {
-        let at = if self.rejections.due.is_empty() { self.pacer.next_at() } else { Some(self.now) };
-        let at = at.filter(|_| !self.is_opening && !self.is_finishing && self.rejections.control.is_none())?;
+    pub(crate) fn next_delayed_at(&self) -> Option<Tick> {
+        let at = if self.rejections.due_for_retry.is_empty() { self.pacer.next_due_at() } else { Some(self.now) };
+        let at =
+            at.filter(|_| !self.is_opening && !self.is_finishing && self.rejections.control_in_flight.is_none())?;
         Some(self.rate_limit.wait_until(at).unwrap_or(at))
     }
 
-    /// Sends a message from [`Self::next_paced`]. `stored` is that message, read from the queue again.
-    pub(crate) fn send_paced(
+    /// Sends a message from [`Self::take_delayed_message`]. `stored` is that message, read from the queue again.
+    pub(crate) fn send_delayed_message(
         &mut self,
         message: OutgoingMessage,
         stored: &Message,
@@ -131,7 +139,7 @@ impl Splice {
     ) -> Result<(), SpliceError> {
         let expiry = stored.expires.map(|at| seconds_left(at.0, self.wall));
         let (topic, properties, payload) = (stored.topic().as_bytes(), stored.properties(), stored.payload());
-        // An earlier connection may have delivered a message that this one only held.
+        // DUP is set, because an earlier connection may have delivered a message that this connection only delayed.
         let OutgoingMessage { packet_id, retain, .. } = message;
         let delivery = Delivery { qos: stored.qos, retain, dup: true, packet_id, identifiers: &[], alias: None };
         let mut bytes = Vec::new();
@@ -143,17 +151,18 @@ impl Splice {
         let (before, in_flight) = (out.remote.len(), self.in_flight());
         match self.rules.map(Direction::Out, stored.topic()).filter(|_| !stored.is_expired(self.wall)) {
             Some((number, renamed)) => self.send(&publish, message, (number, stored.topic(), &renamed), out),
-            None => self.set_aside(&publish, stored.topic(), DeadLetterReason::Expired, out),
+            None => self.dead_letter_without_sending(&publish, stored.topic(), DeadLetterReason::Expired, out),
         }
         self.rate_limit.record_sent(out.remote.len() - before, self.now);
         if self.in_flight() == in_flight {
-            // No acknowledgement will come.
-            self.pacer.finished(message);
+            // The message was not sent with QoS 1 or 2, so no acknowledgement will come.
+            self.pacer.record_finished(message);
         }
         Ok(())
     }
 
-    /// Sends a control message. This broker has not delivered it yet, so it borrows the packet identifier of `held`.
+    /// Sends a queued message ahead of its turn, to test whether the remote accepts any message. This broker has not
+    /// delivered it yet, so it borrows the packet identifier of the rejected message `held`.
     pub(crate) fn send_control(
         &mut self,
         held: OutgoingMessage,
@@ -170,14 +179,18 @@ impl Splice {
         }
         let retain = entry.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
         let events = self.events.len();
-        self.send_paced(OutgoingMessage { topic: fnv1a(stored.topic_bytes()), retain, ..held }, &stored, out)?;
-        // A message that cannot be sent becomes a dead letter later, under its own identifier.
+        self.send_delayed_message(
+            OutgoingMessage { topic: fnv1a(stored.topic_bytes()), retain, ..held },
+            &stored,
+            out,
+        )?;
+        // If the test message cannot be sent, it becomes a dead letter later, under its own packet identifier.
         self.events.truncate(events);
-        self.rejections.control = (self.in_flight() > 0).then_some((held.packet_id, entry.sequence));
+        self.rejections.control_in_flight = (self.in_flight() > 0).then_some((held.packet_id, entry.sequence));
         Ok(())
     }
 
-    /// Sends a message by the rule with this `number`, which maps its local `name` to the remote topic `renamed`.
+    /// Sends a message to the remote. The rule with the index `number` maps its local topic `name` to `renamed`.
     fn send(
         &mut self,
         publish: &PublishRef<'_>,
@@ -188,13 +201,14 @@ impl Splice {
         let qos = publish.qos.min(self.remote.max_qos);
         let is_newest = || {
             self.remote.keeps_newest_value
-                || !self.reconciler.tracker.has_newer((renamed, name), stamp_of(publish), self.wall)
+                || !self.reconciler.tracker.remote_has_newer_value((renamed, name), stamp_of(publish), self.wall)
         };
-        // The remote may keep either copy of a retransmission, so a value that it has acknowledged keeps its flag.
+        // The remote may keep either copy of a retransmitted message, so one that it has acknowledged keeps its retain
+        // flag.
         let is_known = || {
             publish.dup
                 && qos == QoS::ExactlyOnce
-                && self.reconciler.tracker.values.has((renamed, name), hash_value(publish.payload))
+                && self.reconciler.tracker.values.has_value((renamed, name), hash_value(publish.payload))
         };
         message.retain = message.retain && (is_newest() || is_known());
         let retain = message.retain;
@@ -221,11 +235,14 @@ impl Splice {
         let remote = &self.remote;
         let size = publish_size(remote.version, &parts, &delivery);
         let fits = size <= remote.max_packet
-            && counted_topic(renamed).len() <= remote.max_topic_length
-            && topic::depth(counted_topic(renamed)) <= remote.max_topic_levels;
+            && topic_for_limits(renamed).len() <= remote.max_topic_length
+            && topic::depth(topic_for_limits(renamed)) <= remote.max_topic_levels;
         if fits {
-            if qos > QoS::AtMostOnce && self.identifiers.needs_release(publish.packet_id) && self.uses_qos2() {
-                release(remote.version, publish.packet_id, &mut self.released_ids, out);
+            if qos > QoS::AtMostOnce
+                && self.identifiers.record_use_and_needs_release(publish.packet_id)
+                && self.uses_qos2()
+            {
+                send_pubrel(remote.version, publish.packet_id, &mut self.remotely_released_ids, out);
             }
             encode_publish(remote.version, &parts, &delivery, &mut out.remote);
         }
@@ -233,11 +250,11 @@ impl Splice {
         self.scratch = scratch;
         if !fits {
             self.counts.too_large.add(1);
-            self.dead_letter(publish, name, DeadLetterReason::TooLarge);
+            self.emit_dead_letter(publish, name, DeadLetterReason::TooLarge);
             self.release_abandoned(publish, out);
             return;
         }
-        self.pacer.sent(message, self.now);
+        self.pacer.record_sent(message, self.now);
         if let Some(session_drain) = &mut self.session_drain {
             session_drain.record_sent(publish, renamed);
         }
@@ -247,14 +264,15 @@ impl Splice {
         }
         if retain {
             self.reconciler.tracker.record_sent(name);
-            // With MQTT 5 no replay comes before the exchange is complete.
+            // This is needed only before MQTT 5, where the remote may replay retained messages before the exchange is
+            // complete.
             if qos == QoS::ExactlyOnce && self.remote.version != Version::V5 {
-                self.reconciler.tracker.record_incomplete(publish.packet_id, name);
+                self.reconciler.tracker.record_awaiting_pubcomp(publish.packet_id, name);
             }
         }
-        let value = retain.then(|| value_entry(&self.rules, (renamed, name), publish.payload));
+        let value = retain.then(|| topic_and_payload_hashes(&self.rules, (renamed, name), publish.payload));
         if let Some(value) = value.filter(|_| expiry.is_some()) {
-            self.reconciler.tracker.values.expect_expiring(value);
+            self.reconciler.tracker.values.record_expiring_in_transit(value);
         }
         if qos == QoS::AtMostOnce {
             // The remote does not acknowledge QoS 0.
@@ -265,23 +283,24 @@ impl Splice {
         if qos < publish.qos {
             self.downgraded_ids.insert(publish.packet_id);
         }
-        self.unacknowledged.push_back(SentMessage { message, qos, value, size });
-        self.timed_message.get_or_insert((publish.packet_id, self.now));
+        self.unacknowledged.push_back(SentMessage { message, qos, retained_hashes: value, size });
+        self.round_trip_sample.get_or_insert((publish.packet_id, self.now));
     }
 
-    /// Whether this bridge sends QoS 2 messages. If not, the remote holds no identifiers, and may not support PUBREL.
+    /// Whether this bridge sends QoS 2 messages. If not, the remote holds no packet identifiers, and may not support
+    /// PUBREL.
     fn uses_qos2(&self) -> bool {
         let has_qos2 = |rule: &TopicRule| rule.carries(Direction::Out) && rule.qos() == QoS::ExactlyOnce;
         self.remote.supports_pubrel() && self.rules.rules().iter().any(has_qos2)
     }
 
-    /// Completes the exchanges that were open when the bridge switched from this session to another broker. Some
-    /// brokers deliver a QoS 2 message only at PUBREL.
+    /// Sends PUBREL for the messages that were in flight when the bridge switched from this session to another broker.
+    /// Some brokers deliver a QoS 2 message only at PUBREL.
     pub(crate) fn release_unfinished(&mut self, sequences: Range<u64>, out: &mut Buffers) {
         if self.uses_qos2() {
             for packet_id in sequences.map(nightjar_flow::packet_id) {
-                self.identifiers.needs_release(packet_id);
-                release(self.remote.version, packet_id, &mut self.released_ids, out);
+                self.identifiers.record_use_and_needs_release(packet_id);
+                send_pubrel(self.remote.version, packet_id, &mut self.remotely_released_ids, out);
             }
         }
     }
@@ -290,24 +309,24 @@ impl Splice {
     /// would otherwise treat the next one with this identifier as a duplicate.
     fn release_abandoned(&mut self, publish: &PublishRef<'_>, out: &mut Buffers) {
         if publish.dup && publish.qos == QoS::ExactlyOnce && self.remote.supports_pubrel() {
-            release(self.remote.version, publish.packet_id, &mut self.released_ids, out);
+            send_pubrel(self.remote.version, publish.packet_id, &mut self.remotely_released_ids, out);
         }
     }
 
-    fn dead_letter(&mut self, publish: &PublishRef<'_>, name: &str, why: DeadLetterReason) {
+    fn emit_dead_letter(&mut self, publish: &PublishRef<'_>, name: &str, why: DeadLetterReason) {
         let (packet_id, qos, message) = (publish.packet_id, publish.qos, Some(original_message(publish, name)));
         self.events.push(SpliceEvent::DeadLetter { packet_id, qos, why, message });
     }
 }
 
-/// Makes the remote forget a packet identifier.
-fn release(version: Version, packet_id: u16, released: &mut HashSet<u16>, out: &mut Buffers) {
+/// Sends PUBREL, so that the remote forgets a packet identifier.
+fn send_pubrel(version: Version, packet_id: u16, released: &mut HashSet<u16>, out: &mut Buffers) {
     encode_ack(PacketType::PubRel, version, packet_id, ReasonCode::Success, &mut out.remote);
     released.insert(packet_id);
 }
 
 /// The part of a topic to which the remote's limits apply. AWS does not count the Basic Ingest prefix.
-fn counted_topic(topic: &str) -> &str {
+fn topic_for_limits(topic: &str) -> &str {
     let rule = topic.strip_prefix("$aws/rules/").and_then(|rest| rest.split_once('/'));
     rule.map_or(topic, |(_, rest)| rest)
 }
@@ -317,7 +336,7 @@ fn seconds_left(at: u64, now: Wall) -> u32 {
     u32::try_from(now.seconds_until(Wall(at))).unwrap_or(u32::MAX)
 }
 
-/// The message as its sender stored it, without an expiry time.
+/// Converts a PUBLISH into a message with the topic `name` and no expiry time.
 pub(super) fn original_message(publish: &PublishRef<'_>, name: &str) -> Message {
     let mut scratch = Vec::new();
     let mut message = Message::new(name, publish.properties.forwarded(&mut scratch), publish.payload);

@@ -21,7 +21,7 @@ impl Splice {
 
     fn expect_pubcomp(&mut self, packet_id: u16) {
         if let Some(session_drain) = &mut self.session_drain {
-            session_drain.incomplete.insert(packet_id);
+            session_drain.awaiting_pubcomp.insert(packet_id);
         }
     }
 
@@ -33,11 +33,11 @@ impl Splice {
         reason: ReasonCode,
         out: &mut Buffers,
     ) -> Result<(), SpliceError> {
-        if let Some((_, sequence)) = self.rejections.control.take_if(|(control, _)| *control == packet_id) {
-            self.finish_control(packet_id, sequence, reason);
+        if let Some((_, sequence)) = self.rejections.control_in_flight.take_if(|(control, _)| *control == packet_id) {
+            self.finish_control_message(packet_id, sequence, reason);
             return Ok(());
         }
-        if !reason.is_error() || is_permanent(reason) {
+        if !reason.is_error() || is_permanent_refusal(reason) {
             self.finish_outgoing((kind, packet_id, reason), out);
             return Ok(());
         }
@@ -45,39 +45,39 @@ impl Splice {
         let busy = SpliceError::RemoteBusy { reason, packet_id };
         // Only a new connection resolves a disagreement about a packet identifier.
         let may_retry = reason != ReasonCode::PacketIdentifierInUse && self.trial.is_none();
-        let Some(sent) = self.take_sent(packet_id).filter(|_| may_retry) else { return Err(busy) };
+        let Some(sent) = self.take_sent_message(packet_id).filter(|_| may_retry) else { return Err(busy) };
         self.downgraded_ids.remove(&packet_id);
-        self.timed_message.take_if(|(timed, _)| *timed == packet_id);
-        if !self.pacer.refused(sent.message, self.unacknowledged.iter().map(|other| other.message), self.now) {
+        self.round_trip_sample.take_if(|(timed, _)| *timed == packet_id);
+        if !self.pacer.schedule_retry(sent.message, self.unacknowledged.iter().map(|other| other.message), self.now) {
             return Err(busy);
         }
         self.events.push(SpliceEvent::Throttled { packet_id, reason });
         Ok(())
     }
 
-    /// Removes a message that the remote has answered.
-    fn take_sent(&mut self, packet_id: u16) -> Option<SentMessage> {
+    /// Removes and returns the in-flight message that the remote has answered.
+    fn take_sent_message(&mut self, packet_id: u16) -> Option<SentMessage> {
         let index = self.unacknowledged.iter().position(|sent| sent.message.packet_id == packet_id)?;
-        self.is_overtaken = index > 0;
+        self.is_oldest_overtaken = index > 0;
         self.unacknowledged.remove(index)
     }
 
     /// Forwards a final acknowledgement from the remote to this broker.
     fn finish_outgoing(&mut self, (kind, packet_id, reason): Acknowledgement, out: &mut Buffers) {
-        let sent = self.take_sent(packet_id);
+        let sent = self.take_sent_message(packet_id);
         if let Some(sent) = sent {
-            self.pacer.finished(sent.message);
+            self.pacer.record_finished(sent.message);
         }
         if kind == PacketType::PubAck && sent.is_some_and(|sent| sent.qos == QoS::ExactlyOnce) {
             // The remote has treated a QoS 2 message as QoS 1, as RabbitMQ 3 does.
-            self.lower_qos();
+            self.downgrade_to_qos1();
             self.downgraded_ids.insert(packet_id);
         }
-        if let Some((_, sent)) = self.timed_message.take_if(|(timed, _)| *timed == packet_id) {
+        if let Some((_, sent)) = self.round_trip_sample.take_if(|(timed, _)| *timed == packet_id) {
             self.round_trip_ms = Some(self.now.since(sent));
         }
         if kind == PacketType::PubRec && !reason.is_error() {
-            self.proven.qos2 = true;
+            self.proven_features.qos2 = true;
             self.expect_pubcomp(packet_id);
         }
         let kind = if self.downgraded_ids.remove(&packet_id) { PacketType::PubRec } else { kind };
@@ -85,51 +85,52 @@ impl Splice {
         if let Some(SentMessage { message, .. }) = sent {
             let held = HeldMessage { message, qos, reason: Some(reason) };
             match reason.is_error() {
-                false => self.rejections.accepted(message),
-                // These connections end only when their messages are finished.
+                false => self.rejections.record_accepted(message),
+                // A connection that tests a message or empties a session cannot end while a message is held, so the
+                // rejection is final.
                 true if self.trial.is_some() || self.session_drain.is_some() => self.rejections.dead_letters.push(held),
-                true => self.rejections.rejected(held, self.now),
+                true => self.rejections.record_rejected(held, self.now),
             }
-            self.collect_rejected();
+            self.emit_dead_letters();
         }
         if reason.is_error() {
             return;
         }
         self.counts.acknowledged.add(1);
-        self.acknowledged = true;
-        if let Some(value) = sent.and_then(|sent| sent.value) {
+        self.has_acknowledged = true;
+        if let Some(value) = sent.and_then(|sent| sent.retained_hashes) {
             self.reconciler.tracker.values.record_delivered(value);
-            self.proven.retain = true;
+            self.proven_features.retain = true;
         }
         if let Some(trial) = &mut self.trial {
-            trial.acknowledged(packet_id);
+            trial.record_acknowledged(packet_id);
         }
         self.awaited_pubrels += usize::from(kind == PacketType::PubRec);
         encode_ack(kind, Version::V5, packet_id, ReasonCode::Success, &mut out.local);
     }
 
-    /// Downgrades further QoS 2 messages to QoS 1. The splice then answers this broker's PUBREL itself.
-    fn lower_qos(&mut self) {
+    /// Downgrades further QoS 2 messages to QoS 1. The bridge then answers this broker's PUBREL itself.
+    fn downgrade_to_qos1(&mut self) {
         if self.remote.max_qos == QoS::ExactlyOnce {
             (self.remote.max_qos, self.lacks_qos2) = (QoS::AtLeastOnce, true);
             self.events.push(SpliceEvent::Qos2Unsupported);
         }
     }
 
-    fn finish_control(&mut self, packet_id: u16, sequence: u64, reason: ReasonCode) {
-        let Some(sent) = self.take_sent(packet_id) else { return };
-        self.pacer.finished(sent.message);
-        self.timed_message.take_if(|(timed, _)| *timed == packet_id);
+    fn finish_control_message(&mut self, packet_id: u16, sequence: u64, reason: ReasonCode) {
+        let Some(sent) = self.take_sent_message(packet_id) else { return };
+        self.pacer.record_finished(sent.message);
+        self.round_trip_sample.take_if(|(timed, _)| *timed == packet_id);
         if !reason.is_error() {
             self.counts.acknowledged.add(1);
-            sent.value.into_iter().for_each(|value| self.reconciler.tracker.values.record_delivered(value));
-            self.rejections.accepted(sent.message);
+            sent.retained_hashes.into_iter().for_each(|value| self.reconciler.tracker.values.record_delivered(value));
+            self.rejections.record_accepted(sent.message);
             self.events.push(SpliceEvent::ControlAccepted { sequence });
         }
     }
 
-    /// Reports as dead letters the rejected messages that are at fault.
-    pub(crate) fn collect_rejected(&mut self) {
+    /// Emits a dead letter event for each message whose rejection is final.
+    pub(crate) fn emit_dead_letters(&mut self) {
         for HeldMessage { message, qos, reason } in self.rejections.dead_letters.drain(..) {
             self.counts.refused.add(1);
             let why = DeadLetterReason::Refused(reason.unwrap_or(ReasonCode::UnspecifiedError));
@@ -139,7 +140,7 @@ impl Splice {
 }
 
 /// Whether the remote would refuse the message again.
-fn is_permanent(reason: ReasonCode) -> bool {
+fn is_permanent_refusal(reason: ReasonCode) -> bool {
     !matches!(
         reason,
         ReasonCode::UnspecifiedError

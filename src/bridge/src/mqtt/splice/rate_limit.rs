@@ -11,24 +11,24 @@ const BURST_DIVISOR: u64 = 10;
 pub(crate) struct SendRateLimit {
     rates: Rates,
     /// The next message may be sent at this time.
-    next_at: Tick,
+    next_send_at: Tick,
 }
 
 impl SendRateLimit {
     /// Limits messages and bytes per second. 0 is unlimited.
     pub(crate) fn new(messages: u64, bytes: u64) -> Self {
-        Self { rates: Rates::with_burst(RateLimit { messages, bytes }, BURST_DIVISOR), next_at: Tick::default() }
+        Self { rates: Rates::with_burst(RateLimit { messages, bytes }, BURST_DIVISOR), next_send_at: Tick::default() }
     }
 
     /// Until when the next message must wait, or `None` if it may be sent now.
     pub(super) fn wait_until(&self, now: Tick) -> Option<Tick> {
-        Some(self.next_at).filter(|until| now < *until)
+        Some(self.next_send_at).filter(|until| now < *until)
     }
 
     /// Records a sent message of this size. A size of 0 means that nothing was sent.
     pub(super) fn record_sent(&mut self, bytes: usize, now: Tick) {
         if bytes > 0 {
-            self.next_at = now.plus_millis(self.rates.take(1, bytes as u64, now));
+            self.next_send_at = now.plus_millis(self.rates.take(1, bytes as u64, now));
         }
     }
 }

@@ -9,27 +9,28 @@
 use nightjar_base::Tick;
 use nightjar_mqtt::{PacketType, ReasonCode};
 
-/// Connections ended by one message before its refusal is compared with other messages.
-const MAX_REFUSALS: u32 = 5;
-/// How long a held refusal waits for the acknowledgement of another message.
+/// After one incoming message has ended this many connections, its refusal is held to see whether this broker accepts
+/// other messages.
+const MAX_CLOSED_CONNECTIONS: u32 = 5;
+/// How long the refusal of an incoming message is held, waiting for this broker to acknowledge another message.
 const HOLD_TIMEOUT_MS: u64 = 5_000;
 
 /// An acknowledgement: packet type, packet identifier and reason.
 pub(super) type Acknowledgement = (PacketType, u16, ReasonCode);
 
-/// Tracks one message that is refused repeatedly. It outlives connections, as packet identifiers of unacknowledged
-/// messages do.
+/// Tracks one incoming message that this broker refuses repeatedly. The tracker outlives connections, as the packet
+/// identifiers of unacknowledged messages do.
 #[derive(Debug, Default)]
 pub(crate) struct RefusalTracker {
-    suspect: Option<u16>,
+    suspect_packet_id: Option<u16>,
     closed_connections: u32,
-    /// Another message was accepted after the refusal, on the previous connection.
-    others_accepted: bool,
-    /// The refusal on this connection, which waits for another message.
+    /// On the previous connection, this broker accepted another message after refusing the suspect.
+    was_other_message_accepted: bool,
+    /// The refusal that is held until this broker answers another message, and when it occurred.
     held_refusal: Option<(Acknowledgement, Tick)>,
 }
 
-/// The consequences of an acknowledgement.
+/// What the bridge must do after this broker has acknowledged or refused an incoming message.
 #[derive(Debug, Default)]
 pub(super) struct AckOutcome {
     /// The final acknowledgements to forward: the current one, and possibly a held refusal.
@@ -41,18 +42,18 @@ pub(super) struct AckOutcome {
 /// The consequence for the refused message when another message is accepted.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// Offer the refused message once more, on another connection.
+    /// Close the connection, so that the remote sends the refused message once more.
     RetryOnce(ReasonCode),
     /// The refusal is final.
     Permanent(Acknowledgement),
 }
 
 impl RefusalTracker {
-    /// Handles an answer. `is_temporary`: the receiver may accept the message later.
+    /// Handles this broker's answer to an incoming message. `is_temporary` says that it may accept the message later.
     pub(super) fn handle_answer(&mut self, answer: Acknowledgement, is_temporary: bool, now: Tick) -> AckOutcome {
         let (kind, packet_id, reason) = answer;
         if is_temporary {
-            // The refusal is not forwarded, so the sender keeps the message and sends it again.
+            // The refusal is not forwarded, so the remote keeps the message and sends it again.
             let close_reason = (!self.record_refusal(answer, now)).then_some(reason);
             return AckOutcome { close_reason, ..AckOutcome::default() };
         }
@@ -69,29 +70,29 @@ impl RefusalTracker {
         }
     }
 
-    /// Records a temporary refusal. False if the connection has to end.
+    /// Records a temporary refusal. Returns false if the connection has to end.
     fn record_refusal(&mut self, answer: Acknowledgement, now: Tick) -> bool {
         if self.held_refusal.is_some() {
-            // Other messages are refused too: the receiver is out of space.
-            self.others_accepted = false;
+            // Other messages are refused too, so this broker is out of space.
+            self.was_other_message_accepted = false;
             return false;
         }
-        if self.suspect != Some(answer.1) {
-            *self = Self { suspect: Some(answer.1), ..Self::default() };
+        if self.suspect_packet_id != Some(answer.1) {
+            *self = Self { suspect_packet_id: Some(answer.1), ..Self::default() };
         }
         self.closed_connections = self.closed_connections.saturating_add(1);
-        let waits = self.closed_connections > MAX_REFUSALS;
+        let waits = self.closed_connections > MAX_CLOSED_CONNECTIONS;
         self.held_refusal = waits.then_some((answer, now));
         waits
     }
 
     /// Records that a message was accepted.
     fn record_accepted(&mut self, packet_id: u16) -> Option<Verdict> {
-        if self.suspect == Some(packet_id) {
+        if self.suspect_packet_id == Some(packet_id) {
             *self = Self::default();
         }
         let (answer, _) = self.held_refusal.take()?;
-        if std::mem::replace(&mut self.others_accepted, true) {
+        if std::mem::replace(&mut self.was_other_message_accepted, true) {
             *self = Self::default();
             return Some(Verdict::Permanent(answer));
         }
@@ -99,11 +100,11 @@ impl RefusalTracker {
     }
 
     /// The reason to end the connection, if a refusal has waited too long without an answer to another message.
-    pub(crate) fn timed_out(&self, now: Tick) -> Option<ReasonCode> {
+    pub(crate) fn timed_out_refusal(&self, now: Tick) -> Option<ReasonCode> {
         self.held_refusal.filter(|(_, since)| now.since(*since) >= HOLD_TIMEOUT_MS).map(|(answer, _)| answer.2)
     }
 
-    /// Starts a new connection.
+    /// Drops the refusal that the previous connection held.
     pub(crate) fn start_connection(&mut self) {
         self.held_refusal = None;
     }
@@ -117,7 +118,7 @@ mod tests {
         (PacketType::PubAck, packet_id, ReasonCode::QuotaExceeded)
     }
 
-    /// A tracker after this many connections have ended at message 7.
+    /// A tracker after this many connections have ended because packet identifier 7 was refused.
     fn tracker_after(connections: u32) -> RefusalTracker {
         let mut tracker = RefusalTracker::default();
         for _ in 0..connections {
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_message_refused_while_others_are_accepted_is_refused_permanently() {
-        let mut tracker = tracker_after(MAX_REFUSALS);
+        let mut tracker = tracker_after(MAX_CLOSED_CONNECTIONS);
         assert!(tracker.record_refusal(refusal(7), Tick(0)));
         assert_eq!(tracker.record_accepted(8), Some(Verdict::RetryOnce(ReasonCode::QuotaExceeded)));
         tracker.start_connection();
@@ -140,23 +141,23 @@ mod tests {
 
     #[test]
     fn a_message_refused_like_all_others_stays_in_the_queue() {
-        let mut tracker = tracker_after(MAX_REFUSALS);
+        let mut tracker = tracker_after(MAX_CLOSED_CONNECTIONS);
         for _ in 0..10 {
             assert!(tracker.record_refusal(refusal(7), Tick(0)));
             assert!(!tracker.record_refusal(refusal(8), Tick(0)), "every message is refused");
             tracker.start_connection();
         }
         assert!(tracker.record_refusal(refusal(7), Tick(0)));
-        assert_eq!(tracker.timed_out(Tick(HOLD_TIMEOUT_MS - 1)), None);
+        assert_eq!(tracker.timed_out_refusal(Tick(HOLD_TIMEOUT_MS - 1)), None);
         assert!(
-            tracker.timed_out(Tick(HOLD_TIMEOUT_MS)).is_some(),
+            tracker.timed_out_refusal(Tick(HOLD_TIMEOUT_MS)).is_some(),
             "without another message, the refused one is retried"
         );
     }
 
     #[test]
     fn accepting_the_message_resets_its_tracker() {
-        let mut tracker = tracker_after(MAX_REFUSALS);
+        let mut tracker = tracker_after(MAX_CLOSED_CONNECTIONS);
         assert_eq!(tracker.record_accepted(7), None);
         assert!(!tracker.record_refusal(refusal(7), Tick(0)));
     }

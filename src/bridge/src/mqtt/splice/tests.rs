@@ -10,7 +10,7 @@ use nightjar_mqtt::{
 
 const V5: Version = Version::V5;
 
-fn splice(lines: &[&str], remote: RemoteLimits) -> Splice {
+fn splice_with_rules(lines: &[&str], remote: RemoteLimits) -> Splice {
     let rules = lines.iter().map(|line| line.parse().expect("a rule")).collect();
     let rules = TopicRules::new(rules).expect("the rules are valid");
     let counts = Arc::new(Counts::new(rules.rules().len()));
@@ -25,7 +25,7 @@ fn splice(lines: &[&str], remote: RemoteLimits) -> Splice {
     Splice::new(Arc::new(rules), counts, remote, LocalLimits { max_packet: 1_000, retain: true }, reconciler)
 }
 
-fn remote(version: Version) -> RemoteLimits {
+fn remote_limits(version: Version) -> RemoteLimits {
     RemoteLimits {
         version,
         max_packet: 500,
@@ -38,7 +38,7 @@ fn remote(version: Version) -> RemoteLimits {
     }
 }
 
-fn publish(version: Version, topic: &str, qos: QoS, packet_id: u16, payload: &[u8]) -> Vec<u8> {
+fn publish_packet(version: Version, topic: &str, qos: QoS, packet_id: u16, payload: &[u8]) -> Vec<u8> {
     let parts = PublishParts { topic: topic.as_bytes(), properties: &[], payload, expiry: None };
     let delivery = Delivery { qos, retain: false, dup: false, packet_id, identifiers: &[], alias: None };
     let mut bytes = Vec::new();
@@ -46,7 +46,7 @@ fn publish(version: Version, topic: &str, qos: QoS, packet_id: u16, payload: &[u
     bytes
 }
 
-fn ack(kind: PacketType, packet_id: u16, reason: ReasonCode) -> Vec<u8> {
+fn ack_packet(kind: PacketType, packet_id: u16, reason: ReasonCode) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode_ack(kind, V5, packet_id, reason, &mut bytes);
     bytes
@@ -79,8 +79,9 @@ fn describe_packets(mut bytes: &[u8], version: Version) -> Vec<String> {
     all
 }
 
-/// The packets that this broker and the remote receive after one of them has sent `bytes`.
-fn pass(splice: &mut Splice, from_local: bool, bytes: &[u8]) -> (Vec<String>, Vec<String>) {
+/// Feeds `bytes` from this broker or the remote into `splice`. Returns the packets that this broker and the remote
+/// receive.
+fn feed_and_describe(splice: &mut Splice, from_local: bool, bytes: &[u8]) -> (Vec<String>, Vec<String>) {
     let mut out = Buffers::default();
     let consumed =
         if from_local { splice.handle_local(bytes, &mut out) } else { splice.handle_remote(bytes, &mut out) };
@@ -90,111 +91,152 @@ fn pass(splice: &mut Splice, from_local: bool, bytes: &[u8]) -> (Vec<String>, Ve
 
 #[test]
 fn outgoing_messages_and_their_acknowledgements_keep_the_packet_identifier() {
-    let mut splice = splice(&["a/# both 2 here/ there/"], remote(Version::V311));
-    let (local, remote) = pass(&mut splice, true, &publish(V5, "here/a/x", QoS::ExactlyOnce, 7, b"p"));
+    let mut splice = splice_with_rules(&["a/# both 2 here/ there/"], remote_limits(Version::V311));
+    let (local, remote) =
+        feed_and_describe(&mut splice, true, &publish_packet(V5, "here/a/x", QoS::ExactlyOnce, 7, b"p"));
     assert_eq!((local, remote), (vec![], vec!["PUBLISH 7 q2 there/a/x".to_owned()]));
     assert_eq!(splice.oldest_unacknowledged(), Some(7));
-    assert_eq!(pass(&mut splice, false, &ack(PacketType::PubRec, 7, ReasonCode::Success)).0, ["PUBREC 7"]);
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubRec, 7, ReasonCode::Success)).0,
+        ["PUBREC 7"]
+    );
     assert_eq!(splice.oldest_unacknowledged(), None);
-    assert_eq!(pass(&mut splice, true, &ack(PacketType::PubRel, 7, ReasonCode::Success)).1, ["PUBREL 7"]);
-    assert_eq!(pass(&mut splice, false, &ack(PacketType::PubComp, 7, ReasonCode::Success)).0, ["PUBCOMP 7"]);
+    assert_eq!(
+        feed_and_describe(&mut splice, true, &ack_packet(PacketType::PubRel, 7, ReasonCode::Success)).1,
+        ["PUBREL 7"]
+    );
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubComp, 7, ReasonCode::Success)).0,
+        ["PUBCOMP 7"]
+    );
 }
 
 #[test]
 fn incoming_messages_are_acknowledged_when_this_broker_has_them() {
-    let mut splice = splice(&["a/# both 2 here/ there/"], remote(V5));
-    let (local, remote) = pass(&mut splice, false, &publish(V5, "there/a/x", QoS::AtLeastOnce, 9, b"p"));
+    let mut splice = splice_with_rules(&["a/# both 2 here/ there/"], remote_limits(V5));
+    let (local, remote) =
+        feed_and_describe(&mut splice, false, &publish_packet(V5, "there/a/x", QoS::AtLeastOnce, 9, b"p"));
     assert_eq!((local, remote), (vec!["PUBLISH 9 q1 here/a/x".to_owned()], vec![]));
     // The remote does not need to know that the message has no subscriber here.
-    let none = ack(PacketType::PubAck, 9, ReasonCode::NoMatchingSubscribers);
-    assert_eq!(pass(&mut splice, true, &none).1, ["PUBACK 9"]);
+    let none = ack_packet(PacketType::PubAck, 9, ReasonCode::NoMatchingSubscribers);
+    assert_eq!(feed_and_describe(&mut splice, true, &none).1, ["PUBACK 9"]);
 }
 
 #[test]
 fn a_downgraded_qos2_message_completes_the_qos2_exchange_here() {
-    let mut splice = splice(&["# out 2"], RemoteLimits { max_qos: QoS::AtLeastOnce, ..remote(V5) });
-    assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 7, b"")).1, ["PUBLISH 7 q1 a"]);
-    assert_eq!(pass(&mut splice, false, &ack(PacketType::PubAck, 7, ReasonCode::Success)).0, ["PUBREC 7"]);
-    let (local, remote) = pass(&mut splice, true, &ack(PacketType::PubRel, 7, ReasonCode::Success));
+    let mut splice = splice_with_rules(&["# out 2"], RemoteLimits { max_qos: QoS::AtLeastOnce, ..remote_limits(V5) });
+    assert_eq!(
+        feed_and_describe(&mut splice, true, &publish_packet(V5, "a", QoS::ExactlyOnce, 7, b"")).1,
+        ["PUBLISH 7 q1 a"]
+    );
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubAck, 7, ReasonCode::Success)).0,
+        ["PUBREC 7"]
+    );
+    let (local, remote) = feed_and_describe(&mut splice, true, &ack_packet(PacketType::PubRel, 7, ReasonCode::Success));
     assert_eq!((local, remote), (vec!["PUBCOMP 7".to_owned()], vec![]));
 }
 
 #[test]
 fn a_remote_that_answers_qos2_with_puback_gets_qos1() {
-    let mut splice = splice(&["# out 2"], remote(Version::V311));
-    assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 7, b"")).1, ["PUBLISH 7 q2 a"]);
-    assert_eq!(pass(&mut splice, false, &ack(PacketType::PubAck, 7, ReasonCode::Success)).0, ["PUBREC 7"]);
+    let mut splice = splice_with_rules(&["# out 2"], remote_limits(Version::V311));
+    assert_eq!(
+        feed_and_describe(&mut splice, true, &publish_packet(V5, "a", QoS::ExactlyOnce, 7, b"")).1,
+        ["PUBLISH 7 q2 a"]
+    );
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubAck, 7, ReasonCode::Success)).0,
+        ["PUBREC 7"]
+    );
     assert!(matches!(splice.events[..], [SpliceEvent::Qos2Unsupported]));
-    let (local, remote) = pass(&mut splice, true, &ack(PacketType::PubRel, 7, ReasonCode::Success));
+    let (local, remote) = feed_and_describe(&mut splice, true, &ack_packet(PacketType::PubRel, 7, ReasonCode::Success));
     assert_eq!((local, remote), (vec!["PUBCOMP 7".to_owned()], vec![]));
-    assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 8, b"")).1, ["PUBLISH 8 q1 a"]);
+    assert_eq!(
+        feed_and_describe(&mut splice, true, &publish_packet(V5, "a", QoS::ExactlyOnce, 8, b"")).1,
+        ["PUBLISH 8 q1 a"]
+    );
 }
 
 #[test]
 fn a_scheduled_dead_letter_applies_only_to_the_first_message() {
     for (first, wanted) in [(7, vec![]), (6, vec!["PUBLISH 6 q2 a".to_owned()])] {
-        let mut splice = splice(&["# out 2"], remote(Version::V311));
+        let mut splice = splice_with_rules(&["# out 2"], remote_limits(Version::V311));
         splice.schedule_dead_letter(7, DeadLetterReason::CausedDisconnect);
-        assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, first, b"")).1, wanted);
-        assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 7, b"")).1, ["PUBLISH 7 q2 a"]);
+        assert_eq!(
+            feed_and_describe(&mut splice, true, &publish_packet(V5, "a", QoS::ExactlyOnce, first, b"")).1,
+            wanted
+        );
+        assert_eq!(
+            feed_and_describe(&mut splice, true, &publish_packet(V5, "a", QoS::ExactlyOnce, 7, b"")).1,
+            ["PUBLISH 7 q2 a"]
+        );
     }
 }
 
 /// A QoS 2 PUBLISH with the DUP flag.
-fn republish(topic: &str, packet_id: u16) -> Vec<u8> {
-    let mut bytes = publish(V5, topic, QoS::ExactlyOnce, packet_id, b"");
+fn duplicate_publish_packet(topic: &str, packet_id: u16) -> Vec<u8> {
+    let mut bytes = publish_packet(V5, topic, QoS::ExactlyOnce, packet_id, b"");
     bytes[0] |= 8;
     bytes
 }
 
 #[test]
 fn the_identifier_of_an_abandoned_message_is_released_at_the_remote() {
-    let mut splice = splice(&["x out 2"], remote(V5));
+    let mut splice = splice_with_rules(&["x out 2"], remote_limits(V5));
     assert_eq!(
-        pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 3, b"")).1,
+        feed_and_describe(&mut splice, true, &publish_packet(V5, "a", QoS::ExactlyOnce, 3, b"")).1,
         [""; 0],
         "the message was never sent"
     );
-    let (local, remote) = pass(&mut splice, true, &republish("a", 4));
+    let (local, remote) = feed_and_describe(&mut splice, true, &duplicate_publish_packet("a", 4));
     assert_eq!((local, remote), (vec![], vec!["PUBREL 4".to_owned()]));
     assert!(matches!(splice.events.pop(), Some(SpliceEvent::DeadLetter { packet_id: 4, .. })));
-    assert_eq!(pass(&mut splice, false, &ack(PacketType::PubComp, 4, ReasonCode::Success)).0, [""; 0]);
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubComp, 4, ReasonCode::Success)).0,
+        [""; 0]
+    );
 }
 
 #[test]
 fn in_another_session_each_identifier_is_released_before_its_first_use() {
-    let mut splice = splice(&["# out 2"], remote(V5));
+    let mut splice = splice_with_rules(&["# out 2"], remote_limits(V5));
     splice.identifiers.mark_uncertain(1);
     for wanted in [&["PUBREL 3", "PUBLISH 3 q2 a"][..], &["PUBLISH 3 q2 a"]] {
-        assert_eq!(pass(&mut splice, true, &republish("a", 3)).1, wanted);
+        assert_eq!(feed_and_describe(&mut splice, true, &duplicate_publish_packet("a", 3)).1, wanted);
     }
-    assert_eq!(pass(&mut splice, false, &ack(PacketType::PubComp, 3, ReasonCode::Success)).0, [""; 0]);
-    assert_eq!(pass(&mut splice, false, &ack(PacketType::PubComp, 3, ReasonCode::Success)).0, ["PUBCOMP 3"]);
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubComp, 3, ReasonCode::Success)).0,
+        [""; 0]
+    );
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubComp, 3, ReasonCode::Success)).0,
+        ["PUBCOMP 3"]
+    );
 }
 
 #[test]
 fn a_suspect_is_held_back_with_its_topic_while_another_message_is_offered() {
-    let message = |topic, packet_id| publish(V5, topic, QoS::AtLeastOnce, packet_id, b"");
-    let puback = ack(PacketType::PubAck, 5, ReasonCode::Success);
-    let mut splice = splice(&["# out 2"], remote(V5));
+    let message = |topic, packet_id| publish_packet(V5, topic, QoS::AtLeastOnce, packet_id, b"");
+    let puback = ack_packet(PacketType::PubAck, 5, ReasonCode::Success);
+    let mut splice = splice_with_rules(&["# out 2"], remote_limits(V5));
     splice.trial = Some(SuspectTrial::new(3, HashSet::new()));
     let bytes = [message("a", 3), message("a", 4), message("b", 5), message("c", 6)].concat();
-    assert_eq!(pass(&mut splice, true, &bytes).1, ["PUBLISH 5 q1 b"]);
-    pass(&mut splice, false, &puback);
+    assert_eq!(feed_and_describe(&mut splice, true, &bytes).1, ["PUBLISH 5 q1 b"]);
+    feed_and_describe(&mut splice, false, &puback);
     assert!(splice.trial.as_ref().is_some_and(|trial| trial.is_accepted));
     // If there is no other topic, a later message of the same topic is used.
     splice.trial = Some(SuspectTrial::new(3, HashSet::new()));
-    assert_eq!(pass(&mut splice, true, &[message("a", 3), message("a", 5)].concat()).1, [""; 0]);
+    assert_eq!(feed_and_describe(&mut splice, true, &[message("a", 3), message("a", 5)].concat()).1, [""; 0]);
     let mut out = Buffers::default();
     splice.send_fallback(&mut out).expect("spliced");
     assert_eq!(describe_packets(&out.remote, V5), ["PUBLISH 5 q1 a"]);
-    pass(&mut splice, false, &puback);
+    feed_and_describe(&mut splice, false, &puback);
     assert!(splice.trial.as_ref().is_some_and(|trial| trial.is_accepted));
 }
 
 #[test]
 fn replayed_values_are_forwarded_only_if_they_differ() {
-    let mut splice = splice(&["a in 1"], remote(V5));
+    let mut splice = splice_with_rules(&["a in 1"], remote_limits(V5));
     let mut replayed = |payload: &[u8], identifiers: &[u32]| {
         let mut properties = Vec::new();
         nightjar_mqtt::property::append_user(STAMP_PROPERTY, "1/2/3/4", &mut properties);
@@ -217,10 +259,10 @@ fn replayed_values_are_forwarded_only_if_they_differ() {
 #[test]
 fn messages_published_just_after_connecting_keep_their_retain_flag() {
     for version in [V5, Version::V311] {
-        let mut splice = splice(&["kept in 1", "dropped in 1 retain=drop"], remote(version));
+        let mut splice = splice_with_rules(&["kept in 1", "dropped in 1 retain=drop"], remote_limits(version));
         if version != V5 {
-            // The messages look like those of the first SUBSCRIBE.
-            splice.reconciler.unmarked.expect(["#".to_owned()].iter());
+            // These messages could be mistaken for the retained messages that the first SUBSCRIBE replays.
+            splice.reconciler.unmarked.expect_replay_of(["#".to_owned()].iter());
         }
         for payload in [&b"m1"[..], b"", b"m2"] {
             for (topic, keeps) in [("kept", true), ("dropped", false)] {
@@ -244,24 +286,33 @@ fn messages_published_just_after_connecting_keep_their_retain_flag() {
 
 #[test]
 fn limits_of_topics_do_not_count_the_prefix_of_basic_ingest() {
-    let mut splice = splice(&["1/2/3/4/5/6/7/8 out 1 \"\" $aws/rules/ingest/", "# out 1"], remote(V5));
-    assert_eq!(pass(&mut splice, true, &publish(V5, "1/2/3/4/5/6/7/8", QoS::AtLeastOnce, 1, b"")).1.len(), 1);
-    assert_eq!(pass(&mut splice, true, &publish(V5, "1/2/3/4/5/6/7/8/9", QoS::AtLeastOnce, 2, b"")).1.len(), 0);
+    let mut splice =
+        splice_with_rules(&["1/2/3/4/5/6/7/8 out 1 \"\" $aws/rules/ingest/", "# out 1"], remote_limits(V5));
+    assert_eq!(
+        feed_and_describe(&mut splice, true, &publish_packet(V5, "1/2/3/4/5/6/7/8", QoS::AtLeastOnce, 1, b"")).1.len(),
+        1
+    );
+    assert_eq!(
+        feed_and_describe(&mut splice, true, &publish_packet(V5, "1/2/3/4/5/6/7/8/9", QoS::AtLeastOnce, 2, b""))
+            .1
+            .len(),
+        0
+    );
 }
 
 #[test]
 fn messages_that_cannot_be_sent_become_dead_letters() {
-    let mut splice = splice(&["# out 2"], remote(V5));
-    let mut bytes = publish(V5, "a", QoS::ExactlyOnce, 1, &[0; 600]);
-    bytes.extend(publish(V5, "1/2/3/4/5/6/7/8/9", QoS::AtLeastOnce, 2, b""));
-    bytes.extend(publish(V5, "b", QoS::AtLeastOnce, 3, b"kept"));
-    let (local, remote) = pass(&mut splice, true, &bytes);
+    let mut splice = splice_with_rules(&["# out 2"], remote_limits(V5));
+    let mut bytes = publish_packet(V5, "a", QoS::ExactlyOnce, 1, &[0; 600]);
+    bytes.extend(publish_packet(V5, "1/2/3/4/5/6/7/8/9", QoS::AtLeastOnce, 2, b""));
+    bytes.extend(publish_packet(V5, "b", QoS::AtLeastOnce, 3, b"kept"));
+    let (local, remote) = feed_and_describe(&mut splice, true, &bytes);
     assert_eq!((local, remote), (vec![], vec!["PUBLISH 3 q1 b".to_owned()]));
-    let refused = ack(PacketType::PubAck, 3, ReasonCode::NotAuthorized);
-    pass(&mut splice, false, &refused);
+    let refused = ack_packet(PacketType::PubAck, 3, ReasonCode::NotAuthorized);
+    feed_and_describe(&mut splice, false, &refused);
     assert_eq!(splice.events.len(), 2, "the remote may be at fault");
-    pass(&mut splice, true, &publish(V5, "c", QoS::AtLeastOnce, 4, b""));
-    pass(&mut splice, false, &ack(PacketType::PubAck, 4, ReasonCode::Success));
+    feed_and_describe(&mut splice, true, &publish_packet(V5, "c", QoS::AtLeastOnce, 4, b""));
+    feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubAck, 4, ReasonCode::Success));
     let events = std::mem::take(&mut splice.events);
     let [large, deep, refused] = &events[..] else { panic!("{events:?}") };
     assert!(matches!(
@@ -283,25 +334,32 @@ fn messages_that_cannot_be_sent_become_dead_letters() {
 
 #[test]
 fn a_temporarily_refused_message_stays_in_the_queue_and_delays_only_its_topic() {
-    let mut splice = splice(&["# out 2"], remote(V5));
+    let mut splice = splice_with_rules(&["# out 2"], remote_limits(V5));
     splice.pacer = Pacer::new(&nightjar_config::internal::Bridge::default());
-    pass(&mut splice, true, &publish(V5, "a", QoS::AtLeastOnce, 3, b""));
-    assert_eq!(pass(&mut splice, false, &ack(PacketType::PubAck, 3, ReasonCode::QuotaExceeded)).0, [""; 0]);
-    let later = [publish(V5, "a", QoS::AtLeastOnce, 4, b""), publish(V5, "b", QoS::AtLeastOnce, 5, b"")].concat();
-    assert_eq!(pass(&mut splice, true, &later).1, ["PUBLISH 5 q1 b"]);
-    assert_eq!(splice.next_paced(), None);
-    splice.now = splice.next_paced_at().expect("a retry is scheduled");
+    feed_and_describe(&mut splice, true, &publish_packet(V5, "a", QoS::AtLeastOnce, 3, b""));
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubAck, 3, ReasonCode::QuotaExceeded)).0,
+        [""; 0]
+    );
+    let later =
+        [publish_packet(V5, "a", QoS::AtLeastOnce, 4, b""), publish_packet(V5, "b", QoS::AtLeastOnce, 5, b"")].concat();
+    assert_eq!(feed_and_describe(&mut splice, true, &later).1, ["PUBLISH 5 q1 b"]);
+    assert_eq!(splice.take_delayed_message(), None);
+    splice.now = splice.next_delayed_at().expect("a retry is scheduled");
     let (mut stored, mut out) = (Message::new("a", &[], b""), Buffers::default());
     stored.qos = QoS::AtLeastOnce;
-    let due = splice.next_paced().expect("the retry is due");
-    splice.send_paced(due, &stored, &mut out).expect("spliced");
+    let due = splice.take_delayed_message().expect("the retry is due");
+    splice.send_delayed_message(due, &stored, &mut out).expect("spliced");
     assert_eq!(describe_packets(&out.remote, V5), ["PUBLISH 3 q1 a"]);
-    assert_eq!(pass(&mut splice, false, &ack(PacketType::PubAck, 3, ReasonCode::Success)).0, ["PUBACK 3"]);
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubAck, 3, ReasonCode::Success)).0,
+        ["PUBACK 3"]
+    );
     // The next message has expired while it waited.
     stored.expires = Some(Wall(0));
-    let (due, mut out) = (splice.next_paced().expect("the retry is due"), Buffers::default());
-    splice.send_paced(due, &stored, &mut out).expect("spliced");
-    assert_eq!((describe_packets(&out.local, V5), splice.next_paced_at()), (vec![], None));
+    let (due, mut out) = (splice.take_delayed_message().expect("the retry is due"), Buffers::default());
+    splice.send_delayed_message(due, &stored, &mut out).expect("spliced");
+    assert_eq!((describe_packets(&out.local, V5), splice.next_delayed_at()), (vec![], None));
     assert!(matches!(splice.events.pop(), Some(SpliceEvent::DeadLetter { why: DeadLetterReason::Expired, .. })));
 }
 
@@ -310,32 +368,35 @@ fn a_dropped_message_is_acknowledged_after_the_earlier_ones() {
     for (qos, kind, name) in
         [(QoS::AtLeastOnce, PacketType::PubAck, "PUBACK"), (QoS::ExactlyOnce, PacketType::PubRec, "PUBREC")]
     {
-        let mut splice = splice(&["a in 2"], remote(V5));
+        let mut splice = splice_with_rules(&["a in 2"], remote_limits(V5));
         let messages = [("a", 0), ("a", 2_000), ("no rule", 0), ("a", 200_000), ("a", 0)].into_iter().zip(1..);
         let bytes: Vec<u8> =
-            messages.flat_map(|((topic, size), id)| publish(V5, topic, qos, id, &vec![0; size])).collect();
-        assert_eq!(pass(&mut splice, false, &bytes).1, [""; 0]);
+            messages.flat_map(|((topic, size), id)| publish_packet(V5, topic, qos, id, &vec![0; size])).collect();
+        assert_eq!(feed_and_describe(&mut splice, false, &bytes).1, [""; 0]);
         let mut out = Buffers::default();
         splice.ack_unmatched(3, qos, &mut out);
         assert!(out.remote.is_empty());
         assert_eq!(
-            pass(&mut splice, true, &ack(kind, 1, ReasonCode::Success)).1,
+            feed_and_describe(&mut splice, true, &ack_packet(kind, 1, ReasonCode::Success)).1,
             [1, 2, 3, 4].map(|id| format!("{name} {id}"))
         );
-        assert_eq!(pass(&mut splice, true, &ack(kind, 5, ReasonCode::Success)).1, [format!("{name} 5")]);
+        assert_eq!(
+            feed_and_describe(&mut splice, true, &ack_packet(kind, 5, ReasonCode::Success)).1,
+            [format!("{name} 5")]
+        );
     }
 }
 
 #[test]
 fn a_message_that_this_broker_keeps_refusing_is_eventually_dropped() {
-    let mut splice = splice(&["# both 2"], remote(V5));
+    let mut splice = splice_with_rules(&["# both 2"], remote_limits(V5));
     for connection in 1..=7 {
         splice.refusals.start_connection();
         for packet_id in [3, 4] {
-            pass(&mut splice, false, &publish(V5, "a", QoS::AtLeastOnce, packet_id, b""));
+            feed_and_describe(&mut splice, false, &publish_packet(V5, "a", QoS::AtLeastOnce, packet_id, b""));
         }
-        let mut answers = ack(PacketType::PubAck, 3, ReasonCode::QuotaExceeded);
-        answers.extend(ack(PacketType::PubAck, 4, ReasonCode::Success));
+        let mut answers = ack_packet(PacketType::PubAck, 3, ReasonCode::QuotaExceeded);
+        answers.extend(ack_packet(PacketType::PubAck, 4, ReasonCode::Success));
         let consumed = splice.handle_local(&answers, &mut Buffers::default());
         assert_eq!(consumed.is_ok(), connection == 7, "{connection}: {consumed:?}");
     }
@@ -344,37 +405,42 @@ fn a_message_that_this_broker_keeps_refusing_is_eventually_dropped() {
 
 #[test]
 fn the_old_session_completes_its_exchanges_and_gets_no_new_messages() {
-    let mut splice = splice(&["# both 2"], remote(V5));
+    let mut splice = splice_with_rules(&["# both 2"], remote_limits(V5));
     (splice.session_drain, splice.reconciler.backlog) = (Some(SessionDrain::default()), Backlog::new(true, Tick(0)));
     let can_end_old_session = |splice: &mut Splice| {
-        splice.reconciler.backlog.ping_sent(Tick(2_000));
-        splice.reconciler.backlog.ping_answered();
+        splice.reconciler.backlog.record_ping_sent(Tick(2_000));
+        splice.reconciler.backlog.record_ping_answered();
         splice.can_end_old_session(false, Tick(2_000), 60_000)
     };
     assert!(!can_end_old_session(&mut splice), "this broker has not yet sent what was in flight");
-    let bytes = [republish("a", 3), publish(V5, "a", QoS::ExactlyOnce, 4, b""), republish("a", 5)].concat();
-    assert_eq!(pass(&mut splice, true, &bytes).1, ["PUBLISH 3 q2 a"]);
+    let bytes = [
+        duplicate_publish_packet("a", 3),
+        publish_packet(V5, "a", QoS::ExactlyOnce, 4, b""),
+        duplicate_publish_packet("a", 5),
+    ]
+    .concat();
+    assert_eq!(feed_and_describe(&mut splice, true, &bytes).1, ["PUBLISH 3 q2 a"]);
     for (from_local, kind) in [(false, PacketType::PubRec), (true, PacketType::PubRel), (false, PacketType::PubComp)] {
         assert!(!can_end_old_session(&mut splice), "before {kind:?}");
-        pass(&mut splice, from_local, &ack(kind, 3, ReasonCode::Success));
+        feed_and_describe(&mut splice, from_local, &ack_packet(kind, 3, ReasonCode::Success));
     }
     assert!(can_end_old_session(&mut splice));
-    pass(&mut splice, false, &publish(V5, "a", QoS::ExactlyOnce, 9, b""));
+    feed_and_describe(&mut splice, false, &publish_packet(V5, "a", QoS::ExactlyOnce, 9, b""));
     for (from_local, kind) in [(true, PacketType::PubRec), (false, PacketType::PubRel), (true, PacketType::PubComp)] {
         assert!(!can_end_old_session(&mut splice), "before {kind:?}");
-        pass(&mut splice, from_local, &ack(kind, 9, ReasonCode::Success));
+        feed_and_describe(&mut splice, from_local, &ack_packet(kind, 9, ReasonCode::Success));
     }
     assert!(can_end_old_session(&mut splice));
 }
 
 #[test]
 fn messages_above_the_rate_limit_wait() {
-    let mut splice = splice(&["# out 1"], remote(V5));
+    let mut splice = splice_with_rules(&["# out 1"], remote_limits(V5));
     splice.rate_limit = SendRateLimit::new(10, 0);
-    let mut bytes = publish(V5, "a", QoS::AtLeastOnce, 1, b"");
+    let mut bytes = publish_packet(V5, "a", QoS::AtLeastOnce, 1, b"");
     let packet_size = bytes.len();
-    bytes.extend(publish(V5, "a", QoS::AtLeastOnce, 2, b""));
-    bytes.extend(publish(V5, "a", QoS::AtLeastOnce, 3, b""));
+    bytes.extend(publish_packet(V5, "a", QoS::AtLeastOnce, 2, b""));
+    bytes.extend(publish_packet(V5, "a", QoS::AtLeastOnce, 3, b""));
     let mut out = Buffers::default();
     assert_eq!(splice.handle_local(&bytes, &mut out).expect("spliced"), 2 * packet_size);
     assert_eq!(splice.handle_local(&bytes[2 * packet_size..], &mut out).expect("spliced"), 0);
@@ -387,30 +453,39 @@ fn messages_above_the_rate_limit_wait() {
 
 #[test]
 fn a_temporary_local_refusal_is_not_acknowledged_to_the_remote() {
-    let mut splice = splice(&["# in 2"], remote(V5));
-    pass(&mut splice, false, &publish(V5, "a", QoS::AtLeastOnce, 3, b""));
+    let mut splice = splice_with_rules(&["# in 2"], remote_limits(V5));
+    feed_and_describe(&mut splice, false, &publish_packet(V5, "a", QoS::AtLeastOnce, 3, b""));
     let mut out = Buffers::default();
-    let full = ack(PacketType::PubAck, 3, ReasonCode::QuotaExceeded);
+    let full = ack_packet(PacketType::PubAck, 3, ReasonCode::QuotaExceeded);
     assert!(matches!(splice.handle_local(&full, &mut out), Err(SpliceError::LocalBusy(_))));
     assert!(out.remote.is_empty());
     splice.ack_order = AckOrder::default();
-    let denied = ack(PacketType::PubRec, 4, ReasonCode::NotAuthorized);
-    assert_eq!(pass(&mut splice, true, &denied).1, ["PUBREC 4"]);
+    let denied = ack_packet(PacketType::PubRec, 4, ReasonCode::NotAuthorized);
+    assert_eq!(feed_and_describe(&mut splice, true, &denied).1, ["PUBREC 4"]);
 }
 
 #[test]
 fn messages_without_a_rule_are_not_forwarded() {
-    let mut splice = splice(&["x out 2"], remote(V5));
-    assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::AtLeastOnce, 3, b"")), (vec![], vec![]));
+    let mut splice = splice_with_rules(&["x out 2"], remote_limits(V5));
+    assert_eq!(
+        feed_and_describe(&mut splice, true, &publish_packet(V5, "a", QoS::AtLeastOnce, 3, b"")),
+        (vec![], vec![])
+    );
     assert!(matches!(splice.events.pop(), Some(SpliceEvent::DeadLetter { why: DeadLetterReason::Unmatched, .. })));
-    assert_eq!(pass(&mut splice, false, &publish(V5, "a", QoS::ExactlyOnce, 4, b"")), (vec![], vec![]));
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &publish_packet(V5, "a", QoS::ExactlyOnce, 4, b"")),
+        (vec![], vec![])
+    );
     assert!(matches!(splice.events.pop(), Some(SpliceEvent::Unmatched { packet_id: 4, .. })));
     let mut out = Buffers::default();
     splice.ack_unmatched(4, QoS::ExactlyOnce, &mut out);
-    assert_eq!(out.remote, ack(PacketType::PubRec, 4, ReasonCode::Success));
-    assert_eq!(pass(&mut splice, false, &ack(PacketType::PubRel, 4, ReasonCode::Success)).0, ["PUBREL 4"]);
-    let unknown = ack(PacketType::PubComp, 4, ReasonCode::PacketIdentifierNotFound);
-    assert_eq!(pass(&mut splice, true, &unknown).1, ["PUBCOMP 4"]);
+    assert_eq!(out.remote, ack_packet(PacketType::PubRec, 4, ReasonCode::Success));
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubRel, 4, ReasonCode::Success)).0,
+        ["PUBREL 4"]
+    );
+    let unknown = ack_packet(PacketType::PubComp, 4, ReasonCode::PacketIdentifierNotFound);
+    assert_eq!(feed_and_describe(&mut splice, true, &unknown).1, ["PUBCOMP 4"]);
     assert_eq!(splice.counts.unmatched.get(), 2);
     assert!(splice.events.is_empty(), "there are no further events");
 }
@@ -418,8 +493,8 @@ fn messages_without_a_rule_are_not_forwarded() {
 #[test]
 fn a_remote_that_publishes_to_a_wildcard_is_disconnected() {
     for version in [Version::V311, V5] {
-        let mut splice = splice(&["# both 2"], remote(version));
-        let bytes = publish(version, "++++++", QoS::AtLeastOnce, 4, b"3");
+        let mut splice = splice_with_rules(&["# both 2"], remote_limits(version));
+        let bytes = publish_packet(version, "++++++", QoS::AtLeastOnce, 4, b"3");
         assert!(
             matches!(splice.handle_remote(&bytes, &mut Buffers::default()), Err(SpliceError::Remote(_))),
             "{version:?}"
@@ -429,20 +504,23 @@ fn a_remote_that_publishes_to_a_wildcard_is_disconnected() {
 
 #[test]
 fn identifiers_of_a_lost_remote_session_are_released_locally() {
-    let mut splice = splice(&["# in 2"], remote(V5));
+    let mut splice = splice_with_rules(&["# in 2"], remote_limits(V5));
     let mut out = Buffers::default();
     splice.release_inbound(&[5, 6], &mut out);
     assert_eq!(describe_packets(&out.local, V5), ["PUBREL 5", "PUBREL 6"]);
-    let (_, remote) = pass(&mut splice, true, &ack(PacketType::PubComp, 5, ReasonCode::Success));
+    let (_, remote) = feed_and_describe(&mut splice, true, &ack_packet(PacketType::PubComp, 5, ReasonCode::Success));
     assert_eq!(remote, [""; 0]);
-    assert_eq!(pass(&mut splice, true, &ack(PacketType::PubComp, 5, ReasonCode::Success)).1, ["PUBCOMP 5"]);
+    assert_eq!(
+        feed_and_describe(&mut splice, true, &ack_packet(PacketType::PubComp, 5, ReasonCode::Success)).1,
+        ["PUBCOMP 5"]
+    );
 }
 
 #[test]
 fn an_oversized_packet_is_skipped_without_buffering() {
-    let mut splice = splice(&["# in 2"], remote(Version::V311));
-    let mut bytes = publish(Version::V311, "big", QoS::AtLeastOnce, 8, &vec![0; 1_000_000]);
-    bytes.extend(publish(Version::V311, "small", QoS::AtLeastOnce, 9, b""));
+    let mut splice = splice_with_rules(&["# in 2"], remote_limits(Version::V311));
+    let mut bytes = publish_packet(Version::V311, "big", QoS::AtLeastOnce, 8, &vec![0; 1_000_000]);
+    bytes.extend(publish_packet(Version::V311, "small", QoS::AtLeastOnce, 9, b""));
     let mut out = Buffers::default();
     let (mut buffered, mut max_buffered) = (Vec::new(), 0);
     for piece in bytes.chunks(10_000) {
@@ -459,7 +537,7 @@ fn an_oversized_packet_is_skipped_without_buffering() {
 
 #[test]
 fn client_packets_from_the_remote_are_an_error() {
-    let mut splice = splice(&["# in 2"], remote(V5));
+    let mut splice = splice_with_rules(&["# in 2"], remote_limits(V5));
     let mut bytes = Vec::new();
     encode(&Packet::PingReq, V5, &mut bytes);
     assert!(matches!(
@@ -476,16 +554,21 @@ fn client_packets_from_the_remote_are_an_error() {
 
 #[test]
 fn a_message_sent_back_by_the_remote_is_dropped() {
-    let mut splice = splice(&["# both 1"], RemoteLimits { echo_window_ms: Some(1_000), ..remote(Version::V311) });
-    pass(&mut splice, true, &publish(V5, "a", QoS::AtLeastOnce, 3, b"x"));
-    let (local, remote) = pass(&mut splice, false, &publish(Version::V311, "a", QoS::AtLeastOnce, 1, b"x"));
+    let mut splice =
+        splice_with_rules(&["# both 1"], RemoteLimits { echo_window_ms: Some(1_000), ..remote_limits(Version::V311) });
+    feed_and_describe(&mut splice, true, &publish_packet(V5, "a", QoS::AtLeastOnce, 3, b"x"));
+    let (local, remote) =
+        feed_and_describe(&mut splice, false, &publish_packet(Version::V311, "a", QoS::AtLeastOnce, 1, b"x"));
     assert_eq!((local, remote), (vec![], vec!["PUBACK 1".to_owned()]));
-    assert_eq!(pass(&mut splice, false, &publish(Version::V311, "a", QoS::AtLeastOnce, 2, b"x")).0, ["PUBLISH 2 q1 a"]);
+    assert_eq!(
+        feed_and_describe(&mut splice, false, &publish_packet(Version::V311, "a", QoS::AtLeastOnce, 2, b"x")).0,
+        ["PUBLISH 2 q1 a"]
+    );
 }
 
 #[test]
 fn response_topics_are_renamed_for_the_other_side() {
-    let mut splice = splice(&["ask out 1 \"\" hub/", "answer/# in 1 here/ hub/"], remote(V5));
+    let mut splice = splice_with_rules(&["ask out 1 \"\" hub/", "answer/# in 1 here/ hub/"], remote_limits(V5));
     let mut properties = vec![8, 0, 13];
     properties.extend(b"here/answer/7");
     properties.extend([9, 0, 1, 5]);

@@ -1,4 +1,4 @@
-//! Tests of the comparison between local and remote values.
+//! Tests of the comparison between local and remote retained messages.
 
 use super::*;
 use nightjar_mqtt::Message;
@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 const NOW: Wall = Wall(1_800_000_000_000);
 /// The node IDs of this broker and of another one.
-const OURS: u64 = 1;
-const THEIRS: u64 = 2;
+const LOCAL_NODE: u64 = 1;
+const REMOTE_NODE: u64 = 2;
 /// A remote topic and its local name.
-const NAMES: (&str, &str) = ("there/t", "t");
+const TOPIC_NAMES: (&str, &str) = ("there/t", "t");
 
 /// The stamp of a message that `node` has published `age` milliseconds ago.
 fn stamp(node: u64, age: u64) -> Stamp {
@@ -20,20 +20,20 @@ fn stamp(node: u64, age: u64) -> Stamp {
 fn tracker_with(payload: Option<&'static [u8]>, age: u64) -> ValueTracker {
     let lookup = move |topic: &str| {
         let at = Wall(NOW.0 - age);
-        let published = stamp(OURS, age).published(NOW);
+        let published = stamp(LOCAL_NODE, age).published(NOW);
         payload.map(|payload| RetainedValue { message: Arc::new(Message::new(topic, &[], payload)), at, published })
     };
-    ValueTracker::new(Box::new(lookup), OURS, RemoteValues::default())
+    ValueTracker::new(Box::new(lookup), LOCAL_NODE, RemoteValues::default())
 }
 
-/// Compares a replay of `payload` with the local value. `before` is the remote's last known value.
+/// Compares a replay of `payload` with the local retained message. `before` is the remote's last known payload.
 fn compare_replayed(
     tracker_with: &mut ValueTracker,
     before: Option<&[u8]>,
     payload: &[u8],
     stamp: Option<Stamp>,
 ) -> Comparison {
-    tracker_with.resent.clear();
+    tracker_with.resent_topics.clear();
     before.into_iter().for_each(|value| tracker_with.values.record(("there/t", "t"), hash_value(value)));
     tracker_with.compare_replayed(("there/t", "t"), payload, stamp.as_ref(), (Tick(0), NOW))
 }
@@ -42,11 +42,17 @@ fn compare_replayed(
 fn the_later_published_value_wins() {
     let mut tracker = tracker_with(Some(b"ours"), 5_000);
     assert_eq!(compare_replayed(&mut tracker, None, b"ours", None), Comparison::Known);
-    assert_eq!(compare_replayed(&mut tracker, Some(b"old"), b"old", Some(stamp(OURS, 9_000))), Comparison::LocalNewer);
+    assert_eq!(
+        compare_replayed(&mut tracker, Some(b"old"), b"old", Some(stamp(LOCAL_NODE, 9_000))),
+        Comparison::LocalNewer
+    );
     assert!(!tracker.has_reverted, "the local value has not reached the remote yet");
-    assert_eq!(compare_replayed(&mut tracker, Some(b"ours"), b"old", Some(stamp(OURS, 9_000))), Comparison::LocalNewer);
+    assert_eq!(
+        compare_replayed(&mut tracker, Some(b"ours"), b"old", Some(stamp(LOCAL_NODE, 9_000))),
+        Comparison::LocalNewer
+    );
     assert!(tracker.has_reverted);
-    for node in [OURS, THEIRS] {
+    for node in [LOCAL_NODE, REMOTE_NODE] {
         assert_eq!(compare_replayed(&mut tracker, None, b"older", Some(stamp(node, 9_000))), Comparison::LocalNewer);
         assert_eq!(compare_replayed(&mut tracker, None, b"newer", Some(stamp(node, 1_000))), Comparison::RemoteNewer);
     }
@@ -59,8 +65,8 @@ fn an_untimed_value_wins_unless_the_remote_had_it_before() {
         (None, None, Comparison::RemoteNewer),
         (Some(&b"other"[..]), None, Comparison::RemoteNewer),
         (Some(b"theirs"), None, Comparison::LocalNewer),
-        (None, untimed(THEIRS), Comparison::RemoteNewer),
-        (None, untimed(OURS), Comparison::LocalNewer),
+        (None, untimed(REMOTE_NODE), Comparison::RemoteNewer),
+        (None, untimed(LOCAL_NODE), Comparison::LocalNewer),
     ] {
         assert_eq!(
             compare_replayed(&mut tracker_with(Some(b"ours"), 5_000), before, b"theirs", stamp),
@@ -76,8 +82,8 @@ fn a_locally_deleted_value_does_not_reappear() {
         (None, None, Comparison::RemoteNewer),
         (Some(&b"x"[..]), None, Comparison::LocalNewer),
         (Some(b"other"), None, Comparison::RemoteNewer),
-        (Some(b""), Some(stamp(OURS, 9_000)), Comparison::LocalNewer),
-        (None, Some(stamp(OURS, 9_000)), Comparison::RemoteNewer),
+        (Some(b""), Some(stamp(LOCAL_NODE, 9_000)), Comparison::LocalNewer),
+        (None, Some(stamp(LOCAL_NODE, 9_000)), Comparison::RemoteNewer),
     ] {
         assert_eq!(compare_replayed(&mut tracker_with(None, 0), before, b"x", stamp), expected, "{before:?} {stamp:?}");
     }
@@ -91,9 +97,9 @@ fn a_locally_refused_value_is_not_deleted_at_the_remote() {
         (None, true, Comparison::RemoteNewer),
         (Some(1), true, Comparison::LocalNewer),
     ] {
-        tracker.record(("there/t", "t"), b"x", (packet_id, false), (Tick(0), NOW));
+        tracker.record_forwarded(("there/t", "t"), b"x", (packet_id, false), (Tick(0), NOW));
         tracker.record_local_ack(1, is_accepted);
-        let later = (Tick(PENDING_MS), NOW);
+        let later = (Tick(PENDING_VALUE_TIMEOUT_MS), NOW);
         assert_eq!(
             tracker.compare_replayed(("there/t", "t"), b"x", None, later),
             expected,
@@ -108,16 +114,16 @@ fn queued_or_refused_values_are_not_resent() {
     tracker.replay_cutoff = Wall(NOW.0 - 6_000);
     assert_eq!(compare_replayed(&mut tracker, Some(b"x"), b"x", None), Comparison::Known, "the local value is queued");
     assert_eq!(compare_replayed(&mut tracker, None, b"new", None), Comparison::Superseded);
-    tracker.record(("there/t", "t"), b"x", (Some(1), false), (Tick(0), NOW));
+    tracker.record_forwarded(("there/t", "t"), b"x", (Some(1), false), (Tick(0), NOW));
     assert_eq!(compare_replayed(&mut tracker, None, b"x", None), Comparison::Known, "the value was just forwarded");
-    tracker.record(("there/t", "t"), b"y", (Some(1), false), (Tick(0), NOW));
+    tracker.record_forwarded(("there/t", "t"), b"y", (Some(1), false), (Tick(0), NOW));
     tracker.record_local_ack(1, true);
     assert_eq!(
         compare_replayed(&mut tracker, Some(b"x"), b"x", None),
         Comparison::Known,
         "the local value did not come from the remote"
     );
-    tracker.record(("there/t", "t"), b"ours", (Some(1), true), (Tick(0), NOW));
+    tracker.record_forwarded(("there/t", "t"), b"ours", (Some(1), true), (Tick(0), NOW));
     tracker.record_local_ack(1, true);
     assert_eq!(
         compare_replayed(&mut tracker, Some(b"x"), b"x", None),
@@ -132,18 +138,18 @@ fn queued_or_refused_values_are_not_resent() {
 fn backlog_values_do_not_replace_newer_remote_values() {
     let mut tracker = tracker_with(None, 0);
     tracker.expect_backlog(Wall(0), HashSet::new());
-    assert!(!tracker.may_be_stale(NAMES, (true, true), || true) && !tracker.needs_another_replay);
-    tracker.record_overtaking("t", true);
+    assert!(!tracker.may_be_stale(TOPIC_NAMES, (true, true), || true) && !tracker.needs_another_replay);
+    tracker.record_qos0_arrival("t", true);
     assert!(!tracker.may_be_stale(("there/other", "other"), (true, true), || true) && !tracker.needs_another_replay);
     assert!(
-        !tracker.may_be_stale(NAMES, (false, true), || true) && tracker.needs_another_replay,
+        !tracker.may_be_stale(TOPIC_NAMES, (false, true), || true) && tracker.needs_another_replay,
         "the value is new, which the next replay confirms"
     );
-    assert!(tracker.may_be_stale(NAMES, (true, true), || true));
-    assert!(!tracker.may_be_stale(NAMES, (true, false), || true), "a deletion");
+    assert!(tracker.may_be_stale(TOPIC_NAMES, (true, true), || true));
+    assert!(!tracker.may_be_stale(TOPIC_NAMES, (true, false), || true), "a deletion");
     assert_eq!(tracker.end_backlog(), (true, false));
-    assert!(!tracker.may_be_stale(NAMES, (true, true), || true));
-    tracker.record_overtaking("t", false);
+    assert!(!tracker.may_be_stale(TOPIC_NAMES, (true, true), || true));
+    tracker.record_qos0_arrival("t", false);
     assert_eq!(
         compare_replayed(&mut tracker, None, b"older", None),
         Comparison::Known,
@@ -154,36 +160,49 @@ fn backlog_values_do_not_replace_newer_remote_values() {
 #[test]
 fn backlog_values_do_not_replace_local_values_in_transit() {
     let mut tracker = tracker_with(Some(b"ours"), 10);
-    assert!(!tracker.may_be_stale(NAMES, (true, true), || true), "a new session has no backlog");
+    assert!(!tracker.may_be_stale(TOPIC_NAMES, (true, true), || true), "a new session has no backlog");
     tracker.expect_backlog(NOW, HashSet::new());
-    assert!(!tracker.may_be_stale(NAMES, (true, true), || true), "the local queue is empty");
+    assert!(!tracker.may_be_stale(TOPIC_NAMES, (true, true), || true), "the local queue is empty");
     tracker.expect_backlog(Wall(0), HashSet::new());
-    assert!(!tracker.may_be_stale(NAMES, (true, true), || false), "no outgoing rule matches");
-    assert!(tracker.may_be_stale(NAMES, (true, true), || true), "the local value is in transit");
-    tracker.values.record(NAMES, hash_value(b"ours"));
-    assert!(!tracker.may_be_stale(NAMES, (true, true), || true), "the remote has replaced the local value");
+    assert!(!tracker.may_be_stale(TOPIC_NAMES, (true, true), || false), "no outgoing rule matches");
+    assert!(tracker.may_be_stale(TOPIC_NAMES, (true, true), || true), "the local value is in transit");
+    tracker.values.record(TOPIC_NAMES, hash_value(b"ours"));
+    assert!(!tracker.may_be_stale(TOPIC_NAMES, (true, true), || true), "the remote has replaced the local value");
     tracker.record_sent("t");
-    assert!(tracker.may_be_stale(NAMES, (true, true), || true), "the local value was sent after this one was queued");
+    assert!(
+        tracker.may_be_stale(TOPIC_NAMES, (true, true), || true),
+        "the local value was sent after this one was queued"
+    );
 }
 
 #[test]
 fn a_superseded_local_value_does_not_overwrite_the_remote_one() {
     for (is_timed, age, expected) in [(false, 10, true), (false, 0, false), (true, 10, false)] {
         let mut tracker = tracker_with(None, 0);
-        tracker.record(NAMES, b"theirs", (Some(1), is_timed), (Tick(0), NOW));
-        assert_eq!(tracker.has_newer(NAMES, Some(stamp(OURS, age)), NOW), expected, "{is_timed} {age}");
+        tracker.record_forwarded(TOPIC_NAMES, b"theirs", (Some(1), is_timed), (Tick(0), NOW));
+        assert_eq!(
+            tracker.remote_has_newer_value(TOPIC_NAMES, Some(stamp(LOCAL_NODE, age)), NOW),
+            expected,
+            "{is_timed} {age}"
+        );
     }
 }
 
 #[test]
 fn an_older_value_keeps_its_retain_flag_if_the_newer_one_follows_it() {
     let mut tracker = tracker_with(Some(b"newer"), 0);
-    assert!(!tracker.has_newer(NAMES, Some(stamp(OURS, 10)), NOW));
-    assert!(tracker.has_newer(NAMES, Some(stamp(THEIRS, 10)), NOW), "the message may have been delayed");
-    for kind in [0, crate::mqtt::memory::OUT_ONLY] {
+    assert!(!tracker.remote_has_newer_value(TOPIC_NAMES, Some(stamp(LOCAL_NODE, 10)), NOW));
+    assert!(
+        tracker.remote_has_newer_value(TOPIC_NAMES, Some(stamp(REMOTE_NODE, 10)), NOW),
+        "the message may have been delayed"
+    );
+    for kind in [0, crate::mqtt::memory::OUTGOING_ONLY_FLAG] {
         tracker.values.clear();
-        tracker.values.record_delivered((hash_topic(NAMES) | kind, hash_value(b"newer")));
-        assert!(tracker.has_newer(NAMES, Some(stamp(OURS, 10)), NOW), "the remote has the newer one");
+        tracker.values.record_delivered((hash_topic(TOPIC_NAMES) | kind, hash_value(b"newer")));
+        assert!(
+            tracker.remote_has_newer_value(TOPIC_NAMES, Some(stamp(LOCAL_NODE, 10)), NOW),
+            "the remote has the newer one"
+        );
     }
 }
 
@@ -191,16 +210,16 @@ fn an_older_value_keeps_its_retain_flag_if_the_newer_one_follows_it() {
 fn a_qos0_value_is_confirmed_by_a_local_lookup() {
     for (ours, age, is_known) in [(&b"x"[..], 10, true), (b"later", 0, true), (b"earlier", 20, false)] {
         let mut tracker = tracker_with(Some(ours), age);
-        tracker.record(NAMES, b"x", (None, false), (Tick(0), Wall(NOW.0 - 10)));
-        tracker.confirm_values();
-        assert_eq!(tracker.values.get(NAMES), is_known.then(|| hash_value(b"x")), "{ours:?}");
+        tracker.record_forwarded(TOPIC_NAMES, b"x", (None, false), (Tick(0), Wall(NOW.0 - 10)));
+        tracker.confirm_qos0_values();
+        assert_eq!(tracker.values.get(TOPIC_NAMES), is_known.then(|| hash_value(b"x")), "{ours:?}");
     }
 }
 
 #[test]
 fn a_local_value_is_resent_once_per_replay() {
     let mut tracker = tracker_with(Some(b"ours"), 5_000);
-    tracker.values.record(NAMES, hash_value(b"x"));
-    let mut replay = || tracker.compare_replayed(NAMES, b"x", None, (Tick(0), NOW));
+    tracker.values.record(TOPIC_NAMES, hash_value(b"x"));
+    let mut replay = || tracker.compare_replayed(TOPIC_NAMES, b"x", None, (Tick(0), NOW));
     assert_eq!([replay(), replay()], [Comparison::LocalNewer, Comparison::Known]);
 }
