@@ -19,25 +19,25 @@ use std::io::{self, BufReader, Read as _, Write};
 use std::path::PathBuf;
 
 /// The current format version. Raise it for a new kind of part, or any change that an older reader would misinterpret.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 pub(crate) const MAGIC: &[u8; 16] = b"NIGHTJAR BACKUP\n";
-/// A longer part is treated as damage, so that a corrupt length cannot exhaust memory.
+/// The maximum length of a part. A longer part is treated as damage, so that a corrupt length cannot exhaust memory.
 const MAX_PART_BYTES: u32 = 256 << 20;
-const READ_BYTES: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// The kind of a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum PartKind {
-    /// [`Begin`], in JSON.
+    /// The file header: a [`Begin`] value, encoded as JSON.
     Begin = 1,
     /// A shard number, followed by rows of that shard.
     Rows = 2,
-    /// [`ShardEnd`], in JSON. Follows the rows of a shard.
+    /// A [`ShardEnd`] value, encoded as JSON. It follows the last rows of a shard.
     Shard = 3,
     /// The name of a file in the data directory, a zero byte, and its content.
     File = 4,
-    /// [`End`], in JSON: the last part.
+    /// The last part of the file: an [`End`] value, encoded as JSON.
     End = 5,
     /// The reason why the broker aborted the backup. Replaces all remaining parts.
     Failed = 6,
@@ -51,7 +51,8 @@ impl PartKind {
     }
 }
 
-/// The first part. For compatibility, fields may be added but never changed or removed.
+/// The header, which is the first part of a backup file. For compatibility, fields may be added but never changed or
+/// removed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Begin {
     pub(crate) format: u32,
@@ -80,17 +81,17 @@ struct ShardTotalsDef {
     users: u64,
 }
 
-/// The part that ends a shard.
+/// The part of a backup file that follows the last rows of a shard.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct ShardEnd {
     pub(crate) shard: u16,
-    /// When the shard had the state stored in the file, in milliseconds since the Unix epoch.
+    /// The time at which the shard's state was copied, in milliseconds since the Unix epoch.
     pub(crate) copied: u64,
     #[serde(with = "ShardTotalsDef")]
     pub(crate) held: ShardTotals,
 }
 
-/// The last part.
+/// The last part of a backup file, with the totals of all shards.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct End {
     #[serde(with = "ShardTotalsDef")]
@@ -140,24 +141,27 @@ fn checksum(number: u64, head: &[u8], content: &[&[u8]]) -> u32 {
 /// Writes a backup.
 pub(crate) struct Writer<W> {
     out: W,
-    parts: u64,
-    bytes: u64,
+    part_count: u64,
+    bytes_written: u64,
 }
 
 impl<W: Write> Writer<W> {
     pub(crate) fn begin(mut out: W, created: Wall, broker: String, shards: u16) -> io::Result<Self> {
         out.write_all(MAGIC)?;
-        let mut writer = Self { out, parts: 0, bytes: MAGIC.len() as u64 };
+        let mut writer = Self { out, part_count: 0, bytes_written: MAGIC.len() as u64 };
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        writer.json(PartKind::Begin, &Begin { format: FORMAT, version, created: created.0, broker, shards })?;
+        writer.write_json(
+            PartKind::Begin,
+            &Begin { format: FORMAT_VERSION, version, created: created.0, broker, shards },
+        )?;
         Ok(writer)
     }
 
-    pub(crate) fn json(&mut self, kind: PartKind, content: &impl Serialize) -> io::Result<()> {
-        self.part(kind, &[&serde_json::to_vec(content)?])
+    pub(crate) fn write_json(&mut self, kind: PartKind, content: &impl Serialize) -> io::Result<()> {
+        self.write_part(kind, &[&serde_json::to_vec(content)?])
     }
 
-    pub(crate) fn part(&mut self, kind: PartKind, content: &[&[u8]]) -> io::Result<()> {
+    pub(crate) fn write_part(&mut self, kind: PartKind, content: &[&[u8]]) -> io::Result<()> {
         let length = content.iter().map(|bytes| bytes.len()).sum::<usize>();
         let length = u32::try_from(length).ok().filter(|length| *length <= MAX_PART_BYTES);
         let length = length.ok_or_else(|| io::Error::other("a part is longer than 256 MiB"))?;
@@ -165,16 +169,16 @@ impl<W: Write> Writer<W> {
         head[1..].copy_from_slice(&length.to_le_bytes());
         self.out.write_all(&head)?;
         content.iter().try_for_each(|bytes| self.out.write_all(bytes))?;
-        self.out.write_all(&checksum(self.parts, &head, content).to_le_bytes())?;
-        self.parts += 1;
-        self.bytes += u64::from(length) + 9;
+        self.out.write_all(&checksum(self.part_count, &head, content).to_le_bytes())?;
+        self.part_count += 1;
+        self.bytes_written += u64::from(length) + 9;
         Ok(())
     }
 
     /// Flushes the output and returns the size of the file.
     pub(crate) fn finish(mut self) -> io::Result<u64> {
         self.out.flush()?;
-        Ok(self.bytes)
+        Ok(self.bytes_written)
     }
 }
 
@@ -183,9 +187,9 @@ pub(crate) struct Reader {
     path: PathBuf,
     input: BufReader<File>,
     length: u64,
-    /// Where the next part begins.
+    /// The file offset at which the next part begins.
     offset: u64,
-    parts: u64,
+    part_count: u64,
     content: Vec<u8>,
     pub(crate) begin: Begin,
 }
@@ -204,10 +208,10 @@ impl Reader {
         let begin = Begin { format: 0, version: String::new(), created: 0, broker: String::new(), shards: 0 };
         let mut reader = Self {
             path: path.to_owned(),
-            input: BufReader::with_capacity(READ_BYTES, file),
+            input: BufReader::with_capacity(READ_BUFFER_BYTES, file),
             length,
             offset: 0,
-            parts: 0,
+            part_count: 0,
             content: Vec::new(),
             begin,
         };
@@ -216,43 +220,44 @@ impl Reader {
             return Err(BackupError::NoBackup(path.to_owned()));
         }
         reader.offset = MAGIC.len() as u64;
-        if reader.next()? != PartKind::Begin {
-            return Err(reader.damaged(MAGIC.len() as u64, "the header is missing"));
+        if reader.read_next_part()? != PartKind::Begin {
+            return Err(reader.damage_error(MAGIC.len() as u64, "the header is missing"));
         }
-        reader.begin = reader.json()?;
-        if reader.begin.format > FORMAT {
-            return Err(reader.newer(format!("format {}", reader.begin.format)));
+        reader.begin = reader.parse_json()?;
+        if reader.begin.format > FORMAT_VERSION {
+            return Err(reader.newer_format_error(format!("format {}", reader.begin.format)));
         }
         Ok(reader)
     }
 
     /// Reads the next part.
-    pub(crate) fn next(&mut self) -> Result<PartKind, BackupError> {
+    pub(crate) fn read_next_part(&mut self) -> Result<PartKind, BackupError> {
         let at = self.offset;
         let mut head = [0; 5];
         let remaining = self.length.saturating_sub(at);
         if remaining < head.len() as u64 {
-            return Err(self.damaged(at, "the file ends before its last part"));
+            return Err(self.damage_error(at, "the file ends before its last part"));
         }
         self.input.read_exact(&mut head).map_err(|source| BackupError::io(&self.path, source))?;
         let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]);
         let size = u64::from(length) + 9;
         if size > remaining {
-            return Err(
-                self.damaged(at, &format!("the part at that offset needs {size} bytes, but only {remaining} remain"))
-            );
+            return Err(self.damage_error(
+                at,
+                &format!("the part at that offset needs {size} bytes, but only {remaining} remain"),
+            ));
         }
         if length > MAX_PART_BYTES {
-            return Err(self.damaged(at, "the part exceeds the maximum length"));
+            return Err(self.damage_error(at, "the part exceeds the maximum length"));
         }
         self.content.resize(length as usize, 0);
         let mut crc = [0; 4];
         let read = self.input.read_exact(&mut self.content).and_then(|()| self.input.read_exact(&mut crc));
         read.map_err(|source| BackupError::io(&self.path, source))?;
-        if u32::from_le_bytes(crc) != checksum(self.parts, &head, &[&self.content]) {
-            return Err(self.damaged(at, "the part has an invalid checksum"));
+        if u32::from_le_bytes(crc) != checksum(self.part_count, &head, &[&self.content]) {
+            return Err(self.damage_error(at, "the part has an invalid checksum"));
         }
-        self.parts += 1;
+        self.part_count += 1;
         self.offset += size;
         match PartKind::from_u8(head[0]) {
             Some(PartKind::Failed) => {
@@ -260,31 +265,31 @@ impl Reader {
                 Err(BackupError::Unfinished { path: self.path.clone(), why })
             }
             Some(PartKind::End) if self.offset != self.length => {
-                Err(self.damaged(self.offset, "unexpected data follows the last part"))
+                Err(self.damage_error(self.offset, "unexpected data follows the last part"))
             }
             Some(kind) => Ok(kind),
-            None => Err(self.damaged(at, &format!("unknown part kind {}", head[0]))),
+            None => Err(self.damage_error(at, &format!("unknown part kind {}", head[0]))),
         }
     }
 
     /// Parses the current part as JSON.
-    pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, BackupError> {
+    pub(crate) fn parse_json<T: DeserializeOwned>(&self) -> Result<T, BackupError> {
         let parsed = serde_json::from_slice(&self.content);
-        parsed.map_err(|error| self.damaged(self.offset - self.content.len() as u64 - 9, &error.to_string()))
+        parsed.map_err(|error| self.damage_error(self.offset - self.content.len() as u64 - 9, &error.to_string()))
     }
 
     /// The shard number and rows of the current part.
     pub(crate) fn rows(&self) -> Result<(u16, &[u8]), BackupError> {
         let rows = self.content.split_first_chunk().map(|(shard, rows)| (u16::from_le_bytes(*shard), rows));
         let rows = rows.filter(|(shard, _)| *shard < self.begin.shards);
-        rows.ok_or_else(|| self.damaged(self.offset, "the preceding rows belong to no shard"))
+        rows.ok_or_else(|| self.damage_error(self.offset, "the preceding rows belong to no shard"))
     }
 
     /// The file name and content of the current part.
     pub(crate) fn file(&self) -> Result<(&str, &[u8]), BackupError> {
         let name = self.content.iter().position(|byte| *byte == 0).map(|end| self.content.split_at(end));
         let name = name.and_then(|(name, content)| Some((std::str::from_utf8(name).ok()?, &content[1..])));
-        name.ok_or_else(|| self.damaged(self.offset, "the preceding file has no name"))
+        name.ok_or_else(|| self.damage_error(self.offset, "the preceding file has no name"))
     }
 
     /// The number of bytes read so far.
@@ -296,11 +301,11 @@ impl Reader {
         self.length
     }
 
-    pub(crate) fn damaged(&self, offset: u64, what: &str) -> BackupError {
+    pub(crate) fn damage_error(&self, offset: u64, what: &str) -> BackupError {
         BackupError::Damaged { path: self.path.clone(), offset, what: what.to_owned() }
     }
 
-    pub(crate) fn newer(&self, what: String) -> BackupError {
+    pub(crate) fn newer_format_error(&self, what: String) -> BackupError {
         BackupError::Newer { path: self.path.clone(), version: self.begin.version.clone(), what }
     }
 }
@@ -313,31 +318,31 @@ mod tests {
 
     /// Writes a backup with a header of the given format, followed by `parts`.
     fn write(path: &std::path::Path, format: u32, parts: &[(PartKind, &[u8])]) {
-        let mut writer = Writer { out: File::create(path).unwrap(), parts: 0, bytes: 0 };
+        let mut writer = Writer { out: File::create(path).unwrap(), part_count: 0, bytes_written: 0 };
         writer.out.write_all(MAGIC).unwrap();
         let begin = Begin { format, version: "7.8.9".to_owned(), created: 5, broker: "ab".to_owned(), shards: 0 };
-        writer.json(PartKind::Begin, &begin).unwrap();
-        parts.iter().for_each(|(kind, content)| writer.part(*kind, &[content]).unwrap());
+        writer.write_json(PartKind::Begin, &begin).unwrap();
+        parts.iter().for_each(|(kind, content)| writer.write_part(*kind, &[content]).unwrap());
         writer.finish().unwrap();
     }
 
     #[test]
     fn a_newer_file_names_the_version_that_reads_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("backup");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("backup");
         let end = serde_json::to_vec(&End { held: ShardTotals::default() }).unwrap();
         let read = || inspect(&path, &mut |_, _| {});
-        write(&path, FORMAT, &[(PartKind::File, b"bridges.toml\0x"), (PartKind::End, &end)]);
+        write(&path, FORMAT_VERSION, &[(PartKind::File, b"bridges.toml\0x"), (PartKind::End, &end)]);
         assert_eq!(read().unwrap().files, ["bridges.toml"]);
-        for (format, named) in [(FORMAT + 1, &b"bridges.toml\0x"[..]), (FORMAT, b"users\0x")] {
+        for (format, named) in [(FORMAT_VERSION + 1, &b"bridges.toml\0x"[..]), (FORMAT_VERSION, b"users\0x")] {
             write(&path, format, &[(PartKind::File, named), (PartKind::End, &end)]);
             let error = read().unwrap_err();
             assert!(matches!(&error, BackupError::Newer { version, .. } if version == "7.8.9"), "{error}");
             assert!(error.to_string().contains("use 7.8.9 or later"), "{error}");
         }
-        write(&path, FORMAT, &[(PartKind::Failed, b"the disk is full")]);
+        write(&path, FORMAT_VERSION, &[(PartKind::Failed, b"the disk is full")]);
         assert!(matches!(read(), Err(BackupError::Unfinished { why, .. }) if why == "the disk is full"));
-        write(&path, FORMAT, &[]);
+        write(&path, FORMAT_VERSION, &[]);
         assert!(matches!(read(), Err(BackupError::Damaged { .. })));
     }
 }

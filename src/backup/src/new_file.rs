@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 /// The file is synced after every this many bytes. Otherwise all writeback would happen at the end, and would stall the
 /// journal of a broker on the same disk.
-const SYNC_BYTES: u64 = 8 << 20;
+const SYNC_INTERVAL_BYTES: u64 = 8 << 20;
 /// The suffix of the temporary file name.
-const PART_SUFFIX: &str = ".part";
+const TEMPORARY_SUFFIX: &str = ".part";
 
 /// A file that is being written under a temporary name. Dropping it before [`Self::finish`] deletes it. A temporary
 /// file left by a killed process is unlocked, and is deleted the next time the same path is written.
@@ -18,7 +18,7 @@ pub struct NewFile {
     path: PathBuf,
     part: PathBuf,
     file: File,
-    unsynced: u64,
+    unsynced_bytes: u64,
 }
 
 impl NewFile {
@@ -29,15 +29,16 @@ impl NewFile {
     pub fn create(path: &Path) -> io::Result<Self> {
         // Keep a symbolic link, and replace its target.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        remove_abandoned(folder, &|name| path.file_name() == Some(name.as_ref()));
+        let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        remove_abandoned(directory, &|name| path.file_name() == Some(name.as_ref()));
         let mut part = path.as_os_str().to_owned();
-        part.push(format!(".{:08x}{PART_SUFFIX}", entropy::u64() >> 32));
+        part.push(format!(".{:08x}{TEMPORARY_SUFFIX}", entropy::u64() >> 32));
         let part = PathBuf::from(part);
         let file = atomic_file::create_private(&part)?;
-        // If the file system does not support locks, cleanup cannot lock the file either, and leaves it alone.
+        // The lock stops `remove_abandoned` from deleting the file. If the file system does not support locks, that
+        // function cannot lock the file either, and leaves it alone.
         let _ = file.try_lock();
-        Ok(Self { path, part, file, unsynced: 0 })
+        Ok(Self { path, part, file, unsynced_bytes: 0 })
     }
 
     /// The path of the temporary file.
@@ -55,14 +56,14 @@ impl NewFile {
     }
 }
 
-/// Removes unlocked temporary files in `folder` whose final name satisfies `matches_name`.
-pub(crate) fn remove_abandoned(folder: &Path, matches_name: &dyn Fn(&str) -> bool) {
+/// Removes unlocked temporary files in `directory` whose final name satisfies `matches_name`.
+pub(crate) fn remove_abandoned(directory: &Path, matches_name: &dyn Fn(&str) -> bool) {
     let is_part = |name: &str| {
-        let parts = name.strip_suffix(PART_SUFFIX).and_then(|name| name.rsplit_once('.'));
+        let parts = name.strip_suffix(TEMPORARY_SUFFIX).and_then(|name| name.rsplit_once('.'));
         parts.is_some_and(|(name, tag)| tag.len() == 8 && u32::from_str_radix(tag, 16).is_ok() && matches_name(name))
     };
     // Ignore errors. A problem with the directory is reported when the next file is written.
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let is_unlocked = || File::options().write(true).open(entry.path()).is_ok_and(|file| file.try_lock().is_ok());
         if entry.file_name().to_str().is_some_and(is_part) && is_unlocked() {
             let _ = fs::remove_file(entry.path());
@@ -73,9 +74,9 @@ pub(crate) fn remove_abandoned(folder: &Path, matches_name: &dyn Fn(&str) -> boo
 impl Write for NewFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
-        self.unsynced += written as u64;
-        if self.unsynced >= SYNC_BYTES {
-            self.unsynced = 0;
+        self.unsynced_bytes += written as u64;
+        if self.unsynced_bytes >= SYNC_INTERVAL_BYTES {
+            self.unsynced_bytes = 0;
             self.file.sync_data()?;
         }
         Ok(written)
@@ -101,11 +102,11 @@ mod tests {
 
     #[test]
     fn a_file_appears_only_when_it_is_complete() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("new");
-        let names = || fs::read_dir(folder.path()).unwrap().count();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("new");
+        let names = || fs::read_dir(directory.path()).unwrap().count();
         fs::write(&path, "old").unwrap();
-        fs::write(folder.path().join("new.0badf00d.part"), "of a process that was killed").unwrap();
+        fs::write(directory.path().join("new.0badf00d.part"), "of a process that was killed").unwrap();
         let mut file = NewFile::create(&path).unwrap();
         // A temporary file that is still being written is not removed.
         drop(NewFile::create(&path).unwrap());
@@ -113,7 +114,7 @@ mod tests {
         assert_eq!((fs::read(&path).unwrap(), names()), (b"old".to_vec(), 2));
         drop(file);
         assert_eq!((fs::read(&path).unwrap(), names()), (b"old".to_vec(), 1));
-        let link = folder.path().join("latest");
+        let link = directory.path().join("latest");
         std::os::unix::fs::symlink(&path, &link).unwrap();
         let mut file = NewFile::create(&link).unwrap();
         file.write_all(b"whole").unwrap();

@@ -40,21 +40,21 @@ fn read_parts(
 ) -> Result<End, BackupError> {
     let mut shards = 0;
     loop {
-        let part = match reader.next()? {
+        let part = match reader.read_next_part()? {
             PartKind::Rows => reader.rows().map(|(shard, rows)| Part::Rows(ShardId(shard), rows))?,
-            PartKind::Shard => match reader.json::<ShardEnd>()? {
+            PartKind::Shard => match reader.parse_json::<ShardEnd>()? {
                 end if end.shard == shards && shards < reader.begin.shards => {
                     shards += 1;
                     Part::Shard(end)
                 }
-                _ => return Err(reader.damaged(reader.position(), "the preceding part ends a different shard")),
+                _ => return Err(reader.damage_error(reader.position(), "the preceding part ends a different shard")),
             },
             PartKind::File => match reader.file()? {
                 (name, content) if KNOWN_FILES.contains(&name) => Part::File(name, content),
-                (name, _) => return Err(reader.newer(format!("the part {name:?}"))),
+                (name, _) => return Err(reader.newer_format_error(format!("the part {name:?}"))),
             },
-            PartKind::End if shards == reader.begin.shards => return reader.json(),
-            _ => return Err(reader.damaged(reader.position(), "the preceding part is out of order")),
+            PartKind::End if shards == reader.begin.shards => return reader.parse_json(),
+            _ => return Err(reader.damage_error(reader.position(), "the preceding part is out of order")),
         };
         visit(part, reader)?;
         progress(reader.position(), reader.length());
@@ -84,22 +84,23 @@ pub fn inspect_from(source: &mut Source, progress: Progress<'_>) -> Result<Summa
     })
 }
 
-/// Restores a backup into the empty directory `folder`, for a node that starts at `now` or later. Without `now`, the
+/// Restores a backup into the empty directory `directory`, for a node that starts at `now` or later. Without `now`, the
 /// restore assumes that no time has passed since the backup.
 ///
 /// # Errors
 /// When the directory is in use or not empty, or the backup cannot be read. The directory is then unchanged.
 pub fn restore_from(
     source: &mut Source,
-    folder: &Path,
+    directory: &Path,
     now: Option<Wall>,
     progress: Progress<'_>,
 ) -> Result<Restored, BackupError> {
     let mut reader = Reader::open(source)?;
     let previous_id = u64::from_str_radix(&reader.begin.broker, 16).unwrap_or_default();
-    // Keep the bits of the ID by which bridge remotes recognize this broker, so that its sessions there survive.
+    // Keep the bits of the broker ID by which remote brokers recognize this broker's bridges, so that the bridges can
+    // resume their remote sessions.
     let node = previous_id & LASTING | entropy::u64() & !LASTING;
-    let mut restoration = Restoration::begin(folder, node, reader.begin.shards)?;
+    let mut restoration = Restoration::begin(directory, node, reader.begin.shards)?;
     let mut restored = Restored::default();
     read_parts(&mut reader, progress, &mut |part, reader| {
         match part {
@@ -107,7 +108,9 @@ pub fn restore_from(
             Part::Shard(ShardEnd { shard, copied, .. }) => {
                 let loaded = restoration.load_shard(ShardId(shard));
                 let RestoredShard { totals, subscriptions } = loaded.map_err(|error| match error {
-                    StoreError::NewerFormat { found, .. } => reader.newer(format!("rows of format {found}")),
+                    StoreError::NewerFormat { found, .. } => {
+                        reader.newer_format_error(format!("rows of format {found}"))
+                    }
                     error => error.into(),
                 })?;
                 restored.totals = restored.totals.plus(totals);

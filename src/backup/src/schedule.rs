@@ -20,8 +20,8 @@ use std::time::{Duration, UNIX_EPOCH};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying a failed backup, unless the schedule's interval is shorter.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
-const PREFIX: &str = "nightjar-";
-const SUFFIX: &str = ".backup";
+const FILE_NAME_PREFIX: &str = "nightjar-";
+const FILE_NAME_SUFFIX: &str = ".backup";
 
 /// The settings for scheduled backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,12 +46,12 @@ impl Schedule {
 impl Backups {
     /// Creates scheduled backups forever. Polls `schedule` for the current settings.
     pub async fn run(self: Arc<Self>, schedule: impl Fn() -> Option<Schedule>) {
-        // `due` is on the monotonic clock.
+        // `due` is the time of the next backup, on the monotonic clock.
         let (mut current, mut due) = (None, Tick(0));
         loop {
             let wanted = schedule();
             if wanted != current {
-                due = self.adopt(wanted.as_ref());
+                due = self.switch_to_schedule(wanted.as_ref());
                 current = wanted;
             }
             if let Some(schedule) = current.as_ref().filter(|_| self.clock.tick() >= due) {
@@ -69,7 +69,7 @@ impl Backups {
     }
 
     /// Switches to a new schedule. Returns when its first backup is due, taking existing backup files into account.
-    fn adopt(&self, schedule: Option<&Schedule>) -> Tick {
+    fn switch_to_schedule(&self, schedule: Option<&Schedule>) -> Tick {
         let (now, tick) = (self.clock.now(), self.clock.tick());
         let broker = self.handle.broker_id_hex();
         let newest = schedule.and_then(|schedule| newest_backup_time(&schedule.folder, &broker, now));
@@ -86,19 +86,19 @@ impl Backups {
         let backup = self.begin().await?;
         let (broker, now, schedule) = (self.handle.broker_id_hex(), self.clock.now(), schedule.clone());
         let work = move || {
-            let (folder, name) = (&schedule.folder, file_name(now, &broker));
+            let (directory, name) = (&schedule.folder, file_name(now, &broker));
             let write = || {
                 if schedule.makes_folder {
-                    create_directory(folder)?;
+                    create_directory(directory)?;
                 }
                 // Prune before writing too, because surplus backups may be what fills the disk.
-                remove_old(&schedule, &broker, now)?;
-                let summary = backup.write_file(folder, &name, schedule.free_space_floor)?;
-                remove_old(&schedule, &broker, now)?;
+                remove_old_backups(&schedule, &broker, now)?;
+                let summary = backup.write_file(directory, &name, schedule.free_space_floor)?;
+                remove_old_backups(&schedule, &broker, now)?;
                 Ok(summary)
             };
-            let summary = write().map_err(|source| BackupError::io(folder, with_hint(source)))?;
-            Ok((folder.join(name), summary))
+            let summary = write().map_err(|source| BackupError::io(directory, add_read_only_hint(source)))?;
+            Ok((directory.join(name), summary))
         };
         task::blocking("backup", work).await.map_err(BackupError::Copy)?
     }
@@ -118,7 +118,7 @@ impl Backups {
     }
 }
 
-fn with_hint(error: io::Error) -> io::Error {
+fn add_read_only_hint(error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::ReadOnlyFilesystem {
         return error;
     }
@@ -128,25 +128,26 @@ fn with_hint(error: io::Error) -> io::Error {
 /// A name such as `nightjar-2026-12-23T07-00-00Z-5f3a9c01d2e4b768.backup`. Names sort by date.
 fn file_name(at: Wall, broker: &str) -> String {
     let date = Time(at).to_string().replace(':', "-");
-    format!("{PREFIX}{}Z-{broker}{SUFFIX}", date.split('.').next().unwrap_or_default())
+    format!("{FILE_NAME_PREFIX}{}Z-{broker}{FILE_NAME_SUFFIX}", date.split('.').next().unwrap_or_default())
 }
 
-fn create_directory(folder: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
+fn create_directory(directory: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
 /// Whether `name` is the name of one of this broker's scheduled backups.
 fn is_own_backup(name: &str, broker: &str) -> bool {
     let form = "0000-00-00T00-00-00Z-";
     let fits = |(form, byte): (u8, u8)| if form == b'0' { byte.is_ascii_digit() } else { byte == form };
-    let date = name.strip_prefix(PREFIX).and_then(|rest| rest.strip_suffix(SUFFIX)?.strip_suffix(broker));
+    let date =
+        name.strip_prefix(FILE_NAME_PREFIX).and_then(|rest| rest.strip_suffix(FILE_NAME_SUFFIX)?.strip_suffix(broker));
     date.is_some_and(|date| date.len() == form.len() && form.bytes().zip(date.bytes()).all(fits))
 }
 
-/// The names of this broker's scheduled backups in `folder`, oldest first.
-fn own_backups(folder: &Path, broker: &str) -> io::Result<Vec<String>> {
+/// The names of this broker's scheduled backups in `directory`, oldest first.
+fn own_backups(directory: &Path, broker: &str) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         names.extend(entry?.file_name().into_string().ok().filter(|name| is_own_backup(name, broker)));
     }
     names.sort();
@@ -154,16 +155,16 @@ fn own_backups(folder: &Path, broker: &str) -> io::Result<Vec<String>> {
 }
 
 /// The modification time of the newest backup. Future times come from a clock that was ahead, and are ignored.
-fn newest_backup_time(folder: &Path, broker: &str, now: Wall) -> Option<Wall> {
+fn newest_backup_time(directory: &Path, broker: &str, now: Wall) -> Option<Wall> {
     let written = |name: &String| {
-        let since = fs::metadata(folder.join(name)).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
+        let since = fs::metadata(directory.join(name)).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
         Some(Wall(millis(since)))
     };
-    own_backups(folder, broker).ok()?.iter().filter_map(written).filter(|at| *at <= now).max()
+    own_backups(directory, broker).ok()?.iter().filter_map(written).filter(|at| *at <= now).max()
 }
 
 /// Removes all but the newest `keep` backups, and any temporary files left by a crash.
-fn remove_old(schedule: &Schedule, broker: &str, now: Wall) -> io::Result<()> {
+fn remove_old_backups(schedule: &Schedule, broker: &str, now: Wall) -> io::Result<()> {
     remove_abandoned(&schedule.folder, &|name| is_own_backup(name, broker));
     let (mut names, present) = (own_backups(&schedule.folder, broker)?, file_name(now, broker));
     // Files dated in the future were written earlier by a clock that was ahead, so treat them as the oldest.
@@ -180,8 +181,8 @@ mod tests {
 
     #[test]
     fn pruning_keeps_the_newest_backups_and_other_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, day) = (folder.path(), |day: u64| Wall(day * 86_400_000));
+        let directory = tempfile::tempdir().unwrap();
+        let (path, day) = (directory.path(), |day: u64| Wall(day * 86_400_000));
         let own = |number| file_name(day(number), "0a");
         let others = [
             "another file".to_owned(),
@@ -190,12 +191,16 @@ mod tests {
             file_name(day(0), "0b"),
             format!("{}.00000078.part", file_name(day(0), "0b")),
         ];
-        // The last two come from a clock that was ahead.
+        // The backups of days 900 and 901 simulate a clock that was ahead.
         let all = [0, 1, 2, 3, 4, 900, 901].map(own).into_iter().chain([format!("{}.00000077.part", own(3))]);
         all.chain(others.clone()).for_each(|name| fs::write(path.join(name), "").unwrap());
-        let (every, folder) = (Duration::from_secs(1), path.to_owned());
-        remove_old(&Schedule { every, keep: 2, folder, makes_folder: false, free_space_floor: 0 }, "0a", day(4))
-            .unwrap();
+        let (every, directory) = (Duration::from_secs(1), path.to_owned());
+        remove_old_backups(
+            &Schedule { every, keep: 2, folder: directory, makes_folder: false, free_space_floor: 0 },
+            "0a",
+            day(4),
+        )
+        .unwrap();
         let mut names: Vec<_> =
             fs::read_dir(path).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();

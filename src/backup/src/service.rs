@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The size of the write buffer.
-const WRITE_BYTES: usize = 256 << 10;
+const WRITE_BUFFER_BYTES: usize = 256 << 10;
 
 /// The name and content of a file in the data directory that is part of the broker's state.
 pub type KeptFile = (&'static str, Vec<u8>);
@@ -121,30 +121,30 @@ impl Backup {
     /// When the state cannot be copied, or a write to `out` fails. The error is also recorded in the output, if
     /// possible.
     pub fn write(&self, out: impl Write) -> Result<Summary, BackupError> {
-        let summary = self.copy(out).map_err(BackupError::Copy)?;
+        let summary = self.write_backup(out).map_err(BackupError::Copy)?;
         self.record_success();
         Ok(summary)
     }
 
-    /// Atomically writes the backup to a file in `folder`. If that is on the data directory's disk, at least `floor`
-    /// bytes are left free.
-    pub(crate) fn write_file(&self, folder: &Path, name: &str, floor: u64) -> io::Result<Summary> {
+    /// Atomically writes the backup to a file in `directory`. If that is on the data directory's disk, at least
+    /// `min_free_bytes` bytes are left free.
+    pub(crate) fn write_file(&self, directory: &Path, name: &str, min_free_bytes: u64) -> io::Result<Summary> {
         let store = &self.backups.store;
         let device = |path: &Path| path.metadata().map(|metadata| metadata.dev());
-        let is_on_data_disk = Some(device(folder)?) == device(store.folder()).ok();
-        let floor = if is_on_data_disk { floor } else { 0 };
-        let mut out = SpaceLimitedFile { file: NewFile::create(&folder.join(name))?, store, floor };
+        let is_on_data_disk = Some(device(directory)?) == device(store.folder()).ok();
+        let min_free_bytes = if is_on_data_disk { min_free_bytes } else { 0 };
+        let mut out = SpaceLimitedFile { file: NewFile::create(&directory.join(name))?, store, min_free_bytes };
         out.check_free_space(self.expected_bytes())?;
-        let summary = self.copy(&mut out)?;
+        let summary = self.write_backup(&mut out)?;
         out.file.finish()?;
         self.record_success();
         Ok(summary)
     }
 
-    fn copy(&self, out: impl Write) -> io::Result<Summary> {
+    fn write_backup(&self, out: impl Write) -> io::Result<Summary> {
         task::lower_priority();
         let Backups { store, handle, .. } = &*self.backups;
-        let out = BufWriter::with_capacity(WRITE_BYTES, out);
+        let out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
         let mut writer = Writer::begin(out, self.created, handle.broker_id_hex(), store.shard_count())?;
         match self.write_parts(&mut writer) {
             Ok((totals, files)) => {
@@ -153,7 +153,8 @@ impl Backup {
             }
             Err(error) => {
                 // Best effort: this write fails too if `out` caused the error.
-                let _ = writer.part(PartKind::Failed, &[error.to_string().as_bytes()]).and_then(|()| writer.finish());
+                let _ =
+                    writer.write_part(PartKind::Failed, &[error.to_string().as_bytes()]).and_then(|()| writer.finish());
                 Err(error)
             }
         }
@@ -164,16 +165,17 @@ impl Backup {
         let (mut totals, mut names) = (ShardTotals::default(), Vec::new());
         for number in 0..store.shard_count() {
             let shard = number.to_le_bytes();
-            let held = store.copy_shard(ShardId(number), &mut |rows| writer.part(PartKind::Rows, &[&shard, rows]))?;
+            let held =
+                store.copy_shard(ShardId(number), &mut |rows| writer.write_part(PartKind::Rows, &[&shard, rows]))?;
             let copied = clock.now().0;
-            writer.json(PartKind::Shard, &ShardEnd { shard: number, copied, held })?;
+            writer.write_json(PartKind::Shard, &ShardEnd { shard: number, copied, held })?;
             totals = totals.plus(held);
         }
         for (name, content) in files()? {
-            writer.part(PartKind::File, &[name.as_bytes(), &[0], &content])?;
+            writer.write_part(PartKind::File, &[name.as_bytes(), &[0], &content])?;
             names.push(name.to_owned());
         }
-        writer.json(PartKind::End, &End { held: totals })?;
+        writer.write_json(PartKind::End, &End { held: totals })?;
         Ok((totals, names))
     }
 
@@ -182,17 +184,19 @@ impl Backup {
     }
 }
 
-/// A file whose writes fail if they would leave less than `floor` bytes free on the store's disk. `floor` is 0 if the
-/// file is on another disk.
+/// A file whose writes fail if they would leave less than `min_free_bytes` bytes free on the store's disk.
+/// `min_free_bytes` is 0 if the file is on another disk.
 struct SpaceLimitedFile<'a> {
     file: NewFile,
     store: &'a Store,
-    floor: u64,
+    min_free_bytes: u64,
 }
 
 impl SpaceLimitedFile<'_> {
     fn check_free_space(&self, bytes: u64) -> io::Result<()> {
-        if self.floor == 0 || self.store.free_space().is_none_or(|free| free >= self.floor.saturating_add(bytes)) {
+        if self.min_free_bytes == 0
+            || self.store.free_space().is_none_or(|free| free >= self.min_free_bytes.saturating_add(bytes))
+        {
             return Ok(());
         }
         let what = "the backup would leave less than store.free_space_floor on the data disk: set backup.folder to another \

@@ -6,7 +6,7 @@ use nightjar_shard::internal::Op;
 /// The ID of a batch. The batches of one process for one shard are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// The incarnation that proposed the batch.
+    /// The incarnation (one run of a node's process) that proposed the batch.
     pub incarnation: u64,
     /// The batch's sequence number.
     pub sequence: u64,

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 const MAX_LAG_MS: u64 = 1_000;
 /// The maximum extra time allowed for slow commits.
 const MAX_EXTRA_LAG_MS: u64 = 9_000;
-/// The time between two samples, in milliseconds.
+/// The time between two samples of the commit indexes, in milliseconds.
 const SAMPLE_INTERVAL_MS: u64 = 100;
 /// How long a reported commit latency stays in effect before a lower report can replace it.
 const COMMIT_LATENCY_WINDOW_MS: u64 = 1_000;
@@ -27,8 +27,9 @@ pub(crate) struct CommitHistory {
     committed: Vec<u64>,
     /// Earlier values of `committed`, oldest first. At most one is older than the maximum allowed lag.
     samples: VecDeque<(Tick, Vec<u64>)>,
-    /// The highest recently reported commit latency, and the time of that report.
+    /// The highest commit latency that a node has recently reported, in milliseconds.
     commit_ms: u64,
+    /// When `commit_ms` was reported.
     commit_reported_at: Tick,
 }
 

@@ -16,10 +16,11 @@ use std::sync::Arc;
 
 /// The maximum size of a batch, unless a single message is larger.
 const MAX_BATCH_BYTES: usize = 256 * 1024;
-/// The soft limit on queued bytes per process. Above it, QoS 0 messages are dropped and publishers are paused.
-const MAX_WAITING_BYTES: usize = 32 * 1024 * 1024;
+/// The soft limit on the bytes queued for one receiving process. Above it, QoS 0 messages are dropped and publishers
+/// are paused.
+const SOFT_MAX_QUEUED_BYTES: usize = 32 * 1024 * 1024;
 /// The hard limit on queued bytes per process. Above it, the receiver is considered stuck and every message is dropped.
-const HARD_MAX_WAITING_BYTES: usize = 4 * MAX_WAITING_BYTES;
+const HARD_MAX_QUEUED_BYTES: usize = 4 * SOFT_MAX_QUEUED_BYTES;
 
 /// A message for clients that are connected to another node.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,9 +31,11 @@ pub struct Forwarded {
     pub plain: bool,
     /// The shared subscriptions (`$share/…`) for which the receiving node delivers the message to one member.
     pub groups: Vec<Arc<str>>,
-    /// The number of nodes that have forwarded the message onward because they had no member left.
+    /// The number of nodes that have passed the message on because they had no subscriber left in its shared
+    /// subscription.
     pub hops: u8,
-    /// The publication that the message belongs to, if its client may retransmit it.
+    /// Identifies the client's QoS 2 publication, so that a retransmission can be recognized. `None` if the client
+    /// cannot retransmit it.
     pub publication: Option<Publication>,
 }
 
@@ -48,14 +51,15 @@ pub struct Publication {
 }
 
 impl Publication {
-    /// The publication with the number `number` of a session.
+    /// Creates the publication with the given `number` within `session`. `again` marks a retransmission.
     #[must_use]
     pub fn new(session: (ShardId, SessionId), number: u64, message: &Message, again: bool) -> Self {
         Self { id: PublicationId { session, number }, digest: digest(message), again }
     }
 }
 
-/// A digest that differs between messages with the same packet identifier. It is the same on every node.
+/// Hashes a message, to distinguish different messages with the same packet identifier. The result is the same on every
+/// node.
 fn digest(message: &Message) -> u64 {
     let parts = [message.topic_bytes(), &[0], message.properties(), &[u8::from(message.retain)], message.payload()];
     fnv1a(parts.into_iter().flatten())
@@ -65,21 +69,22 @@ fn digest(message: &Message) -> u64 {
 #[derive(Debug, Default)]
 pub struct ForwardQueue {
     waiting: VecDeque<Bytes>,
-    /// Ended incarnations that must be announced to the receiver before any further messages.
+    /// The sending processes that have ended, and whose end must be announced to the receiver before any further
+    /// messages.
     ended_incarnations: Vec<IncarnationId>,
     queued_bytes: usize,
     /// The batch that was sent and is not acknowledged yet.
     in_flight: Option<Bytes>,
-    last_number: u64,
+    last_batch_number: u64,
     /// The total number of messages packed into batches.
-    packed: u64,
+    packed_messages: u64,
 }
 
 impl ForwardQueue {
     /// Appends a message. Returns false if the queue is full and the message was dropped.
     pub fn push(&mut self, forwarded: &Forwarded) -> bool {
         let is_droppable = forwarded.message.qos == QoS::AtMostOnce;
-        if self.queued_bytes >= if is_droppable { MAX_WAITING_BYTES } else { HARD_MAX_WAITING_BYTES } {
+        if self.queued_bytes >= if is_droppable { SOFT_MAX_QUEUED_BYTES } else { HARD_MAX_QUEUED_BYTES } {
             return false;
         }
         let bytes = encode(forwarded);
@@ -97,7 +102,7 @@ impl ForwardQueue {
     /// Whether the queue is so long that publishers must be paused.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        self.queued_bytes >= MAX_WAITING_BYTES
+        self.queued_bytes >= SOFT_MAX_QUEUED_BYTES
     }
 
     /// The size of the queued messages and the batch in flight.
@@ -108,31 +113,32 @@ impl ForwardQueue {
     /// The total number of messages appended.
     #[must_use]
     pub fn pushed(&self) -> u64 {
-        self.packed + self.waiting.len() as u64
+        self.packed_messages + self.waiting.len() as u64
     }
 
     /// The total number of messages sent, including the batch in flight.
     #[must_use]
     pub fn sent(&self) -> u64 {
-        self.packed
+        self.packed_messages
     }
 
     /// The batch to send from `from` to `to`: the batch in flight if there is one, or else a new batch.
     pub fn next_batch(&mut self, from: IncarnationId, to: IncarnationId) -> Option<Bytes> {
         if self.in_flight.is_none() {
-            self.in_flight = self.ended_incarnations.pop().map(|ended| header(ended, to, END_BATCH_NUMBER).freeze());
+            self.in_flight =
+                self.ended_incarnations.pop().map(|ended| encode_batch_header(ended, to, END_BATCH_NUMBER).freeze());
         }
         if self.in_flight.is_none() && !self.waiting.is_empty() {
-            self.last_number += 1;
-            let mut out = header(from, to, self.last_number);
+            self.last_batch_number += 1;
+            let mut out = encode_batch_header(from, to, self.last_batch_number);
             while let Some(next) = self.waiting.front() {
-                if out.len() > HEADER_LEN && out.len() + next.len() > MAX_BATCH_BYTES {
+                if out.len() > BATCH_HEADER_BYTES && out.len() + next.len() > MAX_BATCH_BYTES {
                     break;
                 }
                 out.extend_from_slice(next);
                 self.queued_bytes -= next.len();
                 self.waiting.pop_front();
-                self.packed += 1;
+                self.packed_messages += 1;
             }
             self.in_flight = Some(out.freeze());
         }
@@ -147,16 +153,16 @@ impl ForwardQueue {
 
     /// Drops all messages, which then count as [sent](Self::sent). The receiver may already have the batch in flight.
     pub fn clear(&mut self) {
-        *self = Self { last_number: self.last_number, packed: self.pushed(), ..Self::default() };
+        *self = Self { last_batch_number: self.last_batch_number, packed_messages: self.pushed(), ..Self::default() };
     }
 }
 
-const HEADER_LEN: usize = 24;
+const BATCH_HEADER_BYTES: usize = 24;
 /// The number of the empty batch that other nodes send on behalf of an ended process. The receiver then treats all
 /// batches of that process as duplicates.
 const END_BATCH_NUMBER: u64 = u64::MAX;
 
-fn header(from: IncarnationId, to: IncarnationId, number: u64) -> BytesMut {
+fn encode_batch_header(from: IncarnationId, to: IncarnationId, number: u64) -> BytesMut {
     let mut out = BytesMut::new();
     [from.0, to.0, number].into_iter().for_each(|field| out.put_u64_le(field));
     out
@@ -177,7 +183,7 @@ impl ForwardDedup {
     /// Whether a batch only [announces the end of its sender](ForwardQueue::announce_end).
     #[must_use]
     pub fn is_end(payload: &[u8]) -> bool {
-        payload.len() == HEADER_LEN && payload.ends_with(&END_BATCH_NUMBER.to_le_bytes())
+        payload.len() == BATCH_HEADER_BYTES && payload.ends_with(&END_BATCH_NUMBER.to_le_bytes())
     }
 
     /// The messages of a batch for the process `own`. Empty if the batch was received before; `None` if it is for
@@ -188,8 +194,8 @@ impl ForwardDedup {
             return None;
         }
         let number = payload.try_get_u64_le().ok()?;
-        // Incarnations have separate queues and batch numbers, even if they are the same process before and after
-        // fencing.
+        // Track each pair of incarnations separately. A process that was fenced continues as a new incarnation, with
+        // new queues and batch numbers.
         let last = self.0.entry((from, own)).or_default();
         if number <= *last {
             return Some(Vec::new());
@@ -202,7 +208,7 @@ impl ForwardDedup {
         Some(messages)
     }
 
-    /// Forgets a dead incarnation.
+    /// Removes the batch numbers recorded for an incarnation that has ended.
     pub fn forget(&mut self, incarnation: IncarnationId) {
         self.0.retain(|(from, own), _| *from != incarnation && *own != incarnation);
     }
@@ -287,7 +293,7 @@ mod tests {
     const A: IncarnationId = IncarnationId(1);
     const B: IncarnationId = IncarnationId(2);
 
-    fn message(number: u8, size: usize) -> Forwarded {
+    fn forwarded_message(number: u8, size: usize) -> Forwarded {
         let mut message = Message::new("a/topic", &[number], &vec![number; size]);
         (message.qos, message.retain, message.expires) = (QoS::ExactlyOnce, number.is_multiple_of(2), Some(Wall(7)));
         let id = PublicationId { session: (ShardId(3), SessionId(4)), number: 5 };
@@ -298,7 +304,7 @@ mod tests {
     #[test]
     fn repeated_batches_deliver_each_message_once_and_in_order() {
         let (mut queue, mut dedup) = (ForwardQueue::default(), ForwardDedup::default());
-        let all: Vec<_> = (0..9).map(|number| message(number, 100_000)).collect();
+        let all: Vec<_> = (0..9).map(|number| forwarded_message(number, 100_000)).collect();
         assert!(all.iter().all(|one| queue.push(one)));
         let mut received = Vec::new();
         while let Some(batch) = queue.next_batch(A, B) {
@@ -318,7 +324,7 @@ mod tests {
     #[test]
     fn each_incarnation_has_separate_batch_numbers() {
         const C: IncarnationId = IncarnationId(3);
-        let (one, mut dedup) = (message(1, 10), ForwardDedup::default());
+        let (one, mut dedup) = (forwarded_message(1, 10), ForwardDedup::default());
         for own in [B, C] {
             let mut queue = ForwardQueue::default();
             queue.push(&one);
@@ -336,13 +342,13 @@ mod tests {
     #[test]
     fn a_dropped_batch_is_ignored_after_a_later_one() {
         let (mut queue, mut dedup) = (ForwardQueue::default(), ForwardDedup::default());
-        queue.push(&message(1, 10));
+        queue.push(&forwarded_message(1, 10));
         let dropped = queue.next_batch(A, B).unwrap();
-        queue.push(&message(2, 10));
+        queue.push(&forwarded_message(2, 10));
         queue.clear();
         assert_eq!((queue.sent(), queue.waiting_bytes(), queue.next_batch(A, B)), (2, 0, None));
-        queue.push(&message(3, 10));
-        assert_eq!(dedup.accept(B, queue.next_batch(A, B).unwrap()), Some(vec![message(3, 10)]));
+        queue.push(&forwarded_message(3, 10));
+        assert_eq!(dedup.accept(B, queue.next_batch(A, B).unwrap()), Some(vec![forwarded_message(3, 10)]));
         assert_eq!(dedup.accept(B, dropped), Some(Vec::new()));
     }
 
@@ -351,10 +357,10 @@ mod tests {
         const ENDED: IncarnationId = IncarnationId(3);
         let (mut late, mut queue, mut dedup) =
             (ForwardQueue::default(), ForwardQueue::default(), ForwardDedup::default());
-        late.push(&message(1, 10));
-        queue.push(&message(2, 10));
+        late.push(&forwarded_message(1, 10));
+        queue.push(&forwarded_message(2, 10));
         queue.announce_end(ENDED);
-        for expected in [vec![], vec![message(2, 10)]] {
+        for expected in [vec![], vec![forwarded_message(2, 10)]] {
             let batch = queue.next_batch(A, B).unwrap();
             assert_eq!(ForwardDedup::is_end(&batch), expected.is_empty());
             assert_eq!(dedup.accept(B, batch), Some(expected));
@@ -367,9 +373,9 @@ mod tests {
     #[test]
     fn a_truncated_batch_is_refused() {
         let mut queue = ForwardQueue::default();
-        queue.push(&message(1, 10));
+        queue.push(&forwarded_message(1, 10));
         let batch = queue.next_batch(A, B).unwrap();
-        for cut in HEADER_LEN + 1..batch.len() {
+        for cut in BATCH_HEADER_BYTES + 1..batch.len() {
             assert_eq!(ForwardDedup::default().accept(B, batch.slice(..cut)), None);
         }
     }
@@ -377,7 +383,7 @@ mod tests {
     #[test]
     fn the_queue_is_bounded() {
         let mut queue = ForwardQueue::default();
-        let large = message(1, 1 << 20);
+        let large = forwarded_message(1, 1 << 20);
         let mut qos0 = large.clone();
         Arc::make_mut(&mut qos0.message).qos = QoS::AtMostOnce;
         while !queue.is_behind() {
@@ -385,6 +391,6 @@ mod tests {
         }
         assert!(!queue.push(&qos0));
         while queue.push(&large) {}
-        assert!(queue.queued_bytes <= HARD_MAX_WAITING_BYTES + (2 << 20));
+        assert!(queue.queued_bytes <= HARD_MAX_QUEUED_BYTES + (2 << 20));
     }
 }

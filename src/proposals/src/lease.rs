@@ -28,13 +28,13 @@ use std::collections::BTreeMap;
 pub const LEASE_MS: u64 = 300;
 /// The tolerated drift between two nodes' clocks over [`LEASE_MS`], in milliseconds.
 pub const LEASE_MARGIN_MS: u64 = 50;
-/// The interval between renewals, in milliseconds. Three in a row may be lost.
+/// The interval between lease renewals, in milliseconds. The lease survives the loss of three renewals in a row.
 pub const RENEWAL_INTERVAL_MS: u64 = 75;
 /// The lease duration of cluster protocol version 1, including the margin.
 const VERSION_1_LEASE_EXPIRY_MS: u64 = 1_750;
 
 /// The time after which a lease has certainly expired, given the holder's protocol version.
-fn expiry_ms(version: u16) -> u64 {
+fn lease_expiry_ms(version: u16) -> u64 {
     if version < 2 { VERSION_1_LEASE_EXPIRY_MS } else { LEASE_MS + LEASE_MARGIN_MS }
 }
 
@@ -47,11 +47,12 @@ pub type Streak = (u64, u64);
 /// The lease of this node.
 #[derive(Debug, Default)]
 pub struct Lease {
-    until: Option<Tick>,
-    /// The number of times that the lease was acquired after a lapse.
+    expires_at: Option<Tick>,
+    /// The number of times that the lease was acquired anew after it had expired.
     generation: u64,
-    /// The latest generation for which this node has applied everything committed before that generation began.
-    caught_up: Option<u64>,
+    /// The latest `generation` of the lease for which this node has caught up, by applying everything that was
+    /// committed before that generation began.
+    caught_up_generation: Option<u64>,
     /// The end of the last lease in which this node was allowed to acknowledge.
     held_until: Option<Tick>,
     is_relinquished: bool,
@@ -73,7 +74,7 @@ impl Lease {
         if !self.is_running(now) && !continues {
             self.generation += 1;
         }
-        self.until = self.until.max(Some(until));
+        self.expires_at = self.expires_at.max(Some(until));
         self.update_held_until();
         self.to_catch_up(now)
     }
@@ -81,43 +82,43 @@ impl Lease {
     /// The current generation, if the lease is running but this node has not caught up yet.
     #[must_use]
     pub fn to_catch_up(&self, now: Tick) -> Option<u64> {
-        (self.is_running(now) && self.caught_up != Some(self.generation)).then_some(self.generation)
+        (self.is_running(now) && self.caught_up_generation != Some(self.generation)).then_some(self.generation)
     }
 
     /// Records that this node has applied all that was committed when `generation` began.
     pub fn caught_up(&mut self, generation: u64) {
         if self.generation == generation {
-            self.caught_up = Some(generation);
+            self.caught_up_generation = Some(generation);
             self.update_held_until();
         }
     }
 
     fn update_held_until(&mut self) {
-        if self.caught_up == Some(self.generation) {
-            self.held_until = self.until;
+        if self.caught_up_generation == Some(self.generation) {
+            self.held_until = self.expires_at;
         }
     }
 
     /// Ends the lease, because this node has fallen behind and is delaying other nodes.
     pub fn lapse(&mut self) {
-        (self.until, self.streak) = (None, None);
+        (self.expires_at, self.streak) = (None, None);
     }
 
     /// Ends the lease permanently, because this process is shutting down.
     pub fn give_up(&mut self) {
-        (self.until, self.is_relinquished) = (None, true);
+        (self.expires_at, self.is_relinquished) = (None, true);
     }
 
     /// Whether a granted lease has not expired yet.
     #[must_use]
     pub fn is_running(&self, now: Tick) -> bool {
-        self.until.is_some_and(|until| now < until)
+        self.expires_at.is_some_and(|until| now < until)
     }
 
     /// Whether this node may acknowledge.
     #[must_use]
     pub fn is_held(&self, now: Tick) -> bool {
-        self.is_running(now) && self.caught_up == Some(self.generation)
+        self.is_running(now) && self.caught_up_generation == Some(self.generation)
     }
 
     /// The end of the last lease in which this node was allowed to acknowledge.
@@ -133,27 +134,28 @@ impl Lease {
     }
 }
 
-/// How long a node counts as serving after its last caught-up renewal. Afterwards, no other node is excluded in its
-/// favour.
+/// How long a node counts as serving clients after it last renewed its lease while caught up. After that time, a
+/// partition is no longer resolved in its favour.
 const SERVING_TIMEOUT_MS: u64 = 6_000;
 
 /// The leases that the leader of the control group has granted.
 #[derive(Debug)]
 pub struct LeaseGrantor {
-    /// No earlier grantor had its leadership confirmed after this time.
+    /// A majority last confirmed the leadership of any earlier grantor at or before this time.
     predecessor_confirmed_at: Tick,
     /// For each node, the leadership confirmation time on which its latest lease is based.
     granted: BTreeMap<NodeId, Tick>,
-    /// For each node, the latest incarnation passed to [`revoke`](Self::revoke) since the node's last grant, and the
-    /// time of the first such call.
+    /// For each node that is suspected to be dead: the latest incarnation passed to [`revoke`](Self::revoke) since the
+    /// node's last grant, and the time of the first such call.
     first_suspected: BTreeMap<NodeId, (IncarnationId, Tick)>,
     /// The incarnation of each node that gets no more leases.
     revoked: BTreeMap<NodeId, IncarnationId>,
     /// The time of the first grant in the current [`Streak`] of each node.
     streak_starts: BTreeMap<NodeId, Tick>,
     commit_history: CommitHistory,
-    /// The client count of each node at its last caught-up renewal, and the time of that renewal.
-    clients: BTreeMap<NodeId, u32>,
+    /// The client count that each node reported in its latest renewal while caught up.
+    client_counts: BTreeMap<NodeId, u32>,
+    /// When each node last renewed its lease while it was caught up.
     caught_up_at: BTreeMap<NodeId, Tick>,
     /// The incarnations that have clients and whose last renewal was denied.
     stranded: BTreeMap<NodeId, IncarnationId>,
@@ -170,7 +172,7 @@ impl LeaseGrantor {
             revoked: BTreeMap::new(),
             streak_starts: BTreeMap::new(),
             commit_history: CommitHistory::default(),
-            clients: BTreeMap::new(),
+            client_counts: BTreeMap::new(),
             caught_up_at: BTreeMap::new(),
             stranded: BTreeMap::new(),
         }
@@ -191,14 +193,14 @@ impl LeaseGrantor {
         self.commit_history.record(&renewal.applied, renewal.commit_ms, now);
         let is_caught_up = self.commit_history.is_caught_up(&renewal.applied, now);
         if is_caught_up {
-            self.clients.insert(node, renewal.clients);
+            self.client_counts.insert(node, renewal.clients);
             self.caught_up_at.insert(node, now);
         }
-        self.clients
+        self.client_counts
             .retain(|node, _| self.caught_up_at.get(node).is_some_and(|at| now.since(*at) < SERVING_TIMEOUT_MS));
         let renewed = if !is_caught_up {
             Err(Denial::Behind)
-        } else if separation.set_aside(grantor, &self.clients, now).contains(&node) {
+        } else if separation.set_aside(grantor, &self.client_counts, now).contains(&node) {
             Err(Denial::SetAside)
         } else {
             if self.granted.get(&node).is_none_or(|last| now.since(*last) >= LEASE_MS + LEASE_MARGIN_MS) {
@@ -250,7 +252,7 @@ impl LeaseGrantor {
             .copied()
             .unwrap_or(self.predecessor_confirmed_at)
             .max(self.predecessor_confirmed_at);
-        now.since(last) >= expiry_ms(version)
+        now.since(last) >= lease_expiry_ms(version)
     }
 
     /// Revokes the leases of an incarnation that was silent for `silence_ms` milliseconds and whose last lease has
@@ -403,10 +405,10 @@ mod tests {
             "the lease may be valid even after the silence limit"
         );
         assert!(lease_grantor.revoke(NODE, old, VERSION, SILENCE_MS, Tick(500 + SILENCE_MS)));
-        // The node is back while the others learn that it is down.
+        // The node returns while the other nodes are being told that it is down, and still gets no lease.
         assert!(lease_grantor.is_revoked(NODE, old) && !lease_grantor.grant(NODE, old, Tick(600 + SILENCE_MS)));
         assert!(lease_grantor.revoke(NODE, old, VERSION, SILENCE_MS, Tick(700 + SILENCE_MS)));
-        // The next incarnation starts afresh.
+        // The revocation does not affect the node's next incarnation.
         assert!(lease_grantor.grant(NODE, new, Tick(9_000)));
         assert!(!lease_grantor.revoke(NODE, new, VERSION, SILENCE_MS, Tick(9_000)));
         assert!(!lease_grantor.revoke(NODE, new, VERSION, SILENCE_MS, Tick(9_000 + SILENCE_MS - 1)));
@@ -470,7 +472,7 @@ mod tests {
                     if let Some(generation) = lease.granted_in(None, asked, age, answered) {
                         lease.caught_up(generation);
                     }
-                    // The next grantor is elected after this one last had a majority, at the earliest.
+                    // At the earliest, the next grantor is elected when a majority last confirmed the current one.
                     let next = LeaseGrantor::new(Tick(granted.0 - age));
                     for now in (900..2_700).step_by(11).map(Tick) {
                         assert!(!(lease.is_held(now) && lease_grantor.has_ended(NODE, VERSION, now)));

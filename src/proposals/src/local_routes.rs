@@ -17,11 +17,11 @@ const MAX_BYTES_PER_OP: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub struct LocalRoutes {
     pub(crate) filters: HashMap<Arc<str>, u32>,
-    /// The filters that may differ from what is published.
+    /// The filters whose weight may differ from the weight published to the control group.
     changed: BTreeSet<Arc<str>>,
-    /// The weights that are published for the current incarnation.
+    /// The [weight](Self::weight) of each filter as this incarnation has published it to the control group.
     published: HashMap<Arc<str>, usize>,
-    /// The number of changes.
+    /// Counts the changes to the routes, and so identifies their current version.
     version: u64,
 }
 
@@ -55,8 +55,9 @@ impl LocalRoutes {
         has_changed
     }
 
-    /// The number of times that a filter is published. Shared subscriptions count once more whenever their members
-    /// double, so that other nodes can balance between them.
+    /// The weight with which a filter's route is published: 0 without subscribers, and otherwise 1. For a shared
+    /// subscription it grows by one whenever the number of members doubles, so that other nodes can balance messages
+    /// across nodes.
     fn weight(&self, filter: &str) -> usize {
         match self.filters.get(filter) {
             None => 0,
@@ -69,14 +70,14 @@ impl LocalRoutes {
         self.published.get(filter).copied().unwrap_or_default()
     }
 
-    /// Forgets what is published, because this process has a new incarnation.
+    /// Marks all routes as unpublished, because this process continues as a new incarnation.
     pub fn reset_published(&mut self) {
         self.published.clear();
         self.version += 1;
         self.changed = self.filters.keys().cloned().collect();
     }
 
-    /// The current version. Its changes are known to all nodes once they are committed.
+    /// The current version of the routes. All nodes learn its changes once they are committed.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
@@ -123,7 +124,7 @@ mod tests {
 
     const INCARNATION: IncarnationId = IncarnationId(7);
 
-    fn op(added: &[&str], removed: &[&str], version: u64) -> Option<(ControlOp, Option<u64>)> {
+    fn expected_routes_op(added: &[&str], removed: &[&str], version: u64) -> Option<(ControlOp, Option<u64>)> {
         let all = |filters: &[&str]| filters.iter().map(|filter| Arc::from(*filter)).collect();
         Some((ControlOp::Routes { incarnation: INCARNATION, added: all(added), removed: all(removed) }, Some(version)))
     }
@@ -133,17 +134,17 @@ mod tests {
         let mut local = LocalRoutes::default();
         assert!(local.added("a") && !local.added("a") && local.added("b"));
         let first = local.next_op(INCARNATION);
-        assert_eq!(first, op(&["a", "b"], &[], 2));
+        assert_eq!(first, expected_routes_op(&["a", "b"], &[], 2));
         // A subscriber leaves before the operation is committed.
         assert!(local.removed("b") && !local.removed("a"));
         local.committed(&first.unwrap().0);
         let second = local.next_op(INCARNATION);
-        assert_eq!(second, op(&[], &["b"], 3));
+        assert_eq!(second, expected_routes_op(&[], &["b"], 3));
         local.committed(&second.unwrap().0);
         assert!(local.next_op(INCARNATION).is_none());
         assert!(!local.removed("b"));
         local.reset_published();
-        assert_eq!(local.next_op(INCARNATION), op(&["a"], &[], 4));
+        assert_eq!(local.next_op(INCARNATION), expected_routes_op(&["a"], &[], 4));
     }
 
     #[test]
@@ -152,17 +153,17 @@ mod tests {
         let count = (1..=200).filter(|_| local.added(shared)).count();
         assert_eq!(count, MEMBER_LEVELS);
         let all = local.next_op(INCARNATION).unwrap().0;
-        assert_eq!(all, op(&[shared; MEMBER_LEVELS], &[], 0).unwrap().0);
+        assert_eq!(all, expected_routes_op(&[shared; MEMBER_LEVELS], &[], 0).unwrap().0);
         local.committed(&all);
         assert!(local.next_op(INCARNATION).is_none());
         for _ in 3..=200 {
             local.removed(shared);
         }
         let two = local.next_op(INCARNATION).unwrap().0;
-        assert_eq!(two, op(&[shared; 2], &[], 0).unwrap().0);
+        assert_eq!(two, expected_routes_op(&[shared; 2], &[], 0).unwrap().0);
         local.committed(&two);
         assert!(local.removed(shared) && local.removed(shared));
-        assert_eq!(local.next_op(INCARNATION).unwrap().0, op(&[], &[shared], 0).unwrap().0);
+        assert_eq!(local.next_op(INCARNATION).unwrap().0, expected_routes_op(&[], &[shared], 0).unwrap().0);
     }
 
     #[test]

@@ -23,9 +23,9 @@ use std::collections::VecDeque;
 #[derive(Debug)]
 pub struct ProposalQueue {
     shards: Vec<ShardProposals>,
-    /// For each submission from `first_open` onwards, the number of batches that it still waits for.
+    /// For each submission from `first_open_submission` onwards, the number of batches that it still waits for.
     open_submissions: VecDeque<u32>,
-    first_open: u64,
+    first_open_submission: u64,
 }
 
 impl ProposalQueue {
@@ -33,7 +33,7 @@ impl ProposalQueue {
     #[must_use]
     pub fn new(incarnation: u64, shards: u16) -> Self {
         let shards = (0..shards).map(|_| ShardProposals::new(incarnation)).collect();
-        Self { shards, open_submissions: VecDeque::new(), first_open: 1 }
+        Self { shards, open_submissions: VecDeque::new(), first_open_submission: 1 }
     }
 
     /// Sets the sync latency in milliseconds if the disks are slow enough to require pipelining, or `None` otherwise.
@@ -41,11 +41,12 @@ impl ProposalQueue {
         self.shards.iter_mut().for_each(|shard_proposals| shard_proposals.slow_sync_ms = sync_ms);
     }
 
-    /// Adds submissions: the number of operations of each, and the operations of all.
+    /// Adds submissions to the queue. `counts` holds the number of operations in each submission, and `ops` holds all
+    /// their operations in order.
     #[doc(hidden)]
     pub fn submit_ops(&mut self, counts: &[usize], ops: &mut VecDeque<(ShardId, Op)>, now: Tick) {
         for &count in counts {
-            let submission = self.first_open + self.open_submissions.len() as u64;
+            let submission = self.first_open_submission + self.open_submissions.len() as u64;
             self.open_submissions.push_back(0);
             for (shard, op) in ops.drain(..count) {
                 if self.shards[usize::from(shard.0)].add(submission, op, now) {
@@ -59,15 +60,19 @@ impl ProposalQueue {
     /// in order.
     pub fn next_batches(&mut self, shard: ShardId, now: Tick) -> Vec<Bytes> {
         let shard_proposals = &mut self.shards[usize::from(shard.0)];
-        while shard_proposals.may_pack(now) {
+        while shard_proposals.can_pack_batch(now) {
             shard_proposals.pack(now);
         }
-        if shard_proposals.sent == 0 {
-            shard_proposals.progress_at = now;
+        if shard_proposals.sent_batches == 0 {
+            shard_proposals.last_progress_at = now;
         }
-        let unsent =
-            shard_proposals.in_flight.iter().skip(shard_proposals.sent).map(|batch| batch.entry.clone()).collect();
-        shard_proposals.sent = shard_proposals.in_flight.len();
+        let unsent = shard_proposals
+            .in_flight
+            .iter()
+            .skip(shard_proposals.sent_batches)
+            .map(|batch| batch.entry.clone())
+            .collect();
+        shard_proposals.sent_batches = shard_proposals.in_flight.len();
         unsent
     }
 
@@ -79,7 +84,7 @@ impl ProposalQueue {
     /// Schedules the in-flight batches of every [overdue](Self::overdue) shard for resending.
     pub fn resend_overdue(&mut self, now: Tick) {
         for shard_proposals in self.shards.iter_mut().filter(|shard_proposals| shard_proposals.is_overdue(now)) {
-            shard_proposals.resend(shard_proposals.times_overdue + 1);
+            shard_proposals.resend(shard_proposals.consecutive_timeouts + 1);
         }
     }
 
@@ -126,15 +131,15 @@ impl ProposalQueue {
             return;
         }
         match outcome {
-            BatchOutcome::Applied | BatchOutcome::Repeated => self.complete(shard, batch.sequence, now),
-            // An earlier batch was lost with its leader, so all are sent again.
-            BatchOutcome::Gap { .. } => shard_proposals.sent = 0,
-            // The caller continues with [`Self::restart_as`].
+            BatchOutcome::Applied | BatchOutcome::Repeated => self.complete_batches_up_to(shard, batch.sequence, now),
+            // An earlier batch was lost in a leader change, so resend all in-flight batches.
+            BatchOutcome::Gap { .. } => shard_proposals.sent_batches = 0,
+            // This process has been fenced. The caller handles that by calling [`Self::restart_as`].
             BatchOutcome::Gone => {}
         }
     }
 
-    /// The incarnation that proposes for `shard`.
+    /// The incarnation of this process under which batches for `shard` are proposed.
     #[must_use]
     pub fn incarnation(&self, shard: ShardId) -> u64 {
         self.shards[usize::from(shard.0)].incarnation
@@ -149,17 +154,18 @@ impl ProposalQueue {
 
     /// Records that a snapshot contains all batches of `shard` up to `sequence`.
     pub fn caught_up(&mut self, shard: ShardId, sequence: u64, now: Tick) {
-        self.complete(shard, sequence, now);
+        self.complete_batches_up_to(shard, sequence, now);
     }
 
-    fn complete(&mut self, shard: ShardId, sequence: u64, now: Tick) {
+    fn complete_batches_up_to(&mut self, shard: ShardId, sequence: u64, now: Tick) {
         let shard_proposals = &mut self.shards[usize::from(shard.0)];
         while let Some(batch) = shard_proposals.in_flight.pop_front_if(|batch| batch.sequence <= sequence) {
-            shard_proposals.sent = shard_proposals.sent.saturating_sub(1);
-            shard_proposals.completed(&batch, now);
+            shard_proposals.sent_batches = shard_proposals.sent_batches.saturating_sub(1);
+            shard_proposals.record_applied_batch(&batch, now);
             for submission in batch.submissions {
-                if let Some(pending) =
-                    submission.checked_sub(self.first_open).and_then(|at| self.open_submissions.get_mut(at as usize))
+                if let Some(pending) = submission
+                    .checked_sub(self.first_open_submission)
+                    .and_then(|at| self.open_submissions.get_mut(at as usize))
                 {
                     *pending -= 1;
                 }
@@ -170,25 +176,25 @@ impl ProposalQueue {
     /// The last submission up to which everything is applied on this node.
     pub fn completed(&mut self) -> Position {
         while self.open_submissions.pop_front_if(|pending| *pending == 0).is_some() {
-            self.first_open += 1;
+            self.first_open_submission += 1;
         }
-        Position(self.first_open - 1)
+        Position(self.first_open_submission - 1)
     }
 
     /// The time at which the next batch is due, if nothing else happens.
     pub fn due(&self) -> Option<Tick> {
-        self.shards.iter().filter_map(ShardProposals::due).min()
+        self.shards.iter().filter_map(ShardProposals::next_batch_due_at).min()
     }
 
     /// Like [`Self::due`], but ignores batches that were due by `last`, because those are waiting for a leader.
     pub fn due_after(&self, last: Tick) -> Option<Tick> {
-        self.shards.iter().filter_map(ShardProposals::due).filter(|due| *due > last).min()
+        self.shards.iter().filter_map(ShardProposals::next_batch_due_at).filter(|due| *due > last).min()
     }
 
     /// The shards that have batches to pack or to send.
     pub fn ready(&self, now: Tick) -> impl Iterator<Item = ShardId> {
         let is_ready = move |shard_proposals: &ShardProposals| {
-            shard_proposals.sent < shard_proposals.in_flight.len() || shard_proposals.may_pack(now)
+            shard_proposals.sent_batches < shard_proposals.in_flight.len() || shard_proposals.can_pack_batch(now)
         };
         self.shards
             .iter()
@@ -208,20 +214,20 @@ mod tests {
     use super::*;
     use crate::batch::decode_own_ops;
     use crate::shard_proposals::{
-        ACK_GROUP_DELAY_MS, FEW_OPS, FULL_BATCH_BYTES, FULL_BATCH_OPS, MANY_ACKS_DELAY_MS, MAX_BATCH_BYTES,
-        MAX_BATCH_DELAY_MS, MAX_BATCH_OPS, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, PIPELINE_DELAY_MS, RESEND_AFTER_MS,
-        no_op,
+        CLIENT_REGROUP_DELAY_MS, FEW_OPS, FULL_BATCH_BYTES, FULL_BATCH_OPS, LARGE_ACK_BATCH_MAX_DELAY_MS,
+        MAX_BATCH_BYTES, MAX_BATCH_OPS, MAX_IN_FLIGHT_BATCHES, MAX_IN_FLIGHT_BYTES, MIN_RESEND_TIMEOUT_MS,
+        PIPELINE_DELAY_MS, SMALL_ACK_BATCH_MAX_DELAY_MS, no_op,
     };
     use nightjar_base::SessionId;
 
     /// Enough operations to fill a batch, which then does not wait for the previous batch.
-    const MANY: [u16; FULL_BATCH_OPS] = [0; FULL_BATCH_OPS];
+    const FULL_BATCH_SHARDS: [u16; FULL_BATCH_OPS] = [0; FULL_BATCH_OPS];
 
-    fn ops_of(entry: &Bytes) -> Vec<Op> {
+    fn decode_entry_ops(entry: &Bytes) -> Vec<Op> {
         decode_own_ops(entry).collect()
     }
 
-    fn op(session: u64) -> Op {
+    fn end_session_op(session: u64) -> Op {
         Op::End { session: SessionId(session) }
     }
 
@@ -229,19 +235,21 @@ mod tests {
         Op::DetachIncarnation { incarnation: 7, now: Wall(5) }
     }
 
-    fn retain(bytes: usize) -> Op {
+    fn retain_op(bytes: usize) -> Op {
         let message = std::sync::Arc::new(nightjar_mqtt::Message::new("a", &[], &vec![0; bytes]));
         Op::Retain { message, now: Wall(0) }
     }
 
     fn submit(queue: &mut ProposalQueue, submissions: &[&[u16]]) {
         let counts: Vec<usize> = submissions.iter().map(|shards| shards.len()).collect();
-        let mut ops =
-            submissions.iter().flat_map(|shards| shards.iter().map(|shard| (ShardId(*shard), op(1)))).collect();
+        let mut ops = submissions
+            .iter()
+            .flat_map(|shards| shards.iter().map(|shard| (ShardId(*shard), end_session_op(1))))
+            .collect();
         queue.submit_ops(&counts, &mut ops, Tick(0));
     }
 
-    fn apply(queue: &mut ProposalQueue, shard: u16, sequence: u64) -> u64 {
+    fn apply_batch(queue: &mut ProposalQueue, shard: u16, sequence: u64) -> u64 {
         queue.applied(ShardId(shard), Batch { incarnation: 7, sequence }, BatchOutcome::Applied, Tick(0));
         queue.completed().0
     }
@@ -250,7 +258,7 @@ mod tests {
     fn only_the_first_refusal_of_a_round_resends_all_batches() {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
         for _ in 0..3 {
-            submit(&mut queue, &[&MANY]);
+            submit(&mut queue, &[&FULL_BATCH_SHARDS]);
             assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1);
         }
         let round = queue.round(shard);
@@ -271,29 +279,29 @@ mod tests {
         for shard in 0..3 {
             assert_eq!(queue.next_batches(ShardId(shard), Tick(0)).len(), 1);
         }
-        assert_eq!(apply(&mut queue, 2, 1), 0);
-        assert_eq!(apply(&mut queue, 0, 1), 0);
-        assert_eq!(apply(&mut queue, 1, 1), 4);
+        assert_eq!(apply_batch(&mut queue, 2, 1), 0);
+        assert_eq!(apply_batch(&mut queue, 0, 1), 0);
+        assert_eq!(apply_batch(&mut queue, 1, 1), 4);
         submit(&mut queue, &[&[1]]);
         assert_eq!(queue.completed().0, 4);
         assert_eq!(queue.next_batches(ShardId(1), Tick(0)).len(), 1);
-        assert_eq!(apply(&mut queue, 1, 2), 5);
+        assert_eq!(apply_batch(&mut queue, 1, 2), 5);
     }
 
     #[test]
     fn batches_in_flight_are_bounded() {
         let mut queue = ProposalQueue::new(7, 1);
         let shard = ShardId(0);
-        let mut sent = 0;
+        let mut sent_batches = 0;
         for _ in 0..10 {
-            submit(&mut queue, &[&MANY]);
-            sent += queue.next_batches(shard, Tick(0)).len();
+            submit(&mut queue, &[&FULL_BATCH_SHARDS]);
+            sent_batches += queue.next_batches(shard, Tick(0)).len();
         }
-        assert_eq!((sent, queue.ready(Tick(0)).count()), (MAX_IN_FLIGHT, 0));
-        assert_eq!(apply(&mut queue, 0, 1), 1);
+        assert_eq!((sent_batches, queue.ready(Tick(0)).count()), (MAX_IN_FLIGHT_BATCHES, 0));
+        assert_eq!(apply_batch(&mut queue, 0, 1), 1);
         // All operations that were added meanwhile go in one batch.
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1);
-        assert_eq!(apply(&mut queue, 0, 5), 10);
+        assert_eq!(apply_batch(&mut queue, 0, 5), 10);
     }
 
     #[test]
@@ -304,11 +312,11 @@ mod tests {
         submit(&mut queue, &[&[0; FULL_BATCH_OPS - 2]]);
         submit(&mut queue, &[&[0]]);
         assert_eq!((queue.ready(Tick(0)).count(), queue.next_batches(shard, Tick(0)).len()), (0, 0));
-        assert_eq!(apply(&mut queue, 0, 1), 1);
-        assert_eq!(queue.next_batches(shard, Tick(ACK_GROUP_DELAY_MS)).len(), 1);
-        queue.submit_ops(&[1], &mut [(shard, retain(FULL_BATCH_BYTES))].into(), Tick(0));
+        assert_eq!(apply_batch(&mut queue, 0, 1), 1);
+        assert_eq!(queue.next_batches(shard, Tick(CLIENT_REGROUP_DELAY_MS)).len(), 1);
+        queue.submit_ops(&[1], &mut [(shard, retain_op(FULL_BATCH_BYTES))].into(), Tick(0));
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1, "many bytes");
-        assert_eq!(apply(&mut queue, 0, 3), 4);
+        assert_eq!(apply_batch(&mut queue, 0, 3), 4);
         assert_eq!(queue.shards[0].pending_bytes, 0);
     }
 
@@ -321,7 +329,7 @@ mod tests {
             sent_at.extend(queue.next_batches(shard, now).iter().map(|_| now.0));
         }
         assert_eq!(sent_at, [0, 2 * PIPELINE_DELAY_MS, 6 * PIPELINE_DELAY_MS, 14 * PIPELINE_DELAY_MS]);
-        // After a slow commit, the resend timeout grows in proportion.
+        // After a slow commit, the resend timeout grows in proportion to the commit latency.
         queue.applied(shard, Batch { incarnation: 7, sequence: 1 }, BatchOutcome::Applied, Tick(2_000));
         assert_eq!(queue.overdue(Tick(9_999)).count(), 0);
         assert_eq!(queue.overdue(Tick(10_000)).count(), 1);
@@ -333,21 +341,22 @@ mod tests {
         let acknowledge = |sequence| Op::RemoveEntries { session: SessionId(9), sequences: vec![sequence] };
         queue.submit_ops(&[1], &mut [(shard, acknowledge(1))].into(), Tick(5));
         assert_eq!(queue.completed().0, 1, "nobody waits for it");
-        assert_eq!((queue.ready(Tick(5)).count(), queue.due()), (0, Some(Tick(5 + MAX_BATCH_DELAY_MS))));
+        assert_eq!((queue.ready(Tick(5)).count(), queue.due()), (0, Some(Tick(5 + SMALL_ACK_BATCH_MAX_DELAY_MS))));
         submit(&mut queue, &[&[0]]);
         let batches = queue.next_batches(shard, Tick(6));
-        assert_eq!(ops_of(&batches[0]), [acknowledge(1), op(1)], "in its order");
+        assert_eq!(decode_entry_ops(&batches[0]), [acknowledge(1), end_session_op(1)], "in its order");
         queue.submit_ops(&[1], &mut [(shard, acknowledge(2))].into(), Tick(7));
         assert_eq!(queue.due(), None, "acks always wait for the batch in flight");
-        assert_eq!(apply(&mut queue, 0, 1), 3);
-        assert!(queue.next_batches(shard, Tick(6 + MAX_BATCH_DELAY_MS)).is_empty());
-        assert_eq!(queue.next_batches(shard, Tick(7 + MAX_BATCH_DELAY_MS)).len(), 1);
-        assert_eq!(apply(&mut queue, 0, 2), 3);
-        // Many acknowledgements are sent sooner, or the queues would appear fuller than they are.
+        assert_eq!(apply_batch(&mut queue, 0, 1), 3);
+        assert!(queue.next_batches(shard, Tick(6 + SMALL_ACK_BATCH_MAX_DELAY_MS)).is_empty());
+        assert_eq!(queue.next_batches(shard, Tick(7 + SMALL_ACK_BATCH_MAX_DELAY_MS)).len(), 1);
+        assert_eq!(apply_batch(&mut queue, 0, 2), 3);
+        // A large number of acknowledgements is sent sooner, because acknowledged messages count against the queue
+        // limits until then.
         for sequence in 0..=FEW_OPS as u64 {
             queue.submit_ops(&[1], &mut [(shard, acknowledge(sequence))].into(), Tick(9));
         }
-        assert_eq!(queue.due(), Some(Tick(9 + MANY_ACKS_DELAY_MS)));
+        assert_eq!(queue.due(), Some(Tick(9 + LARGE_ACK_BATCH_MAX_DELAY_MS)));
     }
 
     #[test]
@@ -357,17 +366,17 @@ mod tests {
         submit(&mut queue, &[few, few]);
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1, "there is no previous batch");
         submit(&mut queue, &[few, &[0]]);
-        assert_eq!(apply(&mut queue, 0, 1), 2);
-        assert_eq!((queue.ready(Tick(1)).count(), queue.due()), (0, Some(Tick(ACK_GROUP_DELAY_MS))));
+        assert_eq!(apply_batch(&mut queue, 0, 1), 2);
+        assert_eq!((queue.ready(Tick(1)).count(), queue.due()), (0, Some(Tick(CLIENT_REGROUP_DELAY_MS))));
         submit(&mut queue, &[few]);
         assert_eq!(queue.ready(Tick(1)).count(), 0, "only half of the clients are back");
         submit(&mut queue, &[few]);
         assert_eq!(queue.next_batches(shard, Tick(1)).len(), 1);
         submit(&mut queue, &[few, &[0]]);
-        assert_eq!(apply(&mut queue, 0, 2), 6);
-        assert_eq!(queue.ready(Tick(ACK_GROUP_DELAY_MS - 1)).count(), 0);
-        assert_eq!(queue.next_batches(shard, Tick(ACK_GROUP_DELAY_MS)).len(), 1, "the delay has expired");
-        assert_eq!(apply(&mut queue, 0, 3), 8);
+        assert_eq!(apply_batch(&mut queue, 0, 2), 6);
+        assert_eq!(queue.ready(Tick(CLIENT_REGROUP_DELAY_MS - 1)).count(), 0);
+        assert_eq!(queue.next_batches(shard, Tick(CLIENT_REGROUP_DELAY_MS)).len(), 1, "the delay has expired");
+        assert_eq!(apply_batch(&mut queue, 0, 3), 8);
         submit(&mut queue, &[few]);
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1, "a few ops are sent at once");
     }
@@ -377,46 +386,46 @@ mod tests {
         let mut queue = ProposalQueue::new(7, 1);
         submit(&mut queue, &[&[0; MAX_BATCH_OPS + 1]]);
         assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), 1);
-        assert_eq!(apply(&mut queue, 0, 1), 0);
+        assert_eq!(apply_batch(&mut queue, 0, 1), 0);
         assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), 1);
-        assert_eq!(apply(&mut queue, 0, 2), 1);
+        assert_eq!(apply_batch(&mut queue, 0, 2), 1);
     }
 
     #[test]
     fn large_ops_get_batches_of_their_own() {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
-        let large = [(shard, retain(MAX_BATCH_BYTES)), (shard, retain(MAX_BATCH_BYTES))];
-        let small = (0..FULL_BATCH_OPS as u64).map(|session| (shard, op(session)));
+        let large = [(shard, retain_op(MAX_BATCH_BYTES)), (shard, retain_op(MAX_BATCH_BYTES))];
+        let small = (0..FULL_BATCH_OPS as u64).map(|session| (shard, end_session_op(session)));
         queue.submit_ops(&[2 + FULL_BATCH_OPS], &mut large.into_iter().chain(small).collect(), Tick(0));
         let batches = queue.next_batches(shard, Tick(0));
-        let counts: Vec<usize> = batches.iter().map(|batch| ops_of(batch).len()).collect();
+        let counts: Vec<usize> = batches.iter().map(|batch| decode_entry_ops(batch).len()).collect();
         assert_eq!(counts, [1, 1, FULL_BATCH_OPS]);
-        // Large batches have more time.
+        // A large batch gets a longer resend timeout.
         let in_flight_bytes = batches.iter().map(Bytes::len).sum::<usize>() as u64;
-        assert_eq!(queue.overdue(Tick(RESEND_AFTER_MS + in_flight_bytes / 1024 - 1)).count(), 0);
-        assert_eq!(queue.overdue(Tick(RESEND_AFTER_MS + in_flight_bytes / 1024)).count(), 1);
+        assert_eq!(queue.overdue(Tick(MIN_RESEND_TIMEOUT_MS + in_flight_bytes / 1024 - 1)).count(), 0);
+        assert_eq!(queue.overdue(Tick(MIN_RESEND_TIMEOUT_MS + in_flight_bytes / 1024)).count(), 1);
     }
 
     #[test]
     fn copies_of_a_large_batch_do_not_pile_up_on_a_slow_link() {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
-        queue.submit_ops(&[1], &mut [(shard, retain(100_000))].into(), Tick(0));
+        queue.submit_ops(&[1], &mut [(shard, retain_op(100_000))].into(), Tick(0));
         let is_sent = |now: &u64| {
             queue.resend_overdue(Tick(*now));
             !queue.next_batches(shard, Tick(*now)).is_empty()
         };
-        let sent: Vec<u64> = (0..20_000).step_by(100).filter(is_sent).collect();
-        assert_eq!(sent, [0, 1_100, 2_900, 10_200, 17_500]);
+        let sent_batches: Vec<u64> = (0..20_000).step_by(100).filter(is_sent).collect();
+        assert_eq!(sent_batches, [0, 1_100, 2_900, 10_200, 17_500]);
     }
 
     #[test]
     fn no_batch_follows_a_very_large_one_in_flight() {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
-        let small = MANY.iter().map(|_| (shard, op(1)));
-        let ops = std::iter::once((shard, retain(MAX_IN_FLIGHT_BYTES))).chain(small).collect();
-        queue.submit_ops(&[1, MANY.len()], &mut { ops }, Tick(0));
+        let small = FULL_BATCH_SHARDS.iter().map(|_| (shard, end_session_op(1)));
+        let ops = std::iter::once((shard, retain_op(MAX_IN_FLIGHT_BYTES))).chain(small).collect();
+        queue.submit_ops(&[1, FULL_BATCH_SHARDS.len()], &mut { ops }, Tick(0));
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1);
-        assert_eq!(apply(&mut queue, 0, 1), 1);
+        assert_eq!(apply_batch(&mut queue, 0, 1), 1);
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1);
     }
 
@@ -426,22 +435,22 @@ mod tests {
         let shard = ShardId(0);
         let mut first = Vec::new();
         for _ in 0..3 {
-            submit(&mut queue, &[&MANY]);
+            submit(&mut queue, &[&FULL_BATCH_SHARDS]);
             first.extend(queue.next_batches(shard, Tick(0)));
         }
-        let is_overdue = RESEND_AFTER_MS + first.iter().map(Bytes::len).sum::<usize>() as u64 / 1024;
+        let is_overdue = MIN_RESEND_TIMEOUT_MS + first.iter().map(Bytes::len).sum::<usize>() as u64 / 1024;
         assert_eq!(queue.overdue(Tick(is_overdue - 1)).count(), 0);
         assert_eq!(queue.overdue(Tick(is_overdue)).collect::<Vec<_>>(), [shard]);
         // The first batch was committed before the leader was lost, the second was not.
-        assert_eq!(apply(&mut queue, 0, 1), 1);
+        assert_eq!(apply_batch(&mut queue, 0, 1), 1);
         queue.applied(shard, Batch { incarnation: 7, sequence: 3 }, BatchOutcome::Gap { expected: 2 }, Tick(5));
         assert_eq!(queue.next_batches(shard, Tick(5)), first[1..]);
-        assert_eq!(apply(&mut queue, 0, 2), 2);
+        assert_eq!(apply_batch(&mut queue, 0, 2), 2);
         // Duplicate outcomes and those for another incarnation are ignored.
         queue.applied(shard, Batch { incarnation: 7, sequence: 2 }, BatchOutcome::Repeated, Tick(6));
         queue.applied(shard, Batch { incarnation: 8, sequence: 3 }, BatchOutcome::Applied, Tick(6));
         assert_eq!(queue.completed().0, 2);
-        assert_eq!(apply(&mut queue, 0, 3), 3);
+        assert_eq!(apply_batch(&mut queue, 0, 3), 3);
     }
 
     #[test]
@@ -454,7 +463,7 @@ mod tests {
         assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), 1);
         queue.restart_as(8, Wall(5));
         let batches = queue.next_batches(ShardId(0), Tick(1));
-        assert_eq!(ops_of(&batches[0]), [fence_op(), no_op(), acknowledged]);
+        assert_eq!(decode_entry_ops(&batches[0]), [fence_op(), no_op(), acknowledged]);
     }
 
     #[test]
@@ -462,12 +471,12 @@ mod tests {
         let mut queue = ProposalQueue::new(7, 2);
         let done = || Op::WillDone { session: SessionId(9), epoch: 3 };
         let received = || Op::PubrecReceived { session: SessionId(9), sequences: vec![1] };
-        let all = || [(ShardId(0), received()), (ShardId(0), done()), (ShardId(1), op(2))];
+        let all = || [(ShardId(0), received()), (ShardId(0), done()), (ShardId(1), end_session_op(2))];
         for number in 0..5 {
             queue.submit_ops(&[2, 1], &mut all().into(), Tick(0));
             assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), usize::from(number == 0));
         }
-        assert_eq!(apply(&mut queue, 0, 1), 1);
+        assert_eq!(apply_batch(&mut queue, 0, 1), 1);
         assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), 1);
         queue.submit_ops(&[2, 1], &mut all().into(), Tick(0));
         queue.applied(ShardId(0), Batch { incarnation: 7, sequence: 2 }, BatchOutcome::Gone, Tick(1));
@@ -475,7 +484,7 @@ mod tests {
         assert_eq!((queue.incarnation(ShardId(0)), queue.incarnation(ShardId(1))), (8, 8));
         let batches = queue.next_batches(ShardId(0), Tick(1));
         assert_eq!(batches.len(), 1, "all ops share one batch");
-        let ops = ops_of(&batches[0]);
+        let ops = decode_entry_ops(&batches[0]);
         assert_eq!((ops.len(), &ops[0]), (1 + 2 * 5, &fence_op()), "the fence comes first");
         assert!(ops[1..].chunks(2).all(|ops| ops[0] == no_op() && ops[1] == done()));
         // Outcomes of the former incarnation are ignored.
@@ -495,6 +504,6 @@ mod tests {
         assert_eq!(queue.next_batches(ShardId(1), Tick(0)).len(), 1);
         queue.caught_up(ShardId(0), 1, Tick(1));
         assert_eq!(queue.completed().0, 1);
-        assert_eq!(apply(&mut queue, 1, 1), 2);
+        assert_eq!(apply_batch(&mut queue, 1, 1), 2);
     }
 }

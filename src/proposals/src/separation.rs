@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// How long a pair may be reported as unreachable before one node is excluded. The reports themselves start after more
 /// than a second of silence.
 const PARTITION_GRACE_MS: u64 = 1_000;
-/// A gap of this length between reports means that this process was paused, so the partition timers restart.
+/// If no reachability report is recorded for this long, this process was probably paused, so the partition timers
+/// restart.
 const REPORT_GAP_MS: u64 = 900;
 
 /// Tracks the pairs of nodes that cannot reach each other, and the nodes that lose their lease as a result.

@@ -9,8 +9,9 @@ use std::collections::VecDeque;
 /// The maximum number of operations and bytes in a batch.
 pub(crate) const MAX_BATCH_OPS: usize = 1024;
 pub(crate) const MAX_BATCH_BYTES: usize = 256 * 1024;
-/// The maximum number of in-flight batches per shard. Each batch after the first must be full or follow a delay.
-pub(crate) const MAX_IN_FLIGHT: usize = 4;
+/// The maximum number of in-flight batches per shard. While one is in flight, another is sent only if it is full or has
+/// waited for the pipeline delay.
+pub(crate) const MAX_IN_FLIGHT_BATCHES: usize = 4;
 /// The base delay after which a small batch stops waiting for the previous one. It doubles with each batch in flight.
 /// Commits on fast disks take much less time, so their batches stay large.
 pub(crate) const PIPELINE_DELAY_MS: u64 = 100;
@@ -21,20 +22,24 @@ pub(crate) const MAX_IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
 /// a batch hardly depends on its size.
 pub(crate) const FULL_BATCH_OPS: usize = 128;
 pub(crate) const FULL_BATCH_BYTES: usize = 32 * 1024;
-/// The maximum delay for operations that no client waits for: the first for up to [`FEW_OPS`] operations, the second
-/// for more. Until then, acknowledged messages remain in their queues.
-pub(crate) const MAX_BATCH_DELAY_MS: u64 = 1_000;
-pub(crate) const MANY_ACKS_DELAY_MS: u64 = 20;
-/// After a batch is applied, its clients usually send more at once. If more than this many operations are pending, they
-/// wait briefly for the rest, so that the clients share one batch instead of alternating between two.
+/// The maximum batching delay for up to [`FEW_OPS`] operations that no client waits for, such as subscribers'
+/// acknowledgements. Acknowledged messages remain in their queues during the delay.
+pub(crate) const SMALL_ACK_BATCH_MAX_DELAY_MS: u64 = 1_000;
+/// The maximum batching delay for more than [`FEW_OPS`] operations that no client waits for.
+pub(crate) const LARGE_ACK_BATCH_MAX_DELAY_MS: u64 = 20;
+/// The number of pending operations above which the `LARGE_ACK_BATCH_MAX_DELAY_MS` and `CLIENT_REGROUP_DELAY_MS` limits
+/// apply, instead of those for a small batch.
 pub(crate) const FEW_OPS: usize = 8;
-pub(crate) const ACK_GROUP_DELAY_MS: u64 = 2;
-/// The bounds of the resend timeout. Within them, the timeout is [`RESEND_FACTOR`] times the latency of the last batch.
-pub(crate) const RESEND_AFTER_MS: u64 = 1_000;
-const MAX_RESEND_AFTER_MS: u64 = 10_000;
-const RESEND_FACTOR: u64 = 4;
-/// The assumed link bandwidth: initially, and after each consecutive timeout.
-const BYTES_PER_MS: [u64; 3] = [1_024, 128, 16];
+/// After a batch is applied, its clients usually send more operations at once. The next batch waits up to this long for
+/// the rest of them, so that the clients share one batch instead of alternating between two.
+pub(crate) const CLIENT_REGROUP_DELAY_MS: u64 = 2;
+/// The minimum resend timeout. Between its bounds, the timeout is [`RESEND_LATENCY_FACTOR`] times the latency of the
+/// last batch.
+pub(crate) const MIN_RESEND_TIMEOUT_MS: u64 = 1_000;
+const MAX_RESEND_TIMEOUT_MS: u64 = 10_000;
+const RESEND_LATENCY_FACTOR: u64 = 4;
+/// The link bandwidth assumed for the resend timeout, indexed by the number of consecutive timeouts.
+const ASSUMED_LINK_BYTES_PER_MS: [u64; 3] = [1_024, 128, 16];
 /// The maximum time that the size of the in-flight batches adds to the resend timeout.
 const MAX_TRANSFER_MS: u64 = 30_000;
 
@@ -49,35 +54,39 @@ pub(crate) struct InFlightBatch {
     pub(crate) submissions: Vec<u64>,
 }
 
-/// The batches of one shard.
+/// The pending operations and in-flight batches of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct ShardProposals {
-    /// The proposing incarnation, which changes when this process is fenced.
+    /// The incarnation of this process under which batches are proposed. It changes when the cluster fences the
+    /// process.
     pub(crate) incarnation: u64,
     pub(crate) pending_ops: Vec<Op>,
     pub(crate) pending_bytes: usize,
     /// When the oldest pending operation was added.
     pending_since: Tick,
-    /// The total number of operations added, and the number packed into batches.
+    /// The total number of operations that have been added for this shard.
     added_ops: u64,
+    /// The total number of operations that have been packed into batches.
     packed_ops: u64,
     /// The submissions with operations that are not packed yet, each with the number of its last operation.
     submissions: VecDeque<(u64, u64)>,
     last_sequence: u64,
     pub(crate) in_flight: VecDeque<InFlightBatch>,
-    /// The number of in-flight batches that were sent in the current round.
-    pub(crate) sent: usize,
+    /// The number of in-flight batches that have been sent since the last resend was scheduled.
+    pub(crate) sent_batches: usize,
     /// The number of times that all in-flight batches were resent.
     pub(crate) round: u64,
     /// The number of timeouts since a batch was last applied or the leader changed.
-    pub(crate) times_overdue: usize,
-    /// The time when the oldest batch was sent, or when one was last applied.
-    pub(crate) progress_at: Tick,
+    pub(crate) consecutive_timeouts: usize,
+    /// When the oldest in-flight batch was sent, or when a batch was last applied. The resend timeout counts from this
+    /// time.
+    pub(crate) last_progress_at: Tick,
     /// The time from packing to applying the last batch.
     last_latency_ms: u64,
-    /// The number of operations to expect if all clients of the last batch send more.
+    /// The expected number of operations in the next batch, assuming that every client in the last batch sends another
+    /// one.
     pub(crate) expected_ops: usize,
-    /// The sync latency, if the disks are slow.
+    /// The disks' sync latency in milliseconds if they are slow enough to require pipelining, or `None` otherwise.
     pub(crate) slow_sync_ms: Option<u64>,
 }
 
@@ -140,15 +149,15 @@ impl ShardProposals {
     }
 
     /// Schedules all in-flight batches for resending.
-    pub(crate) fn resend(&mut self, times_overdue: usize) {
-        (self.sent, self.times_overdue) = (0, times_overdue);
+    pub(crate) fn resend(&mut self, consecutive_timeouts: usize) {
+        (self.sent_batches, self.consecutive_timeouts) = (0, consecutive_timeouts);
         self.round += 1;
     }
 
     pub(crate) fn restart_as(&mut self, incarnation: u64, now: Wall) {
-        // Batches of the old incarnation may still be committed. Without the fence, a session could be attached
-        // elsewhere and its client have published again before such a batch arrives, and the duplicate would not be
-        // recognized.
+        // Batches of the old incarnation may still be committed, so first propose an operation that makes the shard
+        // reject them. Otherwise such a batch could arrive after its client has reconnected to another node and
+        // published the message again, and the duplicate would not be recognized.
         let fence_op = Op::DetachIncarnation { incarnation: self.incarnation, now };
         self.incarnation = incarnation;
         let (mut ops, mut submissions) = (vec![fence_op], VecDeque::new());
@@ -161,60 +170,65 @@ impl ShardProposals {
         submissions.extend(self.submissions.drain(..).map(|(submission, end)| (submission, end - packed + before)));
         ops.append(&mut self.pending_ops);
         ops.iter_mut().filter(|op| !is_broker_op(op)).for_each(|op| *op = no_op());
-        (self.added_ops, self.packed_ops, self.last_sequence, self.sent) = (ops.len() as u64, 0, 0, 0);
+        (self.added_ops, self.packed_ops, self.last_sequence, self.sent_batches) = (ops.len() as u64, 0, 0, 0);
         self.pending_bytes = ops.iter().map(Op::weight).sum();
         (self.pending_ops, self.submissions) = (ops, submissions);
     }
 
     /// When the pending operations should be packed into a batch.
-    pub(crate) fn due(&self) -> Option<Tick> {
+    pub(crate) fn next_batch_due_at(&self) -> Option<Tick> {
         if let Some(newest) = self.in_flight.back() {
-            let has_room = self.in_flight.len() < MAX_IN_FLIGHT && self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES;
-            // A commit takes less than two syncs, so the batches in flight are spread evenly over it.
-            let spread_ms = self.slow_sync_ms.map_or(u64::MAX, |sync_ms| 2 * sync_ms / (MAX_IN_FLIGHT as u64 + 1));
+            let has_room = self.in_flight.len() < MAX_IN_FLIGHT_BATCHES && self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES;
+            // A commit takes less than two syncs. Spread the in-flight batches evenly over that time.
+            let spread_ms =
+                self.slow_sync_ms.map_or(u64::MAX, |sync_ms| 2 * sync_ms / (MAX_IN_FLIGHT_BATCHES as u64 + 1));
             let delay_ms = spread_ms.min(PIPELINE_DELAY_MS << self.in_flight.len());
             return (has_room && !self.submissions.is_empty()).then(|| newest.packed_at.plus_millis(delay_ms));
         }
         let due = match self.pending_ops.len() {
             count if self.submissions.is_empty() => {
-                let delay = if count > FEW_OPS { MANY_ACKS_DELAY_MS } else { MAX_BATCH_DELAY_MS };
+                let delay = if count > FEW_OPS { LARGE_ACK_BATCH_MAX_DELAY_MS } else { SMALL_ACK_BATCH_MAX_DELAY_MS };
                 self.pending_since.plus_millis(delay)
             }
-            count if count > FEW_OPS && count < self.expected_ops => self.progress_at.plus_millis(ACK_GROUP_DELAY_MS),
+            count if count > FEW_OPS && count < self.expected_ops => {
+                self.last_progress_at.plus_millis(CLIENT_REGROUP_DELAY_MS)
+            }
             _ => self.pending_since,
         };
         (!self.pending_ops.is_empty()).then_some(due)
     }
 
     /// Whether a new batch is due and fits within the in-flight limits.
-    pub(crate) fn may_pack(&self, now: Tick) -> bool {
+    pub(crate) fn can_pack_batch(&self, now: Tick) -> bool {
         let is_full = || self.pending_ops.len() >= FULL_BATCH_OPS || self.pending_bytes >= FULL_BATCH_BYTES;
         match self.in_flight.len() {
-            0 => is_full() || self.due().is_some_and(|due| now >= due),
-            1..MAX_IN_FLIGHT if is_full() => self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES,
-            _ => self.due().is_some_and(|due| now >= due),
+            0 => is_full() || self.next_batch_due_at().is_some_and(|due| now >= due),
+            1..MAX_IN_FLIGHT_BATCHES if is_full() => self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES,
+            _ => self.next_batch_due_at().is_some_and(|due| now >= due),
         }
     }
 
     /// Records that the oldest batch, which is no longer in flight, was applied.
-    pub(crate) fn completed(&mut self, batch: &InFlightBatch, now: Tick) {
-        (self.last_latency_ms, self.times_overdue) = (now.since(batch.packed_at), 0);
-        (self.progress_at, self.expected_ops) = (now, self.pending_ops.len() + batch.op_count);
+    pub(crate) fn record_applied_batch(&mut self, batch: &InFlightBatch, now: Tick) {
+        (self.last_latency_ms, self.consecutive_timeouts) = (now.since(batch.packed_at), 0);
+        (self.last_progress_at, self.expected_ops) = (now, self.pending_ops.len() + batch.op_count);
     }
 
     /// Whether the in-flight batches have made no progress for too long. The timeout grows with their size and with
     /// each retry, because on a slow link duplicates would delay all later traffic.
     pub(crate) fn is_overdue(&self, now: Tick) -> bool {
-        let timeout = (RESEND_FACTOR * self.last_latency_ms).clamp(RESEND_AFTER_MS, MAX_RESEND_AFTER_MS);
-        let transfer_ms = self.in_flight_bytes() as u64 / BYTES_PER_MS[self.times_overdue.min(BYTES_PER_MS.len() - 1)];
-        self.sent > 0 && now.since(self.progress_at) >= timeout + transfer_ms.min(MAX_TRANSFER_MS)
+        let timeout =
+            (RESEND_LATENCY_FACTOR * self.last_latency_ms).clamp(MIN_RESEND_TIMEOUT_MS, MAX_RESEND_TIMEOUT_MS);
+        let transfer_ms = self.in_flight_bytes() as u64
+            / ASSUMED_LINK_BYTES_PER_MS[self.consecutive_timeouts.min(ASSUMED_LINK_BYTES_PER_MS.len() - 1)];
+        self.sent_batches > 0 && now.since(self.last_progress_at) >= timeout + transfer_ms.min(MAX_TRANSFER_MS)
     }
 
     /// When the oldest operations began to wait, or `None` if no client waits for any operation.
     pub(crate) fn waiting_since(&self) -> Option<Tick> {
         let is_awaited =
             !self.submissions.is_empty() || self.in_flight.iter().any(|batch| !batch.submissions.is_empty());
-        let unpacked_since = self.pending_since.max(self.progress_at);
+        let unpacked_since = self.pending_since.max(self.last_progress_at);
         is_awaited.then(|| self.in_flight.front().map_or(unpacked_since, |oldest| oldest.packed_at))
     }
 

@@ -73,7 +73,7 @@ impl UsageTotals {
     }
 
     /// Returns the quantity, if any, for which the queue totals exceed `limits`.
-    fn exceeded(&self, limits: &Stored) -> Option<Quantity> {
+    fn exceeded_quantity(&self, limits: &Stored) -> Option<Quantity> {
         let now = self.read();
         if now.queued > limits.queued {
             return Some(Quantity::Messages);
@@ -106,7 +106,7 @@ impl Store {
         state.reserve(queue, owner, bytes).map_err(Full::Queue)?;
         let shard_index = usize::from(shard.0);
         self.core.usage.update_shard(shard_index, state.stored());
-        if let Some(quantity) = self.core.usage.exceeded(most) {
+        if let Some(quantity) = self.core.usage.exceeded_quantity(most) {
             state.cancel(queue, bytes);
             self.core.usage.update_shard(shard_index, state.stored());
             return Err(Full::AllQueues(quantity));
@@ -121,7 +121,8 @@ impl Store {
         self.core.usage.update_shard(usize::from(shard.0), state.stored());
     }
 
-    /// Reserves capacity for a retained message. Replacing a message of at least the same size always succeeds.
+    /// Reserves capacity for a retained message. This always succeeds if the message replaces one of at least the same
+    /// size.
     ///
     /// # Errors
     /// When the retained totals would exceed `most`.

@@ -19,12 +19,13 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The limit on checkpoint changes buffered between two chunks. A consumer that exceeds it is too slow for the write
-/// load.
+/// The maximum size of the checkpoint changes that are buffered for a running backup. Above it, the backup fails,
+/// because it is downloaded more slowly than the data changes.
 const MAX_BUFFERED_BYTES: usize = 256 << 20;
-/// How often to poll for a finished checkpoint, and after how many polls to request another checkpoint.
+/// How often a backup checks whether the checkpoint that it requested has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const POLLS_PER_REQUEST: u32 = 200;
+/// The number of polls after which a waiting backup requests another checkpoint.
+const POLLS_PER_CHECKPOINT_REQUEST: u32 = 200;
 
 /// A callback that receives encoded rows, one chunk per call.
 pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
@@ -74,7 +75,7 @@ impl ShardTotals {
     }
 }
 
-/// The final changes of a backup, and the index and totals of the resulting state.
+/// The last checkpoint changes that a backup must send, with the log index and totals of the state that they produce.
 pub(crate) struct CopiedState {
     pub(crate) changes: Vec<FrozenRows>,
     pub(crate) index: u64,
@@ -86,15 +87,16 @@ pub(crate) struct CopiedState {
 pub(crate) struct BackupFeed {
     /// The number of backups started so far, which is also the ID of the latest backup.
     latest_id: u64,
-    /// Changes that are already in the tables; `None` unless a backup is running. `bytes` is their size.
+    /// The changes that checkpoints have written to the tables and the backup has not sent yet. `None` unless a backup
+    /// is running.
     written: Option<Vec<FrozenRows>>,
-    bytes: usize,
+    buffered_bytes: usize,
     /// Why the backup cannot continue.
     failure: Option<&'static str>,
 }
 
 impl BackupFeed {
-    /// Starts a backup and returns its ID. A backup that is still running fails.
+    /// Starts a backup and returns its ID. Any earlier backup that is still running will fail.
     pub(crate) fn begin(&mut self) -> u64 {
         let latest_id = self.latest_id + 1;
         *self = Self { latest_id, written: Some(Vec::new()), ..Self::default() };
@@ -103,9 +105,10 @@ impl BackupFeed {
 
     pub(crate) fn record_written(&mut self, changes: FrozenRows) {
         let Some(written) = &mut self.written else { return };
-        self.bytes += changes.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len)).sum::<usize>();
+        self.buffered_bytes +=
+            changes.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len)).sum::<usize>();
         written.push(changes);
-        if self.bytes > MAX_BUFFERED_BYTES && written.len() > 1 {
+        if self.buffered_bytes > MAX_BUFFERED_BYTES && written.len() > 1 {
             self.fail("the data changes faster than the backup is downloaded");
         }
     }
@@ -120,7 +123,7 @@ impl BackupFeed {
         if backup_id != self.latest_id {
             return Err(io::Error::other("another backup was started"));
         }
-        self.bytes = 0;
+        self.buffered_bytes = 0;
         let failure = self.failure.unwrap_or("the backup has already ended");
         self.written.as_mut().map(std::mem::take).ok_or_else(|| io::Error::other(failure))
     }
@@ -185,7 +188,7 @@ fn copy_shard(core: &Core, shard: ShardId, backup_id: u64, out: RowSink<'_>) -> 
         check_running(core)?;
         thread::sleep(POLL_INTERVAL);
         polls = polls.wrapping_add(1);
-        if polls.is_multiple_of(POLLS_PER_REQUEST) {
+        if polls.is_multiple_of(POLLS_PER_CHECKPOINT_REQUEST) {
             core.request_checkpoint();
         }
         feed.take_written(backup_id)?.iter().try_for_each(|changes| write_changes(changes, out))?;

@@ -10,18 +10,20 @@ use nightjar_base::Tick;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// A compaction is due when the file exceeds this multiple of the live data, plus the slack.
+/// A compaction is due when the database file is larger than this multiple of the live data, plus [`SLACK_BYTES`].
 const MAX_AMPLIFICATION: u64 = 4;
-/// Five sled segments: the first one, plus the four that a nearly empty database cycles through.
+/// The dead space that never triggers a compaction. It equals five sled segments: the first one, plus the four that a
+/// nearly empty database cycles through.
 const SLACK_BYTES: u64 = 40 << 20;
-/// The slack while checkpoints wait for free space.
+/// Replaces [`SLACK_BYTES`] while checkpoints are paused for lack of disk space.
 const FULL_DISK_SLACK_BYTES: u64 = 16 << 20;
 /// Free space that a compaction needs besides the copy: sled fills its last segment when it opens, and the journal
 /// must remain writable.
-const WORKING_BYTES: u64 = 10 << 20;
+const MIN_WORKING_SPACE_BYTES: u64 = 10 << 20;
 const MIN_RETRY_DELAY_MS: u64 = 10_000;
 const MAX_DELAY_AFTER_FAILURE_MS: u64 = 600_000;
-/// If the estimate of the live data is much too low, a compaction rewrites everything and frees nothing.
+/// The longest backoff after a compaction that freed too little. That happens if the estimate of the live data is much
+/// too low, and each attempt rewrites the whole file.
 const MAX_DELAY_AFTER_NO_GAIN_MS: u64 = 86_400_000;
 
 /// The disk space of a store, and the state of its compaction.
@@ -51,7 +53,7 @@ pub struct DiskUsage {
 pub(crate) struct CompactionStatus {
     is_requested: bool,
     is_running: bool,
-    completed: u64,
+    completed_count: u64,
     error: Option<String>,
 }
 
@@ -69,14 +71,15 @@ impl Store {
     #[must_use]
     pub fn disk_usage(&self) -> DiskUsage {
         let core = &self.core;
-        // Read before the sizes, so that those are current when a compaction is reported as finished.
+        // Read the compaction status before the sizes, so that the sizes are current when a compaction is reported as
+        // finished.
         let (is_compacting, compactions, compaction_error) = {
             let status = core.compaction.lock();
-            (status.is_requested || status.is_running, status.completed, status.error.clone())
+            (status.is_requested || status.is_running, status.completed_count, status.error.clone())
         };
         let allocated_bytes = core.engine.size().0;
         DiskUsage {
-            live_bytes: TableSize::measure(core).live.min(allocated_bytes),
+            live_bytes: TableSize::measure(core).live_bytes.min(allocated_bytes),
             allocated_bytes,
             journal_allocated_bytes: core.segments.size().allocated + core.segment_pool.spare_bytes(),
             capacity_bytes: core.files.capacity(),
@@ -91,25 +94,28 @@ impl Store {
 /// The size of the tables in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TableSize {
-    live: u64,
+    live_bytes: u64,
     /// The file size, excluding space preallocated for the next checkpoint.
-    file: u64,
+    file_bytes: u64,
 }
 
 impl TableSize {
     pub(crate) fn measure(core: &Core) -> Self {
         let (allocated, reserved) = core.engine.size();
-        Self { live: core.shards.iter().map(|shard| shard.lock().table_bytes()).sum(), file: allocated - reserved }
+        Self {
+            live_bytes: core.shards.iter().map(|shard| shard.lock().table_bytes()).sum(),
+            file_bytes: allocated - reserved,
+        }
     }
 
     /// The bytes of new rows that fit into the dead space of the file. sled needs up to three times the size of a row.
     pub(crate) fn reusable_bytes(self) -> u64 {
         const EMPTY_FILE_BYTES: u64 = 32 << 20;
-        (self.file.saturating_sub(EMPTY_FILE_BYTES) / 3).saturating_sub(self.live)
+        (self.file_bytes.saturating_sub(EMPTY_FILE_BYTES) / 3).saturating_sub(self.live_bytes)
     }
 
-    fn is_bloated(self, slack: u64) -> bool {
-        self.file > MAX_AMPLIFICATION * self.live + slack
+    fn is_bloated(self, slack_bytes: u64) -> bool {
+        self.file_bytes > MAX_AMPLIFICATION * self.live_bytes + slack_bytes
     }
 }
 
@@ -127,27 +133,27 @@ impl Backoff {
         Self { delay_ms, until: now.plus_millis(delay_ms), size }
     }
 
-    /// A large change of the size ends the delay early.
+    /// Whether the next compaction may start. The delay ends early if the live data has halved or the file has doubled.
     fn has_ended(self, now: Tick, size: TableSize) -> bool {
-        now >= self.until || size.live < self.size.live / 2 || size.file / 2 > self.size.file
+        now >= self.until || size.live_bytes < self.size.live_bytes / 2 || size.file_bytes / 2 > self.size.file_bytes
     }
 }
 
 /// Runs compactions. Owned by the checkpoint thread.
 pub(crate) struct Compactor {
     core: Arc<Core>,
-    /// The size at the start of the running compaction.
-    running: Option<TableSize>,
+    /// The size of the tables when the running compaction started, or `None` if no compaction is running.
+    size_at_start: Option<TableSize>,
     backoff: Option<Backoff>,
 }
 
 impl Compactor {
     pub(crate) fn new(core: Arc<Core>) -> Self {
-        Self { core, running: None, backoff: None }
+        Self { core, size_at_start: None, backoff: None }
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        self.running.is_some()
+        self.size_at_start.is_some()
     }
 
     /// Whether an operator has asked for a compaction.
@@ -158,17 +164,17 @@ impl Compactor {
     /// Whether the tables have enough dead space for a compaction, counting deletions that await a checkpoint.
     pub(crate) fn is_due(&self) -> bool {
         // A shard is empty while a snapshot replaces it, so all its new rows would count as dead space.
-        let is_installing = || self.core.writing.iter().any(|group| group.load(Ordering::Acquire));
+        let is_installing = || self.core.is_writing_rows.iter().any(|group| group.load(Ordering::Acquire));
         let was_installing = is_installing();
         let size = TableSize::measure(&self.core);
         !self.is_running()
             && !was_installing
             && !is_installing()
             && self.backoff.is_none_or(|backoff| backoff.has_ended(self.core.config.clock.tick(), size))
-            && size.is_bloated(self.slack())
+            && size.is_bloated(self.slack_bytes())
     }
 
-    fn slack(&self) -> u64 {
+    fn slack_bytes(&self) -> u64 {
         if self.core.counters.checkpoint_held.load(Ordering::Relaxed) { FULL_DISK_SLACK_BYTES } else { SLACK_BYTES }
     }
 
@@ -178,9 +184,11 @@ impl Compactor {
             let mut status = self.core.compaction.lock();
             (status.is_requested, status.is_running) = (false, true);
         }
-        self.running = Some(size);
-        match self.check_space(size.live + size.live / 4) {
-            Ok(()) => tracing::info!(live_bytes = size.live, file_bytes = size.file, "compacting the database"),
+        self.size_at_start = Some(size);
+        match self.check_space(size.live_bytes + size.live_bytes / 4) {
+            Ok(()) => {
+                tracing::info!(live_bytes = size.live_bytes, file_bytes = size.file_bytes, "compacting the database")
+            }
             Err(error) => self.finish(Some(error)),
         }
     }
@@ -204,35 +212,40 @@ impl Compactor {
 
     /// Deletes the partial copy of a running compaction at shutdown.
     pub(crate) fn cancel(&mut self) {
-        if self.running.take().is_some() {
+        if self.size_at_start.take().is_some() {
             self.core.engine.cancel_compaction();
         }
     }
 
     fn check_space(&self, copy_bytes: u64) -> Result<(), String> {
-        let (needed, free) = (copy_bytes + WORKING_BYTES, self.core.files.free_space().unwrap_or(u64::MAX));
+        let (needed, free) = (copy_bytes + MIN_WORKING_SPACE_BYTES, self.core.files.free_space().unwrap_or(u64::MAX));
         if free >= needed {
             return Ok(());
         }
-        let (needed, free, directory) = (needed.div_ceil(1 << 20), free >> 20, self.core.files.folder().display());
+        let (needed, free, directory) = (needed.div_ceil(1 << 20), free >> 20, self.core.files.directory().display());
         Err(format!("the copy needs {needed} MiB and {free} MiB are free: free some space on the disk of {directory}"))
     }
 
     fn finish(&mut self, error: Option<String>) {
-        let Some(before) = self.running.take() else { return };
+        let Some(before) = self.size_at_start.take() else { return };
         let after = TableSize::measure(&self.core);
-        let (now, size) = (self.core.config.clock.tick(), TableSize { live: before.live, file: after.file });
+        let (now, size) =
+            (self.core.config.clock.tick(), TableSize { live_bytes: before.live_bytes, file_bytes: after.file_bytes });
         let backoff = |max_delay_ms| Backoff::after(self.backoff, now, size, max_delay_ms);
         self.backoff = if let Some(error) = &error {
             self.core.engine.cancel_compaction();
             tracing::warn!(%error, "the database was not compacted; no data is lost");
             Some(backoff(MAX_DELAY_AFTER_FAILURE_MS))
         } else {
-            tracing::info!(bytes_before = before.file, bytes_after = after.file, "the database was compacted");
-            after.is_bloated(self.slack()).then(|| backoff(MAX_DELAY_AFTER_NO_GAIN_MS))
+            tracing::info!(
+                bytes_before = before.file_bytes,
+                bytes_after = after.file_bytes,
+                "the database was compacted"
+            );
+            after.is_bloated(self.slack_bytes()).then(|| backoff(MAX_DELAY_AFTER_NO_GAIN_MS))
         };
         let mut status = self.core.compaction.lock();
-        status.completed += u64::from(error.is_none());
+        status.completed_count += u64::from(error.is_none());
         (status.is_running, status.error) = (false, error);
     }
 }
@@ -241,29 +254,35 @@ impl Compactor {
 mod tests {
     use super::*;
 
-    fn mebibytes(live: u64, file: u64) -> TableSize {
-        TableSize { live: live << 20, file: file << 20 }
+    fn table_size_in_mib(live: u64, file: u64) -> TableSize {
+        TableSize { live_bytes: live << 20, file_bytes: file << 20 }
     }
 
     #[test]
     fn only_dead_space_is_reusable() {
         let sizes = [(0, 32), (0, 332), (60, 332), (100, 332), (200, 332)];
-        assert_eq!(sizes.map(|(live, file)| mebibytes(live, file).reusable_bytes() >> 20), [0, 100, 40, 0, 0]);
+        assert_eq!(sizes.map(|(live, file)| table_size_in_mib(live, file).reusable_bytes() >> 20), [0, 100, 40, 0, 0]);
     }
 
     #[test]
     fn a_file_is_bloated_when_it_is_large_and_mostly_dead() {
         let sizes = [(0, 40), (0, 41), (100, 440), (100, 441)];
-        assert_eq!(sizes.map(|(live, file)| mebibytes(live, file).is_bloated(SLACK_BYTES)), [false, true, false, true]);
+        assert_eq!(
+            sizes.map(|(live, file)| table_size_in_mib(live, file).is_bloated(SLACK_BYTES)),
+            [false, true, false, true]
+        );
     }
 
     #[test]
     fn a_backoff_grows_to_its_limit_and_ends_early_when_the_size_changes() {
-        let (size, mut previous) = (mebibytes(10, 200), None);
+        let (size, mut previous) = (table_size_in_mib(10, 200), None);
         for delay in [10_000, 40_000, 100_000, 100_000] {
             let backoff = *previous.insert(Backoff::after(previous, Tick(0), size, 100_000));
             assert!(!backoff.has_ended(Tick(delay - 1), size) && backoff.has_ended(Tick(delay), size));
-            assert!(backoff.has_ended(Tick(0), mebibytes(4, 200)) && backoff.has_ended(Tick(0), mebibytes(10, 401)));
+            assert!(
+                backoff.has_ended(Tick(0), table_size_in_mib(4, 200))
+                    && backoff.has_ended(Tick(0), table_size_in_mib(10, 401))
+            );
         }
     }
 }

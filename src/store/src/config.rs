@@ -19,7 +19,7 @@ pub enum Durability {
 /// Called with the reason when the store has failed permanently. The callback must end the process or stop the store.
 pub type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// The settings of a store. `StoreConfig::new(folder)` gives the defaults.
+/// The settings of a store. `StoreConfig::new(directory)` gives the defaults.
 #[derive(Clone)]
 pub struct StoreConfig {
     /// The data directory, created if it does not exist.
@@ -32,9 +32,10 @@ pub struct StoreConfig {
     pub node: Option<u64>,
     /// The maximum length of a journal segment. Segments start shorter and grow with the journal.
     pub segment_bytes: u64,
-    /// Publishers are slowed down above this many bytes of journal without a checkpoint. At least four segments.
+    /// Publishers are slowed down when the journal holds more than this many bytes that no checkpoint has freed. The
+    /// store raises the value to at least four segments.
     pub journal_budget: u64,
-    /// A checkpoint starts when the overlays of all shards use this much memory.
+    /// A checkpoint starts when the shards' changes since their last checkpoint use this many bytes of memory.
     pub checkpoint_overlay_bytes: usize,
     /// The maximum time between checkpoints. A growing journal triggers one earlier.
     pub checkpoint_interval: Duration,
@@ -46,18 +47,18 @@ pub struct StoreConfig {
     pub free_space_floor: u64,
     /// Size of a reserve file that is deleted when the disk is full, so that acknowledgements and deletions still work.
     pub reserve_bytes: u64,
-    /// The clock for intervals.
+    /// The clock that the store uses to measure intervals.
     pub clock: Clock,
     /// Called after a failed write or sync, or a panic. The default logs the reason and exits with code 70.
     pub fatal: Fatal,
 }
 
 impl StoreConfig {
-    /// The defaults for `folder`.
+    /// The defaults for `directory`.
     #[must_use]
-    pub fn new(folder: impl Into<PathBuf>) -> Self {
+    pub fn new(directory: impl Into<PathBuf>) -> Self {
         Self {
-            folder: folder.into(),
+            folder: directory.into(),
             durability: Durability::Sync,
             shards: 3,
             node: None,

@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The number of bytes of log entries to read at a time.
-const READ_BYTES: usize = 1 << 20;
+const LOG_READ_BYTES: usize = 1 << 20;
 
 /// A part of the data directory that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,15 +65,15 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Reads `folder`.
+    /// Locks the data directory `directory` and reads its contents.
     ///
     /// # Errors
     /// When the directory is in use, is not a data directory, or has a newer format. Damage is not an error.
-    pub fn read(folder: &Path) -> Result<Self, StoreError> {
-        drop(lock_data_directory(folder)?);
-        match RecoveredStore::open(StoreConfig::new(folder)) {
+    pub fn read(directory: &Path) -> Result<Self, StoreError> {
+        drop(lock_data_directory(directory)?);
+        match RecoveredStore::open(StoreConfig::new(directory)) {
             Ok(opened) => Ok(Self::from_intact(opened)),
-            Err(error) if error.is_damage() => Self::from_damaged(folder, &error),
+            Err(error) if error.is_damage() => Self::from_damaged(directory, &error),
             Err(error) => Err(error),
         }
     }
@@ -112,7 +112,7 @@ impl Contents {
         // In a cluster, changes after the last checkpoint are in the Raft logs, whose tails may be uncommitted.
         for (shard, log) in shards.iter_mut().zip(opened.logs.iter().flatten()) {
             if let Err(error) = apply_log(&*core.files, shard, log) {
-                damage.push(Damage { file: core.files.folder().to_owned(), offset: 0, what: error.to_string() });
+                damage.push(Damage { file: core.files.directory().to_owned(), offset: 0, what: error.to_string() });
             }
         }
         let tables = Overlay::new(Arc::clone(&core.engine), NewerRows::new());
@@ -120,10 +120,10 @@ impl Contents {
     }
 
     /// Salvages a damaged directory. `open_error` is the error with which normal recovery rejected it.
-    fn from_damaged(folder: &Path, open_error: &StoreError) -> Result<Self, StoreError> {
-        let (files, lock) = lock_data_directory(folder)?;
+    fn from_damaged(directory: &Path, open_error: &StoreError) -> Result<Self, StoreError> {
+        let (files, lock) = lock_data_directory(directory)?;
         let mut salvage = Salvage::default();
-        let base = salvage.open_tables(folder);
+        let base = salvage.open_tables(directory);
         let segments = list_segments(&files)?;
         salvage.read_journal(&files, &segments, &mut Salvage::add_checkpoint_entry);
         let checkpoints = std::mem::take(&mut salvage.groups).into_iter().flat_map(|group| group.rows);
@@ -132,7 +132,7 @@ impl Contents {
             salvage.shards = identity.shards;
         }
         let table_damage =
-            |error: TablesError| Damage { file: folder.join("sled"), offset: 0, what: error.to_string() };
+            |error: TablesError| Damage { file: directory.join("sled"), offset: 0, what: error.to_string() };
         let mut shards = Vec::new();
         for number in 0..salvage.shards {
             let damage = &mut salvage.damage;
@@ -140,9 +140,10 @@ impl Contents {
             shards.push(Shard::load_readable(ShardId(number), &tables, &mut damaged));
         }
         salvage.damage.extend(tables.gaps.take().into_iter().map(table_damage));
-        // Missing rows cause no read error, or only errors about the rows that depend on them.
+        // Report why recovery failed if nothing else explains it: missing rows cause no read error, or only errors
+        // about the rows that depend on them.
         if salvage.damage.is_empty() || open_error.to_string().contains(LOST_ROWS_MESSAGE) {
-            salvage.damage.push(Damage { file: folder.to_owned(), offset: 0, what: open_error.to_string() });
+            salvage.damage.push(Damage { file: directory.to_owned(), offset: 0, what: open_error.to_string() });
         }
         let first_pass_damage = salvage.damage.len();
         let (mut strays, mut logs) = (Vec::new(), vec![BTreeMap::new(); shards.len()]);
@@ -151,7 +152,7 @@ impl Contents {
             let Some((shard, log)) = shards.get_mut(at).zip(logs.get_mut(at)) else { return };
             apply_entry(shard, log, entry, &mut strays);
         });
-        // The second pass reports the same damage again.
+        // Drop the duplicates that the second pass over the journal has added to the damage list.
         salvage.damage.truncate(first_pass_damage);
         for (shard, log) in shards.iter_mut().zip(logs) {
             for (index, payload) in log {
@@ -169,7 +170,7 @@ fn apply_log(files: &dyn Files, shard: &mut Shard, log: &Log) -> io::Result<()> 
     let last = log.last().index;
     let mut effects = Vec::new();
     while shard.applied() < last {
-        let found = log.find(shard.applied() + 1, last + 1, READ_BYTES)?;
+        let found = log.find(shard.applied() + 1, last + 1, LOG_READ_BYTES)?;
         for entry in read_payloads(files, &found)? {
             shard.note_index(entry.point.index);
             if entry.content != Content::Batches {
@@ -213,12 +214,13 @@ impl Salvage {
         let at = usize::from(entry.shard.0);
         self.groups.resize_with(self.groups.len().max(at + 1), JournalCheckpoints::default);
         let group = &mut self.groups[at];
-        // Ignore a mismatched part, because another checkpoint follows it.
+        // Ignore a part that does not fit the checkpoint being assembled, because a later checkpoint replaces that one.
         let _ = group.scan.add_checkpoint_part(entry);
         let Some(checkpoint) = group.scan.checkpoint.take() else { return };
         let mut changes = Vec::new();
         for part in checkpoint.payloads.iter().filter_map(|payload| Part::parse(payload)) {
-            // A missing checkpoint may have changed the rows collected so far.
+            // If a checkpoint is missing before this one, discard the rows collected so far, because it may have
+            // changed them.
             if part.base > group.index {
                 group.rows.clear();
             }
@@ -228,11 +230,11 @@ impl Salvage {
         group.index = checkpoint.index;
     }
 
-    fn open_tables(&mut self, folder: &Path) -> Arc<dyn TableEngine> {
+    fn open_tables(&mut self, directory: &Path) -> Arc<dyn TableEngine> {
         // sled may still be closing after the first attempt. If it never closes, the next open reports the error.
-        let path = folder.join("sled");
+        let path = directory.join("sled");
         let _ = wait_until_closed(&path);
-        let cache_bytes = StoreConfig::new(folder).sled_cache_bytes;
+        let cache_bytes = StoreConfig::new(directory).sled_cache_bytes;
         let opened = SledEngine::open(&path, cache_bytes).or_else(|error| {
             self.damage.push(Damage { file: path.clone(), offset: 0, what: error.to_string() });
             SledEngine::open_before_damage(&path, cache_bytes)
@@ -251,13 +253,13 @@ impl Salvage {
                     SegmentItem::Segment(shards) => self.shards = self.shards.max(shards),
                     SegmentItem::Damage(damage) => self.damage.push(damage),
                     SegmentItem::Record(record) => {
-                        let read = record.entries(|entry| {
+                        let read = record.for_each_entry(|entry| {
                             each(self, &entry);
                             Ok(())
                         });
                         if let Err(what) = read {
                             let what = format!("record {}: {what}", record.number);
-                            self.damage.push(Damage { file: files.folder().to_owned(), offset: 0, what });
+                            self.damage.push(Damage { file: files.directory().to_owned(), offset: 0, what });
                         }
                     }
                 }

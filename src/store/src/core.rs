@@ -24,9 +24,9 @@ use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Semaphore;
 
-/// Ops that become durable together.
+/// A group of operations that a caller submitted together, and that become durable together.
 pub(crate) struct Submission {
-    pub(crate) ops: usize,
+    pub(crate) op_count: usize,
     pub(crate) bytes: usize,
     pub(crate) waiter: Option<Arc<dyn Waiter>>,
     /// False if a standalone node may apply the ops once they are written, and sync them later.
@@ -90,8 +90,8 @@ pub(crate) struct Replicated {
     pub(crate) control: Arc<Mutex<dyn StateMachine>>,
     /// The log of each group.
     pub(crate) logs: Box<[Mutex<Log>]>,
-    /// Called when something was submitted.
-    pub(crate) submitted: Box<dyn Fn() + Send + Sync>,
+    /// Notifies the cluster that there are new submissions to replicate.
+    pub(crate) on_submit: Box<dyn Fn() + Send + Sync>,
     /// Limit for log entries of all groups that are cached in memory.
     pub(crate) max_cached_bytes: usize,
 }
@@ -104,20 +104,20 @@ pub(crate) struct Queue {
     pub(crate) checkpoint_job: Option<CheckpointJob>,
     pub(crate) jobs: VecDeque<LogJob>,
     /// When the oldest urgent submission was made, in the clock's microseconds.
-    pub(crate) oldest_micros: u64,
+    pub(crate) oldest_urgent_at_micros: u64,
     /// The position of the newest submission.
-    pub(crate) submitted: u64,
+    pub(crate) last_submitted_position: u64,
     /// Whether a queued submission must be processed without deferral.
     pub(crate) is_urgent: bool,
-    /// The consumer polls the queue again within [`DEFERRAL`](crate::DEFERRAL), so deferred submissions need not wake
-    /// it.
+    /// Whether the thread that consumes this queue will poll it again within [`DEFERRAL`](crate::DEFERRAL), so that
+    /// deferred submissions need not wake it.
     pub(crate) is_polling: bool,
-    /// The journal thread sleeps and must be woken.
-    pub(crate) writer_asleep: bool,
-    /// In a cluster: the submission queue was emptied, so the next submission must call [`Replicated::submitted`].
-    pub(crate) notify_submission: bool,
+    /// Whether the journal thread is asleep and must be woken for new work.
+    pub(crate) is_writer_asleep: bool,
+    /// In a cluster: the submission queue was emptied, so the next submission must call [`Replicated::on_submit`].
+    pub(crate) must_notify_on_submit: bool,
     pub(crate) stop: bool,
-    /// The journal thread has ended: submissions are never acknowledged.
+    /// Whether the journal thread has ended. Later submissions are never acknowledged.
     pub(crate) closed: bool,
 }
 
@@ -129,12 +129,13 @@ impl Queue {
     }
 }
 
-/// Wakes the checkpoint thread.
+/// The requests that wake the checkpoint thread.
 #[derive(Default)]
 pub(crate) struct CheckpointSignal {
     pub(crate) requested: bool,
     pub(crate) stop: bool,
-    /// The shutdown timeout has expired. Changes that are not in the tables remain in the journal.
+    /// Whether to abandon the running checkpoint, because the shutdown timeout has expired. Changes that are not in the
+    /// tables remain in the journal.
     pub(crate) abandon: bool,
 }
 
@@ -148,50 +149,51 @@ pub(crate) struct Core {
     pub(crate) shards: Box<[Mutex<Shard>]>,
     /// By group: the last applied entry and the members. Locked only while the group's state is locked.
     pub(crate) applied_states: Box<[Mutex<AppliedState>]>,
-    /// By group: the index up to which all effects were handled.
+    /// For each group, the log index up to which the effect handler has processed all effects.
     pub(crate) visible_indexes: Box<[AtomicU64]>,
     /// By group: the index of the last checkpoint.
-    pub(crate) checkpointed: Box<[AtomicU64]>,
+    pub(crate) checkpointed_indexes: Box<[AtomicU64]>,
     /// By group: whether a checkpoint or a snapshot installation is writing the group's rows.
-    pub(crate) writing: Box<[AtomicBool]>,
+    pub(crate) is_writing_rows: Box<[AtomicBool]>,
     /// By group: passes checkpoint changes to a concurrent backup or snapshot copy.
     pub(crate) checkpoint_feeds: Box<[CheckpointFeed]>,
-    /// Set if a cluster runs the groups.
+    /// The replication state, which is set only on a cluster node.
     pub(crate) replicated: OnceLock<Replicated>,
     /// By group: the last measured contributions to `overlay_bytes` and `unbounded_overlay_bytes`.
     pub(crate) overlay_sizes: Box<[[AtomicUsize; 2]]>,
     pub(crate) overlay_bytes: AtomicUsize,
-    /// The part of the overlays that only backpressure can limit.
+    /// The part of `overlay_bytes` that grows without bound unless publishers are slowed down.
     pub(crate) unbounded_overlay_bytes: AtomicUsize,
-    /// The unbounded overlay bytes that the running checkpoint holds until it has written the tables. Capped at the
-    /// checkpoint threshold, so that publishers can always write that much in addition.
+    /// The part of `unbounded_overlay_bytes` that the running checkpoint holds until it has written the tables. The
+    /// value is capped at the checkpoint threshold, so that publishers can always write that much in addition.
     pub(crate) frozen_bytes: AtomicUsize,
     pub(crate) usage: UsageTotals,
     /// The token that identifies the current queue reservations.
     pub(crate) reservation_token: AtomicU64,
     pub(crate) queue: Mutex<Queue>,
     pub(crate) writer_wakeup: Condvar,
-    /// The highest position that is applied.
-    pub(crate) applied: AtomicU64,
-    /// The highest position that is applied and as durable as the durability setting requires.
-    pub(crate) durable: AtomicU64,
+    /// The position of the newest submission that has been applied.
+    pub(crate) applied_position: AtomicU64,
+    /// The position of the newest submission that is applied and as durable as the durability setting requires.
+    pub(crate) durable_position: AtomicU64,
     pub(crate) pending_bytes: AtomicUsize,
-    /// The size of the journal, and the part of it that checkpoints can free.
+    /// The size of the journal, in bytes that recovery would read.
     pub(crate) journal_bytes: AtomicU64,
+    /// The part of `journal_bytes` that checkpoints can free.
     pub(crate) finished_journal_bytes: AtomicU64,
-    /// The total of journal bytes written above which publishers wait for the running checkpoint. `u64::MAX` unless
-    /// disk space is low.
+    /// Publishers wait for the running checkpoint once the total number of bytes written to the journal exceeds this
+    /// value. It is `u64::MAX` unless disk space is low.
     pub(crate) journal_write_limit: AtomicU64,
     pub(crate) checkpoint_signal: Mutex<CheckpointSignal>,
     pub(crate) checkpoint_wakeup: Condvar,
     pub(crate) compaction: Mutex<CompactionStatus>,
-    /// The store is stopping, so no thread may wait for disk space.
+    /// Whether the store is stopping, in which case no thread may wait for disk space.
     pub(crate) stopping: AtomicBool,
     pub(crate) health: HealthCell,
     pub(crate) counters: Counters,
     pub(crate) threads: Mutex<Vec<Thread>>,
-    /// Limits the threads that read the tables for tasks.
-    pub(crate) readers: Arc<Semaphore>,
+    /// Limits the number of threads that read the tables on behalf of async tasks.
+    pub(crate) reader_permits: Arc<Semaphore>,
     pub(crate) lock: Mutex<Option<DirectoryLock>>,
 }
 
@@ -203,7 +205,7 @@ impl Core {
             return false;
         }
         queue.jobs.push_back(job);
-        let wake = std::mem::take(&mut queue.writer_asleep);
+        let wake = std::mem::take(&mut queue.is_writer_asleep);
         drop(queue);
         if wake {
             self.writer_wakeup.notify_one();
@@ -216,18 +218,18 @@ impl Core {
         self.stopping.load(Ordering::Relaxed) || self.checkpoint_signal.lock().stop
     }
 
-    /// Claims exclusive write access to the rows of `group` until [`Self::end_writing`]. Returns false if another
+    /// Claims exclusive write access to the rows of `group` until [`Self::release_rows`]. Returns false if another
     /// writer has it.
-    pub(crate) fn begin_writing(&self, group: usize) -> bool {
-        !self.writing[group].swap(true, Ordering::Acquire)
+    pub(crate) fn try_claim_rows(&self, group: usize) -> bool {
+        !self.is_writing_rows[group].swap(true, Ordering::Acquire)
     }
 
-    pub(crate) fn end_writing(&self, group: usize) {
-        self.writing[group].store(false, Ordering::Release);
+    pub(crate) fn release_rows(&self, group: usize) {
+        self.is_writing_rows[group].store(false, Ordering::Release);
     }
 
     /// The number of groups: the shards, and in a cluster the control group.
-    pub(crate) fn groups(&self) -> usize {
+    pub(crate) fn group_count(&self) -> usize {
         self.shards.len() + usize::from(self.replicated.get().is_some())
     }
 
@@ -254,10 +256,11 @@ impl Core {
     /// small or nearly full disk, both the budget and the segments shrink.
     pub(crate) fn journal_budget(&self) -> u64 {
         let budget = self.config.journal_budget.max(self.config.segment_bytes.saturating_mul(4));
-        budget.min(self.segment_pool.journal_share())
+        budget.min(self.segment_pool.max_journal_bytes())
     }
 
-    /// Updates the overlay and message totals from a group's state. The caller must hold the state's lock.
+    /// Updates the store-wide totals of uncheckpointed changes and stored messages from a group's state. The caller
+    /// must hold the state's lock.
     pub(crate) fn update_state_totals(&self, group: usize, state: &dyn StateMachine) {
         let size = state.overlay_bytes();
         let sums = [(&self.overlay_bytes, size), (&self.unbounded_overlay_bytes, size - state.bounded_overlay_bytes())];

@@ -5,7 +5,7 @@ use super::contents::{Damage, range_with_gaps};
 use super::files::{DirectoryLock, DiskFiles, Files};
 use super::record::{EntryKind, Record};
 use super::recovery::list_segments;
-use super::segment::{self, HEADER_BLOCK, Header};
+use super::segment::{self, HEADER_BLOCK_BYTES, Header};
 use super::sled::SledEngine;
 use nightjar_base::hex;
 use std::io::{self, Write};
@@ -23,11 +23,11 @@ use std::path::Path;
 ///
 /// # Errors
 /// When the directory is in use or is not a data directory, or a write to `out` fails. Damage is not an error.
-pub fn export(folder: &Path, out: &mut dyn Write) -> Result<(), StoreError> {
-    let (files, _lock) = lock_data_directory(folder)?;
-    let failed = |source| StoreError::io("cannot export", folder, source);
+pub fn export(directory: &Path, out: &mut dyn Write) -> Result<(), StoreError> {
+    let (files, _lock) = lock_data_directory(directory)?;
+    let failed = |source| StoreError::io("cannot export", directory, source);
     writeln!(out, "# nightjar export 1").map_err(failed)?;
-    export_rows(&folder.join("sled"), out).map_err(failed)?;
+    export_rows(&directory.join("sled"), out).map_err(failed)?;
     let segments = list_segments(&files)?;
     for (number, first) in segments.iter().enumerate() {
         let mut each = |found: SegmentItem<'_>| match found {
@@ -43,33 +43,33 @@ pub fn export(folder: &Path, out: &mut dyn Write) -> Result<(), StoreError> {
 }
 
 /// Opens and locks a data directory.
-pub(crate) fn lock_data_directory(folder: &Path) -> Result<(DiskFiles, DirectoryLock), StoreError> {
-    if !folder.join("lock").exists() {
+pub(crate) fn lock_data_directory(directory: &Path) -> Result<(DiskFiles, DirectoryLock), StoreError> {
+    if !directory.join("lock").exists() {
         let source = io::Error::new(io::ErrorKind::NotFound, "this is not a data directory");
-        return Err(StoreError::io("cannot read", folder, source));
+        return Err(StoreError::io("cannot read", directory, source));
     }
-    Ok((DiskFiles::new(folder)?, DirectoryLock::take(folder)?))
+    Ok((DiskFiles::new(directory)?, DirectoryLock::take(directory)?))
 }
 
 fn write_line(out: &mut dyn Write, text: &str) -> io::Result<()> {
     writeln!(out, "{text} {:08x}", crc32fast::hash(text.as_bytes()))
 }
 
-fn export_rows(folder: &Path, out: &mut dyn Write) -> io::Result<()> {
+fn export_rows(directory: &Path, out: &mut dyn Write) -> io::Result<()> {
     let (mut written, mut damage) = (Ok(()), Vec::new());
-    match SledEngine::open(folder, 16 << 20) {
+    match SledEngine::open(directory, 16 << 20) {
         Ok(tables) => {
             let mut each = |key: &[u8], value: &[u8]| {
                 written = write_line(out, &format!("row {} {}", hex(key), hex(value)));
                 if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             };
-            // Above every key, since key prefixes are far below the highest byte.
+            // The upper bound sorts after every key, because no key starts with that many 0xff bytes.
             range_with_gaps(&tables, (&[], &[0xff; 64]), &mut each, &mut |error| damage.push(error.to_string()));
         }
         Err(error) => damage.push(error.to_string()),
     }
     written?;
-    damage.iter().try_for_each(|error| writeln!(out, "damage {} 0 {error}", folder.display()))
+    damage.iter().try_for_each(|error| writeln!(out, "damage {} 0 {error}", directory.display()))
 }
 
 /// An item read from a journal segment.
@@ -89,7 +89,7 @@ pub(crate) fn read_segment(
     each: &mut dyn FnMut(SegmentItem<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     let name = segment::file_name(first);
-    let path = files.folder().join(&name);
+    let path = files.directory().join(&name);
     let damage =
         |offset: usize, what: String| SegmentItem::Damage(Damage { file: path.clone(), offset: offset as u64, what });
     let content = match files.open(&name).and_then(|file| file.read_all()) {
@@ -104,7 +104,7 @@ pub(crate) fn read_segment(
     if header.length != content.len() as u64 {
         each(damage(content.len(), format!("the file has {} of {} bytes", content.len(), header.length)))?;
     }
-    let (mut offset, mut next) = (HEADER_BLOCK, first);
+    let (mut offset, mut next) = (HEADER_BLOCK_BYTES, first);
     while let Some((at, record)) = Record::find(&content, offset, header.salt) {
         if at != offset {
             each(damage(offset, format!("{} bytes", at - offset)))?;
@@ -130,7 +130,7 @@ fn readable_header(content: &[u8], path: &Path) -> Result<Header, StoreError> {
 
 fn export_record(record: &Record<'_>, out: &mut dyn Write) -> io::Result<()> {
     let mut lines = Vec::new();
-    let read = record.entries(|entry| {
+    let read = record.for_each_entry(|entry| {
         let kind = match entry.kind {
             EntryKind::Membership => "membership",
             EntryKind::Ops => "ops",

@@ -30,7 +30,7 @@ pub(crate) trait File: Send + Sync {
 /// The files of one directory. Created, renamed and removed names are on disk after `sync_directory`.
 pub(crate) trait Files: Send + Sync {
     /// The directory's path, for error messages.
-    fn folder(&self) -> &Path;
+    fn directory(&self) -> &Path;
     /// Creates an empty file, or truncates an existing one.
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>>;
     /// Opens an existing file.
@@ -64,14 +64,14 @@ pub(crate) trait Files: Send + Sync {
 
 /// Files on disk.
 pub(crate) struct DiskFiles {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl DiskFiles {
-    /// Opens `folder`, or creates it with its parents, accessible by its owner only.
-    pub(crate) fn new(folder: &Path) -> Result<Self, StoreError> {
-        create_directory(folder)?;
-        Ok(Self { folder: folder.to_owned() })
+    /// Opens `directory`, or creates it with its parents, accessible by its owner only.
+    pub(crate) fn new(directory: &Path) -> Result<Self, StoreError> {
+        create_directory(directory)?;
+        Ok(Self { directory: directory.to_owned() })
     }
 
     fn options() -> OpenOptions {
@@ -81,32 +81,32 @@ impl DiskFiles {
     }
 }
 
-/// Creates `folder` and its parents, durably.
-pub(crate) fn create_directory(folder: &Path) -> Result<(), StoreError> {
-    if folder.is_dir() {
+/// Creates `directory` and its parents, durably.
+pub(crate) fn create_directory(directory: &Path) -> Result<(), StoreError> {
+    if directory.is_dir() {
         return Ok(());
     }
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(folder)
-        .map_err(|source| StoreError::io("cannot create", folder, source))?;
-    if let Some(parent) = folder.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        .create(directory)
+        .map_err(|source| StoreError::io("cannot create", directory, source))?;
+    if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         sync_directory(parent).map_err(|source| StoreError::io("cannot sync", parent, source))?;
     }
     Ok(())
 }
 
-/// Makes the entries of `folder` durable.
-pub(crate) fn sync_directory(folder: &Path) -> io::Result<()> {
-    std::fs::File::open(folder)?.sync_all()
+/// Makes the entries of `directory` durable.
+pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
+    std::fs::File::open(directory)?.sync_all()
 }
 
 /// See [`Files::remove_in_steps`].
 pub(crate) fn remove_in_steps(path: &Path) -> io::Result<()> {
     let file = DiskFiles::options().open(path);
     std::fs::remove_file(path)?;
-    // After an error, closing the file frees the rest at once.
+    // Ignore errors: closing the file then frees its remaining blocks at once.
     let _ = file.and_then(|file| {
         let metadata = file.metadata()?;
         // Do not truncate a file that has other hard links, such as in a copy of the directory.
@@ -116,18 +116,18 @@ pub(crate) fn remove_in_steps(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Evicts the files in `folder` from the page cache, so that subsequent reads come from the disk.
+/// Evicts the files in `directory` from the page cache, so that subsequent reads come from the disk.
 ///
 /// Linux marks pages as clean even if their writeback failed. They still read as if they had been written, even in the
 /// next process, which would then depend on data that a power failure loses. Preallocated files stay cached: they are
 /// never read, and a partial write to an evicted page would have to read it first.
-pub(crate) fn drop_cached_pages(folder: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(folder)? {
+pub(crate) fn drop_cached_pages(directory: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_name().to_str().is_some_and(is_preallocated) {
             continue;
         }
-        // A file that cannot be opened here cannot be read by recovery either.
+        // Skip a file that cannot be opened, because recovery cannot read it either.
         let Some(file) = std::fs::File::open(entry.path())
             .ok()
             .filter(|file| file.metadata().is_ok_and(|metadata| metadata.is_file()))
@@ -147,34 +147,34 @@ pub(crate) fn drop_cached_pages(folder: &Path) -> io::Result<()> {
 }
 
 impl Files for DiskFiles {
-    fn folder(&self) -> &Path {
-        &self.folder
+    fn directory(&self) -> &Path {
+        &self.directory
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        let file = Self::options().create(true).truncate(true).open(self.folder.join(name))?;
+        let file = Self::options().create(true).truncate(true).open(self.directory.join(name))?;
         Ok(Arc::new(DiskFile(file)))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(DiskFile(Self::options().open(self.folder.join(name))?)))
+        Ok(Arc::new(DiskFile(Self::options().open(self.directory.join(name))?)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        std::fs::rename(self.folder.join(from), self.folder.join(to))
+        std::fs::rename(self.directory.join(from), self.directory.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        std::fs::remove_file(self.folder.join(name))
+        std::fs::remove_file(self.directory.join(name))
     }
 
     fn remove_in_steps(&self, name: &str) -> io::Result<()> {
-        remove_in_steps(&self.folder.join(name))
+        remove_in_steps(&self.directory.join(name))
     }
 
     fn list(&self) -> io::Result<Vec<(String, u64)>> {
         let mut found = Vec::new();
-        for entry in std::fs::read_dir(&self.folder)? {
+        for entry in std::fs::read_dir(&self.directory)? {
             let entry = entry?;
             let data = entry.metadata()?;
             if let (true, Ok(name)) = (data.is_file(), entry.file_name().into_string()) {
@@ -186,24 +186,24 @@ impl Files for DiskFiles {
     }
 
     fn sync_directory(&self) -> io::Result<()> {
-        sync_directory(&self.folder)
+        sync_directory(&self.directory)
     }
 
     fn drop_cached_pages(&self) -> io::Result<()> {
-        drop_cached_pages(&self.folder)
+        drop_cached_pages(&self.directory)
     }
 
     fn free_space(&self) -> io::Result<u64> {
-        let space = statvfs(&self.folder)?;
+        let space = statvfs(&self.directory)?;
         Ok(space.f_bavail.saturating_mul(space.f_frsize))
     }
 
     fn capacity(&self) -> Option<u64> {
-        disk::capacity(&self.folder)
+        disk::capacity(&self.directory)
     }
 
     fn is_volatile(&self) -> bool {
-        disk::is_in_memory(&self.folder)
+        disk::is_in_memory(&self.directory)
     }
 }
 
@@ -242,9 +242,9 @@ pub(crate) struct DirectoryLock {
 }
 
 impl DirectoryLock {
-    /// Locks `folder` for this process.
-    pub(crate) fn take(folder: &Path) -> Result<Self, StoreError> {
-        let path = folder.join("lock");
+    /// Locks `directory` for this process.
+    pub(crate) fn take(directory: &Path) -> Result<Self, StoreError> {
+        let path = directory.join("lock");
         let failed = |source| StoreError::io("cannot lock", path.clone(), source);
         let mut file = OpenOptions::new()
             .read(true)
@@ -260,7 +260,7 @@ impl DirectoryLock {
             }
             let mut text = String::new();
             let pid = file.read_to_string(&mut text).ok().and_then(|_| text.trim().parse().ok());
-            return Err(StoreError::Locked { folder: folder.to_owned(), pid });
+            return Err(StoreError::Locked { folder: directory.to_owned(), pid });
         }
         // The process ID only improves another process's error message, so a full disk must not prevent the start.
         let _ = file.set_len(0).and_then(|()| file.rewind());
@@ -273,7 +273,7 @@ impl DirectoryLock {
 pub(crate) struct NoFiles;
 
 impl Files for NoFiles {
-    fn folder(&self) -> &Path {
+    fn directory(&self) -> &Path {
         Path::new("memory")
     }
 

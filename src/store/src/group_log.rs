@@ -99,7 +99,7 @@ struct IndexedEntry {
 #[derive(Debug)]
 enum Payload {
     Cached(Bytes),
-    /// Only on disk, with this checksum.
+    /// The payload is only on disk. The value is its checksum.
     Evicted(u32),
 }
 
@@ -171,7 +171,7 @@ pub(crate) fn read_payloads(files: &dyn Files, entries: &[FoundEntry]) -> io::Re
                     let what = format!("{name}, offset {}: an entry has an invalid checksum", location.offset);
                     return Err(io::Error::new(io::ErrorKind::InvalidData, what));
                 }
-                // Copied, so that one entry does not keep the whole buffer.
+                // Copy the payload, so that one entry does not keep the whole read buffer alive.
                 Bytes::copy_from_slice(bytes)
             }
         };
@@ -221,8 +221,8 @@ pub(crate) struct Log {
     vote: Option<Bytes>,
     /// Bytes of cached payloads.
     cached_bytes: usize,
-    /// All entries before this position in `entries` have evicted their payloads.
-    evicted: usize,
+    /// The number of leading `entries` that are known to have had their payloads evicted from memory.
+    evicted_count: usize,
 }
 
 impl Log {
@@ -249,7 +249,7 @@ impl Log {
         self.purged
     }
 
-    /// Entries up to this one are not needed even after a crash.
+    /// The last entry whose purge is on disk. Entries up to it are not needed even after a crash.
     pub(crate) fn durable_purged(&self) -> EntryId {
         self.durable_purged
     }
@@ -300,7 +300,7 @@ impl Log {
         for indexed in self.entries.drain(keep.min(self.entries.len())..) {
             self.cached_bytes -= indexed.payload.cached_bytes();
         }
-        self.evicted = self.evicted.min(self.entries.len());
+        self.evicted_count = self.evicted_count.min(self.entries.len());
     }
 
     /// Removes the entries up to `point`, which may be after the last one.
@@ -313,7 +313,7 @@ impl Log {
         for indexed in self.entries.drain(..purged_count) {
             self.cached_bytes -= indexed.payload.cached_bytes();
         }
-        self.evicted = self.evicted.saturating_sub(purged_count);
+        self.evicted_count = self.evicted_count.saturating_sub(purged_count);
         self.first = self.first.max(point.index + 1);
         self.purged = point;
     }
@@ -321,14 +321,15 @@ impl Log {
     /// Evicts the oldest payloads that are on disk until at most `max_bytes` are cached.
     pub(crate) fn evict_payloads(&mut self, max_bytes: usize) {
         while self.cached_bytes > max_bytes {
-            let Some(indexed) = self.entries.get_mut(self.evicted).filter(|indexed| indexed.location.is_some()) else {
+            let Some(indexed) = self.entries.get_mut(self.evicted_count).filter(|indexed| indexed.location.is_some())
+            else {
                 return;
             };
             if let Payload::Cached(bytes) = &indexed.payload {
                 self.cached_bytes -= bytes.len();
                 indexed.payload = Payload::Evicted(crc32fast::hash(bytes));
             }
-            self.evicted += 1;
+            self.evicted_count += 1;
         }
     }
 
@@ -391,7 +392,7 @@ mod tests {
     use super::*;
     use crate::files::NoFiles;
 
-    fn entry(term: u64, index: u64) -> LogEntry {
+    fn log_entry(term: u64, index: u64) -> LogEntry {
         LogEntry { point: EntryId { term, index }, content: Content::Batches, payload: Bytes::from(vec![7; 10]) }
     }
 
@@ -399,41 +400,46 @@ mod tests {
         DiskLocation { segment: 1, offset }
     }
 
-    fn read_bytes(log: &Log, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<LogEntry>> {
+    fn read_entries(log: &Log, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<LogEntry>> {
         read_payloads(&NoFiles, &log.find(from, to, max_bytes)?)
     }
 
-    fn read(log: &Log, from: u64, to: u64) -> Vec<EntryId> {
-        read_bytes(log, from, to, usize::MAX).unwrap().iter().map(|entry| entry.point).collect()
+    fn read_entry_ids(log: &Log, from: u64, to: u64) -> Vec<EntryId> {
+        read_entries(log, from, to, usize::MAX).unwrap().iter().map(|entry| entry.point).collect()
     }
 
     #[test]
     fn entries_can_be_truncated_and_replaced() {
         let mut log = Log::default();
-        assert!(log.push(&entry(1, 3), None), "openraft's own tests begin anywhere");
-        assert_eq!((read(&log, 3, 4).len(), log.last().index, log.state().purged), (1, 3, EntryId::default()));
+        assert!(log.push(&log_entry(1, 3), None), "openraft's own tests begin anywhere");
+        assert_eq!(
+            (read_entry_ids(&log, 3, 4).len(), log.last().index, log.state().purged),
+            (1, 3, EntryId::default())
+        );
 
         let mut log = Log::starting_after(EntryId { term: 1, index: 4 }, None);
         assert_eq!(log.last(), EntryId { term: 1, index: 4 });
-        assert!(!log.push(&entry(2, 6), None));
-        assert!(log.push(&entry(2, 5), None) && log.push(&entry(2, 6), None) && log.push(&entry(2, 7), None));
+        assert!(!log.push(&log_entry(2, 6), None));
+        assert!(
+            log.push(&log_entry(2, 5), None) && log.push(&log_entry(2, 6), None) && log.push(&log_entry(2, 7), None)
+        );
         log.truncate(5);
-        assert!(log.push(&entry(3, 6), None));
-        assert_eq!(read(&log, 5, 7), [EntryId { term: 2, index: 5 }, EntryId { term: 3, index: 6 }]);
+        assert!(log.push(&log_entry(3, 6), None));
+        assert_eq!(read_entry_ids(&log, 5, 7), [EntryId { term: 2, index: 5 }, EntryId { term: 3, index: 6 }]);
         assert_eq!((log.term_at(4), log.term_at(6), log.term_at(7)), (Some(1), Some(3), None));
         assert_eq!(log.cached_bytes, 20);
-        assert!(read_bytes(&log, 4, 6, 100).is_err());
+        assert!(read_entries(&log, 4, 6, 100).is_err());
     }
 
     #[test]
     fn a_purge_may_exceed_the_last_entry() {
         let mut log = Log::default();
-        assert!((1..=3).all(|index| log.push(&entry(1, index), None)));
+        assert!((1..=3).all(|index| log.push(&log_entry(1, index), None)));
         log.purge(EntryId { term: 1, index: 2 });
-        assert_eq!(read(&log, 3, 4).len(), 1);
+        assert_eq!(read_entry_ids(&log, 3, 4).len(), 1);
         log.purge(EntryId { term: 4, index: 90 });
         assert_eq!((log.last(), log.cached_bytes), (EntryId { term: 4, index: 90 }, 0));
-        assert!(log.push(&entry(4, 91), None));
+        assert!(log.push(&log_entry(4, 91), None));
         log.purge(EntryId { term: 1, index: 2 });
         assert_eq!(log.purged().index, 90);
     }
@@ -441,28 +447,28 @@ mod tests {
     #[test]
     fn only_entries_on_disk_are_evicted() {
         let mut log = Log::default();
-        assert!((1..=4).all(|index| log.push(&entry(1, index), None)));
+        assert!((1..=4).all(|index| log.push(&log_entry(1, index), None)));
         log.evict_payloads(0);
         assert_eq!(log.cached_bytes, 40);
         log.set_location(EntryId { term: 1, index: 1 }, location(0));
         log.set_location(EntryId { term: 9, index: 2 }, location(0));
         log.evict_payloads(0);
         assert_eq!(log.cached_bytes, 30);
-        assert!(read_bytes(&log, 1, 2, 100).is_err(), "it is only on disk now");
+        assert!(read_entries(&log, 1, 2, 100).is_err(), "it is only on disk now");
         log.purge(EntryId { term: 1, index: 1 });
         log.set_location(EntryId { term: 1, index: 2 }, location(0));
         log.evict_payloads(20);
         assert_eq!(log.cached_bytes, 20);
         log.truncate(1);
-        assert!(log.push(&entry(2, 2), None));
-        assert_eq!(read(&log, 2, 3), [EntryId { term: 2, index: 2 }]);
+        assert!(log.push(&log_entry(2, 2), None));
+        assert_eq!(read_entry_ids(&log, 2, 3), [EntryId { term: 2, index: 2 }]);
     }
 
     #[test]
     fn a_read_is_limited_but_returns_at_least_one_entry() {
         let mut log = Log::default();
-        assert!((1..=5).all(|index| log.push(&entry(1, index), None)));
-        assert_eq!(read_bytes(&log, 1, 6, 25).unwrap().len(), 2);
-        assert_eq!(read_bytes(&log, 1, 6, 1).unwrap().len(), 1);
+        assert!((1..=5).all(|index| log.push(&log_entry(1, index), None)));
+        assert_eq!(read_entries(&log, 1, 6, 25).unwrap().len(), 2);
+        assert_eq!(read_entries(&log, 1, 6, 1).unwrap().len(), 1);
     }
 }

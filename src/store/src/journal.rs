@@ -2,7 +2,7 @@
 
 use super::files::{File, Files, is_full};
 use super::record::RecordBuilder;
-use super::segment::{self, ChecksumSalt, HEADER_BLOCK, Header};
+use super::segment::{self, ChecksumSalt, HEADER_BLOCK_BYTES, Header};
 use crate::group_log::DiskLocation;
 use crate::segment_pool::{FillMode, SegmentPool};
 use nightjar_base::ShardId;
@@ -12,7 +12,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The maximum length of a new segment on a nearly full disk. It fits into the space freed by deleting the reserve.
+/// The maximum length of a new segment on a nearly full disk. Such a segment fits into the space freed by deleting the
+/// reserve file.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 /// The page size of the page cache on most machines.
 const PAGE_BYTES: u64 = 4096;
@@ -27,7 +28,7 @@ pub(crate) enum AppendError {
 }
 
 impl AppendError {
-    fn from_create(error: io::Error) -> Self {
+    fn from_io_error(error: io::Error) -> Self {
         if is_full(&error) { Self::Full(error) } else { Self::Broken(error) }
     }
 }
@@ -39,8 +40,8 @@ pub(crate) struct Segment {
     pub(crate) length: u64,
     /// The offset after the segment's last record.
     pub(crate) used: u64,
-    /// Whether at least one record is durable. The first record repeats the log state (votes, purges) that older
-    /// segments contain.
+    /// Whether at least one record of the segment is durable. Only then may older segments be freed, because the first
+    /// record repeats their Raft votes and purge positions.
     pub(crate) has_synced_record: bool,
     /// By group: the newest index among its entries.
     pub(crate) newest_indexes: Vec<u64>,
@@ -62,7 +63,7 @@ pub(crate) struct JournalSize {
 pub(crate) struct SegmentList {
     segments: Mutex<VecDeque<Segment>>,
     /// The bytes in old segments that are kept only for followers.
-    kept_for_followers: AtomicU64,
+    bytes_kept_for_followers: AtomicU64,
 }
 
 impl SegmentList {
@@ -78,7 +79,7 @@ impl SegmentList {
     pub(crate) fn size(&self) -> JournalSize {
         let segments = self.segments.lock();
         let used: u64 = segments.iter().map(|segment| segment.used).sum();
-        let kept = self.kept_for_followers.load(Ordering::Relaxed);
+        let kept = self.bytes_kept_for_followers.load(Ordering::Relaxed);
         let finished = used.saturating_sub(segments.back().map_or(0, |last| last.used) + kept);
         JournalSize { used, finished, allocated: segments.iter().map(|segment| segment.length).sum() }
     }
@@ -102,7 +103,7 @@ impl SegmentList {
     /// Records that the last segment is synced.
     fn mark_synced(&self) {
         if let Some(last) = self.segments.lock().back_mut() {
-            last.has_synced_record = last.used > HEADER_BLOCK as u64;
+            last.has_synced_record = last.used > HEADER_BLOCK_BYTES as u64;
         }
     }
 
@@ -148,7 +149,7 @@ impl SegmentList {
         let is_passed = |segment: &&Segment| all_at_or_below(&segment.newest_indexes, checkpointed);
         let finished = segments.iter().take(segments.len().saturating_sub(1));
         let kept = finished.take_while(is_passed).map(|segment| segment.used).sum();
-        self.kept_for_followers.store(kept, Ordering::Relaxed);
+        self.bytes_kept_for_followers.store(kept, Ordering::Relaxed);
     }
 
     /// The newest index of `group` in the segments that precede the most recent `bytes` of the journal, or 0 if there
@@ -200,9 +201,9 @@ pub(crate) struct Journal {
     /// By group: the newest index that was written.
     indexes: Vec<u64>,
     /// The number of the next record.
-    next_record: u64,
+    next_record_number: u64,
     /// All records up to this number are on disk.
-    synced_record: u64,
+    last_synced_record_number: u64,
 }
 
 struct ActiveSegment {
@@ -216,9 +217,9 @@ struct ActiveSegment {
 
 /// Where a recovered journal continues.
 pub(crate) struct JournalEnd {
-    pub(crate) next_record: u64,
+    pub(crate) next_record_number: u64,
     /// The first record number, length and end offset of the last segment.
-    pub(crate) last: Option<(u64, u64, u64)>,
+    pub(crate) last_segment: Option<(u64, u64, u64)>,
     /// Whether the last segment has an older format version.
     pub(crate) has_older_format: bool,
 }
@@ -232,7 +233,7 @@ impl Journal {
         indexes: Vec<u64>,
         end: &JournalEnd,
     ) -> io::Result<Self> {
-        let current = match end.last {
+        let current = match end.last_segment {
             Some((first, length, offset)) => {
                 let file = files.open(&segment::file_name(first))?;
                 let salt = ChecksumSalt { node, first_record: first };
@@ -240,7 +241,7 @@ impl Journal {
             }
             None => None,
         };
-        let (next, synced) = (end.next_record, end.next_record - 1);
+        let (next, synced) = (end.next_record_number, end.next_record_number - 1);
         Ok(Self {
             files,
             segment_pool,
@@ -249,8 +250,8 @@ impl Journal {
             replicated,
             current,
             indexes,
-            next_record: next,
-            synced_record: synced,
+            next_record_number: next,
+            last_synced_record_number: synced,
         })
     }
 
@@ -274,14 +275,15 @@ impl Journal {
     }
 
     /// Whether a record of `size` bytes needs a new segment.
-    fn begins_segment(&self, size: u64) -> bool {
+    fn needs_new_segment(&self, size: u64) -> bool {
         self.current.as_ref().is_none_or(|current| current.is_closed || current.offset + size > current.length)
     }
 
     /// Whether a record of `size` bytes would be the first of its segment. The current segment may be empty after a
     /// crash.
     pub(crate) fn would_be_first_in_segment(&self, size: u64) -> bool {
-        self.begins_segment(size) || self.current.as_ref().is_some_and(|current| current.offset == HEADER_BLOCK as u64)
+        self.needs_new_segment(size)
+            || self.current.as_ref().is_some_and(|current| current.offset == HEADER_BLOCK_BYTES as u64)
     }
 
     /// Writes the record in `builder` without syncing it, and returns its location. `entries` lists the shard and index
@@ -297,25 +299,26 @@ impl Journal {
         reserve: u64,
     ) -> Result<DiskLocation, AppendError> {
         let size = builder.len() as u64;
-        if self.begins_segment(size + reserve) {
+        if self.needs_new_segment(size + reserve) {
             self.begin_segment(size + reserve, small_segment)?;
         }
-        let (next, synced) = (self.next_record, self.synced_record);
+        let (next, synced) = (self.next_record_number, self.last_synced_record_number);
         let Some(current) = &mut self.current else {
             return Err(AppendError::Broken(io::Error::other("the journal has no segment")));
         };
         builder.finish(next, synced, current.salt);
-        // Pad a new page to its end. Otherwise the kernel first reads the page, queued behind other disk reads.
+        // If the record reaches into a new page, pad it with zeros to the end of that page. Otherwise the kernel first
+        // reads the page from disk, queued behind other reads.
         let end = current.offset + size;
         let begins_page = end > current.offset.next_multiple_of(PAGE_BYTES);
         let zeros = if begins_page { end.next_multiple_of(PAGE_BYTES).min(current.length) - end } else { 0 };
         // Unlike a failed sync, a write that fails because the disk is full can be repeated: the same bytes go to the
         // same place.
-        let written = builder.padded(zeros as usize, |bytes| current.file.write_at(current.offset, bytes));
-        written.map_err(AppendError::from_create)?;
+        let written = builder.with_padding(zeros as usize, |bytes| current.file.write_at(current.offset, bytes));
+        written.map_err(AppendError::from_io_error)?;
         let location = DiskLocation { segment: current.salt.first_record, offset: current.offset };
         current.offset += size;
-        self.next_record += 1;
+        self.next_record_number += 1;
         self.segment_pool.record_write(size);
         self.segments.record_append(current.offset, entries);
         for &(shard, index) in entries {
@@ -335,31 +338,33 @@ impl Journal {
             current.file.sync().map_err(AppendError::Broken)?;
             self.segments.mark_synced();
         }
-        self.synced_record = self.next_record - 1;
+        self.last_synced_record_number = self.next_record_number - 1;
         Ok(())
     }
 
     pub(crate) fn is_synced(&self) -> bool {
-        self.synced_record + 1 == self.next_record
+        self.last_synced_record_number + 1 == self.next_record_number
     }
 
     fn begin_segment(&mut self, record: u64, small_segment: bool) -> Result<(), AppendError> {
-        // Only the last segment may have a torn tail.
+        // Sync the current segment first, because recovery accepts an incomplete write only in the last segment.
         self.sync()?;
-        let needed = HEADER_BLOCK as u64 + record;
+        let needed = HEADER_BLOCK_BYTES as u64 + record;
         let preferred = self.segment_pool.next_length(self.segments.size());
         let length = if small_segment { preferred.min(SMALL_SEGMENT_BYTES) } else { preferred }.max(needed);
         let (name, length) = match self.segment_pool.take_spare(needed) {
             Some(spare) => spare,
-            None => (self.segment_pool.create(length, FillMode::Immediate).map_err(AppendError::from_create)?, length),
+            None => {
+                (self.segment_pool.create(length, FillMode::Immediate).map_err(AppendError::from_io_error)?, length)
+            }
         };
-        let salt = ChecksumSalt { node: self.node, first_record: self.next_record };
+        let salt = ChecksumSalt { node: self.node, first_record: self.next_record_number };
         let header =
-            Header { salt, shards: self.shards(), length, replicated: self.replicated, has_older_format: false };
+            Header { salt, shards: self.shard_count(), length, replicated: self.replicated, has_older_format: false };
         let file = self.activate_segment(&name, header).map_err(|error| {
-            // A file without a segment's name is ignored, so it can stay.
+            // If the removal fails, the file is harmless: recovery ignores files that are not named like a segment.
             let _ = self.files.remove(&name);
-            AppendError::from_create(error)
+            AppendError::from_io_error(error)
         })?;
         self.files.sync_directory().map_err(AppendError::Broken)?;
         // After a crash the last segment may have no records. The new one has replaced it under the same name.
@@ -370,16 +375,16 @@ impl Journal {
         self.segments.push(Segment {
             first_record: salt.first_record,
             length,
-            used: HEADER_BLOCK as u64,
+            used: HEADER_BLOCK_BYTES as u64,
             has_synced_record: false,
             newest_indexes: newest,
         });
-        self.current = Some(ActiveSegment { file, salt, length, offset: HEADER_BLOCK as u64, is_closed: false });
+        self.current = Some(ActiveSegment { file, salt, length, offset: HEADER_BLOCK_BYTES as u64, is_closed: false });
         self.segment_pool.wake();
         Ok(())
     }
 
-    fn shards(&self) -> u16 {
+    fn shard_count(&self) -> u16 {
         u16::try_from(self.indexes.len() - usize::from(self.replicated)).expect("there are at most 1024 shards")
     }
 
@@ -398,19 +403,21 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Otherwise the empty segment would be obsolete at once, and removing it would delete the new segment's file,
-    /// which has the same name.
+    /// If the empty segment stayed in the list, it would be obsolete at once, and removing it would delete the new
+    /// segment's file, which has the same name.
     #[test]
     fn the_first_segment_of_a_cluster_node_replaces_an_empty_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let files: Arc<dyn Files> = Arc::new(crate::files::DiskFiles::new(folder.path()).unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let files: Arc<dyn Files> = Arc::new(crate::files::DiskFiles::new(directory.path()).unwrap());
         let pool = SegmentPool::open(Arc::clone(&files), 64 << 10, 0, 0, 0).unwrap();
-        let (list, end) =
-            (Arc::new(SegmentList::default()), JournalEnd { next_record: 1, last: None, has_older_format: false });
+        let (list, end) = (
+            Arc::new(SegmentList::default()),
+            JournalEnd { next_record_number: 1, last_segment: None, has_older_format: false },
+        );
         let mut journal = Journal::new(files, pool, Arc::clone(&list), (1, false), vec![0], &end).unwrap();
         assert!(journal.begin_segment(0, false).is_ok());
         journal.switch_to_replicated().unwrap();
-        assert!(journal.begins_segment(0) && journal.begin_segment(0, false).is_ok());
+        assert!(journal.needs_new_segment(0) && journal.begin_segment(0, false).is_ok());
         assert_eq!(list.segments.lock().len(), 1);
     }
 

@@ -198,7 +198,7 @@ impl Store {
     }
 }
 
-/// Must give the same result on every machine.
+/// Maps a client identifier or topic to its shard. The result must be the same on every machine.
 fn shard_of(key: &str, shards: u16) -> ShardId {
     if shards <= 1 {
         return ShardId(0);

@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::ops::Deref;
 
-/// The log jobs of the current record.
+/// The Raft log writes in the journal record that is being built.
 #[derive(Default)]
 pub(crate) struct LogJobs {
     callbacks: Vec<DurableCallback>,
-    /// Offsets of the entries in the record.
+    /// The group, ID and offset within the record of each log entry.
     entries: Vec<(ShardId, EntryId, usize)>,
     preamble: RecordBuilder,
 }
@@ -96,7 +96,7 @@ impl LogJobs {
         }
     }
 
-    /// Called when the record is as durable as the setting requires.
+    /// Calls the jobs' callbacks. Call this once the record is as durable as the durability setting requires.
     pub(crate) fn complete(&mut self) {
         self.callbacks.drain(..).for_each(|done| done());
     }

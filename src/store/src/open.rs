@@ -10,7 +10,7 @@ use super::log_writer;
 use super::quarantine::finish_quarantine;
 use super::record::{EntryKind, RecordBuilder};
 use super::recovery::{Recovered, recover, tables_error};
-use super::restore::{delay_sessions, finish_restoring, resume_session_expiry};
+use super::restore::{postpone_session_expiry, recover_interrupted_restore, resume_session_expiry};
 use super::sled::{OpenError, SledEngine};
 use super::state_machine::StateMachine;
 use super::stats::{Counters, HealthCell};
@@ -37,8 +37,8 @@ use tokio::sync::Semaphore;
 
 /// If opening fails with less free space than this, it is retried after deleting the preallocated files.
 const MIN_STARTUP_FREE_BYTES: u64 = 16 << 20;
-const START_TRIES: u32 = 10;
-const START_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_OPEN_ATTEMPTS: u32 = 10;
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A store that is recovered but not running. The caller reads its state, builds the effect handler, and then starts
 /// it.
@@ -75,13 +75,13 @@ impl RecoveredStore {
             return opened;
         }
         if free_space_for_start(&*files) {
-            for _ in 0..START_TRIES {
+            for _ in 0..MAX_OPEN_ATTEMPTS {
                 opened = Self::open_directory(&config, &files);
                 if opened.is_ok() {
                     return opened;
                 }
                 // sled's threads may hold its lock for a moment after it was closed.
-                thread::sleep(START_RETRY_DELAY);
+                thread::sleep(OPEN_RETRY_DELAY);
             }
         }
         if !has_no_space() {
@@ -94,7 +94,7 @@ impl RecoveredStore {
     fn open_directory(config: &StoreConfig, files: &Arc<DiskFiles>) -> Result<Self, StoreError> {
         let lock = DirectoryLock::take(&config.folder)?;
         finish_quarantine(files)?;
-        finish_restoring(files)?;
+        recover_interrupted_restore(files)?;
         Self::open_locked(config.clone(), files, Some(lock))
     }
 
@@ -104,12 +104,12 @@ impl RecoveredStore {
         files: &Arc<DiskFiles>,
         lock: Option<DirectoryLock>,
     ) -> Result<Self, StoreError> {
-        let folder = config.folder.join("sled");
-        let engine = SledEngine::open(&folder, config.sled_cache_bytes).map_err(|error| match error {
-            OpenError::Full(source) => StoreError::io("cannot open the database in", folder, source),
+        let directory = config.folder.join("sled");
+        let engine = SledEngine::open(&directory, config.sled_cache_bytes).map_err(|error| match error {
+            OpenError::Full(source) => StoreError::io("cannot open the database in", directory, source),
             OpenError::Tables(error) => tables_error(&**files, error),
         })?;
-        delay_sessions(&**files, &engine, config.clock.now())?;
+        postpone_session_expiry(&**files, &engine, config.clock.now())?;
         Self::open_with(config, Arc::clone(files) as _, Arc::new(engine), lock)
     }
 
@@ -154,7 +154,7 @@ impl RecoveredStore {
             &journal_end,
         )
         .map_err(failed)?;
-        if journal_end.next_record == 1 {
+        if journal_end.next_record_number == 1 {
             write_initial_membership(&mut journal, identity).map_err(failed)?;
         }
         if StoreIdentity::read(&*engine).map_err(|error| tables_error(&*files, error))?.is_none() {
@@ -229,7 +229,7 @@ pub struct InitialGroupState {
 pub struct Replication {
     /// The state of the control group, as loaded from the tables.
     pub control: Arc<Mutex<dyn StateMachine>>,
-    /// Called on a submission after the queue was emptied.
+    /// Called when a submission arrives after the submission queue was emptied.
     pub submitted: Box<dyn Fn() + Send + Sync>,
     /// Limit for log entries of all groups that are cached in memory.
     pub most_held: usize,
@@ -262,10 +262,10 @@ impl RecoveredStore {
     /// Whether a standalone node has left data in the directory.
     #[must_use]
     pub fn has_state(&self) -> bool {
-        self.logs.is_none() && self.applied().any(|applied| applied > 0)
+        self.logs.is_none() && self.applied_indexes().any(|applied| applied > 0)
     }
 
-    fn applied(&self) -> impl Iterator<Item = u64> {
+    fn applied_indexes(&self) -> impl Iterator<Item = u64> {
         self.store.core.shards.iter().map(|shard| shard.lock().applied())
     }
 
@@ -293,7 +293,7 @@ impl RecoveredStore {
         let applier = Applier::new(Arc::clone(&core), handler);
         let proposals = SubmissionQueue::new(Arc::clone(&core));
         let logs = logs.into_iter().map(Mutex::new).collect();
-        let replicated = Replicated { control, logs, submitted, max_cached_bytes: most_held };
+        let replicated = Replicated { control, logs, on_submit: submitted, max_cached_bytes: most_held };
         if core.replicated.set(replicated).is_err() {
             return Err(StoreError::Setting("the store has already been started"));
         }
@@ -310,7 +310,7 @@ fn create_group_logs(
     let (mut logs, mut rows) = (Vec::new(), Vec::new());
     for (number, shard) in core.shards.iter().enumerate() {
         let index = shard.lock().applied();
-        if index != core.checkpointed[number].load(Ordering::Acquire) {
+        if index != core.checkpointed_indexes[number].load(Ordering::Acquire) {
             return Err(StoreError::Setting(
                 "start and stop the standalone node once more: the cluster needs a checkpoint of its journal",
             ));
@@ -382,26 +382,30 @@ fn new_core(
     (shards, mut applied_states): (Vec<Shard>, Vec<AppliedState>),
     lock: Option<DirectoryLock>,
 ) -> Core {
-    // One more than the shards, for the control group of a cluster.
+    // Keep one state per shard, plus one for the control group of a cluster.
     applied_states.resize_with(shards.len() + 1, AppliedState::default);
     let core = Core {
-        writing: applied_states.iter().map(|_| AtomicBool::new(false)).collect(),
+        is_writing_rows: applied_states.iter().map(|_| AtomicBool::new(false)).collect(),
         checkpoint_feeds: applied_states.iter().cloned().map(CheckpointFeed::new).collect(),
         visible_indexes: applied_states.iter().map(|applied_state| AtomicU64::new(applied_state.point.index)).collect(),
-        checkpointed: applied_states.iter().map(|applied_state| AtomicU64::new(applied_state.point.index)).collect(),
+        checkpointed_indexes: applied_states
+            .iter()
+            .map(|applied_state| AtomicU64::new(applied_state.point.index))
+            .collect(),
         overlay_sizes: applied_states.iter().map(|_| Default::default()).collect(),
         unbounded_overlay_bytes: AtomicUsize::new(0),
         applied_states: applied_states.into_iter().map(Mutex::new).collect(),
         replicated: OnceLock::new(),
         overlay_bytes: AtomicUsize::new(0),
         usage: UsageTotals::new(shards.len()),
-        // Must differ from the tokens of earlier processes, whose operations may still be applied.
+        // Derive the token from the clock, so that it differs from the tokens of earlier processes, whose operations
+        // may still be applied.
         reservation_token: AtomicU64::new(config.clock.now().0 << 16),
         shards: shards.into_iter().map(Mutex::new).collect(),
         queue: Mutex::new(Queue::default()),
         writer_wakeup: Condvar::default(),
-        applied: AtomicU64::new(0),
-        durable: AtomicU64::new(0),
+        applied_position: AtomicU64::new(0),
+        durable_position: AtomicU64::new(0),
         pending_bytes: AtomicUsize::new(0),
         journal_bytes: AtomicU64::new(0),
         frozen_bytes: AtomicUsize::new(0),
@@ -414,7 +418,7 @@ fn new_core(
         health: HealthCell::default(),
         counters: Counters::default(),
         threads: Mutex::new(Vec::new()),
-        readers: Arc::new(Semaphore::new(MAX_READERS)),
+        reader_permits: Arc::new(Semaphore::new(MAX_READERS)),
         lock: Mutex::new(lock),
         config,
         node,

@@ -17,14 +17,14 @@ pub const CLUSTER_NOTE: &str = "cluster";
 const QUARANTINE_DIRECTORY: &str = "damaged";
 const UNFINISHED_QUARANTINE_DIRECTORY: &str = "damaged.new";
 
-/// Renames the data directory to `<folder>.damaged-<n>` and returns that name.
+/// Renames the data directory to `<directory>.damaged-<n>` and returns that name.
 ///
 /// # Errors
 /// When the directory is in use, is not a data directory, or cannot be renamed.
-pub fn set_aside(folder: &Path) -> Result<PathBuf, StoreError> {
-    let (_, lock) = lock_data_directory(folder)?;
-    let failed = |source| StoreError::io("cannot quarantine", folder, source);
-    let name = folder.canonicalize().map_err(failed)?;
+pub fn set_aside(directory: &Path) -> Result<PathBuf, StoreError> {
+    let (_, lock) = lock_data_directory(directory)?;
+    let failed = |source| StoreError::io("cannot quarantine", directory, source);
+    let name = directory.canonicalize().map_err(failed)?;
     let free = (1..u32::MAX).map(|number| {
         let mut to = name.clone().into_os_string();
         to.push(format!(".damaged-{number}"));
@@ -41,7 +41,7 @@ pub fn set_aside(folder: &Path) -> Result<PathBuf, StoreError> {
             ) =>
         {
             drop(lock);
-            return set_aside_within(folder, 0);
+            return set_aside_within(directory, 0);
         }
         renamed => renamed.map_err(failed)?,
     }
@@ -57,18 +57,19 @@ pub fn set_aside(folder: &Path) -> Result<PathBuf, StoreError> {
 /// # Errors
 /// When an earlier quarantine exists, the disk is nearly full, or an I/O operation fails. An interrupted move is
 /// completed the next time the directory is opened.
-pub fn set_aside_within(folder: &Path, free_space_floor: u64) -> Result<PathBuf, StoreError> {
-    let (files, _lock) = lock_data_directory(folder)?;
-    let aside = folder.join(QUARANTINE_DIRECTORY);
+pub fn set_aside_within(directory: &Path, free_space_floor: u64) -> Result<PathBuf, StoreError> {
+    let (files, _lock) = lock_data_directory(directory)?;
+    let aside = directory.join(QUARANTINE_DIRECTORY);
     let refused = |kind, why: &str| Err(StoreError::io("cannot move data to", &aside, io::Error::new(kind, why)));
     if aside.exists() {
         return refused(io::ErrorKind::AlreadyExists, "files from an earlier quarantine are still present");
     }
-    // A full disk can look like damage, and the new data needs as much space again.
-    if files.free_space().map_err(|source| StoreError::io("cannot inspect", folder, source))? < free_space_floor {
+    // Refuse on a nearly full disk: that can look like damage, and the new data would need space in addition to the
+    // quarantined data.
+    if files.free_space().map_err(|source| StoreError::io("cannot inspect", directory, source))? < free_space_floor {
         return refused(io::ErrorKind::StorageFull, "there is less free space than store.free_space_floor");
     }
-    create_directory(&folder.join(UNFINISHED_QUARANTINE_DIRECTORY))?;
+    create_directory(&directory.join(UNFINISHED_QUARANTINE_DIRECTORY))?;
     finish_quarantine(&files)?;
     Ok(aside)
 }
@@ -88,32 +89,32 @@ pub(crate) fn is_store_data(entry: &DirEntry) -> bool {
 
 /// Completes an interrupted [`set_aside_within`]. The caller has locked the directory.
 pub(crate) fn finish_quarantine(files: &DiskFiles) -> Result<(), StoreError> {
-    let (folder, unfinished) = (files.folder(), files.folder().join(UNFINISHED_QUARANTINE_DIRECTORY));
+    let (directory, unfinished) = (files.directory(), files.directory().join(UNFINISHED_QUARANTINE_DIRECTORY));
     if !unfinished.exists() {
         return Ok(());
     }
-    let failed = |source| StoreError::io("cannot quarantine", folder, source);
-    for entry in std::fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)? {
+    let failed = |source| StoreError::io("cannot quarantine", directory, source);
+    for entry in std::fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)? {
         if is_store_data(&entry) {
             std::fs::rename(entry.path(), unfinished.join(entry.file_name())).map_err(failed)?;
         }
     }
-    // The lock file marks the target as a data directory.
+    // Create a lock file in the quarantine directory, because that file marks it as a data directory.
     drop(DirectoryLock::take(&unfinished)?);
     sync_directory(&unfinished).and_then(|()| files.sync_directory()).map_err(failed)?;
-    std::fs::rename(&unfinished, folder.join(QUARANTINE_DIRECTORY))
+    std::fs::rename(&unfinished, directory.join(QUARANTINE_DIRECTORY))
         .and_then(|()| files.sync_directory())
         .map_err(failed)
 }
 
-/// The path of the quarantined data within `folder`, if any.
+/// The path of the quarantined data within `directory`, if any.
 ///
 /// # Errors
 /// When an interrupted move cannot be completed.
-pub fn find_aside(folder: &Path) -> Result<Option<PathBuf>, StoreError> {
-    if folder.join(UNFINISHED_QUARANTINE_DIRECTORY).exists() {
-        let (files, _lock) = lock_data_directory(folder)?;
+pub fn find_aside(directory: &Path) -> Result<Option<PathBuf>, StoreError> {
+    if directory.join(UNFINISHED_QUARANTINE_DIRECTORY).exists() {
+        let (files, _lock) = lock_data_directory(directory)?;
         finish_quarantine(&files)?;
     }
-    Ok(Some(folder.join(QUARANTINE_DIRECTORY)).filter(|aside| aside.exists()))
+    Ok(Some(directory.join(QUARANTINE_DIRECTORY)).filter(|aside| aside.exists()))
 }

@@ -13,17 +13,17 @@ use nightjar_base::{ChangedRow, ShardId};
 use nightjar_shard::Change;
 
 /// Length of a record's header.
-pub(crate) const RECORD_HEADER: usize = 32;
-const ENTRY_HEADER: usize = 24;
+pub(crate) const RECORD_HEADER_BYTES: usize = 32;
+const ENTRY_HEADER_BYTES: usize = 24;
 const MAGIC: u32 = u32::from_le_bytes(*b"NJR1");
-const DELETED: u32 = u32::MAX;
+const DELETED_VALUE_LENGTH: u32 = u32::MAX;
 
 /// The kind of a record entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EntryKind {
     /// The initial membership that a standalone node writes, with itself as the only voter. Always at index 0.
     Membership = 0,
-    /// Ops in the order of their submission.
+    /// Operations of a standalone node, in the order of their submission.
     Ops = 1,
     /// A part of a checkpoint.
     Checkpoint = 2,
@@ -35,9 +35,9 @@ pub(crate) enum EntryKind {
     Batches = 5,
     /// The vote of a Raft group. This and the following kinds are log metadata, not log entries, and have index 0.
     Vote = 6,
-    /// The entries after this index were removed.
+    /// A truncation of a Raft log: the entries after the index in the payload were removed.
     Truncate = 7,
-    /// The entries up to this index were removed.
+    /// A purge of a Raft log: the entries up to the one in the payload were removed.
     Purged = 8,
     /// The state was replaced by a snapshot, which is stored in a separate file.
     Install = 9,
@@ -77,23 +77,23 @@ pub(crate) struct Entry<'a> {
 #[derive(Default)]
 pub(crate) struct RecordBuilder {
     buffer: Vec<u8>,
-    entries: u32,
+    entry_count: u32,
 }
 
 impl RecordBuilder {
     /// Starts a new record.
     pub(crate) fn reset(&mut self) {
-        // Do not keep the memory of a huge message.
+        // Release a buffer that a huge message has grown.
         if self.buffer.capacity() > 8 << 20 {
             self.buffer = Vec::new();
         }
         self.buffer.clear();
-        self.buffer.resize(RECORD_HEADER, 0);
-        self.entries = 0;
+        self.buffer.resize(RECORD_HEADER_BYTES, 0);
+        self.entry_count = 0;
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.entries == 0
+        self.entry_count == 0
     }
 
     /// Adds an entry whose payload `write` appends. Returns the payload's offset in the record.
@@ -111,10 +111,10 @@ impl RecordBuilder {
         self.buffer.extend_from_slice(&index.to_le_bytes());
         self.buffer.extend_from_slice(&term.to_le_bytes());
         write(&mut self.buffer);
-        let length = length_u32(self.buffer.len() - start - ENTRY_HEADER);
+        let length = length_u32(self.buffer.len() - start - ENTRY_HEADER_BYTES);
         self.buffer[start + 4..start + 8].copy_from_slice(&length.to_le_bytes());
-        self.entries += 1;
-        start + ENTRY_HEADER
+        self.entry_count += 1;
+        start + ENTRY_HEADER_BYTES
     }
 
     /// Length of the record so far.
@@ -124,10 +124,10 @@ impl RecordBuilder {
 
     /// Completes the record with its number, for the segment that `salt` belongs to.
     pub(crate) fn finish(&mut self, number: u64, synced: u64, salt: ChecksumSalt) -> &[u8] {
-        let body = length_u32(self.buffer.len() - RECORD_HEADER);
+        let body = length_u32(self.buffer.len() - RECORD_HEADER_BYTES);
         self.buffer[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         self.buffer[4..8].copy_from_slice(&body.to_le_bytes());
-        self.buffer[12..16].copy_from_slice(&self.entries.to_le_bytes());
+        self.buffer[12..16].copy_from_slice(&self.entry_count.to_le_bytes());
         self.buffer[16..24].copy_from_slice(&number.to_le_bytes());
         self.buffer[24..32].copy_from_slice(&synced.to_le_bytes());
         let crc = checksum(salt, &self.buffer);
@@ -136,7 +136,7 @@ impl RecordBuilder {
     }
 
     /// Calls `use_bytes` with the finished record, padded with `zeros` zero bytes.
-    pub(crate) fn padded<T>(&mut self, zeros: usize, use_bytes: impl FnOnce(&[u8]) -> T) -> T {
+    pub(crate) fn with_padding<T>(&mut self, zeros: usize, use_bytes: impl FnOnce(&[u8]) -> T) -> T {
         let length = self.buffer.len();
         self.buffer.resize(length + zeros, 0);
         let result = use_bytes(&self.buffer);
@@ -162,8 +162,8 @@ fn checksum(salt: ChecksumSalt, record: &[u8]) -> u32 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record<'a> {
     pub(crate) number: u64,
-    pub(crate) synced: u64,
-    entries: u32,
+    pub(crate) last_synced_number: u64,
+    entry_count: u32,
     bytes: &'a [u8],
 }
 
@@ -171,8 +171,8 @@ impl<'a> Record<'a> {
     /// Parses the record at the start of `bytes`. `None` if it is incomplete, damaged or of another segment.
     pub(crate) fn parse(bytes: &'a [u8], salt: ChecksumSalt) -> Option<Self> {
         let number = Self::claimed_number(bytes)?;
-        let length = RECORD_HEADER.checked_add(u32_at(bytes, 4)? as usize)?;
-        // Cheaper than a checksum, and true for records left over in a recycled segment.
+        let length = RECORD_HEADER_BYTES.checked_add(u32_at(bytes, 4)? as usize)?;
+        // Reject stale records of a recycled segment by their number, which is cheaper than computing the checksum.
         if number < salt.first_record {
             return None;
         }
@@ -180,7 +180,7 @@ impl<'a> Record<'a> {
         if u32_at(bytes, 8)? != checksum(salt, bytes) {
             return None;
         }
-        Some(Self { number, synced: u64_at(bytes, 24)?, entries: u32_at(bytes, 12)?, bytes })
+        Some(Self { number, last_synced_number: u64_at(bytes, 24)?, entry_count: u32_at(bytes, 12)?, bytes })
     }
 
     /// The record number at the start of `bytes`, if they look like a record.
@@ -194,7 +194,7 @@ impl<'a> Record<'a> {
     /// Whether `bytes` start with a damaged copy of record `next`, in the segment whose first record is `first`. Two of
     /// three header fields must match: one may be damaged, and a stale record in a recycled segment matches only the
     /// magic number.
-    pub(crate) fn is_remnant(bytes: &[u8], next: u64, first: u64) -> bool {
+    pub(crate) fn is_damaged_record(bytes: &[u8], next: u64, first: u64) -> bool {
         let known_synced = first.saturating_sub(1)..next;
         let field_matches = [
             u32_at(bytes, 0) == Some(MAGIC),
@@ -224,9 +224,9 @@ impl<'a> Record<'a> {
     }
 
     /// Calls `each` with every entry. Returns an error message if the body is malformed.
-    pub(crate) fn entries(&self, mut each: impl FnMut(Entry<'a>) -> Result<(), String>) -> Result<(), String> {
-        let mut rest = &self.bytes[RECORD_HEADER..];
-        for _ in 0..self.entries {
+    pub(crate) fn for_each_entry(&self, mut each: impl FnMut(Entry<'a>) -> Result<(), String>) -> Result<(), String> {
+        let mut rest = &self.bytes[RECORD_HEADER_BYTES..];
+        for _ in 0..self.entry_count {
             let at = self.bytes.len() - rest.len();
             let (entry, after) = split_entry(rest, at).ok_or("an entry is malformed")?;
             each(entry)?;
@@ -237,18 +237,18 @@ impl<'a> Record<'a> {
 }
 
 fn split_entry(bytes: &[u8], at: usize) -> Option<(Entry<'_>, &[u8])> {
-    let head = bytes.get(..ENTRY_HEADER)?;
+    let head = bytes.get(..ENTRY_HEADER_BYTES)?;
     let length = u32_at(head, 4)? as usize;
-    let payload = bytes.get(ENTRY_HEADER..ENTRY_HEADER.checked_add(length)?)?;
+    let payload = bytes.get(ENTRY_HEADER_BYTES..ENTRY_HEADER_BYTES.checked_add(length)?)?;
     let entry = Entry {
         shard: ShardId(u16::from_le_bytes([head[0], head[1]])),
         kind: EntryKind::from_byte(head[2])?,
         index: u64_at(head, 8)?,
         term: u64_at(head, 16)?,
         payload,
-        offset: at + ENTRY_HEADER,
+        offset: at + ENTRY_HEADER_BYTES,
     };
-    Some((entry, &bytes[ENTRY_HEADER + length..]))
+    Some((entry, &bytes[ENTRY_HEADER_BYTES + length..]))
 }
 
 pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
@@ -259,8 +259,8 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-/// Length of a part's header.
-const PART_HEADER: usize = 16;
+/// The length of the header of a checkpoint [`Part`].
+const PART_HEADER_BYTES: usize = 16;
 
 /// A part of a checkpoint. Its changes turn the tables as of index `base` into the tables as of the entry's index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -284,7 +284,7 @@ where
     let parts = length_u32(part_sizes.len());
     let mut rest = changes;
     part_sizes.into_iter().enumerate().map(move |(part, (count, size))| {
-        let mut payload = Vec::with_capacity(PART_HEADER + size);
+        let mut payload = Vec::with_capacity(PART_HEADER_BYTES + size);
         payload.extend_from_slice(&base.to_le_bytes());
         payload.extend_from_slice(&length_u32(part).to_le_bytes());
         payload.extend_from_slice(&parts.to_le_bytes());
@@ -293,7 +293,7 @@ where
     })
 }
 
-/// Number of changes and bytes of each part.
+/// Divides `changes` into checkpoint parts of about `limit` bytes. Returns each part's number of changes and size.
 fn plan_parts<'a>(changes: impl Iterator<Item = ChangedRow<'a>>, limit: usize) -> Vec<(usize, usize)> {
     let mut part_sizes = Vec::new();
     let (mut count, mut bytes) = (0, 0);
@@ -314,7 +314,7 @@ pub(crate) fn encode_change(body: &mut Vec<u8>, (key, value): ChangedRow<'_>) {
     body.extend_from_slice(&length_u32(key.len()).to_le_bytes());
     match value {
         Some(value) => body.extend_from_slice(&length_u32(value.len()).to_le_bytes()),
-        None => body.extend_from_slice(&DELETED.to_le_bytes()),
+        None => body.extend_from_slice(&DELETED_VALUE_LENGTH.to_le_bytes()),
     }
     body.extend_from_slice(key);
     body.extend_from_slice(value.unwrap_or_default());
@@ -327,7 +327,7 @@ impl<'a> Part<'a> {
             base: u64_at(payload, 0)?,
             part: u32_at(payload, 8)?,
             parts: u32_at(payload, 12)?,
-            changes: payload.get(PART_HEADER..)?,
+            changes: payload.get(PART_HEADER_BYTES..)?,
         };
         (part.part < part.parts).then_some(part)
     }
@@ -344,7 +344,7 @@ pub(crate) fn decode_changes(mut rest: &[u8], out: &mut Vec<Change>) -> Option<(
         let (key_length, value_length) = (u32_at(rest, 0)? as usize, u32_at(rest, 4)?);
         let key = rest.get(8..8usize.checked_add(key_length)?)?.to_vec();
         rest = &rest[8 + key_length..];
-        let value = if value_length == DELETED {
+        let value = if value_length == DELETED_VALUE_LENGTH {
             None
         } else {
             let value = rest.get(..value_length as usize)?.to_vec();
@@ -363,31 +363,31 @@ mod tests {
 
     const SALT: ChecksumSalt = ChecksumSalt { node: 7, first_record: 100 };
 
-    fn sample(builder: &mut RecordBuilder) -> Vec<u8> {
+    fn build_sample_record(builder: &mut RecordBuilder) -> Vec<u8> {
         builder.reset();
         builder.add_entry(ShardId(3), EntryKind::Ops, 41, 1, |out| out.extend_from_slice(b"ops"));
         builder.add_entry(ShardId(9), EntryKind::Membership, 0, 1, |_| {});
         builder.finish(101, 100, SALT).to_vec()
     }
 
-    fn entries(record: Record<'_>) -> Vec<Entry<'_>> {
+    fn collect_entries(record: Record<'_>) -> Vec<Entry<'_>> {
         let mut found = Vec::new();
         let keep = |entry| {
             found.push(entry);
             Ok(())
         };
-        record.entries(keep).unwrap();
+        record.for_each_entry(keep).unwrap();
         found
     }
 
     #[test]
     fn a_record_survives_a_round_trip() {
-        let bytes = sample(&mut RecordBuilder::default());
+        let bytes = build_sample_record(&mut RecordBuilder::default());
         let record = Record::parse(&bytes, SALT).unwrap();
-        assert_eq!((record.number, record.synced, record.len()), (101, 100, bytes.len()));
-        let found = entries(record);
+        assert_eq!((record.number, record.last_synced_number, record.len()), (101, 100, bytes.len()));
+        let found = collect_entries(record);
         assert_eq!(found.len(), 2);
-        let offset = RECORD_HEADER + ENTRY_HEADER;
+        let offset = RECORD_HEADER_BYTES + ENTRY_HEADER_BYTES;
         assert_eq!(
             found[0],
             Entry { shard: ShardId(3), kind: EntryKind::Ops, index: 41, term: 1, payload: b"ops", offset }
@@ -398,7 +398,7 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_and_truncation_is_detected() {
-        let bytes = sample(&mut RecordBuilder::default());
+        let bytes = build_sample_record(&mut RecordBuilder::default());
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
@@ -411,14 +411,14 @@ mod tests {
 
     #[test]
     fn a_record_of_another_segment_or_node_is_ignored() {
-        let bytes = sample(&mut RecordBuilder::default());
+        let bytes = build_sample_record(&mut RecordBuilder::default());
         assert_eq!(Record::parse(&bytes, ChecksumSalt { node: 7, first_record: 99 }), None);
         assert_eq!(Record::parse(&bytes, ChecksumSalt { node: 8, first_record: 100 }), None);
     }
 
     #[test]
     fn find_skips_garbage() {
-        let bytes = sample(&mut RecordBuilder::default());
+        let bytes = build_sample_record(&mut RecordBuilder::default());
         let mut file = b"NJR1 this is none NNJ".to_vec();
         let at = file.len();
         file.extend_from_slice(&bytes);

@@ -22,7 +22,7 @@ use nightjar_shard::{Shard, TablesError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The last durable state.
+/// The state that recovery has rebuilt from the tables and the journal.
 pub(crate) struct Recovered {
     pub(crate) identity: StoreIdentity,
     pub(crate) shards: Vec<Shard>,
@@ -42,11 +42,11 @@ pub(crate) fn recover(
 ) -> Result<Recovered, StoreError> {
     // Sync the directory too, so that recovery sees only entries that survive a power failure.
     let is_on_disk = files.drop_cached_pages().and_then(|()| files.sync_directory());
-    is_on_disk.map_err(|source| StoreError::io("cannot sync", files.folder(), source))?;
+    is_on_disk.map_err(|source| StoreError::io("cannot sync", files.directory(), source))?;
     let identity = StoreIdentity::read(engine).map_err(|error| tables_error(files, error))?;
     let names = list_segments(files)?;
     if names.is_empty() && identity.is_some() {
-        let file = files.folder().join(segment::file_name(1));
+        let file = files.directory().join(segment::file_name(1));
         let what = "the database exists, but the whole journal is missing".to_owned();
         return Err(StoreError::Corrupt { file, offset: 0, what });
     }
@@ -73,8 +73,8 @@ pub(crate) fn recover(
     replay(files, &journal_scan.segments, &mut shards)?;
     let logs = if journal_scan.replicated { Some(journal_scan.take_logs(files, &applied_states)?) } else { None };
     let journal_end = JournalEnd {
-        next_record: journal_scan.next_record.unwrap_or(1),
-        last: journal_scan.last,
+        next_record_number: journal_scan.next_record_number.unwrap_or(1),
+        last_segment: journal_scan.last_segment,
         has_older_format: journal_scan.has_older_format,
     };
     journal_scan.segments.into_iter().for_each(|segment| segments.push(segment));
@@ -83,13 +83,13 @@ pub(crate) fn recover(
 
 /// The first record of each segment, in order.
 pub(crate) fn list_segments(files: &dyn Files) -> Result<Vec<u64>, StoreError> {
-    let list = files.list().map_err(|source| StoreError::io("cannot list", files.folder(), source))?;
+    let list = files.list().map_err(|source| StoreError::io("cannot list", files.directory(), source))?;
     Ok(list.iter().filter_map(|(name, _)| segment::parse_name(name)).collect())
 }
 
 fn read_segment(files: &dyn Files, first: u64) -> Result<(PathBuf, Vec<u8>), StoreError> {
     let name = segment::file_name(first);
-    let path = files.folder().join(&name);
+    let path = files.directory().join(&name);
     let content = files.open(&name).and_then(|file| file.read_all());
     match content {
         Ok(content) => Ok((path, content)),
@@ -109,8 +109,8 @@ struct JournalScan<'a> {
     groups: Vec<GroupScan>,
     /// By group: the newest index before the first segment.
     start_indexes: Vec<u64>,
-    next_record: Option<u64>,
-    last: Option<(u64, u64, u64)>,
+    next_record_number: Option<u64>,
+    last_segment: Option<(u64, u64, u64)>,
     /// The file and end offset of the previous segment, used in the error for a missing segment.
     previous_end: Option<(PathBuf, usize)>,
 }
@@ -125,8 +125,8 @@ pub(crate) struct GroupScan {
     partial_checkpoint: Option<Checkpoint>,
     pub(crate) checkpoint: Option<Checkpoint>,
     log: Log,
-    /// The last index of a run of missing entries that no purge has accounted for yet, or 0.
-    gap: u64,
+    /// The last index of a gap in the log, or 0 if there is none. A gap is damage unless a later purge covers it.
+    gap_end_index: u64,
     install: Option<SnapshotInstall>,
 }
 
@@ -147,8 +147,8 @@ impl<'a> JournalScan<'a> {
             segments: Vec::new(),
             groups: Vec::new(),
             start_indexes: Vec::new(),
-            next_record: None,
-            last: None,
+            next_record_number: None,
+            last_segment: None,
             previous_end: None,
         }
     }
@@ -162,26 +162,26 @@ impl<'a> JournalScan<'a> {
             self.start_indexes = start_indexes;
         }
         self.replicated |= header.replicated;
-        let mut newest = vec![0; header.groups()];
+        let mut newest = vec![0; header.group_count()];
         let group_scans = &mut self.groups;
         group_scans.resize_with(newest.len(), GroupScan::default);
         let end = scan(&content, &header, &path, |offset, record| {
-            let added = record.entries(|entry| {
+            let added = record.for_each_entry(|entry| {
                 let at = usize::from(entry.shard.0);
                 let group_scan = group_scans.get_mut(at).ok_or_else(|| format!("there is no shard {}", entry.shard))?;
                 newest[at] = entry.index.max(newest[at]);
                 group_scan.add_entry(&entry, DiskLocation { segment: first, offset: (offset + entry.offset) as u64 })
             });
-            added.map_err(|what| corrupt(&path, offset, what))
+            added.map_err(|what| corruption_error(&path, offset, what))
         })?;
         if is_last {
-            self.repair_end(first, &header, &path, &content, end)?;
+            self.repair_last_segment(first, &header, &path, &content, end)?;
         }
-        self.next_record = Some(end.next);
-        self.last = Some((first, header.length, end.offset as u64));
+        self.next_record_number = Some(end.next_record_number);
+        self.last_segment = Some((first, header.length, end.offset as u64));
         self.has_older_format = header.has_older_format;
         self.previous_end = Some((path, end.offset));
-        let (used, has_record) = (end.offset as u64, end.offset > segment::HEADER_BLOCK);
+        let (used, has_record) = (end.offset as u64, end.offset > segment::HEADER_BLOCK_BYTES);
         self.segments.push(Segment {
             first_record: first,
             length: header.length,
@@ -194,28 +194,28 @@ impl<'a> JournalScan<'a> {
 
     fn check_header(&mut self, first: u64, header: &Header, path: &Path) -> Result<(), StoreError> {
         if header.salt.first_record != first {
-            return Err(corrupt(
+            return Err(corruption_error(
                 path,
                 24,
                 format!("the header belongs to another segment, which begins with record {}", header.salt.first_record),
             ));
         }
-        if let (Some(next), Some((before, offset))) = (self.next_record, &self.previous_end)
+        if let (Some(next), Some((before, offset))) = (self.next_record_number, &self.previous_end)
             && next != first
         {
             let what = format!("record {next} is damaged or missing: the next segment begins with record {first}");
-            return Err(corrupt(before, *offset, what));
+            return Err(corruption_error(before, *offset, what));
         }
         let found = StoreIdentity { node: header.salt.node, shards: header.shards };
         if found.shards == 0 || *self.identity.get_or_insert(found) != found {
-            return Err(corrupt(path, 12, "the segment belongs to another data directory".to_owned()));
+            return Err(corruption_error(path, 12, "the segment belongs to another data directory".to_owned()));
         }
         Ok(())
     }
 
     /// Overwrites a torn tail with zeros, so that its remains can never follow the next record. Also syncs what a
     /// killed process may have written without a sync, since the state depends on it from now on.
-    fn repair_end(
+    fn repair_last_segment(
         &self,
         first: u64,
         header: &Header,
@@ -227,7 +227,7 @@ impl<'a> JournalScan<'a> {
             let file = self.files.open(&segment::file_name(first))?;
             if end.torn {
                 tracing::warn!(
-                    file = %path.display(), offset = end.offset, record = end.next,
+                    file = %path.display(), offset = end.offset, record = end.next_record_number,
                     "the last record of the journal is damaged and is discarded: this is normal after a crash \
                      during a write, but if the disk damaged the record, its messages are lost"
                 );
@@ -253,12 +253,13 @@ impl JournalScan<'_> {
         for (number, (group_scan, applied_state)) in self.groups.iter_mut().zip(applied_states).enumerate() {
             let mut log = std::mem::take(&mut group_scan.log);
             let (purged, last, at) = (log.purged().index, log.last().index, applied_state.point.index);
-            if group_scan.gap > 0 || purged > at {
+            if group_scan.gap_end_index > 0 || purged > at {
                 let what = format!("group {number}: entries up to {purged} are missing, its applied state is {at}");
-                return Err(corrupt(files.folder(), 0, what));
+                return Err(corruption_error(files.directory(), 0, what));
             }
             if last < at {
-                // The log is never behind the checkpoint, but its entries may be older than all segments.
+                // The checkpointed entries may be older than all remaining segments, so advance the log to the
+                // checkpoint.
                 log.purge(applied_state.point);
             }
             log.record_durable_purge(log.purged());
@@ -310,8 +311,8 @@ impl GroupScan {
     }
 
     fn purge(&mut self, point: EntryId) {
-        if point.index >= self.gap {
-            self.gap = 0;
+        if point.index >= self.gap_end_index {
+            self.gap_end_index = 0;
         }
         self.log.purge(point);
     }
@@ -322,24 +323,25 @@ impl GroupScan {
         let point = EntryId { term: entry.term, index: entry.index };
         let last = self.log.last().index;
         if entry.index <= self.log.purged().index {
-            // A checkpoint purged the entry while its local write was queued. Other nodes had made it durable.
+            // Skip an entry that was purged while its write was still queued on this node. It was already durable on
+            // other nodes.
             return Ok(());
         }
         if entry.index <= last {
             return Err(format!("group {}: entry {} is repeated after entry {last}", entry.shard, entry.index));
         }
         if entry.index > last + 1 {
-            // A later purge must explain the gap: the segment with these entries was deleted.
-            self.gap = entry.index - 1;
-            self.log.purge(EntryId { term: 0, index: self.gap });
+            // Entries are missing. That is valid only if a later purge shows that their segment was deleted on purpose.
+            self.gap_end_index = entry.index - 1;
+            self.log.purge(EntryId { term: 0, index: self.gap_end_index });
         }
         self.log.push(&LogEntry { point, content, payload: Bytes::copy_from_slice(entry.payload) }, Some(location));
         self.log.evict_payloads(MAX_CACHED_BYTES);
         Ok(())
     }
 
-    /// Joins the parts of a checkpoint. If a crash has left one incomplete, the next one replaces it. The first parts
-    /// of the oldest may be in a deleted segment.
+    /// Collects the parts of a checkpoint until it is complete. A checkpoint that a crash has left incomplete is
+    /// replaced by the next one. The oldest checkpoint may lack its first parts, if their segment was deleted.
     pub(crate) fn add_checkpoint_part(&mut self, entry: &Entry<'_>) -> Result<(), String> {
         let part = Part::parse(entry.payload).ok_or("a checkpoint's part is malformed")?;
         if part.part == 0 {
@@ -359,7 +361,7 @@ impl GroupScan {
     }
 }
 
-/// Part of the error for tables that are older than the journal's beginning.
+/// The text in the error message for tables that are older than the start of the journal.
 pub(crate) const LOST_ROWS_MESSAGE: &str = "rows are lost";
 
 /// Completes the last checkpoint or snapshot of a group if a crash has interrupted it. Returns the applied state of its
@@ -370,7 +372,7 @@ fn finish_checkpoint(
     (id, start_index): (ShardId, u64),
     group: Option<&mut GroupScan>,
 ) -> Result<AppliedState, StoreError> {
-    let damaged = |what: String| StoreError::Tables { folder: files.folder().join("sled"), key: None, what };
+    let damaged = |what: String| StoreError::Tables { folder: files.directory().join("sled"), key: None, what };
     let store_error = |error: TablesError| tables_error(files, error);
     let applied_state = || AppliedState::read(engine, id).map_err(store_error);
     let mut state = applied_state()?;
@@ -380,7 +382,7 @@ fn finish_checkpoint(
             snapshot::install_rows(files, engine, id, &install).map_err(store_error)?;
             state = applied_state()?;
         }
-        // A checkpoint contains differences, so it only fits tables of its base index.
+        // A checkpoint contains only changes, so it can be applied only to tables that are at its base index.
         let fits = |found: &Checkpoint| found.base == state.point.index && found.index > state.point.index;
         if let Some(checkpoint) = group_scan.checkpoint.take().filter(fits) {
             apply_checkpoint(engine, id, checkpoint).map_err(store_error)?;
@@ -411,7 +413,7 @@ fn load_shard(files: &dyn Files, engine: &dyn TableEngine, id: ShardId, index: u
         .map_err(|error| tables_error(files, error))?;
     if shard.applied() != index {
         let what = format!("shard {id} is at entry {}, but its checkpoint is at entry {index}", shard.applied());
-        return Err(StoreError::Tables { folder: files.folder().join("sled"), key: None, what });
+        return Err(StoreError::Tables { folder: files.directory().join("sled"), key: None, what });
     }
     Ok(shard)
 }
@@ -428,7 +430,7 @@ fn apply_checkpoint(engine: &dyn TableEngine, id: ShardId, checkpoint: Checkpoin
         last = changes.pop_if(|change| AppliedState::is_row(change, id)).unwrap_or(last);
         chunks(&changes).try_for_each(|chunk| engine.write_unsynced(chunk))?;
     }
-    // The last row says that the others are on disk.
+    // Sync before writing the applied-state row, because that row marks all other rows as durable.
     engine.sync()?;
     Ok(engine.write(&[last])?)
 }
@@ -443,14 +445,14 @@ fn replay(files: &dyn Files, segments: &[Segment], shards: &mut [Shard]) -> Resu
         let (path, content) = read_segment(files, segment.first_record)?;
         let header = Header::parse(&content, &path)?;
         scan(&content, &header, &path, |offset, record| {
-            let applied = record.entries(|entry| {
+            let applied = record.for_each_entry(|entry| {
                 let Some(shard) = shards.get_mut(usize::from(entry.shard.0)) else { return Ok(()) };
                 if entry.kind != EntryKind::Ops || entry.index <= shard.applied() {
                     return Ok(());
                 }
                 replay_entry(shard, &entry, &mut effects)
             });
-            applied.map_err(|what: String| corrupt(&path, offset, what))
+            applied.map_err(|what: String| corruption_error(&path, offset, what))
         })?;
     }
     Ok(())
@@ -468,25 +470,27 @@ fn replay_entry(
     let ops = decode_ops(entry.payload).map_err(|error| format!("shard {id}, entry {}: {error}", entry.index))?;
     for op in ops {
         shard.apply_op(entry.index, op, effects);
-        // There are no clients yet that the effects could concern.
+        // Discard the effects, because no clients are connected during recovery.
         effects.clear();
     }
     Ok(())
 }
 
-fn corrupt(path: &Path, offset: usize, what: String) -> StoreError {
+fn corruption_error(path: &Path, offset: usize, what: String) -> StoreError {
     StoreError::Corrupt { file: path.to_owned(), offset: offset as u64, what }
 }
 
 /// Converts an error of the tables into a store error.
 pub(crate) fn tables_error(files: &dyn Files, error: TablesError) -> StoreError {
-    let folder = files.folder().join("sled");
+    let directory = files.directory().join("sled");
     match error {
         TablesError::Newer { found, known, .. } => {
-            StoreError::NewerFormat { file: folder, found: found.into(), known: known.into() }
+            StoreError::NewerFormat { file: directory, found: found.into(), known: known.into() }
         }
-        TablesError::Corrupt { key, what } => StoreError::Tables { folder, key: Some(key), what },
-        TablesError::Damaged(what) => StoreError::Tables { folder, key: None, what },
-        TablesError::Unavailable(what) => StoreError::io("cannot use the database in", folder, io::Error::other(what)),
+        TablesError::Corrupt { key, what } => StoreError::Tables { folder: directory, key: Some(key), what },
+        TablesError::Damaged(what) => StoreError::Tables { folder: directory, key: None, what },
+        TablesError::Unavailable(what) => {
+            StoreError::io("cannot use the database in", directory, io::Error::other(what))
+        }
     }
 }

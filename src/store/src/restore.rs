@@ -7,8 +7,8 @@
 mod first_start;
 mod swap;
 
-pub(crate) use first_start::{delay_sessions, resume_session_expiry};
-pub(crate) use swap::finish_restoring;
+pub(crate) use first_start::{postpone_session_expiry, resume_session_expiry};
+pub(crate) use swap::recover_interrupted_restore;
 
 use crate::backup::ShardTotals;
 use crate::config::StoreConfig;
@@ -29,7 +29,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Writing stops below this much free space, because sled handles a full disk badly.
+/// A restore or import fails below this much free disk space, because sled handles a full disk badly.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 
 const RESTORE_ACTION: &str = "cannot restore into";
@@ -51,11 +51,11 @@ pub struct RestoredShard {
 
 /// A restore or import in progress. Dropping it before [`Self::finish`] leaves the data directory unchanged.
 pub struct Restoration {
-    folder: PathBuf,
+    directory: PathBuf,
     /// The prefix of error messages, which names the operation.
     action: &'static str,
     /// Whether this operation created the directory.
-    is_new: bool,
+    is_new_directory: bool,
     /// The staging directory in which the new state is built.
     staging: PathBuf,
     /// The store of the staging directory, or `None` while it is closed.
@@ -65,24 +65,24 @@ pub struct Restoration {
 }
 
 impl Restoration {
-    /// Checks that [`Self::begin`] would accept `folder`.
+    /// Checks that [`Self::begin`] would accept `directory`.
     ///
     /// # Errors
     /// The same as those of [`Self::begin`].
-    pub fn check(folder: &Path) -> Result<(), StoreError> {
-        let failed = |source| StoreError::io(RESTORE_ACTION, folder, source);
-        if folder.exists() && swap::is_data_directory(folder).map_err(failed)? {
-            Self::lock(folder, RESTORE_ACTION, swap::RESTORE_STAGING_DIRECTORY)?.check_unused()?;
+    pub fn check(directory: &Path) -> Result<(), StoreError> {
+        let failed = |source| StoreError::io(RESTORE_ACTION, directory, source);
+        if directory.exists() && swap::is_data_directory(directory).map_err(failed)? {
+            Self::lock(directory, RESTORE_ACTION, swap::RESTORE_STAGING_DIRECTORY)?.check_unused()?;
         }
         Ok(())
     }
 
-    /// Starts with an empty state that has the given node ID and shard count. Creates `folder` if necessary.
+    /// Starts with an empty state that has the given node ID and shard count. Creates `directory` if necessary.
     ///
     /// # Errors
     /// When the directory is in use, is damaged, is neither empty nor a data directory, or holds sessions or messages.
-    pub fn begin(folder: &Path, node: u64, shards: u16) -> Result<Self, StoreError> {
-        let mut restoration = Self::lock(folder, RESTORE_ACTION, swap::RESTORE_STAGING_DIRECTORY)?;
+    pub fn begin(directory: &Path, node: u64, shards: u16) -> Result<Self, StoreError> {
+        let mut restoration = Self::lock(directory, RESTORE_ACTION, swap::RESTORE_STAGING_DIRECTORY)?;
         // Remove the leftovers of an interrupted restore.
         restoration.remove_staging().map_err(|source| restoration.error(source))?;
         restoration.check_unused()?;
@@ -90,13 +90,13 @@ impl Restoration {
         Ok(restoration)
     }
 
-    /// Starts with the existing state of `folder`. If there is none, starts with an empty state of `shards` shards.
+    /// Starts with the existing state of `directory`. If there is none, starts with an empty state of `shards` shards.
     ///
     /// # Errors
     /// When the directory is in use, is damaged, is neither empty nor a data directory, or belongs to a cluster node.
-    pub fn begin_with_present(folder: &Path, shards: u16) -> Result<Self, StoreError> {
-        let mut restoration = Self::lock(folder, IMPORT_ACTION, swap::IMPORT_STAGING_DIRECTORY)?;
-        finish_restoring(&DiskFiles::new(folder)?)?;
+    pub fn begin_with_present(directory: &Path, shards: u16) -> Result<Self, StoreError> {
+        let mut restoration = Self::lock(directory, IMPORT_ACTION, swap::IMPORT_STAGING_DIRECTORY)?;
+        recover_interrupted_restore(&DiskFiles::new(directory)?)?;
         let Some(existing) = restoration.open_existing(CLUSTER_IMPORT_ERROR)? else {
             restoration.open(None, shards)?;
             return Ok(restoration);
@@ -104,7 +104,8 @@ impl Restoration {
         let core = &existing.store.core;
         restoration.open(Some(existing.store.node()), existing.store.shard_count())?;
         for (number, shard) in core.shards.iter().enumerate() {
-            // The shard includes the changes replayed from the journal, which its next freeze writes.
+            // Take over the recovered shard with the changes replayed from the journal. The next `save` writes them to
+            // the tables.
             std::mem::swap(&mut restoration.shards[number], &mut shard.lock());
             let (id, mut after) = (restoration.shards[number].id(), Vec::new());
             loop {
@@ -120,29 +121,29 @@ impl Restoration {
         Ok(restoration)
     }
 
-    fn lock(folder: &Path, action: &'static str, staging: &str) -> Result<Self, StoreError> {
-        let is_new = !folder.exists();
-        if !is_new {
-            swap::is_data_directory(folder).map_err(|source| StoreError::io(action, folder, source))?;
+    fn lock(directory: &Path, action: &'static str, staging: &str) -> Result<Self, StoreError> {
+        let is_new_directory = !directory.exists();
+        if !is_new_directory {
+            swap::is_data_directory(directory).map_err(|source| StoreError::io(action, directory, source))?;
         }
-        create_directory(folder)?;
-        let lock = Some(DirectoryLock::take(folder)?);
-        let (folder, staging) = (folder.to_owned(), folder.join(staging));
-        Ok(Self { folder, action, is_new, staging, store: None, shards: Vec::new(), lock })
+        create_directory(directory)?;
+        let lock = Some(DirectoryLock::take(directory)?);
+        let (directory, staging) = (directory.to_owned(), directory.join(staging));
+        Ok(Self { directory, action, is_new_directory, staging, store: None, shards: Vec::new(), lock })
     }
 
     /// Opens the directory's existing state, if any. `cluster_error` is the error message for a cluster node's
     /// directory.
     fn open_existing(&mut self, cluster_error: &str) -> Result<Option<RecoveredStore>, StoreError> {
-        let files = Arc::new(DiskFiles::new(&self.folder)?);
+        let files = Arc::new(DiskFiles::new(&self.directory)?);
         finish_quarantine(&files)?;
         swap::finish(&files)?;
-        let is_node = self.folder.join(CLUSTER_NOTE).is_file();
-        if !is_node && !swap::has_data(&self.folder).map_err(|source| self.error(source))? {
+        let is_node = self.directory.join(CLUSTER_NOTE).is_file();
+        if !is_node && !swap::has_data(&self.directory).map_err(|source| self.error(source))? {
             return Ok(None);
         }
         if !is_node {
-            let config = StoreConfig { sled_cache_bytes: STREAMING_CACHE_BYTES, ..StoreConfig::new(&self.folder) };
+            let config = StoreConfig { sled_cache_bytes: STREAMING_CACHE_BYTES, ..StoreConfig::new(&self.directory) };
             let opened = RecoveredStore::open_locked(config, &files, None)?;
             if !opened.is_replicated() {
                 return Ok(Some(opened));
@@ -151,13 +152,14 @@ impl Restoration {
         Err(self.error(io::Error::new(io::ErrorKind::AlreadyExists, cluster_error)))
     }
 
-    /// Checks that the directory holds no sessions, messages or users. A broker may have run in it.
+    /// Checks that the directory holds no sessions, messages or users. An empty state left by an earlier broker run is
+    /// accepted.
     fn check_unused(&mut self) -> Result<(), StoreError> {
         let totals = self.open_existing(CLUSTER_RESTORE_ERROR)?.map(|opened| opened.totals()).unwrap_or_default();
         if totals == ShardTotals::default() {
             return Ok(());
         }
-        let (ShardTotals { sessions, queued, retained, users, .. }, data) = (totals, self.folder.display());
+        let (ShardTotals { sessions, queued, retained, users, .. }, data) = (totals, self.directory.display());
         let (sessions, retained) =
             (crate::quantity(sessions, "session"), crate::quantity(retained, "retained message"));
         let what = format!(
@@ -173,7 +175,7 @@ impl Restoration {
             StoreConfig { node, shards, sled_cache_bytes: STREAMING_CACHE_BYTES, ..StoreConfig::new(&self.staging) };
         self.shards = (0..shards).map(|number| Shard::new(ShardId(number))).collect();
         self.store = Some(RecoveredStore::open(config)?.store);
-        sync_directory(&self.folder).map_err(|source| self.error(source))
+        sync_directory(&self.directory).map_err(|source| self.error(source))
     }
 
     fn store(&self) -> &Store {
@@ -181,7 +183,7 @@ impl Restoration {
     }
 
     fn error(&self, source: io::Error) -> StoreError {
-        StoreError::io(self.action, &self.folder, source)
+        StoreError::io(self.action, &self.directory, source)
     }
 
     fn tables_error(&self, error: impl Into<TablesError>) -> StoreError {
@@ -189,7 +191,7 @@ impl Restoration {
     }
 
     fn check_space(&self) -> Result<(), StoreError> {
-        if DiskFiles::new(&self.folder)?.free_space().is_ok_and(|free| free < MIN_FREE_BYTES) {
+        if DiskFiles::new(&self.directory)?.free_space().is_ok_and(|free| free < MIN_FREE_BYTES) {
             let what = "the disk is full: the new data needs about three times the size of its messages, plus 32 MiB";
             return Err(self.error(io::Error::new(io::ErrorKind::StorageFull, what)));
         }
@@ -210,7 +212,7 @@ impl Restoration {
         self.write(&changes)
     }
 
-    /// Adds rows produced by a shard.
+    /// Writes rows that a [`Shard`] has encoded directly to the new tables.
     ///
     /// # Errors
     /// When the rows cannot be written.
@@ -292,16 +294,16 @@ impl Restoration {
         engine.sync().map_err(|error| self.tables_error(error))?;
         drop(engine);
         self.store = None;
-        // sled records the end of its log when it opens. Without a reopen, later damage would look like the end of the
-        // log.
+        // Reopen the tables once, because sled records the end of its log only when it opens. Otherwise sled would
+        // mistake later damage for the end of its log.
         wait_until_closed(&self.staging.join("sled")).map_err(|source| self.error(source))?;
         let reopened = SledEngine::open(&self.staging.join("sled"), STREAMING_CACHE_BYTES);
         drop(reopened.map_err(|error| self.error(io::Error::other(error)))?);
-        let closed =
-            wait_until_closed(&self.staging.join("sled")).and_then(|()| wait_until_closed(&self.folder.join("sled")));
-        closed.and_then(|()| swap::commit(&self.folder, &self.staging)).map_err(|source| self.error(source))?;
-        self.is_new = false;
-        swap::finish(&DiskFiles::new(&self.folder)?)
+        let closed = wait_until_closed(&self.staging.join("sled"))
+            .and_then(|()| wait_until_closed(&self.directory.join("sled")));
+        closed.and_then(|()| swap::commit(&self.directory, &self.staging)).map_err(|source| self.error(source))?;
+        self.is_new_directory = false;
+        swap::finish(&DiskFiles::new(&self.directory)?)
     }
 
     fn remove_staging(&self) -> io::Result<()> {
@@ -316,12 +318,12 @@ impl Restoration {
 impl Drop for Restoration {
     fn drop(&mut self) {
         self.store = None;
-        // The next attempt removes any leftovers.
+        // Ignore errors, because the next restore or import removes any leftovers.
         if !self.shards.is_empty() {
             let _ = self.remove_staging();
         }
-        if self.is_new {
-            let _ = fs::remove_file(self.folder.join("lock")).and_then(|()| fs::remove_dir(&self.folder));
+        if self.is_new_directory {
+            let _ = fs::remove_file(self.directory.join("lock")).and_then(|()| fs::remove_dir(&self.directory));
         }
         self.lock = None;
     }

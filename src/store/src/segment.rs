@@ -7,8 +7,9 @@ use super::StoreError;
 use super::record::{Record, u32_at, u64_at};
 use std::path::Path;
 
-/// Records begin after the header block, which has room for the start indexes of 1024 shards.
-pub(crate) const HEADER_BLOCK: usize = 12 << 10;
+/// The size of a segment's header block, after which the records begin. It has room for the start indexes of 1024
+/// shards.
+pub(crate) const HEADER_BLOCK_BYTES: usize = 12 << 10;
 /// The version of the records' content. Raise it for any change, so that an older program reports a newer directory
 /// instead of a damaged one. The operations of an optional feature are the exception, because a higher version would
 /// prevent a rollback for all other users.
@@ -19,9 +20,10 @@ const STANDALONE_FORMAT: u32 = 2 * CONTENT_VERSION + 1;
 const REPLICATED_FORMAT: u32 = 2 * CONTENT_VERSION + 2;
 const MAGIC: &[u8; 8] = b"NIGHTJAR";
 const HEADER_BYTES: usize = 64;
-const START_INDEXES_CRC: usize = 40;
+const START_INDEXES_CRC_OFFSET: usize = 40;
 
-/// Covered by the checksum of every record of a segment, in addition to the record.
+/// Values that each record's checksum covers in addition to the record, so that a record is valid only in its own
+/// segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChecksumSalt {
     /// The node ID, a random number.
@@ -57,7 +59,7 @@ impl Header {
     /// Encodes the header block. `start_indexes` holds each group's newest index when the segment was created. A
     /// journal that starts with this segment cannot recover tables that are older than those indexes.
     pub(crate) fn encode(&self, start_indexes: &[u64]) -> Vec<u8> {
-        let mut block = vec![0; HEADER_BLOCK];
+        let mut block = vec![0; HEADER_BLOCK_BYTES];
         block[0..8].copy_from_slice(MAGIC);
         let format = if self.replicated { REPLICATED_FORMAT } else { STANDALONE_FORMAT };
         block[8..12].copy_from_slice(&format.to_le_bytes());
@@ -68,7 +70,8 @@ impl Header {
         let table = HEADER_BYTES..HEADER_BYTES + 8 * start_indexes.len();
         let encoded: Vec<u8> = start_indexes.iter().flat_map(|index| index.to_le_bytes()).collect();
         block[table].copy_from_slice(&encoded);
-        block[START_INDEXES_CRC..START_INDEXES_CRC + 4].copy_from_slice(&crc32fast::hash(&encoded).to_le_bytes());
+        block[START_INDEXES_CRC_OFFSET..START_INDEXES_CRC_OFFSET + 4]
+            .copy_from_slice(&crc32fast::hash(&encoded).to_le_bytes());
         let crc = crc32fast::hash(&block[..HEADER_BYTES - 4]);
         block[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
         block
@@ -101,25 +104,25 @@ impl Header {
             let what = format!("the segment is {} bytes long, its header says {}", content.len(), header.length);
             return Err(corrupt(header.length.min(content.len() as u64), &what));
         }
-        if content.len() < HEADER_BLOCK {
+        if content.len() < HEADER_BLOCK_BYTES {
             return Err(corrupt(0, "the segment is shorter than a header block"));
         }
         Ok(header)
     }
 
     /// The number of groups in the segment: the shards, and in a cluster the control group.
-    pub(crate) fn groups(&self) -> usize {
+    pub(crate) fn group_count(&self) -> usize {
         usize::from(self.shards) + usize::from(self.replicated)
     }
 
     /// By group: the newest index when the segment was created.
     pub(crate) fn start_indexes(&self, content: &[u8], file: &Path) -> Result<Vec<u64>, StoreError> {
-        let table = content.get(HEADER_BYTES..HEADER_BYTES + 8 * self.groups()).unwrap_or_default();
-        if u32_at(content, START_INDEXES_CRC) != Some(crc32fast::hash(table)) {
+        let table = content.get(HEADER_BYTES..HEADER_BYTES + 8 * self.group_count()).unwrap_or_default();
+        if u32_at(content, START_INDEXES_CRC_OFFSET) != Some(crc32fast::hash(table)) {
             let what = "the checksum of the header's indexes is wrong".to_owned();
             return Err(StoreError::Corrupt { file: file.to_owned(), offset: HEADER_BYTES as u64, what });
         }
-        Ok((0..self.groups()).filter_map(|group| u64_at(table, 8 * group)).collect())
+        Ok((0..self.group_count()).filter_map(|group| u64_at(table, 8 * group)).collect())
     }
 }
 
@@ -129,7 +132,7 @@ pub(crate) struct SegmentEnd {
     /// The offset after the last valid record.
     pub(crate) offset: usize,
     /// The number of the next record.
-    pub(crate) next: u64,
+    pub(crate) next_record_number: u64,
     /// Whether the last record is invalid. No later record shows whether a crash or disk damage was the cause. Its
     /// remains must be zeroed before the next record is written.
     pub(crate) torn: bool,
@@ -144,7 +147,7 @@ pub(crate) fn scan<'a>(
 ) -> Result<SegmentEnd, StoreError> {
     let corrupt =
         |offset: usize, what: String| StoreError::Corrupt { file: file.to_owned(), offset: offset as u64, what };
-    let (mut offset, mut next) = (HEADER_BLOCK, header.salt.first_record);
+    let (mut offset, mut next) = (HEADER_BLOCK_BYTES, header.salt.first_record);
     while let Some(record) = content.get(offset..).and_then(|rest| Record::parse(rest, header.salt)) {
         if record.number != next {
             return Err(corrupt(offset, format!("record {next} is missing, record {} follows", record.number)));
@@ -154,18 +157,18 @@ pub(crate) fn scan<'a>(
         next += 1;
     }
     let rest = content.get(offset..).unwrap_or_default();
-    let mut torn = Record::is_remnant(rest, next, header.salt.first_record);
+    let mut torn = Record::is_damaged_record(rest, next, header.salt.first_record);
     let mut from = 1;
     while let Some((at, later)) = Record::find(rest, from, header.salt) {
         // A later record marks this one as synced, so a crash cannot explain the damage.
-        if later.number > next && later.synced >= next {
+        if later.number > next && later.last_synced_number >= next {
             let what = format!("record {next} is damaged: record {} follows at offset {}", later.number, offset + at);
             return Err(corrupt(offset, what));
         }
         torn = true;
         from = at + later.len();
     }
-    Ok(SegmentEnd { offset, next, torn })
+    Ok(SegmentEnd { offset, next_record_number: next, torn })
 }
 
 #[cfg(test)]
@@ -176,7 +179,7 @@ mod tests {
     use nightjar_base::ShardId;
 
     const SALT: ChecksumSalt = ChecksumSalt { node: 3, first_record: 50 };
-    const LENGTH: usize = HEADER_BLOCK + 2000;
+    const LENGTH: usize = HEADER_BLOCK_BYTES + 2000;
 
     fn header() -> Header {
         Header { salt: SALT, shards: 4, length: LENGTH as u64, replicated: false, has_older_format: false }
@@ -184,7 +187,7 @@ mod tests {
 
     /// Builds a segment with the records `numbers`, each of which marks `number - lag` as synced. Also returns their
     /// offsets.
-    fn segment(numbers: &[u64], lag: u64) -> (Vec<u8>, Vec<usize>) {
+    fn build_segment(numbers: &[u64], lag: u64) -> (Vec<u8>, Vec<usize>) {
         let (mut content, mut starts, mut builder) =
             (header().encode(&[4, 5, 6, 7]), Vec::new(), RecordBuilder::default());
         for &number in numbers {
@@ -197,7 +200,7 @@ mod tests {
         (content, starts)
     }
 
-    fn check(content: &[u8]) -> Result<(Vec<u64>, SegmentEnd), StoreError> {
+    fn scan_record_numbers(content: &[u8]) -> Result<(Vec<u64>, SegmentEnd), StoreError> {
         let file = Path::new("journal-x");
         let mut numbers = Vec::new();
         let end = scan(content, &Header::parse(content, file)?, file, |_, record| {
@@ -209,14 +212,14 @@ mod tests {
 
     #[test]
     fn scan_reads_all_records() {
-        let (content, _) = segment(&[50, 51, 52], 1);
-        let (numbers, end) = check(&content).unwrap();
-        assert_eq!((numbers, end.next, end.torn), (vec![50, 51, 52], 53, false));
+        let (content, _) = build_segment(&[50, 51, 52], 1);
+        let (numbers, end) = scan_record_numbers(&content).unwrap();
+        assert_eq!((numbers, end.next_record_number, end.torn), (vec![50, 51, 52], 53, false));
     }
 
     #[test]
     fn start_indexes_are_stored_with_a_checksum() {
-        let (mut content, _) = segment(&[50], 1);
+        let (mut content, _) = build_segment(&[50], 1);
         assert_eq!(header().start_indexes(&content, Path::new("x")).unwrap(), [4, 5, 6, 7]);
         content[HEADER_BYTES + 9] ^= 1;
         assert!(header().start_indexes(&content, Path::new("x")).is_err());
@@ -224,39 +227,43 @@ mod tests {
 
     #[test]
     fn every_truncation_of_the_last_record_is_a_torn_tail() {
-        let (content, starts) = segment(&[50, 51, 52], 1);
+        let (content, starts) = build_segment(&[50, 51, 52], 1);
         let end = starts[2] + (starts[2] - starts[1]);
         for cut in starts[2]..end {
             let mut torn = content.clone();
             torn[cut..].fill(0);
-            // The last byte of a record could be zero itself, but is not here.
-            let (numbers, found) = check(&torn).unwrap();
-            assert_eq!((numbers, found.offset, found.next), (vec![50, 51], starts[2], 52), "cut at {cut}");
+            // This relies on the record's last byte not being zero, so that zeroing it changes the record.
+            let (numbers, found) = scan_record_numbers(&torn).unwrap();
+            assert_eq!(
+                (numbers, found.offset, found.next_record_number),
+                (vec![50, 51], starts[2], 52),
+                "cut at {cut}"
+            );
         }
     }
 
     #[test]
     fn damage_anywhere_in_the_last_record_is_noticed() {
-        let (content, starts) = segment(&[50, 51, 52], 1);
+        let (content, starts) = build_segment(&[50, 51, 52], 1);
         let end = starts[2] + (starts[2] - starts[1]);
         for byte in starts[2]..end {
             for bit in 0..8 {
                 let mut damaged = content.clone();
                 damaged[byte] ^= 1 << bit;
-                let (numbers, found) = check(&damaged).unwrap();
-                assert_eq!((numbers, found.next, found.torn), (vec![50, 51], 52, true), "byte {byte}");
+                let (numbers, found) = scan_record_numbers(&damaged).unwrap();
+                assert_eq!((numbers, found.next_record_number, found.torn), (vec![50, 51], 52, true), "byte {byte}");
             }
         }
     }
 
     #[test]
     fn damage_before_the_last_record_is_reported_with_its_offset() {
-        let (content, starts) = segment(&[50, 51, 52], 1);
+        let (content, starts) = build_segment(&[50, 51, 52], 1);
         for byte in starts[0]..starts[2] {
             let mut damaged = content.clone();
             damaged[byte] ^= 0x10;
             let expected = if byte < starts[1] { starts[0] } else { starts[1] };
-            match check(&damaged) {
+            match scan_record_numbers(&damaged) {
                 Err(StoreError::Corrupt { offset, .. }) => assert_eq!(offset, expected as u64, "byte {byte}"),
                 other => panic!("byte {byte}: {other:?}"),
             }
@@ -265,38 +272,38 @@ mod tests {
 
     #[test]
     fn damage_in_unsynced_records_is_a_torn_tail() {
-        let (mut content, starts) = segment(&[50, 51, 52, 53], 3);
+        let (mut content, starts) = build_segment(&[50, 51, 52, 53], 3);
         content[starts[1] + 40] ^= 1;
-        let (numbers, end) = check(&content).unwrap();
-        assert_eq!((numbers, end.next, end.torn), (vec![50], 51, true));
+        let (numbers, end) = scan_record_numbers(&content).unwrap();
+        assert_eq!((numbers, end.next_record_number, end.torn), (vec![50], 51, true));
     }
 
     #[test]
     fn a_missing_record_is_refused() {
-        let (content, _) = segment(&[50, 52], 1);
-        assert!(matches!(check(&content), Err(StoreError::Corrupt { .. })));
+        let (content, _) = build_segment(&[50, 52], 1);
+        assert!(matches!(scan_record_numbers(&content), Err(StoreError::Corrupt { .. })));
     }
 
     #[test]
     fn a_wrong_length_is_refused() {
-        let (content, _) = segment(&[50, 51], 1);
-        for length in [0, 7, 63, 64, HEADER_BLOCK - 1, HEADER_BLOCK, LENGTH / 2, LENGTH - 1] {
-            assert!(matches!(check(&content[..length]), Err(StoreError::Corrupt { .. })), "{length}");
+        let (content, _) = build_segment(&[50, 51], 1);
+        for length in [0, 7, 63, 64, HEADER_BLOCK_BYTES - 1, HEADER_BLOCK_BYTES, LENGTH / 2, LENGTH - 1] {
+            assert!(matches!(scan_record_numbers(&content[..length]), Err(StoreError::Corrupt { .. })), "{length}");
         }
         let mut longer = content.clone();
         longer.push(0);
-        assert!(matches!(check(&longer), Err(StoreError::Corrupt { .. })));
-        assert!(matches!(check(&vec![0; LENGTH]), Err(StoreError::Corrupt { .. })));
+        assert!(matches!(scan_record_numbers(&longer), Err(StoreError::Corrupt { .. })));
+        assert!(matches!(scan_record_numbers(&vec![0; LENGTH]), Err(StoreError::Corrupt { .. })));
     }
 
     #[test]
     fn a_newer_format_is_not_reported_as_damage() {
-        let (mut content, _) = segment(&[50], 1);
+        let (mut content, _) = build_segment(&[50], 1);
         content[8] = 7;
-        assert!(matches!(check(&content), Err(StoreError::Corrupt { .. })));
+        assert!(matches!(scan_record_numbers(&content), Err(StoreError::Corrupt { .. })));
         let crc = crc32fast::hash(&content[..HEADER_BYTES - 4]);
         content[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
-        assert!(matches!(check(&content), Err(StoreError::NewerFormat { found: 7, known: 6, .. })));
+        assert!(matches!(scan_record_numbers(&content), Err(StoreError::NewerFormat { found: 7, known: 6, .. })));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The length of the first segments, so that the directory of an idle broker stays small.
 const FIRST_SEGMENT_BYTES: u64 = 4 << 20;
-/// The minimum segment length, even on a nearly full disk. See [`SegmentPool::journal_share`].
+/// The minimum segment length, even on a nearly full disk. See [`SegmentPool::max_journal_bytes`].
 const MIN_SEGMENT_BYTES: u64 = 64 << 10;
 const RESERVE_FILE: &str = "reserve";
 /// Reserved space that is released only when starting on a full disk, because sled writes while opening.
@@ -47,8 +47,9 @@ pub(crate) struct SegmentPool {
     free_space_floor: u64,
     /// The space available to the journal at the last measurement: its segments, the spare files and the free space.
     available_bytes: AtomicU64,
-    /// Bytes written to the journal in the current load period, and in the two before it.
-    load: [AtomicU64; 3],
+    /// The bytes written to the journal in the current load measurement period, and in each of the two periods before
+    /// it.
+    written_bytes_by_period: [AtomicU64; 3],
     state: Mutex<PoolState>,
     wakeup: Condvar,
 }
@@ -59,9 +60,9 @@ struct PoolState {
     ready: Vec<(String, u64)>,
     /// The length of files that are allocated from now on.
     next_length: u64,
-    next_number: u64,
+    next_spare_number: u64,
     /// The length of the reserve file, or 0 if there is none.
-    reserve: u64,
+    reserve_file_bytes: u64,
     has_start_reserve: bool,
     stop: bool,
 }
@@ -82,16 +83,16 @@ impl SegmentPool {
         files: Arc<dyn Files>,
         max_length: u64,
         reserve_bytes: u64,
-        floor: u64,
+        free_space_floor: u64,
         journal_allocated: u64,
     ) -> io::Result<Arc<Self>> {
         let mut pool = Self {
             files,
             max_length,
             reserve_bytes,
-            free_space_floor: floor,
+            free_space_floor,
             available_bytes: AtomicU64::new(u64::MAX),
-            load: Default::default(),
+            written_bytes_by_period: Default::default(),
             state: Mutex::default(),
             wakeup: Condvar::default(),
         };
@@ -100,14 +101,15 @@ impl SegmentPool {
             PoolState { next_length: pool.max_segment_length().min(FIRST_SEGMENT_BYTES), ..PoolState::default() };
         for (name, length) in pool.files.list()? {
             if name == RESERVE_FILE {
-                // On a full disk, keep a reserve of any length.
-                let is_wanted = length == pool.reserve_length() || free < pool.floor() + pool.reserve_length();
-                state.reserve = if is_wanted { length } else { 0 };
+                // Keep a reserve file of the wrong length if the disk is too full to create a new one.
+                let is_wanted = length == pool.reserve_length() || free < pool.min_free_bytes() + pool.reserve_length();
+                state.reserve_file_bytes = if is_wanted { length } else { 0 };
             } else if name == START_RESERVE_FILE {
                 state.has_start_reserve = length == pool.start_reserve_length();
             } else if let Some(number) = name.strip_prefix(SPARE_PREFIX) {
-                state.next_number =
-                    number.parse().map_or(state.next_number, |number: u64| state.next_number.max(number + 1));
+                state.next_spare_number = number
+                    .parse()
+                    .map_or(state.next_spare_number, |number: u64| state.next_spare_number.max(number + 1));
                 if length == state.next_length && !name.ends_with(".new") {
                     state.ready.push((name, length));
                 } else {
@@ -145,11 +147,11 @@ impl SegmentPool {
     /// The size of the files that can be deleted when the disk is full.
     pub(crate) fn spare_bytes(&self) -> u64 {
         let state = self.state.lock();
-        state.ready.iter().map(|(_, length)| length).sum::<u64>() + state.reserve
+        state.ready.iter().map(|(_, length)| length).sum::<u64>() + state.reserve_file_bytes
     }
 
     /// The journal's maximum size: a quarter of the available space, because the tables need space too.
-    pub(crate) fn journal_share(&self) -> u64 {
+    pub(crate) fn max_journal_bytes(&self) -> u64 {
         self.fraction_of_available(4).max(4 * MIN_SEGMENT_BYTES)
     }
 
@@ -160,7 +162,7 @@ impl SegmentPool {
     /// The maximum segment length. Shorter segments let checkpoints free more of the journal, and a power of two keeps
     /// files reusable.
     fn max_segment_length(&self) -> u64 {
-        let share = self.journal_share() / 8;
+        let share = self.max_journal_bytes() / 8;
         self.max_length.min((1 << share.ilog2()).max(MIN_SEGMENT_BYTES))
     }
 
@@ -169,38 +171,38 @@ impl SegmentPool {
     }
 
     /// The free space that preallocation must leave.
-    fn floor(&self) -> u64 {
+    fn min_free_bytes(&self) -> u64 {
         self.free_space_floor.min(self.fraction_of_available(10))
     }
 
     /// Counts bytes that were written to the journal.
     pub(crate) fn record_write(&self, bytes: u64) {
-        self.load[0].fetch_add(bytes, Ordering::Relaxed);
+        self.written_bytes_by_period[0].fetch_add(bytes, Ordering::Relaxed);
     }
 
-    fn recent_bytes(&self) -> u64 {
-        self.load.iter().map(|period| period.load(Ordering::Relaxed)).sum()
+    fn recently_written_bytes(&self) -> u64 {
+        self.written_bytes_by_period.iter().map(|period| period.load(Ordering::Relaxed)).sum()
     }
 
     /// Whether a segment of this length is much longer than the recent load needs.
     pub(crate) fn is_oversized(&self, length: u64) -> bool {
-        length > FIRST_SEGMENT_BYTES.max(8 * self.recent_bytes())
+        length > FIRST_SEGMENT_BYTES.max(8 * self.recently_written_bytes())
     }
 
     /// The disk space that is appropriate for the whole journal at the recent load.
     pub(crate) fn journal_bytes_for_load(&self) -> u64 {
-        (CHECKPOINT_JOURNAL_BYTES + 2 * FIRST_SEGMENT_BYTES).max(16 * self.recent_bytes())
+        (CHECKPOINT_JOURNAL_BYTES + 2 * FIRST_SEGMENT_BYTES).max(16 * self.recently_written_bytes())
     }
 
     /// Begins the next load period, and shortens future segments if the load has dropped.
     pub(crate) fn end_load_period(&self) {
         let mut newer = 0;
-        for period in &self.load {
+        for period in &self.written_bytes_by_period {
             newer = period.swap(newer, Ordering::Relaxed);
         }
         let mut state = self.state.lock();
         if self.is_oversized(state.next_length) {
-            state.next_length = self.recent_bytes().next_power_of_two().max(FIRST_SEGMENT_BYTES);
+            state.next_length = self.recently_written_bytes().next_power_of_two().max(FIRST_SEGMENT_BYTES);
         }
     }
 
@@ -214,7 +216,7 @@ impl SegmentPool {
             (state.next_length, state.ready.iter().any(|(_, length)| !self.is_oversized(*length)))
         };
         if !is_ready {
-            if self.files.free_space()? <= length + self.floor() / 2 {
+            if self.files.free_space()? <= length + self.min_free_bytes() / 2 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             let name = self.create(length, FillMode::Incremental)?;
@@ -227,7 +229,7 @@ impl SegmentPool {
 
     /// Deletes the preallocated files in excess of `max_bytes` or of the recent write volume.
     pub(crate) fn trim(&self, max_bytes: u64) {
-        let wanted = self.recent_bytes().max(CHECKPOINT_JOURNAL_BYTES).min(max_bytes);
+        let wanted = self.recently_written_bytes().max(CHECKPOINT_JOURNAL_BYTES).min(max_bytes);
         let surplus = {
             let mut state = self.state.lock();
             let kept = usize::try_from(wanted / state.next_length.max(1)).unwrap_or(usize::MAX);
@@ -239,10 +241,10 @@ impl SegmentPool {
 
     /// The length of the next segment. It grows with the journal, limited by the recent write volume.
     pub(crate) fn next_length(&self, journal: JournalSize) -> u64 {
-        // If the query fails, the previous measurement stays in effect.
+        // If the free space cannot be measured, the previous measurement stays in effect.
         let _ = self.measure_space(journal.allocated);
         let mut state = self.state.lock();
-        let wanted = journal.used.min(self.recent_bytes()).next_power_of_two();
+        let wanted = journal.used.min(self.recently_written_bytes()).next_power_of_two();
         state.next_length = state.next_length.max(wanted).min(self.max_segment_length());
         state.next_length
     }
@@ -265,8 +267,8 @@ impl SegmentPool {
 
     fn new_name(&self) -> String {
         let mut state = self.state.lock();
-        state.next_number += 1;
-        format!("{SPARE_PREFIX}{}", state.next_number - 1)
+        state.next_spare_number += 1;
+        format!("{SPARE_PREFIX}{}", state.next_spare_number - 1)
     }
 
     /// Creates and syncs a zero-filled file of this length. Removes the file on failure.
@@ -321,7 +323,7 @@ impl SegmentPool {
 
     /// Deletes the reserve and all preallocated files but one. Returns whether that freed anything.
     pub(crate) fn release_space(&self) -> bool {
-        self.state.lock().reserve = 0;
+        self.state.lock().reserve_file_bytes = 0;
         let mut freed = self.files.remove(RESERVE_FILE).is_ok();
         while let Some(name) = self.pop_spare_above(MIN_READY_FILES) {
             freed |= self.files.remove(&name).is_ok();
@@ -373,7 +375,7 @@ impl SegmentPool {
         let length = wanted.min(1 << (free / 4).max(MIN_SEGMENT_BYTES).ilog2());
         let name = self.create(length, FillMode::Incremental)?;
         if length > MIN_SEGMENT_BYTES && self.files.free_space().is_ok_and(|free| free < length) {
-            // The disk has filled up meanwhile.
+            // The disk has filled up while the file was written, so give the space back.
             self.delete(name, length);
         } else {
             self.state.lock().ready.push((name, length));
@@ -385,22 +387,22 @@ impl SegmentPool {
     fn fill_pool(&self) -> io::Result<bool> {
         let (ready, length, reserve) = {
             let state = self.state.lock();
-            (state.ready.len(), state.next_length, state.reserve > 0 || self.reserve_bytes == 0)
+            (state.ready.len(), state.next_length, state.reserve_file_bytes > 0 || self.reserve_bytes == 0)
         };
         let space = self.files.free_space()?;
-        if ready < MIN_READY_FILES && space > length + self.floor() / 2 {
+        if ready < MIN_READY_FILES && space > length + self.min_free_bytes() / 2 {
             self.add_spare(length, space)?;
         }
-        if !reserve && space > self.reserve_length() + self.floor() {
+        if !reserve && space > self.reserve_length() + self.min_free_bytes() {
             let length = self.reserve_length();
             self.fill(RESERVE_FILE, length, FillMode::Incremental)?;
-            self.state.lock().reserve = length;
+            self.state.lock().reserve_file_bytes = length;
         }
-        if !self.state.lock().has_start_reserve && space > self.start_reserve_length() + self.floor() {
+        if !self.state.lock().has_start_reserve && space > self.start_reserve_length() + self.min_free_bytes() {
             self.create_start_reserve()?;
         }
         let state = self.state.lock();
-        let has_reserves = (state.reserve > 0 || self.reserve_bytes == 0) && state.has_start_reserve;
+        let has_reserves = (state.reserve_file_bytes > 0 || self.reserve_bytes == 0) && state.has_start_reserve;
         Ok(state.ready.len() >= MIN_READY_FILES && has_reserves)
     }
 }
@@ -457,14 +459,14 @@ mod tests {
 
     #[test]
     fn a_surplus_segment_is_truncated_unless_it_has_other_hard_links() {
-        let (folder, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let files = Arc::new(DiskFiles::new(folder.path()).unwrap());
+        let (directory, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let files = Arc::new(DiskFiles::new(directory.path()).unwrap());
         let pool = SegmentPool::open(files.clone(), LENGTH, 0, 0, 0).unwrap();
         for (is_linked, left) in [(false, 0), (true, LENGTH)] {
             let name = pool.create(LENGTH, FillMode::Immediate).unwrap();
-            let file = std::fs::File::open(folder.path().join(&name)).unwrap();
+            let file = std::fs::File::open(directory.path().join(&name)).unwrap();
             if is_linked {
-                std::fs::hard_link(folder.path().join(&name), copies.path().join("copy")).unwrap();
+                std::fs::hard_link(directory.path().join(&name), copies.path().join("copy")).unwrap();
             }
             pool.recycle(pool.retire(&name).unwrap().unwrap(), LENGTH);
             assert_eq!((files.list().unwrap(), file.metadata().unwrap().len()), (Vec::new(), left));

@@ -30,12 +30,12 @@ impl Store {
 
     fn stop_threads(&self, timeout: Duration) {
         let core = &self.core;
-        // A store that was never started applies nothing.
+        // Wait until all submissions are applied. A store that was never started has no threads to apply them.
         while !core.threads.lock().is_empty() {
             let queue = core.queue.lock();
             if queue.closed
                 || core.replicated.get().is_some()
-                || core.applied.load(Ordering::Acquire) >= queue.submitted
+                || core.applied_position.load(Ordering::Acquire) >= queue.last_submitted_position
             {
                 break;
             }
@@ -61,8 +61,8 @@ impl Store {
             thread::sleep(Duration::from_millis(1));
         }
         let join = |thread: Option<Thread>| thread.into_iter().for_each(Thread::join);
-        // Threads were started in the order spares, journal, checkpoint, and each needs those before it: join in
-        // reverse.
+        // Join the threads in reverse order of their start (preallocation, journal, checkpoint), because each depends
+        // on the earlier ones.
         join(threads.pop());
         core.queue.lock().stop = true;
         core.writer_wakeup.notify_all();

@@ -23,7 +23,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// A small random generator, so that a seed reproduces a run.
 pub struct Random(pub u64);
@@ -65,8 +65,8 @@ struct DiskState {
     unsynced_names: Vec<NameChange>,
     random: Random,
     calls: u64,
-    fail_at: u64,
-    fail_once_at: u64,
+    power_cut_at_call: u64,
+    single_failure_at_call: u64,
     capacity: u64,
     syncs: u64,
     drops_syncs: bool,
@@ -82,29 +82,33 @@ pub struct SimDisk {
     process: u64,
 }
 
-fn power_off() -> io::Error {
+fn power_off_error() -> io::Error {
     io::Error::other("the power is off")
 }
 
-fn bad_block() -> io::Error {
+fn bad_block_error() -> io::Error {
     io::Error::other("a block cannot be written")
 }
 
 impl DiskState {
-    /// Counts a call. Returns `Ok(true)` if the power fails during this call.
+    /// Counts one I/O call to the disk. Returns `Ok(true)` if the power fails during this call.
     fn count_call(&mut self, process: u64) -> io::Result<bool> {
         if process != self.process {
-            return Err(power_off());
+            return Err(power_off_error());
         }
         self.calls += 1;
-        if self.calls > self.fail_at { Err(power_off()) } else { Ok(self.calls == self.fail_at) }
+        if self.calls > self.power_cut_at_call {
+            Err(power_off_error())
+        } else {
+            Ok(self.calls == self.power_cut_at_call)
+        }
     }
 
     /// Whether this call should return the one-time injected error.
-    fn fails_once(&mut self) -> bool {
-        let fails = self.calls >= self.fail_once_at;
+    fn take_single_failure(&mut self) -> bool {
+        let fails = self.calls >= self.single_failure_at_call;
         if fails {
-            self.fail_once_at = u64::MAX;
+            self.single_failure_at_call = u64::MAX;
         }
         fails
     }
@@ -116,11 +120,11 @@ impl DiskState {
     fn change_name(&mut self, change: NameChange, process: u64) -> io::Result<()> {
         let loses_power = self.count_call(process)?;
         if loses_power && self.random.below(2) == 0 {
-            return Err(power_off());
+            return Err(power_off_error());
         }
         apply_name_change(&mut self.names, &change)?;
         self.unsynced_names.push(change);
-        if loses_power { Err(power_off()) } else { Ok(()) }
+        if loses_power { Err(power_off_error()) } else { Ok(()) }
     }
 
     fn inode(&self, name: &str) -> io::Result<usize> {
@@ -157,8 +161,8 @@ impl SimDisk {
             unsynced_names: Vec::new(),
             random: Random(seed),
             calls: 0,
-            fail_at: u64::MAX,
-            fail_once_at: u64::MAX,
+            power_cut_at_call: u64::MAX,
+            single_failure_at_call: u64::MAX,
             capacity: u64::MAX,
             syncs: 0,
             drops_syncs: false,
@@ -170,21 +174,21 @@ impl SimDisk {
     /// Cuts the power during the `n`th call from now.
     pub fn fail_in(&self, n: u64) {
         let mut state = self.state.lock();
-        state.fail_at = state.calls + n.max(1);
+        state.power_cut_at_call = state.calls + n.max(1);
     }
 
     /// Fails the first write or sync at or after the `n`th call from now. As on Linux, the failed data never reaches
     /// the disk, but reads still return it from the cache.
     pub fn fail_once_in(&self, n: u64) {
         let mut state = self.state.lock();
-        state.fail_once_at = state.calls + n.max(1);
+        state.single_failure_at_call = state.calls + n.max(1);
     }
 
     pub fn set_capacity(&self, bytes: u64) {
         self.state.lock().capacity = bytes;
     }
 
-    /// The same disk for the next process. Handles of earlier processes stop working.
+    /// Returns a handle to the same disk for a restarted process. Handles of earlier processes stop working.
     pub fn next_process(&self) -> Self {
         let mut state = self.state.lock();
         state.process += 1;
@@ -242,7 +246,7 @@ impl SimDisk {
             for (offset, bytes) in std::mem::take(&mut inode.unsynced) {
                 let mut at = 0;
                 while at < bytes.len() {
-                    let end = (((offset + at) / SECTOR + 1) * SECTOR - offset).min(bytes.len());
+                    let end = (((offset + at) / SECTOR_BYTES + 1) * SECTOR_BYTES - offset).min(bytes.len());
                     let survives = match survival_mode {
                         0 => false,
                         1 => true,
@@ -256,7 +260,7 @@ impl SimDisk {
             }
             inode.content = inode.durable.clone();
         }
-        state.fail_at = u64::MAX;
+        state.power_cut_at_call = u64::MAX;
     }
 
     /// A copy of everything written so far, as after a process crash without a power failure.
@@ -300,7 +304,7 @@ impl File for SimFile {
         if growth > 0 && state.used() + growth as u64 > state.capacity {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let fails = state.fails_once();
+        let fails = state.take_single_failure();
         let written =
             if loses_power || fails { state.random.below(bytes.len() as u64 + 1) } else { bytes.len() as u64 };
         let bytes = &bytes[..usize::try_from(written).unwrap()];
@@ -308,9 +312,9 @@ impl File for SimFile {
         write_content(&mut inode.content, offset, bytes);
         inode.unsynced.push((offset, bytes.to_vec()));
         if fails {
-            return Err(bad_block());
+            return Err(bad_block_error());
         }
-        if loses_power { Err(power_off()) } else { Ok(()) }
+        if loses_power { Err(power_off_error()) } else { Ok(()) }
     }
 
     fn read_all(&self) -> io::Result<Vec<u8>> {
@@ -329,11 +333,11 @@ impl File for SimFile {
         self.disk.latency.wait();
         let mut state = self.disk.state.lock();
         if state.count_call(self.disk.process)? {
-            return Err(power_off());
+            return Err(power_off_error());
         }
-        if state.fails_once() {
+        if state.take_single_failure() {
             state.inodes[self.inode].unsynced.clear();
-            return Err(bad_block());
+            return Err(bad_block_error());
         }
         state.syncs += 1;
         let drops_syncs = state.drops_syncs;
@@ -350,7 +354,7 @@ impl File for SimFile {
 }
 
 impl Files for SimDisk {
-    fn folder(&self) -> &Path {
+    fn directory(&self) -> &Path {
         Path::new("simulated")
     }
 
@@ -384,10 +388,10 @@ impl Files for SimDisk {
     fn sync_directory(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         if state.count_call(self.process)? {
-            return Err(power_off());
+            return Err(power_off_error());
         }
-        if state.fails_once() {
-            return Err(bad_block());
+        if state.take_single_failure() {
+            return Err(bad_block_error());
         }
         state.durable_names = state.names.clone();
         state.unsynced_names.clear();
@@ -431,7 +435,7 @@ impl SimTables {
         self.is_paused.1.notify_all();
     }
 
-    /// The same tables for the next process, which uses `disk`.
+    /// Returns the same tables for a restarted process, which uses `disk`.
     pub fn next_process(&self, disk: &SimDisk) -> Self {
         Self { rows: Arc::clone(&self.rows), ..Self::new(disk, self.failure_rate) }
     }
@@ -485,7 +489,7 @@ impl TableEngine for SimTables {
             self.rows.write(chunk)?;
         }
         if loses_power {
-            return Err(EngineError::Lost(power_off().to_string()));
+            return Err(EngineError::Lost(power_off_error().to_string()));
         }
         if fails { Err(TablesError::Unavailable("simulated failure".to_owned()).into()) } else { Ok(()) }
     }
@@ -493,8 +497,8 @@ impl TableEngine for SimTables {
     /// Inserts new keys with empty values, as the sled engine does for large rows.
     fn preinsert_keys(&self, changes: &[Change]) -> Result<(), EngineError> {
         let state = self.disk.state.lock();
-        if state.process != self.disk.process || state.calls >= state.fail_at {
-            return Err(EngineError::Lost(power_off().to_string()));
+        if state.process != self.disk.process || state.calls >= state.power_cut_at_call {
+            return Err(EngineError::Lost(power_off_error().to_string()));
         }
         let new = changes.iter().filter(|row| row.value.is_some() && matches!(self.rows.get(&row.key), Ok(None)));
         self.rows.write(&new.map(|row| Change { key: row.key.clone(), value: Some(Vec::new()) }).collect::<Vec<_>>())
@@ -517,6 +521,6 @@ impl Store {
     /// Whether the journal thread is idle, so that a test may advance the time.
     pub fn is_idle(&self) -> bool {
         let queue = self.core.queue.lock();
-        queue.closed || (queue.writer_asleep && queue.jobs.is_empty() && queue.checkpoint_job.is_none())
+        queue.closed || (queue.is_writer_asleep && queue.jobs.is_empty() && queue.checkpoint_job.is_none())
     }
 }

@@ -26,7 +26,7 @@ use crate::table_engine::{CompactionStep, EngineError, TableEngine};
 use compaction::PartialCopy;
 use errors::{catch_errors, catch_panic, closed_error, fatal_write_error, tables_error};
 use failed_reads::{FailedRead, stop_at_failed_read};
-use files::{allocate, remove_leftovers, restrict_permissions};
+use files::{allocate, remove_unfinished_snapshots, restrict_permissions};
 use nightjar_platform::{disk, entropy};
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::{Mutex, RwLock};
@@ -36,18 +36,20 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// The length of sled's segments. sled never syncs the separate files that it creates for pages above a quarter of a
-/// segment, and a page has more than 16 rows, with topics of up to 64 KiB.
+/// The length of sled's segments. It is large because sled stores a page above a quarter of a segment in a separate
+/// file, which it never syncs. A page can have more than 16 rows, with topics of up to 64 KiB.
 const SEGMENT_BYTES: usize = 8 << 20;
-/// sled's log is synced whenever it passes a multiple of this size, which includes every segment boundary. sled
-/// overwrites an old segment as soon as its rows are in a completed segment, even an unsynced one. It never does so
-/// within a batch, however much the batch writes: a few small rows may each cause a page of large rows to be rewritten.
-const SYNC_BYTES: i64 = SEGMENT_BYTES as i64 / 4;
+/// sled's log is synced whenever its end passes a multiple of this size, which includes every segment boundary. That is
+/// needed because sled overwrites an old segment as soon as its rows are in a completed segment, even an unsynced one.
+/// sled never overwrites a segment within a batch, which matters because even a few small rows can cause pages of large
+/// rows to be rewritten.
+const SYNC_INTERVAL_BYTES: i64 = SEGMENT_BYTES as i64 / 4;
 /// sled rewrites a whole page when it splits it, so a run of new rows would be written several times. For at least
-/// `MIN_PREINSERT_RUN` rows of this size, the keys are inserted first, and the values follow after the splits.
+/// `MIN_PREINSERT_ROWS` rows of this size, the keys are inserted first, and the values follow after the splits.
 const LARGE_ROW_BYTES: usize = 2048;
-const MIN_PREINSERT_RUN: usize = 8;
-/// This many keys split at most 9 pages, and each split moves at most two old pages, which is far less than a segment.
+const MIN_PREINSERT_ROWS: usize = 8;
+/// The number of keys that are preinserted between two flushes. They split at most 9 pages, and each split moves at
+/// most two old pages, so they write far less than a segment.
 const KEYS_PER_FLUSH: usize = 64;
 
 /// The cache size for rows that are written once and read once, in order. It keeps memory independent of the table
@@ -57,15 +59,15 @@ pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
 /// it could keep a gigabyte cached. The engine therefore adds one lookup for every this many bytes of a row that it
 /// reads or writes, or of the page loaded for that row: a small row may share a page with 16 large ones. sled does not
 /// report page sizes, but it reads in the calling thread, whose read bytes can be measured.
-const BYTES_PER_ACCESS: usize = 1024;
+const BYTES_PER_CACHE_ACCESS: usize = 1024;
 /// The number of accesses to one page after which sled's cache has registered it.
-const MAX_ACCESSES: usize = 64;
+const MAX_CACHE_ACCESSES_PER_ROW: usize = 64;
 /// An empty file in sled's directory that records that a read has found damage.
-const SUSPECT_MARKER: &str = "verify-at-startup";
+const DAMAGE_MARKER_FILE: &str = "verify-at-startup";
 
 /// sled's default tree in its own directory.
 pub(crate) struct SledEngine {
-    folder: PathBuf,
+    directory: PathBuf,
     cache_bytes: u64,
     open: RwLock<Option<OpenDatabase>>,
     /// The running compaction. Every writer holds this lock, and takes it before `open`.
@@ -74,10 +76,10 @@ pub(crate) struct SledEngine {
 
 struct OpenDatabase {
     database: Database,
-    /// The same file as sled's own handle: syncing one syncs both.
+    /// A second handle to sled's data file. Syncing it also syncs what sled has written through its own handle.
     file: std::fs::File,
     /// The end of sled's log at the last sync.
-    synced: AtomicI64,
+    synced_log_end: AtomicI64,
 }
 
 /// A sled database that never panics on drop. Closing flushes, which may hit an old or a new error. Such errors do not
@@ -106,9 +108,10 @@ impl Drop for Database {
 }
 
 impl OpenDatabase {
-    /// Makes sled's cache account for `bytes` that were read or written for `key`. See [`BYTES_PER_ACCESS`].
+    /// Makes sled's cache account for `bytes` that were read or written for `key`. See [`BYTES_PER_CACHE_ACCESS`].
     fn register_cache_access(&self, key: &[u8], bytes: usize) -> Result<(), sled::Error> {
-        (0..MAX_ACCESSES.min(bytes / BYTES_PER_ACCESS)).try_for_each(|_| self.database.contains_key(key).map(drop))
+        (0..MAX_CACHE_ACCESSES_PER_ROW.min(bytes / BYTES_PER_CACHE_ACCESS))
+            .try_for_each(|_| self.database.contains_key(key).map(drop))
     }
 
     /// Runs a write. A disk error is fatal. After any other error, the write can be retried once sled is reopened.
@@ -121,9 +124,9 @@ impl OpenDatabase {
     }
 }
 
-/// Whether the log must be synced, given its current end and its end at the last sync. See [`SYNC_BYTES`].
-fn is_sync_due(log_end: i64, synced: i64) -> bool {
-    log_end / SYNC_BYTES != synced / SYNC_BYTES
+/// Whether the log must be synced, given its current end and its end at the last sync. See [`SYNC_INTERVAL_BYTES`].
+fn is_sync_due(log_end: i64, synced_log_end: i64) -> bool {
+    log_end / SYNC_INTERVAL_BYTES != synced_log_end / SYNC_INTERVAL_BYTES
 }
 
 fn sync(file: &std::fs::File) -> Result<(), EngineError> {
@@ -131,21 +134,21 @@ fn sync(file: &std::fs::File) -> Result<(), EngineError> {
 }
 
 impl SledEngine {
-    /// Opens or creates the tables in `folder`.
-    pub(crate) fn open(folder: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
-        compaction::clean_up(folder)?;
-        let open = open(folder, cache_bytes)?;
-        Ok(Self { folder: folder.to_owned(), cache_bytes, open: RwLock::new(Some(open)), copy: Mutex::default() })
+    /// Opens or creates the tables in `directory`.
+    pub(crate) fn open(directory: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
+        compaction::clean_up(directory)?;
+        let open = open(directory, cache_bytes)?;
+        Ok(Self { directory: directory.to_owned(), cache_bytes, open: RwLock::new(Some(open)), copy: Mutex::default() })
     }
 
     /// Opens the tables in the state that precedes damage in their newest segment. sled rejects such a directory
     /// because its snapshot is newer than its log, so this opens a temporary copy without snapshots, and then unlinks
     /// the copy.
-    pub(crate) fn open_before_damage(folder: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
+    pub(crate) fn open_before_damage(directory: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
         let copy = std::env::temp_dir().join(format!("nightjar-tables-{:016x}", entropy::u64()));
         DirBuilder::new().mode(0o700).create(&copy)?;
         let copied =
-            ["conf", "db"].iter().try_for_each(|name| std::fs::copy(folder.join(name), copy.join(name)).map(drop));
+            ["conf", "db"].iter().try_for_each(|name| std::fs::copy(directory.join(name), copy.join(name)).map(drop));
         let opened = copied.map_err(OpenError::from).and_then(|()| Self::open(&copy, cache_bytes));
         std::fs::remove_dir_all(&copy)?;
         opened
@@ -181,9 +184,9 @@ impl SledEngine {
         let open = open.as_ref().ok_or_else(|| tables_error(closed_error()))?;
         open.write(|open| open.database.flush().map(drop))?;
         let log_end = open.database.log_end();
-        if is_due(log_end, open.synced.load(Ordering::Relaxed)) {
+        if is_due(log_end, open.synced_log_end.load(Ordering::Relaxed)) {
             sync(&open.file)?;
-            open.synced.store(log_end, Ordering::Relaxed);
+            open.synced_log_end.store(log_end, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -203,24 +206,25 @@ impl SledEngine {
     }
 
     fn read<T>(&self, work: impl FnOnce(&OpenDatabase) -> Result<T, sled::Error>) -> Result<T, TablesError> {
-        // Recursive, since a reader may read again within a range while a checkpoint waits to write.
+        // Take the lock recursively, because a reader may read again during a range scan while a checkpoint waits to
+        // write.
         let open = self.open.read_recursive();
         catch_errors(|| work(open.as_ref().ok_or_else(closed_error)?)).inspect_err(|error| {
             if matches!(error, TablesError::Damaged(_)) {
-                // If this fails, the next failed read tries again.
-                let _ = std::fs::File::create(self.folder.join(SUSPECT_MARKER));
+                // If the marker file cannot be created, the next read that finds damage tries again.
+                let _ = std::fs::File::create(self.directory.join(DAMAGE_MARKER_FILE));
             }
         })
     }
 }
 
-fn open(folder: &Path, cache_bytes: u64) -> Result<OpenDatabase, OpenError> {
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    restrict_permissions(folder)?;
-    remove_leftovers(folder)?;
-    drop_cached_pages(folder)?;
-    // Without a flusher thread: only checkpoints write, and they sync themselves.
-    let config = sled::Config::new().path(folder).cache_capacity(cache_bytes);
+fn open(directory: &Path, cache_bytes: u64) -> Result<OpenDatabase, OpenError> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    restrict_permissions(directory)?;
+    remove_unfinished_snapshots(directory)?;
+    drop_cached_pages(directory)?;
+    // Disable sled's flusher thread: only checkpoints write, and they sync explicitly.
+    let config = sled::Config::new().path(directory).cache_capacity(cache_bytes);
     let config = config.segment_size(SEGMENT_BYTES).flush_every_ms(None);
     let database = match catch_panic(|| stop_at_failed_read(|| config.open()))? {
         Ok(Ok(database)) => Database(Some(database)),
@@ -228,17 +232,17 @@ fn open(folder: &Path, cache_bytes: u64) -> Result<OpenDatabase, OpenError> {
         Ok(Err(error)) => return Err(tables_error(error).into()),
         Err(FailedRead(what)) => return Err(TablesError::Unavailable(what).into()),
     };
-    let file = std::fs::OpenOptions::new().read(true).write(true).open(folder.join("db"))?;
+    let file = std::fs::OpenOptions::new().read(true).write(true).open(directory.join("db"))?;
     file.sync_all()?;
     // sled never syncs its `conf` file, and cannot open again if the writeback of that file fails.
-    std::fs::File::open(folder.join("conf"))?.sync_all()?;
-    // sled has created new files.
-    restrict_permissions(folder)?;
-    sync_directory(folder)?;
-    if let Some(parent) = folder.parent() {
+    std::fs::File::open(directory.join("conf"))?.sync_all()?;
+    // Restrict the permissions again, because sled may have created new files.
+    restrict_permissions(directory)?;
+    sync_directory(directory)?;
+    if let Some(parent) = directory.parent() {
         sync_directory(parent)?;
     }
-    Ok(OpenDatabase { synced: database.log_end().into(), database, file })
+    Ok(OpenDatabase { synced_log_end: database.log_end().into(), database, file })
 }
 
 impl Tables for SledEngine {
@@ -274,7 +278,7 @@ impl Tables for SledEngine {
 
 impl TableEngine for SledEngine {
     fn verify_if_suspect(&self) -> Result<(), TablesError> {
-        let marker = self.folder.join(SUSPECT_MARKER);
+        let marker = self.directory.join(DAMAGE_MARKER_FILE);
         if marker.exists() {
             tracing::warn!("an earlier read found damaged data: verifying the whole database");
             self.range(&[], &[0xff; 3], &mut |_, _| ControlFlow::Continue(()))?;
@@ -297,16 +301,17 @@ impl TableEngine for SledEngine {
         let large = changes.iter().filter(|row| row.value.as_ref().is_some_and(|value| value.len() >= LARGE_ROW_BYTES));
         let keys: Vec<&[u8]> = large.map(|row| &*row.key).collect();
         let mut rest = &keys[..];
-        // The placeholders are not mirrored, because their values follow.
+        // The empty placeholder rows are not mirrored to a running compaction, because their real values are written
+        // next.
         let _writing = self.copy.lock();
-        while rest.len() >= MIN_PREINSERT_RUN {
+        while rest.len() >= MIN_PREINSERT_ROWS {
             let (run, after) = rest.split_at(self.count_new_keys(rest)?);
-            if run.len() < MIN_PREINSERT_RUN {
-                rest = &rest[MIN_PREINSERT_RUN..];
+            if run.len() < MIN_PREINSERT_ROWS {
+                rest = &rest[MIN_PREINSERT_ROWS..];
                 continue;
             }
             // Insert the keys singly, because a sled batch is unordered. sled may then overwrite a segment: see
-            // `SYNC_BYTES`.
+            // `SYNC_INTERVAL_BYTES`.
             for keys in run.chunks(KEYS_PER_FLUSH) {
                 self.write_exclusive(|open| keys.iter().try_for_each(|key| open.database.insert(key, &[]).map(drop)))?;
                 self.flush(is_sync_due)?;
@@ -327,27 +332,28 @@ impl TableEngine for SledEngine {
     fn size(&self) -> (u64, u64) {
         // Use the path instead of the locked handle: a checkpoint holds the lock during disk reads, and the cluster
         // thread calls this too.
-        let Ok(file) = std::fs::metadata(self.folder.join("db")) else { return (0, 0) };
+        let Ok(file) = std::fs::metadata(self.directory.join("db")) else { return (0, 0) };
         let allocated = file.blocks() * 512;
         (allocated, allocated.saturating_sub(file.len()))
     }
 
     fn reopen(&self) -> Result<(), EngineError> {
-        // Reopening may lose unsynced rows that the copy has, and a full disk needs the copy's space.
+        // Abandon a running compaction: reopening may lose unsynced rows that its copy has, and a full disk needs the
+        // copy's space.
         self.discard_copy();
         let mut current = self.open.write();
         if let Some(OpenDatabase { database, file, .. }) = current.take() {
             drop(database);
             sync(&file)?;
         }
-        *current = Some(open(&self.folder, self.cache_bytes).map_err(TablesError::from)?);
+        *current = Some(open(&self.directory, self.cache_bytes).map_err(TablesError::from)?);
         Ok(())
     }
 
     fn close(&self) {
         drop(self.copy.lock().take());
         drop(self.open.write().take());
-        if let Err(error) = wait_until_closed(&self.folder) {
+        if let Err(error) = wait_until_closed(&self.directory) {
             tracing::warn!(%error, "the database is still locked");
         }
     }
@@ -374,8 +380,8 @@ mod tests {
 
     #[test]
     fn rows_survive_reopening_and_an_unfinished_sled_snapshot() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("sled");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("sled");
         {
             let engine = SledEngine::open(&path, 1 << 20).unwrap();
             engine.write(&[put(b"a", b"1"), put(b"b", b"2"), put(b"c", b"3")]).unwrap();
@@ -402,32 +408,35 @@ mod tests {
 
     #[test]
     fn sled_loads_pages_in_the_calling_thread() {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = SledEngine::open(folder.path(), 1 << 20).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let engine = SledEngine::open(directory.path(), 1 << 20).unwrap();
         engine.write(&[put(b"a", &[7; 12_000]), put(b"b", b"1"), put(b"c", &[7; 12_000])]).unwrap();
         until("the tables open again", || engine.reopen().is_ok());
         disk::bytes_read_since_last_call();
         assert!(engine.read(|open| open.database.contains_key(b"b")).unwrap());
         assert!(disk::bytes_read_since_last_call().unwrap() > 24_000);
-        assert!(disk::bytes_read_since_last_call().unwrap() < BYTES_PER_ACCESS);
+        assert!(disk::bytes_read_since_last_call().unwrap() < BYTES_PER_CACHE_ACCESS);
     }
 
     #[test]
     fn a_completed_segment_is_synced_before_the_next_chunk() {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = SledEngine::open(folder.path(), 64 << 20).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let engine = SledEngine::open(directory.path(), 64 << 20).unwrap();
         let ends = || {
             let open = engine.open.read();
             let open = open.as_ref().unwrap();
             open.database.flush().unwrap();
-            (open.database.log_end(), open.synced.load(Ordering::Relaxed))
+            (open.database.log_end(), open.synced_log_end.load(Ordering::Relaxed))
         };
         let mut max_written = 0;
         let mut write = |chunk: Vec<Change>| {
             let before = ends().0;
             engine.write_unsynced(&chunk).unwrap();
-            let (log_end, synced) = ends();
-            assert!(log_end - synced < SYNC_BYTES && log_end / SEGMENT_BYTES as i64 == synced / SEGMENT_BYTES as i64);
+            let (log_end, synced_log_end) = ends();
+            assert!(
+                log_end - synced_log_end < SYNC_INTERVAL_BYTES
+                    && log_end / SEGMENT_BYTES as i64 == synced_log_end / SEGMENT_BYTES as i64
+            );
             max_written = max_written.max(log_end - before);
         };
         // Create long queues, then append a short message to each of them per checkpoint.
@@ -440,8 +449,8 @@ mod tests {
 
     #[test]
     fn preinserted_large_rows_are_written_about_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = SledEngine::open(folder.path(), 64 << 20).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let engine = SledEngine::open(directory.path(), 64 << 20).unwrap();
         engine.write(&[put(&[1, 200], b"between"), put(&[2, 0], b"replaced")]).unwrap();
         let rows: Vec<Change> =
             (0..4).flat_map(|queue| (0..150).map(move |page| put(&[queue, page], &[page; 12_000]))).collect();
@@ -455,9 +464,9 @@ mod tests {
 
     #[test]
     fn a_damaged_directory_is_an_error_not_a_panic() {
-        let folder = tempfile::tempdir().unwrap();
-        drop(SledEngine::open(folder.path(), 1 << 20).unwrap());
-        std::fs::write(folder.path().join("conf"), [0; 40]).unwrap();
-        assert!(SledEngine::open(folder.path(), 1 << 20).is_err());
+        let directory = tempfile::tempdir().unwrap();
+        drop(SledEngine::open(directory.path(), 1 << 20).unwrap());
+        std::fs::write(directory.path().join("conf"), [0; 40]).unwrap();
+        assert!(SledEngine::open(directory.path(), 1 << 20).is_err());
     }
 }

@@ -22,9 +22,9 @@ use std::sync::Arc;
 /// Bytes of rows in a chunk, unless a single row is larger.
 pub(crate) const CHUNK_BYTES: usize = 128 << 10;
 /// Bytes read from a file at a time.
-const READ_BYTES: usize = 1 << 20;
-/// Rows deleted at a time.
-const MAX_DELETED_ROWS: usize = 4096;
+const FILE_READ_BYTES: usize = 1 << 20;
+/// The maximum number of rows deleted in one write.
+const MAX_ROWS_PER_DELETE: usize = 4096;
 
 /// A received snapshot in a file, which will replace a group's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,7 +84,7 @@ pub(crate) struct RowChunk {
 pub(crate) fn read_chunk(engine: &dyn TableEngine, group: ShardId, after: &[u8]) -> Result<RowChunk, String> {
     let (mut from, to) = key_range(group);
     if !after.is_empty() {
-        // The next key in byte order.
+        // Appending a zero byte gives the smallest key after `after`.
         from = [after, &[0]].concat();
     }
     let mut chunk = RowChunk::default();
@@ -102,7 +102,7 @@ pub(crate) fn read_chunk(engine: &dyn TableEngine, group: ShardId, after: &[u8])
     Ok(chunk)
 }
 
-/// The last chunk: the applied-state row.
+/// Encodes the last chunk of a snapshot, which contains only the applied-state row.
 pub(crate) fn applied_state_chunk(group: ShardId, applied_state: &AppliedState) -> Vec<u8> {
     let mut chunk = Vec::new();
     let Change { key, value } = applied_state.to_row(group);
@@ -157,7 +157,7 @@ impl SnapshotFile {
     }
 }
 
-/// Replaces a group's rows in the tables with those of the snapshot. Can be repeated from the beginning.
+/// Replaces a group's rows in the tables with those of the snapshot. An interrupted call can safely be repeated.
 pub(crate) fn install_rows(
     files: &dyn Files,
     engine: &dyn TableEngine,
@@ -206,10 +206,10 @@ fn read_file(
     length: u64,
     mut each: impl FnMut(&[u8]) -> Result<(), TablesError>,
 ) -> Result<(), TablesError> {
-    let mut buffer = vec![0; READ_BYTES];
+    let mut buffer = vec![0; FILE_READ_BYTES];
     let mut at = 0;
     while at < length {
-        let count = usize::try_from(length - at).unwrap_or(READ_BYTES).min(READ_BYTES);
+        let count = usize::try_from(length - at).unwrap_or(FILE_READ_BYTES).min(FILE_READ_BYTES);
         file.read_at(at, &mut buffer[..count]).map_err(|error| file_error(&error))?;
         each(&buffer[..count])?;
         at += count as u64;
@@ -237,7 +237,7 @@ fn delete_rows(engine: &dyn TableEngine, group: ShardId) -> Result<(), TablesErr
         let mut changes = Vec::new();
         engine.range(&from, &to, &mut |key, _| {
             changes.push(Change { key: key.to_vec(), value: None });
-            if changes.len() < MAX_DELETED_ROWS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if changes.len() < MAX_ROWS_PER_DELETE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         if changes.is_empty() {
             return Ok(());
@@ -246,7 +246,7 @@ fn delete_rows(engine: &dyn TableEngine, group: ShardId) -> Result<(), TablesErr
     }
 }
 
-/// Writes rows without syncing each chunk. Rows lost in a power failure are written again.
+/// Writes rows without syncing each chunk. After a power failure, the caller must write them again.
 pub(crate) fn write_rows(engine: &dyn TableEngine, changes: &[Change]) -> Result<(), TablesError> {
     Ok(chunks(changes).try_for_each(|chunk| engine.write_unsynced(chunk))?)
 }

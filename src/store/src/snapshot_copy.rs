@@ -29,11 +29,11 @@ pub struct SnapshotCopy {
     group: ShardId,
     state: AppliedState,
     file: Arc<dyn File>,
-    /// The rows in the order of their keys.
+    /// The file ranges of the rows as they were first read, one per chunk, in key order.
     rows: Vec<FileRange>,
     /// The newest version of each row that changed during the copy, or `None` if the row was deleted.
     changed: HashMap<Vec<u8>, Option<FileRange>>,
-    /// The changed rows, by chunk.
+    /// The file ranges of the rows that changed during the copy, grouped into chunks.
     changed_chunks: Vec<Vec<FileRange>>,
 }
 
@@ -123,17 +123,17 @@ impl SnapshotCopy {
     }
 }
 
-/// Reads a copy from its first chunk to its last.
+/// Reads a [`SnapshotCopy`] from its first chunk to its last.
 pub struct SnapshotReader {
     copy: Arc<SnapshotCopy>,
-    next: usize,
+    next_chunk_number: usize,
 }
 
 impl SnapshotReader {
     /// A reader at the first chunk.
     #[must_use]
     pub fn new(copy: Arc<SnapshotCopy>) -> Self {
-        Self { copy, next: 0 }
+        Self { copy, next_chunk_number: 0 }
     }
 
     /// The last entry that the snapshot includes, and the members at that time.
@@ -147,8 +147,8 @@ impl SnapshotReader {
     /// # Errors
     /// When the copy cannot be read.
     pub fn next_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let chunk = self.copy.chunk(self.next)?;
-        self.next += usize::from(chunk.is_some());
+        let chunk = self.copy.chunk(self.next_chunk_number)?;
+        self.next_chunk_number += usize::from(chunk.is_some());
         Ok(chunk)
     }
 }

@@ -11,32 +11,34 @@ use std::sync::Arc;
 pub trait StateMachine: Send {
     /// The index of the last applied entry.
     fn applied(&self) -> u64;
-    /// Counts the entry at `index` as applied although it changes nothing.
+    /// Marks the log entry at `index` as applied, without changing the state.
     fn note_index(&mut self, index: u64);
-    /// Returns the net changes since the last freeze, as absolute row values.
+    /// Captures ("freezes") the net changes since the last checkpoint, and returns them as complete row values.
     ///
     /// # Errors
     /// When the tables cannot be read. The state is then unchanged.
     fn freeze(&mut self, tables: &dyn Tables) -> Result<Arc<Vec<Change>>, TablesError>;
-    /// Does about `work` rows of preparation for a freeze. Returns whether the freeze may begin.
+    /// Prepares the next checkpoint, processing about `work` rows. Returns true when [`Self::begin_freeze`] may be
+    /// called.
     fn prepare_freeze(&mut self, _work: usize) -> bool {
         true
     }
-    /// Starts an incremental freeze, which captures the net changes up to this call and excludes later ones. Returns
-    /// false if the state instead freezes in a single step, which includes all changes up to that step.
+    /// Starts capturing the changes for a checkpoint in several steps. The checkpoint then contains the net changes up
+    /// to this call, and no later ones. Returns false if this state machine instead captures its changes in a single
+    /// call of [`Self::continue_freeze`], which includes all changes up to that call.
     fn begin_freeze(&mut self) -> bool {
         false
     }
-    /// Freezes about `work` more rows. Returns the changes once the freeze is complete.
+    /// Captures about `work` more rows for the checkpoint. Returns the changes once all of them are captured.
     ///
     /// # Errors
     /// When the tables cannot be read. The next call resumes the freeze.
     fn continue_freeze(&mut self, tables: &dyn Tables, _work: usize) -> Result<Option<FrozenRows>, TablesError> {
         Ok(Some(self.freeze(tables)?.iter().cloned().collect()))
     }
-    /// Called when the frozen changes are in the tables.
+    /// Releases the changes captured for a checkpoint. Called once they are written to the tables.
     fn thaw(&mut self);
-    /// Approximate memory of the changes since the last freeze.
+    /// The approximate memory in bytes used by the changes that no checkpoint has captured yet.
     fn overlay_bytes(&self) -> usize;
 
     /// The part of [`Self::overlay_bytes`] that does not count towards backpressure.
@@ -45,7 +47,7 @@ pub trait StateMachine: Send {
         0
     }
 
-    /// Whether an entry is applied only in part, so that no freeze may begin.
+    /// Whether a log entry is only partly applied. A checkpoint must not start until the entry is complete.
     #[doc(hidden)]
     fn is_within_entry(&self) -> bool {
         false
@@ -70,11 +72,11 @@ pub trait StateMachine: Send {
     fn loader(&self) -> Option<Loader> {
         None
     }
-    /// Exchanges the state with one that the loader has read.
+    /// Exchanges the current state with `loaded`, which a [`Loader`] has read from the tables.
     fn swap(&mut self, _loaded: &mut LoadedState) {}
 }
 
-/// Reads the state that the tables contain.
+/// A function that builds a state machine's state from the tables.
 pub type Loader = Box<dyn Fn(&dyn Tables) -> Result<LoadedState, TablesError> + Send>;
 /// A type-erased state returned by a [`Loader`].
 pub type LoadedState = Box<dyn Any + Send>;

@@ -6,7 +6,7 @@ use nightjar_platform::clock::Clock;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Whether acknowledgements are possible.
+/// Whether the store can write its journal, and can therefore acknowledge messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
     /// The journal is writable.
@@ -43,7 +43,7 @@ pub struct Stats {
     /// For each batch, how long its first submission waited until it was durable and applied: the longest wait in the
     /// batch.
     pub ack_times: Latency,
-    /// Checkpoints of a shard that were completed.
+    /// The number of completed checkpoints, counting each shard separately.
     pub checkpoints: u64,
     /// Rows that checkpoints wrote or removed.
     pub rows: u64,
@@ -55,7 +55,7 @@ pub struct Stats {
     pub journal_bytes: u64,
     /// The value of `journal_bytes` above which publishers are slowed down.
     pub journal_budget: u64,
-    /// Memory used by the overlays of all shards.
+    /// The memory used by the shards' changes that are not checkpointed yet.
     pub overlay_bytes: u64,
     /// Memory used by submissions that are not applied yet.
     pub pending_bytes: u64,
@@ -105,7 +105,7 @@ impl Counters {
     }
 }
 
-/// The health, with a cheap check for the normal case.
+/// Holds the store's [`Health`], with an atomic flag so that checking for the normal, writable state needs no lock.
 pub(crate) struct HealthCell {
     writable: AtomicBool,
     state: Mutex<Health>,

@@ -50,7 +50,7 @@ impl Store {
         self.core.health.is_writable()
     }
 
-    /// Whether acknowledgements are possible.
+    /// Whether the journal is writable, stalled on a full disk, or has failed.
     #[must_use]
     pub fn health(&self) -> Health {
         self.core.health.get()

@@ -29,7 +29,7 @@ enum Priority {
     Deferred,
 }
 
-/// Submits ops after everything submitted before is applied.
+/// A waiter that submits `ops` once all earlier submissions are applied.
 struct SubmitAfterPending {
     store: Store,
     ops: Mutex<Vec<(ShardId, Op)>>,
@@ -75,35 +75,36 @@ impl Store {
         let bytes = ops.iter().map(|(_, op)| op.weight()).sum();
         self.core.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut queue = self.core.queue.lock();
-        queue.submitted += 1;
-        let position = Position(queue.submitted);
+        queue.last_submitted_position += 1;
+        let position = Position(queue.last_submitted_position);
         if queue.closed {
             ops.clear();
             return position;
         }
         queue.submissions.push_back(Submission {
-            ops: ops.len(),
+            op_count: ops.len(),
             bytes,
             waiter,
             needs_sync: priority == Priority::Synced,
         });
         queue.ops.extend(ops.drain(..));
-        // The first deferred submission is processed at once, because the consumer has to be woken anyway.
+        // A deferred submission waits only if the queue is already being polled. Otherwise the consuming thread has to
+        // be woken anyway, so it processes the submission at once.
         if priority == Priority::Deferred && std::mem::replace(&mut queue.is_polling, true) {
             return position;
         }
         if !std::mem::replace(&mut queue.is_urgent, true) {
-            queue.oldest_micros = self.core.config.clock.micros();
+            queue.oldest_urgent_at_micros = self.core.config.clock.micros();
         }
         if let Some(replicated) = self.core.replicated.get() {
-            let must_notify = std::mem::take(&mut queue.notify_submission);
+            let must_notify = std::mem::take(&mut queue.must_notify_on_submit);
             drop(queue);
             if must_notify {
-                (replicated.submitted)();
+                (replicated.on_submit)();
             }
             return position;
         }
-        let wake = std::mem::take(&mut queue.writer_asleep);
+        let wake = std::mem::take(&mut queue.is_writer_asleep);
         drop(queue);
         if wake {
             self.core.writer_wakeup.notify_one();
@@ -126,17 +127,17 @@ impl Store {
     /// [unsynced](Self::submit_ops_unsynced) ones.
     #[must_use]
     pub fn applied(&self) -> Position {
-        Position(self.core.applied.load(Ordering::Acquire))
+        Position(self.core.applied_position.load(Ordering::Acquire))
     }
 
     fn is_durable(&self, position: Position) -> bool {
-        self.core.durable.load(Ordering::Acquire) >= position.0
+        self.core.durable_position.load(Ordering::Acquire) >= position.0
     }
 
     /// The highest position that was assigned.
     #[must_use]
     pub fn submitted(&self) -> Position {
-        Position(self.core.queue.lock().submitted)
+        Position(self.core.queue.lock().last_submitted_position)
     }
 
     /// Waits until `position` is durable and applied. Never completes if the store stops first.

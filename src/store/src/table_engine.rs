@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
 
-/// Ordered rows on disk. Only checkpoints and recovery write them.
+/// The database that stores the tables as rows ordered by key. Only checkpoints and recovery write to it.
 pub(crate) trait TableEngine: Tables + Send + Sync {
     /// Applies `chunk` atomically. It is on disk when this returns.
     fn write(&self, chunk: &[Change]) -> Result<(), EngineError>;
@@ -36,8 +36,8 @@ pub(crate) trait TableEngine: Tables + Send + Sync {
     fn size(&self) -> (u64, u64) {
         (0, 0)
     }
-    /// Reads every row if an earlier read has found damage. A normal start skips the payloads, so without this, a
-    /// cluster node would never replace them.
+    /// Reads every row if an earlier read has found damage. A normal start does not read message payloads, so without
+    /// this check, a cluster node would never replace the damaged ones.
     fn verify_if_suspect(&self) -> Result<(), TablesError> {
         Ok(())
     }
@@ -101,8 +101,8 @@ fn is_environment_error(error: &io::Error) -> bool {
 
 /// Limits for one atomic write. They keep the engine's memory small and its readers' waits short; each write costs sled
 /// two round trips to the disk.
-const CHUNK_ROWS: usize = 256;
-const CHUNK_BYTES: usize = 256 << 10;
+const MAX_CHUNK_ROWS: usize = 256;
+const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 /// Splits `changes` into chunks for [`TableEngine::write`].
 pub(crate) fn chunks(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
@@ -111,9 +111,9 @@ pub(crate) fn chunks(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
         let mut bytes = 0;
         let fits = |change: &&Change| {
             bytes += change.key.len() + change.value.as_ref().map_or(0, Vec::len);
-            bytes <= CHUNK_BYTES
+            bytes <= MAX_CHUNK_BYTES
         };
-        let count = rest.iter().take(CHUNK_ROWS).take_while(fits).count().max(1).min(rest.len());
+        let count = rest.iter().take(MAX_CHUNK_ROWS).take_while(fits).count().max(1).min(rest.len());
         let (chunk, after) = rest.split_at(count);
         rest = after;
         (!chunk.is_empty()).then_some(chunk)
@@ -123,12 +123,12 @@ pub(crate) fn chunks(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
 /// Splits frozen changes into batches for [`TableEngine::preinsert_keys`]. Batches are built lazily, because together
 /// they are as large as all changes.
 pub(crate) fn frozen_batches(rows: &FrozenRows) -> impl Iterator<Item = Vec<Change>> {
-    const CHUNKS: usize = 8;
+    const CHUNKS_PER_BATCH: usize = 8;
     let mut rows = rows.iter();
     std::iter::from_fn(move || {
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        while batch.len() < CHUNKS * CHUNK_ROWS
-            && bytes < CHUNKS * CHUNK_BYTES
+        while batch.len() < CHUNKS_PER_BATCH * MAX_CHUNK_ROWS
+            && bytes < CHUNKS_PER_BATCH * MAX_CHUNK_BYTES
             && let Some((key, value)) = rows.next()
         {
             bytes += key.len() + value.map_or(0, <[u8]>::len);
@@ -289,9 +289,9 @@ mod tests {
         assert_eq!(frozen_batches(&frozen).flatten().collect::<Vec<_>>(), cut.concat());
         for chunk in cut {
             let bytes: usize = chunk.iter().map(|c| c.key.len() + c.value.as_ref().unwrap().len()).sum();
-            assert!(chunk.len() <= CHUNK_ROWS && bytes <= CHUNK_BYTES);
+            assert!(chunk.len() <= MAX_CHUNK_ROWS && bytes <= MAX_CHUNK_BYTES);
         }
-        assert_eq!(chunks(&[change(1, CHUNK_BYTES + 1), change(2, 1)]).count(), 2);
+        assert_eq!(chunks(&[change(1, MAX_CHUNK_BYTES + 1), change(2, 1)]).count(), 2);
         assert_eq!(chunks(&[]).count(), 0);
     }
 

@@ -27,7 +27,7 @@ pub(crate) struct FetchedRows {
     missing: RefCell<Vec<(Vec<u8>, u64)>>,
 }
 
-fn not_fetched() -> TablesError {
+fn not_fetched_error() -> TablesError {
     TablesError::Unavailable("the row is not in memory yet".to_owned())
 }
 
@@ -37,7 +37,7 @@ impl Tables for FetchedRows {
             return Ok(row.value.clone());
         }
         self.missing.borrow_mut().push((key.to_vec(), 0));
-        Err(not_fetched())
+        Err(not_fetched_error())
     }
 
     fn range(&self, _: &[u8], _: &[u8], _: RowVisitor<'_>) -> Result<(), TablesError> {
@@ -47,7 +47,7 @@ impl Tables for FetchedRows {
     fn prepare(&self, wanted: &mut dyn Iterator<Item = (Vec<u8>, u64)>) -> Result<(), TablesError> {
         let (rows, mut missing) = (self.rows.borrow(), self.missing.borrow_mut());
         missing.extend(wanted.filter(|(key, version)| rows.get(key).is_none_or(|row| row.version != *version)));
-        if missing.is_empty() { Ok(()) } else { Err(not_fetched()) }
+        if missing.is_empty() { Ok(()) } else { Err(not_fetched_error()) }
     }
 }
 
@@ -108,7 +108,7 @@ impl Store {
         if let Some(result) = self.read_from_memory(shard, &mut read) {
             return result;
         }
-        let (store, permit) = (self.clone(), Arc::clone(&self.core.readers).acquire_owned().await);
+        let (store, permit) = (self.clone(), Arc::clone(&self.core.reader_permits).acquire_owned().await);
         let read = task::blocking("read", move || {
             let _permit = permit;
             store.read(shard, read)

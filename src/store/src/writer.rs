@@ -22,7 +22,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A record is closed at about this size. A submission is never split.
+/// The size at which a journal record takes no more submissions. A record can be larger, because a submission is never
+/// split.
 pub(crate) const RECORD_TARGET_BYTES: usize = 1 << 20;
 /// The only term of a standalone node.
 pub(crate) const STANDALONE_TERM: u64 = 1;
@@ -49,7 +50,7 @@ pub(crate) struct Writer {
     waiters: Vec<(Arc<dyn Waiter>, Position)>,
     jobs: LogJobs,
     effects: Vec<Effect>,
-    position: u64,
+    last_position: u64,
     /// When the oldest unsynced record was written.
     unsynced_since: Tick,
     unsynced_bytes: usize,
@@ -71,7 +72,7 @@ struct WorkBatch {
     checkpoint_job: Option<CheckpointJob>,
     jobs: VecDeque<LogJob>,
     /// When the oldest urgent submission was made.
-    oldest_micros: Option<u64>,
+    oldest_urgent_at_micros: Option<u64>,
 }
 
 impl WorkBatch {
@@ -100,7 +101,7 @@ impl Writer {
             waiters: Vec::new(),
             jobs: LogJobs::default(),
             effects: Vec::new(),
-            position: 0,
+            last_position: 0,
             unsynced_since: core.config.clock.tick(),
             unsynced_bytes: 0,
             core,
@@ -158,7 +159,7 @@ impl Writer {
                 break;
             }
             let deferral = (queue.is_polling && !replicated).then_some(DEFERRAL);
-            queue.writer_asleep = true;
+            queue.is_writer_asleep = true;
             let is_due = match self.time_until_sync().into_iter().chain(deferral).min() {
                 None => {
                     core.writer_wakeup.wait(&mut queue);
@@ -166,7 +167,7 @@ impl Writer {
                 }
                 Some(timeout) => core.writer_wakeup.wait_for(&mut queue, timeout),
             };
-            queue.writer_asleep = false;
+            queue.is_writer_asleep = false;
             if is_due {
                 if deferral.is_some() {
                     queue.end_deferral();
@@ -174,11 +175,11 @@ impl Writer {
                 break;
             }
         }
-        let Queue { ops, submissions, checkpoint_job, jobs, oldest_micros, is_urgent, .. } = &mut *queue;
+        let Queue { ops, submissions, checkpoint_job, jobs, oldest_urgent_at_micros, is_urgent, .. } = &mut *queue;
         self.work.checkpoint_job = checkpoint_job.take();
         std::mem::swap(jobs, &mut self.work.jobs);
         if !replicated {
-            self.work.oldest_micros = std::mem::take(is_urgent).then_some(*oldest_micros);
+            self.work.oldest_urgent_at_micros = std::mem::take(is_urgent).then_some(*oldest_urgent_at_micros);
             std::mem::swap(ops, &mut self.work.ops);
             std::mem::swap(submissions, &mut self.work.submissions);
         }
@@ -195,12 +196,12 @@ impl Writer {
         if begins_segment && let Some(journal) = &mut self.journal {
             journal.close_segment();
         }
-        // Raft counts a log entry as stored when its job completes.
+        // Log writes count as awaited, because Raft treats an entry as stored once its job completes.
         let is_awaited = needs_sync || !self.work.jobs.is_empty();
         let must_sync = self.jobs.encode(&mut self.work.jobs, &mut self.builder, &mut self.entries);
         let syncs_acks = self.core.config.durability == Durability::Sync;
         let is_sync_due = is_awaited || self.unsynced_bytes + self.builder.len() > MAX_UNSYNCED_BYTES;
-        // Older segments are freed only when the new one has a record, even an empty one.
+        // Write a record into a new segment even if it is empty, because older segments are freed only after that.
         let has_record = begins_segment || !self.builder.is_empty();
         self.store_record(has_record, request.is_some() || must_sync || (syncs_acks && is_sync_due))?;
         self.jobs.complete();
@@ -209,17 +210,17 @@ impl Writer {
             return Ok(());
         }
         self.apply_ops();
-        self.core.applied.store(self.position, Ordering::Release);
+        self.core.applied_position.store(self.last_position, Ordering::Release);
         if !syncs_acks || self.unsynced_bytes == 0 {
-            self.core.durable.store(self.position, Ordering::Release);
+            self.core.durable_position.store(self.last_position, Ordering::Release);
         }
         self.core.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.finish_checkpoint_job(checkpoint_job);
         for (waiter, position) in self.waiters.drain(..) {
             waiter.durable(position);
         }
-        self.handler.applied(Position(self.position));
-        if let Some(oldest) = self.work.oldest_micros.filter(|_| needs_sync) {
+        self.handler.applied(Position(self.last_position));
+        if let Some(oldest) = self.work.oldest_urgent_at_micros.filter(|_| needs_sync) {
             let waited = self.core.config.clock.micros().saturating_sub(oldest);
             self.core.counters.ack_times.record(waited);
         }
@@ -230,7 +231,7 @@ impl Writer {
 
     fn finish_checkpoint_job(&self, checkpoint_job: Option<CheckpointJob>) {
         if let Some(checkpoint_job) = checkpoint_job {
-            // The checkpoint thread may no longer wait.
+            // Ignore the result, because the checkpoint thread may have stopped waiting.
             let _ = checkpoint_job.done.try_send(());
         }
         if self.core.needs_checkpoint() {
@@ -243,11 +244,11 @@ impl Writer {
         let mut totals = RecordTotals::default();
         self.entries.clear();
         while let Some(submission) = self.work.submissions.pop_front() {
-            self.position += 1;
+            self.last_position += 1;
             totals.bytes += submission.bytes;
-            totals.ops += submission.ops as u64;
+            totals.ops += submission.op_count as u64;
             totals.needs_sync |= submission.needs_sync;
-            for (shard, op) in self.work.ops.drain(..submission.ops) {
+            for (shard, op) in self.work.ops.drain(..submission.op_count) {
                 let bucket = &mut self.ops_by_shard[usize::from(shard.0)];
                 if bucket.is_empty() {
                     let index = &mut self.indexes[usize::from(shard.0)];
@@ -257,7 +258,7 @@ impl Writer {
                 bucket.push(op);
             }
             if let Some(waiter) = submission.waiter {
-                self.waiters.push((waiter, Position(self.position)));
+                self.waiters.push((waiter, Position(self.last_position)));
             }
             if totals.bytes >= RECORD_TARGET_BYTES {
                 break;
@@ -317,12 +318,13 @@ impl Writer {
                         // Do not report the wait for space as disk latency.
                         self.core.counters.write_started_micros.store(0, Ordering::Relaxed);
                         let why =
-                            format!("{error}: free space on the disk with {}", self.core.files.folder().display());
+                            format!("{error}: free space on the disk with {}", self.core.files.directory().display());
                         self.core.health.stall(why, self.core.config.clock.tick());
-                        // A checkpoint round may free segments without writing anything.
+                        // Request a checkpoint even on a full disk, because it may free segments without writing
+                        // anything.
                         self.core.request_checkpoint();
-                        // [`Store::stop`](super::Store::stop) waits for the checkpoint thread, which may wait for this
-                        // record.
+                        // Give up during shutdown: [`Store::stop`](super::Store::stop) waits for the checkpoint thread,
+                        // which may be waiting for this record.
                         if self.core.is_stopping() {
                             return Err(StopReason::Requested);
                         }

@@ -18,8 +18,8 @@ use std::collections::HashMap;
 use std::io::{self, Write};
 
 /// The maximum number and size of the queued messages read at a time.
-const PAGE_MESSAGES: usize = 500;
-const PAGE_BYTES: usize = 1 << 20;
+const MAX_MESSAGES_PER_READ: usize = 500;
+const MAX_BYTES_PER_READ: usize = 1 << 20;
 
 /// A summary of what an export contains and omits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -187,8 +187,8 @@ impl Exporter<'_> {
             packet_id,
             digest: (digest != 0).then(|| format!("{digest:016x}")),
         });
-        // The sent position is recorded only when a connection ends, so an attached session may have been sent
-        // anything.
+        // A session records which messages were sent only when its connection ends. While a client is connected, any
+        // queued message may therefore have been sent.
         let first_unsent = if session.attached() { session.next_sequence() } else { session.first_unsent() };
         let next = session.entries_from(first_unsent).next().unwrap_or(session.next_sequence());
         self.write(&Line::Session(SessionLine {
@@ -200,8 +200,8 @@ impl Exporter<'_> {
             unreleased: unreleased.collect(),
             will: session.will().map(|will| Box::new(MessageLine::from_will(will))),
         }))?;
-        // A bridge derives its subscriptions from its rules. Without the bridge, they would fill a queue that has no
-        // consumer.
+        // Omit a bridge's subscriptions, because the bridge derives them from its rules. If they were imported without
+        // the bridge, they would fill a queue that has no consumer.
         let is_bridge = client_id.starts_with(BRIDGE_PREFIX);
         self.exported.lacks_bridges |= is_bridge;
         for (filter, subscribed) in session.subscriptions().filter(|_| !is_bridge) {
@@ -251,7 +251,8 @@ impl Exporter<'_> {
                 let (client_id, packet_id) = (Some(client_id.to_string()), Some(holder.packet_id));
                 return Some(MessageLine { client_id, share, state, packet_id, ..queued_line(entry, holder.qos) });
             }
-            // A QoS 2 message in flight to a member without a session must not go to another member [MQTT-4.8.2-5].
+            // A QoS 2 message must not go to another member of the shared subscription, even if the session of the
+            // member that it was sent to is gone [MQTT-4.8.2-5].
             let is_undeliverable = |holder: &&Holder| holder.session.is_none() && holder.qos == QoS::ExactlyOnce;
             let is_pending = selects_all && !entry.pubrec_received && !holder.is_some_and(is_undeliverable);
             let state = (holder.is_some() || entry.sequence < queue.first_unsent()).then_some(DeliveryState::MaybeSent);
@@ -271,7 +272,8 @@ impl Exporter<'_> {
         while from < end {
             let mut entries = Vec::new();
             let tables = self.contents.tables();
-            let read = shard.read_stored(tables, session.id(), from, PAGE_MESSAGES, PAGE_BYTES, &mut entries);
+            let read =
+                shard.read_stored(tables, session.id(), from, MAX_MESSAGES_PER_READ, MAX_BYTES_PER_READ, &mut entries);
             let read = read.or_else(|_| {
                 entries.clear();
                 shard.read_stored(tables, session.id(), from, 1, 1, &mut entries)

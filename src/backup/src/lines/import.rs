@@ -22,8 +22,9 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
-/// The amount of data buffered before a write to disk, and the overhead counted for each line.
-const SAVE_BYTES: usize = 4 << 20;
+/// The number of imported bytes that are buffered in memory before they are written to disk.
+const MAX_UNSAVED_BYTES: usize = 4 << 20;
+/// The memory counted for each buffered line, in addition to its message.
 const LINE_OVERHEAD_BYTES: usize = 256;
 
 /// A summary of an import.
@@ -44,7 +45,7 @@ pub struct Imported {
 pub fn import(
     source: &mut Source,
     selection: &Selection,
-    (folder, shards): (&Path, u16),
+    (directory, shards): (&Path, u16),
     mqtt: &Mqtt,
     now: Wall,
     progress: &mut dyn FnMut(u64, u64),
@@ -52,12 +53,12 @@ pub fn import(
     let mut topics = Vec::new();
     let limits = Limits::for_clients(&Config { mqtt: mqtt.clone(), ..Config::default() }, None);
     let counts = check(source, selection, Some(&limits), &mut |topic| topics.push(fnv1a(topic.as_bytes())))?;
-    let repeated_topics = duplicates(topics);
+    let repeated_topics = find_duplicates(topics);
     let all = counts.retained + counts.sessions + counts.subscriptions + counts.queued;
-    let mut state = Restoration::begin_with_present(folder, shards)?;
+    let mut state = Restoration::begin_with_present(directory, shards)?;
     let retained = vec![Vec::new(); state.shards().len()];
     let shards = u16::try_from(retained.len()).unwrap_or(u16::MAX);
-    // These limits apply until a broker sets its own.
+    // Imported queues keep these limits until a running broker sets its own.
     let limits = limits.queue();
     let mut importer =
         Importer { state, now, limits, queues: HashMap::new(), repeated_topics, retained, unsaved_bytes: 0 };
@@ -65,7 +66,7 @@ pub fn import(
     while let Some(line) = lines.next()? {
         if is_selected(&line, &mut selector) {
             importer.import_line(&line).map_err(|what| lines.error(what))?;
-            if importer.unsaved_bytes >= SAVE_BYTES {
+            if importer.unsaved_bytes >= MAX_UNSAVED_BYTES {
                 importer.save()?;
             }
             done += 1;
@@ -76,7 +77,7 @@ pub fn import(
     Ok(Imported { counts, shards })
 }
 
-fn duplicates(mut hashes: Vec<u64>) -> HashSet<u64> {
+fn find_duplicates(mut hashes: Vec<u64>) -> HashSet<u64> {
     hashes.sort_unstable();
     hashes.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect()
 }
@@ -91,8 +92,9 @@ struct ImportedQueue {
     limits: QueueLimits,
     /// The packet identifier for the first unsent message.
     next_packet_id: Option<u16>,
-    /// The sequence after the last in-flight message, and the sequence after the last message that may have been sent.
+    /// The sequence number that follows the last in-flight message.
     in_flight_end: u64,
+    /// The sequence number that follows the last message that may have been sent.
     first_unsent: u64,
 }
 
@@ -117,10 +119,10 @@ struct Importer {
     /// The limits for new queues.
     limits: QueueLimits,
     queues: HashMap<QueueId, ImportedQueue>,
-    /// The hashes of topics that may have several lines.
+    /// The hashes of the topics that may occur in several `retained` lines of the file.
     repeated_topics: HashSet<u64>,
-    /// By shard: retained messages for new topics that occur only once. They are written as rows, bypassing the shard's
-    /// memory.
+    /// For each shard, the retained messages whose topics are new and occur only once in the file. They are written
+    /// directly to the tables, bypassing the shard's memory.
     retained: Vec<Vec<(Arc<Message>, Wall)>>,
     unsaved_bytes: usize,
 }
@@ -129,7 +131,7 @@ impl Importer {
     fn import_line(&mut self, line: &Line) -> Result<(), String> {
         self.unsaved_bytes += LINE_OVERHEAD_BYTES;
         match line {
-            Line::Retained(line) => self.retain(line),
+            Line::Retained(line) => self.import_retained(line),
             Line::Session(line) => self.replace_session(line),
             Line::Subscription(line) => self.subscribe(line),
             Line::Group(line) => self.replace_group(&line.share),
@@ -137,25 +139,26 @@ impl Importer {
                 Some(share) => self.enqueue_for_group(share, line),
                 None => self.enqueue(line),
             },
-            Line::Delayed(line) => self.delay(line),
+            Line::Delayed(line) => self.import_delayed(line),
             Line::DeadLetter(line) => self.add_dead_letter(line),
             Line::Export(_) | Line::Damage(_) | Line::End(_) => Ok(()),
         }
     }
 
-    fn shard(&mut self, shard: ShardId) -> &mut Shard {
+    fn shard_mut(&mut self, shard: ShardId) -> &mut Shard {
         &mut self.state.shards()[usize::from(shard.0)]
     }
 
-    /// The message of a line. It is empty in the `Received` state, which needs only the packet identifier.
-    fn message(&mut self, line: &MessageLine) -> Result<Message, String> {
+    /// Converts a line to its message. The message is empty in the `Received` state, which needs only the packet
+    /// identifier.
+    fn message_from_line(&mut self, line: &MessageLine) -> Result<Message, String> {
         let is_received = line.state == Some(DeliveryState::Received);
         let message = if is_received { Message::new("", &[], &[]) } else { line.message()? };
         self.unsaved_bytes += message.size();
         Ok(message)
     }
 
-    fn retain(&mut self, line: &MessageLine) -> Result<(), String> {
+    fn import_retained(&mut self, line: &MessageLine) -> Result<(), String> {
         let mut message = line.message()?;
         message.retain = true;
         self.unsaved_bytes += message.size();
@@ -169,8 +172,8 @@ impl Importer {
         Ok(())
     }
 
-    fn delay(&mut self, line: &MessageLine) -> Result<(), String> {
-        let mut message = self.message(line)?;
+    fn import_delayed(&mut self, line: &MessageLine) -> Result<(), String> {
+        let mut message = self.message_from_line(line)?;
         message.retain = line.retain;
         let (due, client_id) = (line.publish_at.map_or(self.now, |at| at.0), line.client_id.as_deref().map(Arc::from));
         let delayed = Arc::new(DelayedMessage::new(Arc::new(message), due, client_id));
@@ -191,12 +194,12 @@ impl Importer {
         Ok(())
     }
 
-    /// The entry of a line. Its queue assigns the sequence.
-    fn entry(&mut self, line: &MessageLine) -> Result<StoredEntry, String> {
+    /// Converts a line to a queue entry. The sequence number is left at 0, because the queue assigns it.
+    fn entry_from_line(&mut self, line: &MessageLine) -> Result<StoredEntry, String> {
         let identifiers = Some(&line.subscription_identifiers[..]).filter(|all| !all.is_empty()).map(Arc::from);
         let entry = Entry {
             sequence: 0,
-            message: Arc::new(self.message(line)?),
+            message: Arc::new(self.message_from_line(line)?),
             qos: qos(line.qos)?,
             retain: line.retain,
             identifiers,
@@ -207,7 +210,7 @@ impl Importer {
     }
 
     fn add_dead_letter(&mut self, line: &MessageLine) -> Result<(), String> {
-        let entries = vec![self.entry(line)?];
+        let entries = vec![self.entry_from_line(line)?];
         let reason = Reason::of_dead_letter(line.reason.as_deref().unwrap_or_default())?;
         let destination = line.client_id.as_deref().unwrap_or_default();
         let shard = self.state.shard_of(destination);
@@ -222,7 +225,7 @@ impl Importer {
         let shard = self.state.shard_of(client_id);
         if let Some(old) = shard.session_id_by_client(client_id).map(|old| (shard.id(), old)) {
             self.check_not_imported(old, client_id)?;
-            self.state.shards().iter_mut().for_each(|shard| remove_held(shard, old));
+            self.state.shards().iter_mut().for_each(|shard| remove_shared_in_flight(shard, old));
         }
         let shard = self.state.shard_of(client_id);
         let (user, expiry) = (line.user.as_deref().map(Arc::from), line.expiry_seconds.unwrap_or(NEVER));
@@ -249,7 +252,7 @@ impl Importer {
         let shard = self.state.shard_of(share);
         let Some(old) = shard.group(share).map(|old| (shard.id(), old.id())) else { return Ok(()) };
         self.check_not_imported(old, share)?;
-        apply(self.shard(old.0), Op::End { session: old.1 });
+        apply(self.shard_mut(old.0), Op::End { session: old.1 });
         Ok(())
     }
 
@@ -263,7 +266,7 @@ impl Importer {
     }
 
     /// Looks up a client's session, imported or existing, and lifts its limits for the rest of the import.
-    fn session(&mut self, client_id: &str) -> Result<QueueId, String> {
+    fn prepare_session_queue(&mut self, client_id: &str) -> Result<QueueId, String> {
         let shard = self.state.shard_of(client_id);
         let missing = || format!("{client_id:?} has no session: expected a line of type \"session\" before this one");
         let session = shard.session_by_client(client_id).ok_or_else(missing)?;
@@ -279,20 +282,20 @@ impl Importer {
         if line.client_id.starts_with(BRIDGE_PREFIX) {
             return Err("a bridge's subscriptions come from its topic rules: remove this line".to_owned());
         }
-        let ((shard, session), now) = (self.session(&line.client_id)?, self.now);
+        let ((shard, session), now) = (self.prepare_session_queue(&line.client_id)?, self.now);
         let (filter, options) = (line.filter.as_str().into(), line.options()?);
         let subscriptions = vec![Subscription { filter, options, replay: line.retained_pending }];
-        apply(self.shard(shard), Op::Subscribe { session, subscriptions, now });
+        apply(self.shard_mut(shard), Op::Subscribe { session, subscriptions, now });
         Ok(())
     }
 
     fn enqueue(&mut self, line: &MessageLine) -> Result<(), String> {
-        let queue_id = self.session(line.client_id.as_deref().unwrap_or_default())?;
-        let (entry, session) = (self.entry(line)?, queue_id.1);
+        let queue_id = self.prepare_session_queue(line.client_id.as_deref().unwrap_or_default())?;
+        let (entry, session) = (self.entry_from_line(line)?, queue_id.1);
         let imported = self.queues.get_mut(&queue_id).expect("`session` has registered the queue");
         let shard = &mut self.state.shards()[usize::from(queue_id.0.0)];
         let packet_id = if line.state.is_some() { line.packet_id } else { imported.next_packet_id.take() };
-        let sequence = skip_to(shard, session, packet_id);
+        let sequence = skip_to_packet_id(shard, session, packet_id);
         imported.record_delivery_state(sequence, line.state);
         apply(shard, Op::EnableLedger);
         apply(shard, Op::Requeue { source: None, target: QueueKey::Session(session), entries: vec![entry] });
@@ -303,12 +306,12 @@ impl Importer {
     }
 
     fn enqueue_for_group(&mut self, share: &str, line: &MessageLine) -> Result<(), String> {
-        let (message, qos) = (Arc::new(self.message(line)?), qos(line.qos)?);
+        let (message, qos) = (Arc::new(self.message_from_line(line)?), qos(line.qos)?);
         let mut holder = None;
         if let Some(client_id) = &line.client_id {
-            let member = self.session(client_id)?;
+            let member = self.prepare_session_queue(client_id)?;
             let left =
-                self.shard(member.0).session(member.1).is_some_and(|session| session.subscription(share).is_none());
+                self.shard_mut(member.0).session(member.1).is_some_and(|session| session.subscription(share).is_none());
             let (session, packet_id) = (Some(member), line.packet_id.unwrap_or_default());
             holder = Some(Holder { incarnation: STANDALONE, connection: 0, session, packet_id, qos, left });
         }
@@ -338,8 +341,8 @@ impl Importer {
 
     fn finish(mut self) -> Result<(), StoreError> {
         for ((shard, session), imported) in std::mem::take(&mut self.queues) {
-            let shard = self.shard(shard);
-            skip_to(shard, session, imported.next_packet_id);
+            let shard = self.shard_mut(shard);
+            skip_to_packet_id(shard, session, imported.next_packet_id);
             shard.record_sent(session, imported.in_flight_end, imported.first_unsent);
             apply(shard, Op::SetLimits { sessions: vec![session], limits: imported.limits });
         }
@@ -352,8 +355,9 @@ fn apply(shard: &mut Shard, op: Op) {
     shard.apply_op(shard.applied() + 1, op, &mut Vec::new());
 }
 
-/// Advances a queue to the next sequence that maps to `packet_id`, if one is given. Returns the queue's next sequence.
-fn skip_to(shard: &mut Shard, session: SessionId, packet_id: Option<u16>) -> u64 {
+/// Skips sequence numbers of a queue, so that its next message gets `packet_id`, if one is given. Returns the queue's
+/// next sequence number.
+fn skip_to_packet_id(shard: &mut Shard, session: SessionId, packet_id: Option<u16>) -> u64 {
     let next = shard.session(session).map_or(0, Session::next_sequence);
     let sequence = packet_id.and_then(|packet_id| sequence_of(packet_id, next)).unwrap_or(next);
     shard.skip_sequences(session, sequence - next);
@@ -361,7 +365,7 @@ fn skip_to(shard: &mut Shard, session: SessionId, packet_id: Option<u16>) -> u64
 }
 
 /// Removes the shared-subscription messages in flight to a session, which are discarded together with its own queue.
-fn remove_held(shard: &mut Shard, holder: QueueId) {
+fn remove_shared_in_flight(shard: &mut Shard, holder: QueueId) {
     let held = |queue: &Session| (queue.id(), queue.held_by(holder).map(|(sequence, _)| sequence).collect());
     let queues: Vec<(SessionId, Vec<u64>)> = shard.groups().map(|(_, queue)| held(queue)).collect();
     for (session, sequences) in queues.into_iter().filter(|(_, sequences)| !sequences.is_empty()) {

@@ -11,13 +11,13 @@ use nightjar_shard::internal::{ArrivalTime, History};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The newest format. Exports without dead letters or messages for bridges have format 1, which older releases can
-/// read.
+/// The newest version of the export format. Exports without dead letters or messages for bridges have version 1, which
+/// older releases can read.
 pub(crate) const FORMAT: u32 = 2;
 /// The maximum length of an MQTT string.
 const MAX_TEXT_BYTES: usize = 65_535;
 /// The highest subscription identifier.
-const MAX_IDENTIFIER: u32 = 268_435_455;
+const MAX_SUBSCRIPTION_IDENTIFIER: u32 = 268_435_455;
 
 /// One line of an export. For compatibility, fields may be added but never changed or removed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -134,8 +134,8 @@ pub(crate) struct GroupLine {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct MessageLine {
-    /// The owner of the queue. With `share`, the member that the message is in flight to. For a delayed message, the
-    /// publisher.
+    /// The client whose queue holds the message. If `share` is set, the subscriber that the message is in flight to.
+    /// For a delayed message, the publisher.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) client_id: Option<String>,
     /// `$share/group/filter`, if the message is in the queue of a shared subscription.
@@ -163,7 +163,8 @@ pub(crate) struct MessageLine {
     /// The reason why the message became a dead letter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) reason: Option<String>,
-    /// The owner of a dead letter's destination, or the publisher of a delayed message.
+    /// For a dead letter, the user who owned the queue that it was meant for. For a delayed message, the user who
+    /// published it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) user: Option<String>,
     /// When a delayed message is due.
@@ -190,7 +191,7 @@ pub(crate) struct MessageLine {
     pub(crate) state: Option<DeliveryState>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) packet_id: Option<u16>,
-    /// The delay of a will.
+    /// For a will message, its Will Delay Interval.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) delay_seconds: Option<u32>,
     /// The message expiry interval of a will, counted from its publication.
@@ -220,8 +221,9 @@ fn is_zero(number: &u8) -> bool {
     *number == 0
 }
 
-/// Returns `(text, base64)`: the first if the bytes are plain text, and the second otherwise.
-fn to_text(bytes: &[u8]) -> (Option<String>, Option<String>) {
+/// Encodes bytes for a pair of JSON fields: returns `(Some(text), None)` for plain text, and `(None, Some(base64))`
+/// otherwise.
+fn encode_text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     let is_plain = |text: &&str| !text.chars().any(|c| c.is_control() && !matches!(c, '\n' | '\r' | '\t'));
     match std::str::from_utf8(bytes).ok().filter(is_plain) {
         Some(text) => (Some(text.to_owned()), None),
@@ -229,8 +231,8 @@ fn to_text(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// The inverse of [`to_text`]. Returns `None` if neither field is set.
-fn to_bytes(key: &str, text: Option<&String>, base64: Option<&String>) -> Result<Option<Vec<u8>>, String> {
+/// The inverse of [`encode_text_or_base64`]. Returns `None` if neither field is set.
+fn decode_text_or_base64(key: &str, text: Option<&String>, base64: Option<&String>) -> Result<Option<Vec<u8>>, String> {
     match (text, base64) {
         (Some(_), Some(_)) => Err(format!("expected one of {key} and {key}_base64, found both")),
         (Some(text), None) => Ok(Some(text.as_bytes().to_vec())),
@@ -241,7 +243,7 @@ fn to_bytes(key: &str, text: Option<&String>, base64: Option<&String>) -> Result
     }
 }
 
-/// Applies the MQTT codec's rules for strings.
+/// Checks that `text` is a valid MQTT string. `field` names it in the error message.
 pub(crate) fn check_text(field: &str, text: &str) -> Result<(), String> {
     if text.len() > MAX_TEXT_BYTES {
         return Err(format!("{field}: expected at most {MAX_TEXT_BYTES} bytes, found {}", text.len()));
@@ -251,8 +253,8 @@ pub(crate) fn check_text(field: &str, text: &str) -> Result<(), String> {
 
 fn check_identifier(field: &str, identifier: u32) -> Result<(), String> {
     match identifier {
-        1..=MAX_IDENTIFIER => Ok(()),
-        other => Err(format!("{field}: expected 1 to {MAX_IDENTIFIER}, found {other}")),
+        1..=MAX_SUBSCRIPTION_IDENTIFIER => Ok(()),
+        other => Err(format!("{field}: expected 1 to {MAX_SUBSCRIPTION_IDENTIFIER}, found {other}")),
     }
 }
 
@@ -262,7 +264,7 @@ pub(crate) fn qos(number: u8) -> Result<QoS, String> {
 
 impl MessageLine {
     pub(crate) fn new(message: &Message, qos: QoS) -> Self {
-        let (payload, payload_base64) = to_text(message.payload());
+        let (payload, payload_base64) = encode_text_or_base64(message.payload());
         let mut line = Self {
             topic: message.topic().to_owned(),
             payload,
@@ -277,7 +279,7 @@ impl MessageLine {
                 Forwarded::ContentType(text) => line.content_type = Some(text.to_owned()),
                 Forwarded::ResponseTopic(name) => line.response_topic = Some(name.to_owned()),
                 Forwarded::CorrelationData(data) => {
-                    (line.correlation_data, line.correlation_data_base64) = to_text(data);
+                    (line.correlation_data, line.correlation_data_base64) = encode_text_or_base64(data);
                 }
                 Forwarded::User(name, value) => line.user_properties.push((name.to_owned(), value.to_owned())),
             }
@@ -288,9 +290,10 @@ impl MessageLine {
     /// Converts the line to a message, or describes why it is invalid.
     pub(crate) fn message(&self) -> Result<Message, String> {
         topic::validate_name(self.topic.as_bytes()).map_err(|error| format!("topic {:?}: {error}", self.topic))?;
-        let payload = to_bytes("payload", self.payload.as_ref(), self.payload_base64.as_ref())?;
+        let payload = decode_text_or_base64("payload", self.payload.as_ref(), self.payload_base64.as_ref())?;
         let correlation = "correlation_data";
-        let data = to_bytes(correlation, self.correlation_data.as_ref(), self.correlation_data_base64.as_ref())?;
+        let data =
+            decode_text_or_base64(correlation, self.correlation_data.as_ref(), self.correlation_data_base64.as_ref())?;
         if let Some(name) = &self.response_topic {
             topic::validate_name(name.as_bytes()).map_err(|error| format!("response_topic {name:?}: {error}"))?;
         }

@@ -2,14 +2,15 @@
 
 use std::io::{self, BufRead, Read as _, Seek, SeekFrom};
 
-/// Lines up to this size are read without being measured first.
+/// Lines up to this size are read at once. Longer lines are first checked against the size limit and the available
+/// memory.
 pub(super) const SHORT_LINE_BYTES: u64 = 1 << 20;
 /// The largest MQTT payload (256 MiB) with every byte escaped, and room for the other fields.
 const MAX_LINE_BYTES: u64 = 513 << 20;
 /// How many copies of a payload can exist on its way from the line to the store.
-const COPIES: usize = 7;
+const MAX_PAYLOAD_COPIES: usize = 7;
 /// The memory that serde uses to buffer one JSON value, including spare capacity.
-const VALUE_BYTES: usize = 160;
+const BYTES_PER_JSON_VALUE: usize = 160;
 
 /// Replaces `line` with the next line, including its ending. `line` is empty at the end of the input.
 pub(super) fn read_line(input: &mut (impl BufRead + Seek), line: &mut Vec<u8>) -> io::Result<()> {
@@ -27,15 +28,16 @@ pub(super) fn read_line(input: &mut (impl BufRead + Seek), line: &mut Vec<u8>) -
             "the line is too long: the limit is {limit} MiB; expected one JSON object per line"
         )));
     }
-    let copies = length.saturating_mul(COPIES);
+    let copies = length.saturating_mul(MAX_PAYLOAD_COPIES);
     check_memory(length, copies)?;
     input.seek(SeekFrom::Start(position))?;
     line.reserve_exact(rest);
     input.take(rest as u64).read_to_end(line)?;
-    check_memory(length, copies.saturating_add(count_values(line).saturating_mul(VALUE_BYTES)))
+    check_memory(length, copies.saturating_add(count_values(line).saturating_mul(BYTES_PER_JSON_VALUE)))
 }
 
-/// Tries to reserve the memory, because a failed allocation inside the parser would abort the process.
+/// Checks that `needed` bytes can be allocated, because a failed allocation inside the JSON parser would abort the
+/// process.
 fn check_memory(length: usize, needed: usize) -> io::Result<()> {
     let mut reserved = Vec::<u8>::new();
     let result = reserved.try_reserve_exact(needed);

@@ -20,7 +20,7 @@ use std::io;
 pub struct Selection {
     /// Selects the retained messages whose topics match one of these filters.
     pub retained: Vec<String>,
-    /// The sessions of these clients.
+    /// Selects the sessions of the clients with these identifiers.
     pub clients: Vec<String>,
 }
 

@@ -22,9 +22,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_IN_FLIGHT: u16 = 100;
 /// The maximum total size of unacknowledged messages.
 const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
-/// After this many consecutive messages end in a disconnect, the messages are assumed not to be the cause.
+/// If the server disconnects on this many messages in a row, the import assumes that the server is at fault rather than
+/// the messages.
 const MAX_CONSECUTIVE_DISCONNECTS: u32 = 10;
-const READ_BYTES: usize = 16 << 10;
+const READ_BUFFER_BYTES: usize = 16 << 10;
 /// The maximum size of a packet from the server, which sends only short responses.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// The maximum number of rejected messages listed in the result.
@@ -116,7 +117,7 @@ pub async fn publish_from(
         now,
         connection,
         in_flight: VecDeque::new(),
-        last_id: 0,
+        last_packet_id: 0,
         consecutive_disconnects: 0,
         result,
     };
@@ -130,7 +131,7 @@ pub async fn publish_from(
             publisher.result.reserved += 1;
         } else if message.is_expired(now) {
             publisher.result.expired += 1;
-        } else if let Err(error) = publisher.publish(lines.number(), message).await {
+        } else if let Err(error) = publisher.publish(lines.line_number(), message).await {
             return Err(failed(publisher.describe_error(&error, counts.retained)));
         }
         progress(publisher.result.published, counts.retained);
@@ -149,7 +150,7 @@ struct InFlightMessage {
 }
 
 impl InFlightMessage {
-    fn name(&self) -> String {
+    fn line_and_topic(&self) -> String {
         format!("line {}, {}", self.line, nightjar_telemetry::escape(self.message.topic()))
     }
 }
@@ -160,7 +161,7 @@ struct Publisher<'a> {
     connection: Connection,
     /// The unacknowledged messages, in line order.
     in_flight: VecDeque<InFlightMessage>,
-    last_id: u16,
+    last_packet_id: u16,
     /// The number of consecutive messages on which the server has disconnected.
     consecutive_disconnects: u32,
     result: Published,
@@ -168,15 +169,15 @@ struct Publisher<'a> {
 
 impl Publisher<'_> {
     async fn publish(&mut self, line: u64, message: Message) -> Result<(), ServerError> {
-        self.last_id = self.last_id.checked_add(1).unwrap_or(1);
-        let next = InFlightMessage { line, message, packet_id: self.last_id };
-        if !self.connection.send(&next, self.now) {
+        self.last_packet_id = self.last_packet_id.checked_add(1).unwrap_or(1);
+        let next = InFlightMessage { line, message, packet_id: self.last_packet_id };
+        if !self.connection.buffer_publish(&next, self.now) {
             self.record_outcome(&next, Err("the message exceeds the server's maximum packet size"));
             return Ok(());
         }
         self.in_flight.push_back(next);
         let bytes: usize = self.in_flight.iter().map(|pending| pending.message.size()).sum();
-        if self.in_flight.len() >= self.connection.window || bytes >= MAX_IN_FLIGHT_BYTES {
+        if self.in_flight.len() >= self.connection.max_in_flight || bytes >= MAX_IN_FLIGHT_BYTES {
             self.drain_in_flight().await
         } else {
             Ok(())
@@ -191,7 +192,7 @@ impl Publisher<'_> {
             done => return done,
         }
         while let Some(first) = self.in_flight.front() {
-            let answered = match self.connection.send(first, self.now) {
+            let answered = match self.connection.buffer_publish(first, self.now) {
                 true => self.wait_for_responses(self.in_flight.len() - 1).await,
                 false => Err(ServerError::Refused(ReasonCode::PacketTooLarge)),
             };
@@ -249,7 +250,7 @@ impl Publisher<'_> {
         if let Err(why) = outcome {
             result.refused += 1;
             if result.reasons.len() < MAX_LISTED_REJECTIONS {
-                result.reasons.push(format!("{}: {why}", pending.name()));
+                result.reasons.push(format!("{}: {why}", pending.line_and_topic()));
             }
             return;
         }
@@ -265,8 +266,10 @@ impl Publisher<'_> {
     /// Formats an error together with the progress out of `total` messages.
     fn describe_error(&self, error: &ServerError, total: u64) -> String {
         let Published { published, refused, .. } = self.result;
-        let first =
-            self.in_flight.front().map(|first| format!("; the first unacknowledged message is {}", first.name()));
+        let first = self
+            .in_flight
+            .front()
+            .map(|first| format!("; the first unacknowledged message is {}", first.line_and_topic()));
         format!(
             "{error}: of {total} messages, the server accepted {published} and rejected {refused}{}",
             first.unwrap_or_default()
@@ -311,10 +314,10 @@ struct Connection {
     version: Version,
     input: Vec<u8>,
     output: Vec<u8>,
-    /// The server's limits, from its CONNACK.
+    /// The highest QoS that the server supports, from its CONNACK.
     max_qos: QoS,
-    max_packet: usize,
-    window: usize,
+    max_packet_bytes: usize,
+    max_in_flight: usize,
 }
 
 impl Connection {
@@ -342,8 +345,8 @@ impl Connection {
         };
         let socket = task::timeout(RESPONSE_TIMEOUT, dial(&target)).await??;
         let (input, output) = Default::default();
-        let (max_qos, max_packet, window) = (QoS::ExactlyOnce, usize::MAX, MAX_IN_FLIGHT.into());
-        let mut connection = Self { socket, version, input, output, max_qos, max_packet, window };
+        let (max_qos, max_packet_bytes, max_in_flight) = (QoS::ExactlyOnce, usize::MAX, MAX_IN_FLIGHT.into());
+        let mut connection = Self { socket, version, input, output, max_qos, max_packet_bytes, max_in_flight };
         let mut connect = Connect::new(version, format!("nightjar-import-{:08x}", entropy::u64() >> 32));
         connect.username.clone_from(&server.username);
         connect.password.clone_from(&server.password);
@@ -362,8 +365,9 @@ impl Connection {
             return Err(ServerError::Refused(ReasonCode::RetainNotSupported));
         }
         connection.max_qos = properties.maximum_qos.unwrap_or(max_qos);
-        connection.max_packet = properties.maximum_packet_size.map_or(max_packet, |size| size as usize);
-        connection.window = properties.receive_maximum.map_or(window, |maximum| window.min(maximum.into()));
+        connection.max_packet_bytes = properties.maximum_packet_size.map_or(max_packet_bytes, |size| size as usize);
+        connection.max_in_flight =
+            properties.receive_maximum.map_or(max_in_flight, |maximum| max_in_flight.min(maximum.into()));
         Ok(connection)
     }
 
@@ -373,19 +377,19 @@ impl Connection {
 
     /// Buffers a PUBLISH, or returns false if it is too large for the server. QoS 0 is raised to 1 where possible,
     /// because the server could silently drop it.
-    fn send(&mut self, pending: &InFlightMessage, now: Wall) -> bool {
+    fn buffer_publish(&mut self, pending: &InFlightMessage, now: Wall) -> bool {
         let qos = pending.message.qos.max(QoS::AtLeastOnce).min(self.max_qos);
         let packet_id = if qos == QoS::AtMostOnce { 0 } else { pending.packet_id };
         let (parts, delivery) =
             (pending.message.parts(now), Delivery { qos, retain: true, packet_id, ..Delivery::default() });
-        let fits = publish_size(self.version, &parts, &delivery) <= self.max_packet;
+        let fits = publish_size(self.version, &parts, &delivery) <= self.max_packet_bytes;
         if fits {
             encode_publish(self.version, &parts, &delivery, &mut self.output);
         }
         fits
     }
 
-    /// Writes all output.
+    /// Writes all buffered packets to the socket.
     async fn flush(&mut self) -> Result<(), ServerError> {
         let mut sent = 0;
         while sent < self.output.len() || self.socket.holds_back() {
@@ -415,7 +419,7 @@ impl Connection {
             }
             task::timeout(RESPONSE_TIMEOUT, self.socket.readable()).await??;
             let length = self.input.len();
-            self.input.resize(length + READ_BYTES, 0);
+            self.input.resize(length + READ_BUFFER_BYTES, 0);
             let read = self.socket.try_read(&mut self.input[length..]);
             self.input.truncate(length + read.as_ref().copied().unwrap_or(0));
             match read {

@@ -249,14 +249,14 @@ impl Lines {
             if self.text.is_empty() {
                 return Ok(None);
             }
-            if !content(&self.text).is_empty() {
-                return Ok(Some(content(&self.text)));
+            if !trim_line(&self.text).is_empty() {
+                return Ok(Some(trim_line(&self.text)));
             }
         }
     }
 
     /// The number of the line read last.
-    pub(crate) fn number(&self) -> u64 {
+    pub(crate) fn line_number(&self) -> u64 {
         self.number
     }
 
@@ -265,8 +265,8 @@ impl Lines {
     }
 }
 
-/// A line without byte-order marks and trailing whitespace.
-fn content(mut line: &[u8]) -> &[u8] {
+/// Returns `line` without byte-order marks and trailing whitespace.
+fn trim_line(mut line: &[u8]) -> &[u8] {
     while let Some(rest) = line.strip_prefix(BYTE_ORDER_MARK) {
         line = rest;
     }
@@ -294,7 +294,7 @@ fn parse(bytes: &[u8]) -> Result<Line, String> {
 
 /// Finds the field that causes the error `what` on its own, because serde does not name it.
 fn find_invalid_field(text: &str, what: &str) -> Option<String> {
-    // The search makes several copies of the line.
+    // Skip long lines, because searching for the field makes several copies of the line.
     if text.len() as u64 > SHORT_LINE_BYTES {
         return None;
     }

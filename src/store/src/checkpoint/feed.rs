@@ -6,7 +6,7 @@ use nightjar_base::FrozenRows;
 use parking_lot::Mutex;
 use std::io;
 
-/// The changes that checkpoints write into the rows of one group.
+/// Passes the row changes of one group's checkpoints to a running backup or snapshot copy.
 #[derive(Default)]
 pub(crate) struct CheckpointFeed(Mutex<FeedState>);
 
@@ -16,11 +16,11 @@ struct FeedState {
     state: AppliedState,
     /// The changes of the running checkpoint, until they are in the tables.
     writing: Option<FrozenRows>,
-    /// A snapshot of another node is replacing the rows.
+    /// Whether a snapshot from another node is currently replacing the group's rows.
     is_replacing: bool,
-    /// The number of copies started so far, which is also the ID of the latest copy.
+    /// The number of snapshot copies started so far, which is also the ID of the latest one.
     latest_copy_id: u64,
-    /// The changes that the running copy has not taken yet. `None` if no copy is running.
+    /// The checkpoint changes that the running snapshot copy has not taken yet. `None` if no copy is running.
     copy_changes: Option<Vec<FrozenRows>>,
     /// The group's totals at the newest checkpoint.
     totals: ShardTotals,
@@ -100,7 +100,7 @@ impl CheckpointFeed {
         self.0.lock().backup.end(backup);
     }
 
-    /// Starts a copy and returns its ID. A copy that is still running fails.
+    /// Starts a snapshot copy and returns its ID. Any earlier copy that is still running will fail.
     pub(crate) fn begin_copy(&self) -> u64 {
         let mut feed = self.0.lock();
         feed.copy_changes = (!feed.is_replacing).then(|| feed.writing.iter().cloned().collect());

@@ -26,10 +26,11 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 const MAX_PART_BYTES: usize = 512 << 10;
-/// The approximate number of entries or KiB encoded per hold of the shard lock. That takes 1 to 2 ms, during which no
-/// durable operation is acknowledged.
-const FREEZE_WORK: usize = 1000;
-/// The pause between freeze steps during a large fan-out, which needs the same lock and delays all acknowledgements.
+/// The units of work (one per entry or KiB encoded) that a checkpoint does each time it locks a shard. That takes 1 to
+/// 2 ms, during which no durable operation is acknowledged.
+const FREEZE_WORK_PER_STEP: usize = 1000;
+/// How long a checkpoint pauses between its steps while a message is being queued for many subscribers. That fan-out
+/// needs the same shard lock, and delays all acknowledgements until it ends.
 const FAN_OUT_PAUSE: Duration = Duration::from_millis(20);
 /// How much the stored data may grow while disk space is low, so that slightly longer values do not pause checkpoints.
 const MAX_GROWTH_BYTES: u64 = 1 << 20;
@@ -44,54 +45,54 @@ const SPACE_PER_CHANGE: u64 = 5;
 /// emptied.
 pub(crate) const AMPLE_SPACE_BYTES: u64 = 256 << 20;
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How often a longer pause checks whether the store stops.
+/// How often the checkpoint thread checks for a shutdown while it waits to retry after an error.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 struct Checkpointer {
     core: Arc<Core>,
-    /// By group: the index of the checkpoint before the last round.
+    /// For each group, its checkpointed index as it was before the latest round of checkpoints.
     previous_checkpoints: Vec<u64>,
     /// The size of the stored messages at the last check that found enough free space.
     baseline_stored_bytes: u64,
-    /// Whether [`AMPLE_SPACE_BYTES`] was free when this round began.
+    /// Whether at least [`AMPLE_SPACE_BYTES`] of disk space was free when the current round of checkpoints began.
     has_ample_space: bool,
 }
 
-/// The round was aborted because the store is stopping or the journal has failed.
+/// The error for a round of checkpoints that was aborted because the store is stopping or the journal has failed.
 struct CheckpointAborted;
 
 impl Checkpointer {
     fn new(core: Arc<Core>) -> Self {
-        let previous_checkpoints = vec![0; core.checkpointed.len()];
+        let previous_checkpoints = vec![0; core.checkpointed_indexes.len()];
         // sled reuses dead space, so a file that once held more messages can take them again without growing.
         let stored = core.usage.bytes() + TableSize::measure(&core).reusable_bytes();
         Self { core, previous_checkpoints, baseline_stored_bytes: stored, has_ample_space: false }
     }
 
-    fn checkpointed(&self, group: usize) -> u64 {
-        self.core.checkpointed[group].load(Ordering::Acquire)
+    fn checkpointed_index(&self, group: usize) -> u64 {
+        self.core.checkpointed_indexes[group].load(Ordering::Acquire)
     }
 
-    /// Writes the groups that have changed, and frees old segments. The control group is written even without
-    /// `with_shards`: it is small, and a restarted node needs it to find the others.
+    /// Checkpoints the groups that have changed, and frees old journal segments. If `with_shards` is false, only the
+    /// control group is written: it is small, and a restarted node needs it to find the other nodes.
     fn checkpoint_groups(&mut self, with_shards: bool) -> Result<(), CheckpointAborted> {
         let is_paused = self.is_disk_nearly_full();
-        for group in 0..self.core.groups() {
+        for group in 0..self.core.group_count() {
             let applied = self.core.with_state(group, |state, _| state.applied());
-            if applied <= self.checkpointed(group) || (!with_shards && group < self.core.shards.len()) {
-                self.previous_checkpoints[group] = self.checkpointed(group);
-            } else if !is_paused && self.core.begin_writing(group) {
+            if applied <= self.checkpointed_index(group) || (!with_shards && group < self.core.shards.len()) {
+                self.previous_checkpoints[group] = self.checkpointed_index(group);
+            } else if !is_paused && self.core.try_claim_rows(group) {
                 let done = self.checkpoint_group(group);
                 self.core.frozen_bytes.store(0, Ordering::Relaxed);
-                self.core.end_writing(group);
+                self.core.release_rows(group);
                 done?;
             }
         }
         self.trim_journal()?;
         self.clear_write_limit();
         if is_paused {
-            // Publishers may be waiting for the checkpoint, so retry soon.
+            // The checkpoint was skipped for lack of disk space. Publishers may be waiting for it, so retry soon.
             thread::sleep(MIN_RETRY_DELAY);
             self.core.request_checkpoint();
         }
@@ -102,7 +103,7 @@ impl Checkpointer {
     /// existing `changes`. A checkpoint includes all writes up to its freeze, so fast publishers could otherwise double
     /// its size.
     fn set_write_limit(&self, changes: u64, space: u64) {
-        // The existing changes already occupy the journal once.
+        // Subtract 1 from the factor, because the journal already holds one copy of the existing changes.
         let allowance = space.saturating_sub((SPACE_PER_CHANGE - 1) * changes) / SPACE_PER_CHANGE;
         let written = self.core.counters.bytes.load(Ordering::Relaxed);
         self.core.journal_write_limit.store(written + allowance.max(JOURNAL_HEADROOM_BYTES), Ordering::Relaxed);
@@ -139,7 +140,7 @@ impl Checkpointer {
         } else {
             let (tables, reserved) = self.core.engine.size();
             let total_space = free + journal.allocated + tables;
-            // Half of the floor may consist of finished journal segments, which checkpoints free.
+            // Finished journal segments may count for half of the required free space, because checkpoints free them.
             let (free_now, free_after_trim) = (free + reserved, free + reserved + journal.finished);
             self.set_write_limit(changes, free_now.saturating_sub(floor.min(total_space / 6)));
             let has_floor = free_now >= 3 * changes + floor.min(total_space / 6)
@@ -156,7 +157,7 @@ impl Checkpointer {
             !(may_grow && 2 * changes <= room && self.core.engine.reserve(2 * changes, room).is_ok())
         };
         if is_paused != self.core.counters.checkpoint_held.swap(is_paused, Ordering::Relaxed) {
-            let folder = self.core.files.folder().display();
+            let folder = self.core.files.directory().display();
             if is_paused {
                 tracing::warn!(%folder, "the disk is nearly full: checkpoints are paused until space is freed");
             } else {
@@ -174,7 +175,8 @@ impl Checkpointer {
         self.core.frozen_bytes.store(frozen_bytes, Ordering::Relaxed);
         let applied_states = [applied_state.to_row(id)];
         if !self.core.is_memory() {
-            // A standalone node derives this row from the index and does not write it.
+            // A standalone node omits the applied-state row from the journal, because recovery derives it from the
+            // index.
             let trailing_rows: &[Change] = if applied_state.members.is_empty() { &[] } else { &applied_states };
             self.write_parts(id, applied_state.point.index, &changes, trailing_rows)?;
         }
@@ -186,18 +188,18 @@ impl Checkpointer {
             state.thaw();
             self.core.update_state_totals(number, state);
         });
-        self.previous_checkpoints[number] = self.checkpointed(number);
-        self.core.checkpointed[number].store(applied_state.point.index, Ordering::Release);
+        self.previous_checkpoints[number] = self.checkpointed_index(number);
+        self.core.checkpointed_indexes[number].store(applied_state.point.index, Ordering::Release);
         Counters::add(&self.core.counters.checkpoints, 1);
         Counters::add(&self.core.counters.rows, changes.len() as u64);
         Ok(())
     }
 
-    /// Freezes a group in steps, so that operations are not blocked for long. Returns the applied state, the totals and
-    /// the changes since the last checkpoint.
+    /// Captures a group's changes since its last checkpoint, in short steps so that operations are not blocked for
+    /// long. Returns the applied state, the totals and the changes.
     fn freeze_group(&self, number: usize) -> Result<(AppliedState, ShardTotals, FrozenRows), CheckpointAborted> {
         let replicated = self.core.replicated.get().is_some();
-        while !self.core.with_state(number, |state, _| state.prepare_freeze(FREEZE_WORK)) {}
+        while !self.core.with_state(number, |state, _| state.prepare_freeze(FREEZE_WORK_PER_STEP)) {}
         let position = |state: &dyn StateMachine, applied_state: &AppliedState| {
             let applied = if replicated { applied_state.clone() } else { AppliedState::standalone(state.applied()) };
             (applied, state.totals())
@@ -208,7 +210,8 @@ impl Checkpointer {
             });
             match frozen_position {
                 Some(frozen_position) => break frozen_position,
-                // The rest of the entry may never be applied, but the journal contains the whole entry.
+                // A log entry is half applied and may never be finished during shutdown. Aborting is safe, because the
+                // journal contains the whole entry.
                 None if self.core.is_stopping() => return Err(CheckpointAborted),
                 None => thread::sleep(crate::replicated::CHECKPOINT_POLL_INTERVAL),
             }
@@ -220,12 +223,12 @@ impl Checkpointer {
                 thread::sleep(FAN_OUT_PAUSE);
             }
             let (frozen, (applied_state, totals)) = self.core.with_state(number, |state, applied| {
-                let frozen = state.continue_freeze(&rows, FREEZE_WORK);
+                let frozen = state.continue_freeze(&rows, FREEZE_WORK_PER_STEP);
                 self.core.update_state_totals(number, state);
                 (frozen, frozen_position.clone().unwrap_or_else(|| position(state, applied)))
             });
             if rows.should_discard() {
-                // Bounds memory, because the freeze may read every page of a long queue.
+                // Discard the fetched rows to bound memory, because a checkpoint may read every page of a long queue.
                 rows = FetchedRows::default();
                 continue;
             }
@@ -245,12 +248,12 @@ impl Checkpointer {
         changes: &FrozenRows,
         trailing_rows: &[Change],
     ) -> Result<(), CheckpointAborted> {
-        let base = self.checkpointed(usize::from(shard.0));
+        let base = self.checkpointed_index(usize::from(shard.0));
         for payload in
             encode_parts(base, changes.iter().chain(trailing_rows.iter().map(Change::as_row)), MAX_PART_BYTES)
         {
             self.check_not_abandoned()?;
-            // The limit applies to other writers, so raise it by the size of this part.
+            // The journal write limit is meant for publishers only, so raise it by the size of this checkpoint part.
             let with_part = |planned: u64| planned.checked_add(payload.len() as u64);
             let _ = self.core.journal_write_limit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_part);
             self.request_and_wait(JournalRequest::Part { shard, index, payload })?;
@@ -277,7 +280,8 @@ impl Checkpointer {
         let mut pause = MIN_RETRY_DELAY;
         loop {
             let engine = &self.core.engine;
-            // The journal covers rows lost in a power failure. The last row marks all earlier rows as durable.
+            // Write the rows without syncing, because recovery can restore them from the journal. The applied-state row
+            // is written after the sync, and marks them as durable.
             let written =
                 frozen_batches(changes).take_while(|_| self.check_not_abandoned().is_ok()).try_for_each(|batch| {
                     if self.has_ample_space {
@@ -366,7 +370,8 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Keeps freed segments for reuse within the journal's budget, unless the tables may need their space.
+    /// Deletes the spare segment files that exceed the journal's budget. When disk space is low, keeps only the
+    /// minimum, because the tables may need the space.
     fn trim_spares(&self) {
         let core = &self.core;
         let changes = core.overlay_bytes.load(Ordering::Relaxed) as u64;

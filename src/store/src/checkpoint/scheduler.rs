@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The longest time between two rounds, and the length of a load period of the journal.
+/// The longest time between two rounds of checkpoints. It is also the period over which the journal's write load is
+/// measured.
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum pause between two rounds, and between two steps of a compaction.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
@@ -27,8 +28,8 @@ pub(crate) struct Scheduler {
     compactor: Compactor,
     /// The clock that measures the thread's sleeps. The store's own clock may be a manual test clock.
     clock: Clock,
-    last_round: Tick,
-    last_checkpoint: Tick,
+    last_round_at: Tick,
+    last_checkpoint_at: Tick,
     load_period_start: Tick,
 }
 
@@ -45,7 +46,15 @@ impl Scheduler {
         let (checkpointer, compactor) = (Checkpointer::new(Arc::clone(&core)), Compactor::new(Arc::clone(&core)));
         let clock = Clock::machine();
         let now = clock.tick();
-        Self { core, checkpointer, compactor, clock, last_round: now, last_checkpoint: now, load_period_start: now }
+        Self {
+            core,
+            checkpointer,
+            compactor,
+            clock,
+            last_round_at: now,
+            last_checkpoint_at: now,
+            load_period_start: now,
+        }
     }
 
     /// The thread's main function.
@@ -56,7 +65,7 @@ impl Scheduler {
     }
 
     fn serve(&mut self) -> Result<(), CheckpointAborted> {
-        // As a side effect, preallocates the space that sled needs at the next start.
+        // Called for its side effect: it preallocates the disk space that sled needs at the next start.
         self.checkpointer.is_disk_nearly_full();
         self.checkpointer.clear_write_limit();
         if self.compactor.is_due() {
@@ -65,7 +74,7 @@ impl Scheduler {
         let round_interval = self.core.config.checkpoint_interval.min(ROUND_INTERVAL);
         let mut compaction_pause = MIN_PAUSE;
         loop {
-            let until_round = round_interval.saturating_sub(self.elapsed(self.last_round));
+            let until_round = round_interval.saturating_sub(self.elapsed(self.last_round_at));
             let wakeup = self.wait(if self.compactor.is_running() { compaction_pause } else { until_round });
             if wakeup == Wakeup::Stop {
                 self.compactor.cancel();
@@ -77,12 +86,13 @@ impl Scheduler {
                 return if is_long { self.checkpointer.checkpoint_groups(false) } else { Ok(()) };
             }
             let began = self.clock.tick();
-            if wakeup == Wakeup::Request || self.elapsed(self.last_round) >= round_interval {
+            if wakeup == Wakeup::Request || self.elapsed(self.last_round_at) >= round_interval {
                 self.run_round(wakeup == Wakeup::Request)?;
             }
-            // Under load, checkpoints and the compaction share the thread equally.
+            // Compact for as long as the checkpoint took, so that under load both get an equal share of the thread.
             self.compact_for(self.elapsed(began))?;
-            // Otherwise the compaction runs for a third of the time, so that few acknowledgements wait behind it.
+            // Pause for twice as long as the work took. The compaction then runs for a third of the time, so that it
+            // delays few acknowledgements.
             compaction_pause = (2 * self.elapsed(began)).clamp(MIN_PAUSE, MAX_COMPACTION_PAUSE);
         }
     }
@@ -92,7 +102,7 @@ impl Scheduler {
         let began = self.clock.tick();
         while self.compactor.is_running() && !self.core.is_stopping() {
             if self.compactor.step().map_err(|reason| self.checkpointer.fail(&reason))? {
-                // The new file has no dead space for additional messages.
+                // The compacted file has no dead space left that additional messages could reuse.
                 self.checkpointer.baseline_stored_bytes =
                     self.checkpointer.baseline_stored_bytes.min(self.core.usage.bytes());
             }
@@ -122,15 +132,16 @@ impl Scheduler {
     }
 
     fn run_round(&mut self, is_requested: bool) -> Result<(), CheckpointAborted> {
-        // A compaction is decided before a checkpoint and starts after it, so that it does not copy rows that are
+        // Decide on a compaction before the checkpoint, but start it afterwards, so that it does not copy rows that are
         // already deleted in memory.
         let (must_compact, is_bloated) = (self.compactor.is_requested(), self.compactor.is_due());
         let with_shards = is_requested || must_compact || is_bloated || self.is_checkpoint_due();
         self.checkpointer.checkpoint_groups(with_shards)?;
         if with_shards {
-            self.last_checkpoint = self.clock.tick();
+            self.last_checkpoint_at = self.clock.tick();
         }
-        // The checkpoint has freed segments, so a new small segment can reuse one instead of filling a file with zeros.
+        // Resize the journal right after the checkpoint has freed segments, so that a new small segment can reuse one
+        // of them instead of filling a file with zeros.
         if self.elapsed(self.load_period_start) >= ROUND_INTERVAL && !self.core.is_memory() {
             self.load_period_start = self.clock.tick();
             self.fit_journal_to_load()?;
@@ -140,21 +151,22 @@ impl Scheduler {
         }
         // If followers still need the journal, another checkpoint cannot free it: retry less often.
         thread::sleep(if self.core.is_journal_large() { MIN_RETRY_DELAY } else { MIN_PAUSE });
-        self.last_round = self.clock.tick();
+        self.last_round_at = self.clock.tick();
         Ok(())
     }
 
-    /// Whether a periodic round writes the shards.
+    /// Whether a periodic round should checkpoint the shards, rather than only the control group.
     fn is_checkpoint_due(&self) -> bool {
         let checkpointed: Vec<u64> =
-            (0..self.core.groups()).map(|group| self.checkpointer.checkpointed(group)).collect();
+            (0..self.core.group_count()).map(|group| self.checkpointer.checkpointed_index(group)).collect();
         let journal_limit = CHECKPOINT_JOURNAL_BYTES.min(self.core.journal_budget() / 4);
         // Without a disk, a checkpoint costs no writes and frees the rows of delivered messages.
         self.core.is_memory()
-            || self.elapsed(self.last_checkpoint) >= self.core.config.checkpoint_interval
+            || self.elapsed(self.last_checkpoint_at) >= self.core.config.checkpoint_interval
             || self.core.segments.bytes_after(&checkpointed) >= journal_limit
             || self.core.overlay_bytes.load(Ordering::Relaxed) as u64 >= CHECKPOINT_JOURNAL_BYTES
-            // A cluster node that restarts without a quorum has only the users and accounts of its last checkpoint.
+            // Checkpoint changes to users promptly, because a cluster node that restarts without a quorum has only the
+            // users and accounts of its last checkpoint.
             || self.core.shards[0].lock().has_user_changes()
     }
 
@@ -162,7 +174,8 @@ impl Scheduler {
     fn fit_journal_to_load(&self) -> Result<(), CheckpointAborted> {
         let pool = &self.core.segment_pool;
         pool.end_load_period();
-        // A stalled journal thread would not reply, and it depends on this thread to free segments.
+        // Skip this if the journal is stalled on a full disk: its thread would not reply, and it depends on this thread
+        // to free segments.
         if self.core.health.is_writable()
             && pool.replace_oversized().is_ok()
             && pool.is_oversized(self.core.segments.current_length())

@@ -25,7 +25,7 @@ pub(crate) fn range_with_gaps(
         let Err(error) = read else { return };
         damaged(error);
         let is_readable = |key: &[u8]| key >= to || tables.range(key, to, &mut |_, _| ControlFlow::Break(())).is_ok();
-        match next_readable(&last, &is_readable) {
+        match next_readable_key(&last, &is_readable) {
             Some(next) if next > from && next.as_slice() < to => from = next,
             _ => return,
         }
@@ -33,7 +33,7 @@ pub(crate) fn range_with_gaps(
 }
 
 /// The first key after `last` from which a scan succeeds.
-fn next_readable(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+fn next_readable_key(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let mask = |bit: usize| 0x80 >> (bit % 8);
     let with_bit = |mut key: Vec<u8>, bit: usize| {
         key[bit / 8] |= mask(bit);
@@ -41,7 +41,7 @@ fn next_readable(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option<Vec
     };
     let mut base = last.to_vec();
     base.resize(KEY_BYTES, 0);
-    let (mut bad, mut found) = (base.clone(), None);
+    let (mut unreadable, mut found) = (base.clone(), None);
     // Exponential search. Each probe is a prefix of `last`, then a 1 where `last` has a 0, then zeros.
     for bit in (0..KEY_BYTES * 8).rev() {
         if base[bit / 8] & mask(bit) != 0 {
@@ -53,21 +53,21 @@ fn next_readable(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option<Vec
             found = Some((key, bit));
             break;
         }
-        bad = key;
+        unreadable = key;
     }
     // Binary search, starting from the last unreadable key.
-    let (mut good, step) = found?;
+    let (mut readable, step) = found?;
     for bit in step + 1..KEY_BYTES * 8 {
-        let key = with_bit(bad.clone(), bit);
-        if key != bad && is_readable(&key) {
-            good = key;
+        let key = with_bit(unreadable.clone(), bit);
+        if key != unreadable && is_readable(&key) {
+            readable = key;
         } else {
-            bad = key;
+            unreadable = key;
         }
     }
     // The key of the first readable row may lack some of the trailing zeros.
-    let shortest = good.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
-    (shortest..=KEY_BYTES).map(|length| good[..length].to_vec()).find(|key| is_readable(key))
+    let shortest = readable.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+    (shortest..=KEY_BYTES).map(|length| readable[..length].to_vec()).find(|key| is_readable(key))
 }
 
 #[cfg(test)]
@@ -75,10 +75,10 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
-    /// Rows in pages of ten. The pages listed in `bad` are unreadable.
+    /// Rows in pages of ten. The pages listed in `unreadable` are unreadable.
     struct Pages {
         rows: BTreeMap<Vec<u8>, Vec<u8>>,
-        bad: Vec<usize>,
+        unreadable: Vec<usize>,
     }
 
     impl Tables for Pages {
@@ -89,7 +89,7 @@ mod tests {
         fn range(&self, from: &[u8], to: &[u8], each: RowVisitor<'_>) -> Result<(), TablesError> {
             let first = self.rows.keys().rposition(|key| key.as_slice() <= from).unwrap_or(0);
             for (at, (key, value)) in self.rows.iter().enumerate().skip(first) {
-                if self.bad.contains(&(at / 10)) {
+                if self.unreadable.contains(&(at / 10)) {
                     return Err(TablesError::Damaged("a page".to_owned()));
                 }
                 if key.as_slice() >= to || (key.as_slice() >= from && each(key, value).is_break()) {
@@ -103,17 +103,18 @@ mod tests {
     #[test]
     fn only_the_rows_of_damaged_pages_are_missing() {
         let key = |n: u64| [&[0, 0, 4 + (n / 500) as u8][..], &n.to_be_bytes(), &[0, 0]].concat();
-        for bad in [vec![], vec![0], vec![3], vec![49, 50], vec![7, 30, 99]] {
-            let pages = Pages { rows: (0..1000).map(|n| (key(n), Vec::new())).collect(), bad: bad.clone() };
+        for unreadable in [vec![], vec![0], vec![3], vec![49, 50], vec![7, 30, 99]] {
+            let pages =
+                Pages { rows: (0..1000).map(|n| (key(n), Vec::new())).collect(), unreadable: unreadable.clone() };
             let (mut found, mut gaps) = (Vec::new(), 0);
             let mut each = |key: &[u8], _: &[u8]| {
                 found.push(key.to_vec());
                 ControlFlow::Continue(())
             };
             range_with_gaps(&pages, (&[0, 0], &[0, 0, 255]), &mut each, &mut |_| gaps += 1);
-            let expected: Vec<_> = (0..1000).filter(|n| !bad.contains(&(*n as usize / 10))).map(key).collect();
-            assert!(found == expected, "{bad:?}: {} of {}", found.len(), expected.len());
-            assert_eq!(gaps == 0, bad.is_empty());
+            let expected: Vec<_> = (0..1000).filter(|n| !unreadable.contains(&(*n as usize / 10))).map(key).collect();
+            assert!(found == expected, "{unreadable:?}: {} of {}", found.len(), expected.len());
+            assert_eq!(gaps == 0, unreadable.is_empty());
         }
     }
 }

@@ -22,18 +22,18 @@ pub struct Applier {
     core: Arc<Core>,
     pub(super) handler: Box<dyn EffectHandler>,
     effects: Vec<Effect>,
-    partial: BTreeMap<ShardId, PartialEntry>,
-    /// The number of effects since [`Self::should_yield`] last returned true.
-    work: usize,
+    partial_entries: BTreeMap<ShardId, PartialEntry>,
+    /// The number of effects produced since [`Self::should_yield`] last returned true.
+    effects_since_yield: usize,
 }
 
-/// The number of effects between two yields, which takes a few milliseconds.
-const EFFECTS_PER_TURN: usize = 2048;
+/// The number of effects after which the applier yields to other tasks. Producing them takes a few milliseconds.
+const EFFECTS_PER_YIELD: usize = 2048;
 
 /// The remaining work of a partially applied log entry.
 #[derive(Default)]
 struct PartialEntry {
-    /// The rest of the current batch.
+    /// The operations of the current batch that are not applied yet.
     ops: std::vec::IntoIter<Op>,
     batches: std::vec::IntoIter<(Batch, Vec<Op>)>,
     outcomes: Vec<(Batch, BatchOutcome)>,
@@ -41,7 +41,7 @@ struct PartialEntry {
 
 impl Applier {
     pub(crate) fn new(core: Arc<Core>, handler: Box<dyn EffectHandler>) -> Self {
-        Self { core, handler, effects: Vec::new(), partial: BTreeMap::new(), work: 0 }
+        Self { core, handler, effects: Vec::new(), partial_entries: BTreeMap::new(), effects_since_yield: 0 }
     }
 
     /// Applies an entry of a shard's group, then calls `each` with the outcome of each batch. No lock is held during
@@ -77,27 +77,27 @@ impl Applier {
         mut each: impl FnMut(Batch, BatchOutcome),
     ) -> io::Result<()> {
         let invalid = |error: bincode::Error| io::Error::new(io::ErrorKind::InvalidData, error);
-        let mut rest = match self.partial.remove(&shard) {
+        let mut rest = match self.partial_entries.remove(&shard) {
             Some(rest) => rest,
             None => PartialEntry {
                 batches: decode_batches(&entry.payload).map_err(invalid)?.into_iter(),
                 ..PartialEntry::default()
             },
         };
-        if self.advance(shard, entry.point, &mut rest) {
+        if self.apply_next_slice(shard, entry.point, &mut rest) {
             rest.outcomes.into_iter().for_each(|(batch, outcome)| each(batch, outcome));
             Counters::add(&self.core.counters.batches, 1);
         } else {
-            self.partial.insert(shard, rest);
+            self.partial_entries.insert(shard, rest);
         }
-        self.work += self.effects.len();
+        self.effects_since_yield += self.effects.len();
         self.handler.effects(shard, &mut self.effects);
         self.effects.clear();
         Ok(())
     }
 
     /// Applies the next slice of an entry. Returns whether the entry is complete.
-    fn advance(&mut self, shard: ShardId, point: EntryId, rest: &mut PartialEntry) -> bool {
+    fn apply_next_slice(&mut self, shard: ShardId, point: EntryId, rest: &mut PartialEntry) -> bool {
         let at = usize::from(shard.0);
         let mut state = self.core.shards[at].lock();
         // An entry without batches counts as applied too.
@@ -108,7 +108,8 @@ impl Applier {
                 state.begin_op(point.index, op, &mut self.effects);
             } else if let Some((batch, ops)) = rest.batches.next() {
                 Counters::add(&self.core.counters.ops, ops.len() as u64);
-                // Without operations, this only records the batch.
+                // Pass no operations, so that this call only checks and records the batch ID. The loop applies the
+                // operations one at a time.
                 let outcome = state.apply_ops(point.index, batch.incarnation, batch.sequence, [], &mut self.effects);
                 rest.outcomes.push((batch, outcome));
                 if outcome == BatchOutcome::Applied {
@@ -127,14 +128,14 @@ impl Applier {
     #[doc(hidden)]
     #[must_use]
     pub fn is_within_entry(&self, group: ShardId) -> bool {
-        self.partial.contains_key(&group)
+        self.partial_entries.contains_key(&group)
     }
 
     /// Whether enough work was done that the caller should yield to other tasks on its thread.
     #[doc(hidden)]
     pub fn should_yield(&mut self) -> bool {
-        let is_due = self.work >= EFFECTS_PER_TURN;
-        self.work %= EFFECTS_PER_TURN;
+        let is_due = self.effects_since_yield >= EFFECTS_PER_YIELD;
+        self.effects_since_yield %= EFFECTS_PER_YIELD;
         is_due
     }
 
@@ -164,7 +165,7 @@ impl Applier {
         let at = usize::from(group.0);
         let index = self.core.applied_states[at].lock().point.index;
         self.core.visible_indexes[at].store(index, Ordering::Release);
-        self.handler.applied(Position(self.core.applied.load(Ordering::Acquire)));
+        self.handler.applied(Position(self.core.applied_position.load(Ordering::Acquire)));
         if self.core.needs_checkpoint() {
             self.core.request_checkpoint();
         }

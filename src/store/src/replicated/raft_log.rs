@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// The minimum journal size kept for lagging followers, even if the budget is smaller, as long as disk space allows.
-const MIN_KEPT_BYTES: u64 = 64 << 20;
+const MIN_FOLLOWER_LOG_BYTES: u64 = 64 << 20;
 
 /// The Raft log of one group. A change takes effect immediately, and the journal thread calls `done` when it is
 /// durable. If the journal fails, the process ends.
@@ -127,7 +127,7 @@ impl GroupLog {
         let max_bytes = if core.counters.checkpoint_held.load(Ordering::Relaxed) {
             budget / 4
         } else {
-            budget.max(MIN_KEPT_BYTES).max(core.engine.size().0.saturating_mul(2)).min(free / 2)
+            budget.max(MIN_FOLLOWER_LOG_BYTES).max(core.engine.size().0.saturating_mul(2)).min(free / 2)
         };
         core.segments.newest_of_group_before_recent(max_bytes, usize::from(self.group.0))
     }
@@ -140,7 +140,7 @@ impl GroupLog {
     /// The index of the last checkpoint, up to which the log can be purged.
     #[must_use]
     pub fn checkpointed(&self) -> u64 {
-        self.core.checkpointed[usize::from(self.group.0)].load(Ordering::Acquire)
+        self.core.checkpointed_indexes[usize::from(self.group.0)].load(Ordering::Acquire)
     }
 }
 

@@ -43,8 +43,8 @@ impl SnapshotWriter {
         let at = usize::from(group.0);
         let is_shard = at < core.shards.len();
         let install = incoming.finish(&*core.files, point)?;
-        write_install(&core, group, install.clone())?;
-        while !core.begin_writing(at) {
+        journal_snapshot_install(&core, group, install.clone())?;
+        while !core.try_claim_rows(at) {
             thread::sleep(CHECKPOINT_POLL_INTERVAL);
         }
         core.checkpoint_feeds[at].begin_replacing();
@@ -56,11 +56,11 @@ impl SnapshotWriter {
         }
         let finished = snapshot::install_rows(&*core.files, &*core.engine, group, &install).map_err(io::Error::other);
         let applied_state = finished.and_then(|()| load_state(&core, group)).inspect_err(|error| {
-            // The journal contains the installation, so the next start completes it or reports the error.
+            // The installation is recorded in the journal, so the next start completes it or reports the error.
             core.fail(&format!("cannot install a snapshot of group {group}: {error}"));
         })?;
-        core.end_writing(at);
-        // The next snapshot would overwrite the file anyway.
+        core.release_rows(at);
+        // Ignore a failure to delete the file, because the next snapshot overwrites it.
         let _ = core.files.remove(install.file());
         if is_shard {
             applier.lock().handler.replaced(group);
@@ -69,11 +69,11 @@ impl SnapshotWriter {
     }
 }
 
-/// How often a checkpoint polls for the end of a partial entry, and a snapshot installation for the end of a
-/// checkpoint.
+/// The polling interval while a checkpoint waits for a log entry to be fully applied, or a snapshot installation waits
+/// for a checkpoint to end.
 pub(crate) const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-fn write_install(core: &Arc<Core>, group: ShardId, install: snapshot::SnapshotInstall) -> io::Result<()> {
+fn journal_snapshot_install(core: &Arc<Core>, group: ShardId, install: snapshot::SnapshotInstall) -> io::Result<()> {
     let replicated = core.replicated.get().expect("snapshots are received only for a store that is replicated");
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
     let on_durable = on_purge_durable(core, group, install.point());
@@ -120,6 +120,6 @@ fn load_state(core: &Core, group: ShardId) -> io::Result<AppliedState> {
         core.update_state_totals(at, state);
     })?;
     core.checkpoint_feeds[at].replaced(&applied_state);
-    core.checkpointed[at].store(applied_state.point.index, Ordering::Release);
+    core.checkpointed_indexes[at].store(applied_state.point.index, Ordering::Release);
     Ok(applied_state)
 }

@@ -19,18 +19,18 @@ impl SubmissionQueue {
         Self { core, waiters: VecDeque::new() }
     }
 
-    /// Takes all new submissions: their ops into `ops`, and the number of ops of each into `counts`. Returns the
-    /// position of the last one.
+    /// Takes all new submissions. Appends their operations to `ops`, and each submission's number of operations to
+    /// `counts`. Returns the position of the last submission.
     #[doc(hidden)]
     pub fn take_ops(&mut self, counts: &mut Vec<usize>, ops: &mut VecDeque<(ShardId, Op)>) -> Position {
         let mut queue = self.core.queue.lock();
-        (queue.notify_submission, queue.is_urgent) = (true, false);
+        (queue.must_notify_on_submit, queue.is_urgent) = (true, false);
         ops.append(&mut queue.ops);
-        for Submission { ops, bytes, waiter, .. } in queue.submissions.drain(..) {
-            counts.push(ops);
+        for Submission { op_count, bytes, waiter, .. } in queue.submissions.drain(..) {
+            counts.push(op_count);
             self.waiters.push_back((bytes, waiter));
         }
-        Position(queue.submitted)
+        Position(queue.last_submitted_position)
     }
 
     /// Whether deferred submissions may arrive without a notification. If so, the caller must call [`take`](Self::take)
@@ -47,9 +47,9 @@ impl SubmissionQueue {
 
     /// Calls the waiters of all submissions up to `position`, which are applied on this node.
     pub fn complete(&mut self, position: Position) {
-        let before = self.core.applied.load(Ordering::Acquire);
-        self.core.applied.store(position.0, Ordering::Release);
-        self.core.durable.store(position.0, Ordering::Release);
+        let before = self.core.applied_position.load(Ordering::Acquire);
+        self.core.applied_position.store(position.0, Ordering::Release);
+        self.core.durable_position.store(position.0, Ordering::Release);
         for number in before + 1..=position.0 {
             let Some((bytes, waiter)) = self.waiters.pop_front() else { return };
             self.core.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);

@@ -15,16 +15,20 @@ use std::path::Path;
 /// The marker file. It contains the start of the pause in milliseconds since the Unix epoch.
 pub(super) const PAUSE_MARKER_FILE: &str = "not-started-since";
 
-pub(super) fn pause_session_expiry(folder: &Path, now: Wall) -> Result<(), StoreError> {
-    let path = folder.join(PAUSE_MARKER_FILE);
+pub(super) fn pause_session_expiry(directory: &Path, now: Wall) -> Result<(), StoreError> {
+    let path = directory.join(PAUSE_MARKER_FILE);
     let written = atomic_file::write_atomic(&path, now.0.to_string().as_bytes());
     written.map_err(|source| StoreError::io("cannot write", path, source))
 }
 
 /// Postpones the expiry of all sessions by the length of the pause, before the shards are loaded. After a crash, some
 /// sessions may be postponed twice, which only extends their lifetime.
-pub(crate) fn delay_sessions(files: &dyn Files, engine: &dyn TableEngine, now: Wall) -> Result<(), StoreError> {
-    let marker = fs::read_to_string(files.folder().join(PAUSE_MARKER_FILE));
+pub(crate) fn postpone_session_expiry(
+    files: &dyn Files,
+    engine: &dyn TableEngine,
+    now: Wall,
+) -> Result<(), StoreError> {
+    let marker = fs::read_to_string(files.directory().join(PAUSE_MARKER_FILE));
     let Some(since) = marker.ok().and_then(|text| text.parse().ok()).map(Wall) else { return Ok(()) };
     let delay = || -> Result<(), TablesError> {
         for number in 0..StoreIdentity::read(engine)?.map_or(0, |identity| identity.shards) {
@@ -35,15 +39,15 @@ pub(crate) fn delay_sessions(files: &dyn Files, engine: &dyn TableEngine, now: W
         Ok(engine.sync()?)
     };
     delay().map_err(|error| tables_error(files, error))?;
-    pause_session_expiry(files.folder(), now)
+    pause_session_expiry(files.directory(), now)
 }
 
 /// Ends the pause when a broker starts with the directory.
-pub(crate) fn resume_session_expiry(folder: &Path) -> Result<(), StoreError> {
-    let path = folder.join(PAUSE_MARKER_FILE);
+pub(crate) fn resume_session_expiry(directory: &Path) -> Result<(), StoreError> {
+    let path = directory.join(PAUSE_MARKER_FILE);
     if !path.exists() {
         return Ok(());
     }
-    let removed = fs::remove_file(&path).and_then(|()| sync_directory(folder));
+    let removed = fs::remove_file(&path).and_then(|()| sync_directory(directory));
     removed.map_err(|source| StoreError::io("cannot remove", path, source))
 }

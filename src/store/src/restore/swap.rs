@@ -26,8 +26,8 @@ const MOVING_DIRECTORY: &str = "new-state.moving";
 /// a broker whose data was quarantined.
 const IGNORED_ENTRIES: [&str; 3] = ["lost+found", ".DS_Store", "backups"];
 
-fn entries(folder: &Path) -> io::Result<Vec<DirEntry>> {
-    fs::read_dir(folder)?.collect()
+fn entries(directory: &Path) -> io::Result<Vec<DirEntry>> {
+    fs::read_dir(directory)?.collect()
 }
 
 fn name_of(entry: &DirEntry) -> String {
@@ -35,9 +35,9 @@ fn name_of(entry: &DirEntry) -> String {
 }
 
 /// Whether a broker has used the directory. Returns an error for any other directory that is not empty.
-pub(super) fn is_data_directory(folder: &Path) -> io::Result<bool> {
-    let mut names: Vec<String> = entries(folder)?.iter().map(name_of).collect();
-    if folder.join("lock").is_file() || names.iter().any(|name| segment::parse_name(name).is_some()) {
+pub(super) fn is_data_directory(directory: &Path) -> io::Result<bool> {
+    let mut names: Vec<String> = entries(directory)?.iter().map(name_of).collect();
+    if directory.join("lock").is_file() || names.iter().any(|name| segment::parse_name(name).is_some()) {
         return Ok(true);
     }
     names.retain(|name| !IGNORED_ENTRIES.contains(&name.as_str()));
@@ -47,26 +47,26 @@ pub(super) fn is_data_directory(folder: &Path) -> io::Result<bool> {
 }
 
 /// Whether the directory contains store data.
-pub(super) fn has_data(folder: &Path) -> io::Result<bool> {
-    Ok(entries(folder)?.iter().any(is_store_data))
+pub(super) fn has_data(directory: &Path) -> io::Result<bool> {
+    Ok(entries(directory)?.iter().any(is_store_data))
 }
 
-/// Commits the complete state in `staging` as the new state of `folder`. The caller must hold the directory lock.
-pub(super) fn commit(folder: &Path, staging: &Path) -> io::Result<()> {
-    Store::give_to_owner(folder)?;
+/// Commits the complete state in `staging` as the new state of `directory`. The caller must hold the directory lock.
+pub(super) fn commit(directory: &Path, staging: &Path) -> io::Result<()> {
+    Store::give_to_owner(directory)?;
     sync_directory(staging)?;
-    fs::rename(staging, folder.join(COMMITTED_DIRECTORY))?;
-    sync_directory(folder)
+    fs::rename(staging, directory.join(COMMITTED_DIRECTORY))?;
+    sync_directory(directory)
 }
 
 /// Completes the swap after [`commit`]. The caller must hold the directory lock.
 pub(super) fn finish(files: &DiskFiles) -> Result<(), StoreError> {
-    let folder = files.folder();
-    let (committed, moving) = (folder.join(COMMITTED_DIRECTORY), folder.join(MOVING_DIRECTORY));
+    let directory = files.directory();
+    let (committed, moving) = (directory.join(COMMITTED_DIRECTORY), directory.join(MOVING_DIRECTORY));
     let swap = || {
         if committed.exists() {
             // Spare segments hold records of the old journal, which the new journal could mistake for its own.
-            for entry in entries(folder)?.iter().filter(|entry| is_store_data(entry) || is_spare_segment(entry)) {
+            for entry in entries(directory)?.iter().filter(|entry| is_store_data(entry) || is_spare_segment(entry)) {
                 let path = entry.path();
                 if entry.file_type()?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
             }
@@ -76,7 +76,7 @@ pub(super) fn finish(files: &DiskFiles) -> Result<(), StoreError> {
         }
         if moving.exists() {
             for entry in entries(&moving)?.iter().filter(|entry| entry.file_name() != "lock") {
-                fs::rename(entry.path(), folder.join(entry.file_name()))?;
+                fs::rename(entry.path(), directory.join(entry.file_name()))?;
             }
             files.sync_directory()?;
             fs::remove_dir_all(&moving)?;
@@ -84,7 +84,7 @@ pub(super) fn finish(files: &DiskFiles) -> Result<(), StoreError> {
         }
         Ok(())
     };
-    swap().map_err(|source| StoreError::io("cannot move the new data into", folder, source))
+    swap().map_err(|source| StoreError::io("cannot move the new data into", directory, source))
 }
 
 fn is_spare_segment(entry: &DirEntry) -> bool {
@@ -92,9 +92,9 @@ fn is_spare_segment(entry: &DirEntry) -> bool {
 }
 
 /// Recovers from an interrupted restore or import. The caller must hold the directory lock.
-pub(crate) fn finish_restoring(files: &DiskFiles) -> Result<(), StoreError> {
+pub(crate) fn recover_interrupted_restore(files: &DiskFiles) -> Result<(), StoreError> {
     let (restoring, importing) =
-        (files.folder().join(RESTORE_STAGING_DIRECTORY), files.folder().join(IMPORT_STAGING_DIRECTORY));
+        (files.directory().join(RESTORE_STAGING_DIRECTORY), files.directory().join(IMPORT_STAGING_DIRECTORY));
     if restoring.exists() {
         let what = "a restore was interrupted: run `nightjar store restore` again, or delete this directory to start without data";
         return Err(StoreError::io("cannot use", restoring, io::Error::other(what)));
@@ -112,11 +112,12 @@ impl Store {
     ///
     /// # Errors
     /// When an I/O operation fails.
-    pub fn give_to_owner(folder: &Path) -> io::Result<()> {
-        let Some(owner) = fs::metadata(folder).ok().filter(|metadata| metadata.is_dir() && metadata.uid() != 0) else {
+    pub fn give_to_owner(directory: &Path) -> io::Result<()> {
+        let Some(owner) = fs::metadata(directory).ok().filter(|metadata| metadata.is_dir() && metadata.uid() != 0)
+        else {
             return Ok(());
         };
-        if !rustix::process::geteuid().is_root() || !folder.join("lock").is_file() {
+        if !rustix::process::geteuid().is_root() || !directory.join("lock").is_file() {
             return Ok(());
         }
         let others = [
@@ -128,7 +129,7 @@ impl Store {
             COMMITTED_DIRECTORY,
             MOVING_DIRECTORY,
         ];
-        let mut pending = entries(folder)?;
+        let mut pending = entries(directory)?;
         pending.retain(|entry| {
             is_store_data(entry) || is_preallocated(&name_of(entry)) || others.contains(&name_of(entry).as_str())
         });

@@ -18,7 +18,7 @@ struct State {
     latency: u64,
     jitter: u64,
     /// The time until which the journal thread waits.
-    journal_until: u64,
+    journal_blocked_until: u64,
 }
 
 impl DiskLatency {
@@ -38,7 +38,7 @@ impl DiskLatency {
 
     pub(super) fn holds_journal(&self) -> bool {
         let state = self.state.lock();
-        state.latency > 0 && state.now < state.journal_until
+        state.latency > 0 && state.now < state.journal_blocked_until
     }
 
     /// Blocks for the disk's latency. Only simulated threads wait, so recovery, which runs in a task, takes no time.
@@ -51,7 +51,7 @@ impl DiskLatency {
         let mut state = self.state.lock();
         let until = state.now + state.latency;
         if &*name == "journal" {
-            state.journal_until = until;
+            state.journal_blocked_until = until;
         }
         while state.latency > 0 && state.now < until {
             let remaining = Duration::from_millis(until - state.now);

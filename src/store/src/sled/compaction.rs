@@ -19,43 +19,45 @@ use std::path::Path;
 
 const COPY_EXTENSION: &str = "compacting";
 const REPLACED_EXTENSION: &str = "replaced";
-/// The most that one step copies. Each step rewrites the last page of the previous one.
-const STEP_BYTES: usize = 1 << 20;
-const STEP_ROWS: usize = 1024;
+/// The maximum number of bytes and rows that one compaction step copies. Smaller steps cost more, because each step
+/// rewrites the last page of the previous one.
+const MAX_STEP_BYTES: usize = 1 << 20;
+const MAX_STEP_ROWS: usize = 1024;
 /// sled rewrites a page when it splits it. From this average row size on, it is cheaper to insert the keys first.
-const KEYS_FIRST_ROW_BYTES: usize = 128;
+const MIN_PREINSERT_ROW_BYTES: usize = 128;
 
 /// Whether `name` is one of sled's directories in a data directory.
 pub(crate) fn is_database_directory(name: &str) -> bool {
     name == "sled" || matches!(name.strip_prefix("sled."), Some(COPY_EXTENSION | REPLACED_EXTENSION))
 }
 
-/// A copy in progress.
+/// The new database that a running compaction is filling.
 pub(super) struct PartialCopy {
     target: Box<SledEngine>,
     /// The copy has all rows up to this key.
     last_key: Option<Vec<u8>>,
-    /// Why the copy may differ from the original.
+    /// The error after which the copy may differ from the original database, if one has occurred.
     error: Option<String>,
 }
 
 impl PartialCopy {
-    /// Mirrors a write to the original, for those rows whose keys have already been copied.
+    /// Repeats a write to the original database in the copy, for those rows whose keys have already been copied.
     pub(super) fn mirror(&mut self, chunk: &[Change]) {
         let (Some(last_key), None) = (&self.last_key, &self.error) else { return };
         let written = self.write(chunk.iter().filter(|row| row.key <= *last_key));
         self.error = written.err().map(|error| error.to_string());
     }
 
-    /// Makes the next step fail.
+    /// Marks the copy as unreliable, so that the next compaction step fails.
     pub(super) fn invalidate(&mut self, reason: String) {
         self.error.get_or_insert(reason);
     }
 
-    /// Writes single rows: a batch would take sled's process-wide lock, which blocks the readers of the original.
+    /// Writes rows to the copy one at a time. A batch would take sled's process-wide lock, which blocks the readers of
+    /// the original database.
     fn write<'a>(&self, rows: impl Iterator<Item = &'a Change>) -> Result<(), EngineError> {
         self.target.write_exclusive(|open| {
-            yielding(rows).try_for_each(|Change { key, value }| {
+            with_periodic_yields(rows).try_for_each(|Change { key, value }| {
                 let previous = match value {
                     Some(value) => open.database.insert(key, value.as_slice())?,
                     None => open.database.remove(key)?,
@@ -67,7 +69,7 @@ impl PartialCopy {
     }
 
     fn append(&mut self, rows: &[Change], bytes: usize) -> Result<(), EngineError> {
-        if bytes >= rows.len() * KEYS_FIRST_ROW_BYTES {
+        if bytes >= rows.len() * MIN_PREINSERT_ROW_BYTES {
             let keys: Vec<_> =
                 rows.iter().map(|row| Change { key: row.key.clone(), value: Some(Vec::new()) }).collect();
             chunks(&keys).try_for_each(|chunk| self.write(chunk.iter()))?;
@@ -101,28 +103,34 @@ impl SledEngine {
     /// Ends a compaction, and deletes the directory that is not in use.
     pub(super) fn discard_copy(&self) {
         *self.copy.lock() = None;
-        if let Err(error) = clean_up(&self.folder) {
-            tracing::warn!(%error, directory = %self.folder.display(), "cannot delete the files left by a compaction");
+        if let Err(error) = clean_up(&self.directory) {
+            tracing::warn!(
+                %error, directory = %self.directory.display(), "cannot delete the files left by a compaction"
+            );
         }
     }
 
     fn create_copy(&self) -> Result<PartialCopy, TablesError> {
-        check_replaceable(&self.folder).and_then(|()| clean_up(&self.folder)).map_err(|error| unavailable(&error))?;
-        let target = Self::open(&self.folder.with_extension(COPY_EXTENSION), STREAMING_CACHE_BYTES)?;
+        check_replaceable(&self.directory)
+            .and_then(|()| clean_up(&self.directory))
+            .map_err(|error| unavailable_error(&error))?;
+        let target = Self::open(&self.directory.with_extension(COPY_EXTENSION), STREAMING_CACHE_BYTES)?;
         Ok(PartialCopy { target: Box::new(target), last_key: None, error: None })
     }
 
-    /// The rows of the next step, and their size.
+    /// Reads the rows after `key` that the next compaction step copies. Returns them with their total size.
     fn rows_after(&self, key: Option<&[u8]>) -> Result<(Vec<Change>, usize), TablesError> {
         self.read(|open| {
             let (mut rows, mut bytes) = (Vec::new(), 0);
             let start = key.map_or(Bound::Unbounded, Bound::Excluded);
-            for row in yielding(open.database.range::<&[u8], _>((start, Bound::Unbounded)).take(STEP_ROWS)) {
+            for row in
+                with_periodic_yields(open.database.range::<&[u8], _>((start, Bound::Unbounded)).take(MAX_STEP_ROWS))
+            {
                 let (key, value) = row?;
                 open.register_cache_access(&key, value.len())?;
                 bytes += key.len() + value.len();
                 rows.push(Change { key: key.to_vec(), value: Some(value.to_vec()) });
-                if bytes >= STEP_BYTES {
+                if bytes >= MAX_STEP_BYTES {
                     break;
                 }
             }
@@ -135,17 +143,17 @@ impl SledEngine {
     fn replace_with(&self, copy: Self) -> Result<(), EngineError> {
         copy.sync().map_err(TablesError::from)?;
         let copy_end = copy.read(|open| Ok(open.database.log_end()))?;
-        let (current, copied) = (&self.folder, copy.folder.clone());
+        let (current, copied) = (&self.directory, copy.directory.clone());
         let replaced = current.with_extension(REPLACED_EXTENSION);
         // sled remembers its path, so the copy has to be opened again under its final name.
         drop(copy);
-        wait_until_closed(&copied).map_err(|error| unavailable(&error))?;
-        // Opened in advance, so that a rollback does not need a free file descriptor.
-        let parent = File::open(parent_of(current)).map_err(|error| unavailable(&error))?;
+        wait_until_closed(&copied).map_err(|error| unavailable_error(&error))?;
+        // Open the parent directory in advance, so that a rollback does not need a free file descriptor.
+        let parent = File::open(parent_of(current)).map_err(|error| unavailable_error(&error))?;
         let rename = |from: &Path, to: &Path| fs::rename(from, to).and_then(|()| parent.sync_all());
         let renamed = rename(current, &replaced).and_then(|()| rename(&copied, current));
         let opened = renamed.map_err(|error| file_error(&error)).and_then(|()| Ok(open(current, self.cache_bytes)?));
-        // sled treats damage as the end of its log and does not report it.
+        // Check the length of the copy's log, because sled silently treats damage as the end of its log.
         let verified = opened.and_then(|new| match new.database.log_end() >= copy_end {
             true => Ok(new),
             false => Err(TablesError::Unavailable("the disk did not return all of the copy".to_owned())),
@@ -159,7 +167,7 @@ impl SledEngine {
         match verified {
             Ok(new) => {
                 let old = self.open.write().replace(new);
-                // Closing takes time, so the lock is released first.
+                // Close the old database only after releasing the lock, because closing takes time.
                 drop(old);
                 Ok(())
             }
@@ -176,7 +184,7 @@ impl SledEngine {
 
 /// Offers the CPU to other threads every few rows. On a machine with few cores, an acknowledgement would otherwise wait
 /// for a whole time slice.
-fn yielding<T>(rows: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
+fn with_periodic_yields<T>(rows: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
     const ROWS_PER_YIELD: usize = 32;
     rows.enumerate().map(|(number, row)| {
         if number % ROWS_PER_YIELD == ROWS_PER_YIELD - 1 {
@@ -186,7 +194,7 @@ fn yielding<T>(rows: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
     })
 }
 
-fn unavailable(error: &io::Error) -> TablesError {
+fn unavailable_error(error: &io::Error) -> TablesError {
     TablesError::Unavailable(error.to_string())
 }
 
@@ -206,10 +214,11 @@ fn check_replaceable(directory: &Path) -> io::Result<()> {
     )))
 }
 
-/// Leaves a complete database in `directory` and no other one beside it, wherever a compaction was interrupted.
+/// Cleans up after a compaction that was interrupted at any point: leaves the complete database in `directory`, and
+/// deletes the other one.
 pub(super) fn clean_up(directory: &Path) -> io::Result<()> {
     if directory.extension().is_some() {
-        // This is the copy itself.
+        // `directory` is the compaction's own copy, which has nothing to clean up.
         return Ok(());
     }
     let (copied, replaced) = (directory.with_extension(COPY_EXTENSION), directory.with_extension(REPLACED_EXTENSION));
@@ -224,10 +233,10 @@ pub(super) fn clean_up(directory: &Path) -> io::Result<()> {
         }
         _ => {}
     }
-    // A power cut must not undo a rename after the other database is gone.
+    // Sync the renames first, so that a power cut cannot undo them after the unused database is deleted.
     sync_directory(parent_of(directory))?;
     for unused in [copied, replaced].iter().filter(|unused| unused.exists()) {
-        // `remove_dir_all` reports the error, if it matters.
+        // Ignore errors here, because `remove_dir_all` reports any that matter.
         let _ = remove_in_steps(&unused.join("db"));
         fs::remove_dir_all(unused)?;
     }

@@ -20,13 +20,14 @@ const _: () = assert!(
 );
 
 /// The log target of sled's log reader. The following constants are prefixes of its messages.
-const TARGET: &str = "sled::pagecache::iterator";
-/// This message ends with the number of segments, whose headers other threads read next.
-const HEADERS_BEGIN: &str = "file len: ";
-/// Logged for each header that was read. A failed header read is not logged.
-const HEADER_READ: &str = "SA scanned header at lid ";
-const HEADERS_END: &str = "ordering before clearing tears: ";
-/// These messages report the end of the log, followed by the reason.
+const SLED_LOG_TARGET: &str = "sled::pagecache::iterator";
+/// The prefix of the message that sled logs before other threads read the segment headers. The message ends with the
+/// number of segments.
+const HEADER_SCAN_START_PREFIX: &str = "file len: ";
+/// The prefix of the message that sled logs for each segment header that it has read. A failed read is not logged.
+const HEADER_READ_PREFIX: &str = "SA scanned header at lid ";
+const HEADER_SCAN_END_PREFIX: &str = "ordering before clearing tears: ";
+/// The prefixes of the messages with which sled reports the end of its log. The reason follows the prefix.
 const LOG_END_PREFIXES: [&str; 2] = ["unable to load new segment: ", "failed to read log message at lid "];
 
 /// The number of segment headers that the current recovery has not read yet. Only one recovery runs at a time.
@@ -56,17 +57,18 @@ fn host_logger(level: log::Level) -> Option<&'static dyn log::Log> {
 
 impl log::Log for RecoveryGuard {
     fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
-        metadata.target() == TARGET || host_logger(metadata.level()).is_some_and(|logger| logger.enabled(metadata))
+        metadata.target() == SLED_LOG_TARGET
+            || host_logger(metadata.level()).is_some_and(|logger| logger.enabled(metadata))
     }
 
     fn log(&self, record: &log::Record<'_>) {
         if let Some(logger) = host_logger(record.level()) {
             logger.log(record);
         }
-        if record.target() == TARGET
+        if record.target() == SLED_LOG_TARGET
             && let Err(failed) = check_log_line(&record.args().to_string())
         {
-            // Unlike a panic, this prints nothing.
+            // Unwind out of sled's recovery. Unlike a panic, `resume_unwind` prints nothing.
             resume_unwind(Box::new(failed));
         }
     }
@@ -79,13 +81,13 @@ impl log::Log for RecoveryGuard {
 }
 
 fn check_log_line(line: &str) -> Result<(), FailedRead> {
-    if line.starts_with(HEADER_READ) {
+    if line.starts_with(HEADER_READ_PREFIX) {
         UNREAD_HEADERS.fetch_sub(1, Ordering::SeqCst);
     } else if !IS_RECOVERING.get() {
-    } else if line.starts_with(HEADERS_BEGIN) {
+    } else if line.starts_with(HEADER_SCAN_START_PREFIX) {
         let segments = line.rsplit(' ').next().and_then(|number| number.parse().ok());
         UNREAD_HEADERS.store(segments.unwrap_or(u64::MAX), Ordering::SeqCst);
-    } else if line.starts_with(HEADERS_END) {
+    } else if line.starts_with(HEADER_SCAN_END_PREFIX) {
         // From here on, the trace level only adds an irrelevant line for each record.
         log::set_max_level(HOST_LEVEL.lock().unwrap_or(log::LevelFilter::Off).max(log::LevelFilter::Debug));
         if let unread @ 1.. = UNREAD_HEADERS.load(Ordering::SeqCst) {

@@ -10,14 +10,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-const CLOSE_TRIES: u32 = 500;
+const MAX_CLOSE_POLLS: u32 = 500;
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits until sled's threads have released the files in `directory`. They may write for a moment after sled was
 /// closed, or has failed to open.
 pub(crate) fn wait_until_closed(directory: &Path) -> std::io::Result<()> {
     let Ok(file) = std::fs::File::open(directory.join("db")) else { return Ok(()) };
-    for _ in 0..CLOSE_TRIES {
+    for _ in 0..MAX_CLOSE_POLLS {
         if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
             return Ok(());
         }
@@ -28,7 +28,7 @@ pub(crate) fn wait_until_closed(directory: &Path) -> std::io::Result<()> {
 
 /// Restricts sled's files to their owner, like all other files of the store, so that copies are private too. The files
 /// contain messages, and sled creates them with the default permissions.
-pub(super) fn restrict_permissions(folder: &Path) -> std::io::Result<()> {
+pub(super) fn restrict_permissions(directory: &Path) -> std::io::Result<()> {
     let set = |path: &Path, mode: u32| {
         let permissions = std::fs::metadata(path)?.permissions();
         if permissions.mode() & 0o077 == 0 {
@@ -40,8 +40,8 @@ pub(super) fn restrict_permissions(folder: &Path) -> std::io::Result<()> {
             other => other,
         }
     };
-    set(folder, 0o700)?;
-    for entry in std::fs::read_dir(folder)? {
+    set(directory, 0o700)?;
+    for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         set(&entry.path(), if entry.file_type()?.is_dir() { 0o700 } else { 0o600 })?;
     }
@@ -62,10 +62,10 @@ pub(super) fn allocate(file: &std::fs::File, bytes: u64, room: u64) -> std::io::
     }
 }
 
-/// sled refuses to open if a crash has left an unfinished snapshot, since that one sorts last and its checksum is
-/// wrong.
-pub(super) fn remove_leftovers(folder: &Path) -> std::io::Result<()> {
-    for entry in std::fs::read_dir(folder)? {
+/// Removes unfinished sled snapshots left by a crash. sled would pick such a snapshot as the newest, and refuse to open
+/// because its checksum is wrong.
+pub(super) fn remove_unfinished_snapshots(directory: &Path) -> std::io::Result<()> {
+    for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
@@ -74,5 +74,5 @@ pub(super) fn remove_leftovers(folder: &Path) -> std::io::Result<()> {
             std::fs::remove_file(entry.path())?;
         }
     }
-    sync_directory(folder)
+    sync_directory(directory)
 }

@@ -9,21 +9,21 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-fn config(folder: &Path) -> StoreConfig {
-    StoreConfig { folder: folder.to_owned(), shards: 1, sled_cache_bytes: 1 << 20, ..small_config(Durability::Sync) }
+fn config(directory: &Path) -> StoreConfig {
+    StoreConfig { folder: directory.to_owned(), shards: 1, sled_cache_bytes: 1 << 20, ..small_config(Durability::Sync) }
 }
 
-fn start(folder: &Path) -> Store {
-    Store::open(config(folder)).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap()
+fn start(directory: &Path) -> Store {
+    Store::open(config(directory)).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap()
 }
 
-fn number(store: &Store, topic: &str) -> u64 {
+fn retained_number(store: &Store, topic: &str) -> u64 {
     retained(store, topic).map_or(0, |payload| String::from_utf8(payload).unwrap().parse().unwrap())
 }
 
-/// Copies the only shard into a new directory.
-fn copy(store: &Store, folder: &Path) -> RestoredShard {
-    let mut restoration = Restoration::begin(folder, 7, 1).unwrap();
+/// Backs up the store's only shard, and restores it into a new directory.
+fn back_up_and_restore(store: &Store, directory: &Path) -> RestoredShard {
+    let mut restoration = Restoration::begin(directory, 7, 1).unwrap();
     let copied = store.copy_shard(ShardId(0), &mut |rows| {
         restoration.write_rows(ShardId(0), rows).unwrap();
         Ok(())
@@ -46,8 +46,8 @@ impl Drop for SetWhenDropped<'_> {
 
 #[test]
 fn a_backup_is_consistent_and_includes_earlier_writes() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = start(&folder.path().join("data"));
+    let directory = tempfile::tempdir().unwrap();
+    let store = start(&directory.path().join("data"));
     // Enough topics to need several chunks.
     let mut ops = (0..4_000).map(|n| retain(&store, &format!("many/{n}"), &[9; 200])).collect();
     store.submit_ops(&mut ops, None);
@@ -66,15 +66,15 @@ fn a_backup_is_consistent_and_includes_earlier_writes() {
             }
         });
         let _stop_writer = SetWhenDropped(&is_done);
-        until("all topics are there", || number(&store, "z") > 0);
+        until("all topics are there", || retained_number(&store, "z") > 0);
         for round in 0..10 {
-            let before = number(&store, "a");
-            let to = folder.path().join(format!("copy-{round}"));
-            assert_eq!(copy(&store, &to).totals.retained, 4_002);
+            let before = retained_number(&store, "a");
+            let to = directory.path().join(format!("copy-{round}"));
+            assert_eq!(back_up_and_restore(&store, &to).totals.retained, 4_002);
             let opened = Store::open(config(&to)).unwrap();
-            let all = ["a", "many/17", "z"].map(|topic| number(opened.store(), topic));
+            let all = ["a", "many/17", "z"].map(|topic| retained_number(opened.store(), topic));
             assert!(all[0] >= before && all == [all[0]; 3], "round {round}: {all:?}, {before} before");
-            until("there is something new", || number(&store, "a") > all[0]);
+            until("there is something new", || retained_number(&store, "a") > all[0]);
         }
     });
     store.stop();
@@ -82,12 +82,12 @@ fn a_backup_is_consistent_and_includes_earlier_writes() {
 
 #[test]
 fn a_copy_in_memory_mode_needs_no_disk() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = StoreConfig { durability: Durability::Memory, ..config(folder.path()) };
+    let directory = tempfile::tempdir().unwrap();
+    let config = StoreConfig { durability: Durability::Memory, ..config(directory.path()) };
     let store = Store::open(config).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     store.submit_ops(&mut vec![retain(&store, "a", b"1")], None);
-    until("it is applied", || number(&store, "a") == 1);
-    assert_eq!(copy(&store, &folder.path().join("copy")).totals.retained, 1);
+    until("it is applied", || retained_number(&store, "a") == 1);
+    assert_eq!(back_up_and_restore(&store, &directory.path().join("copy")).totals.retained, 1);
     store.stop();
 }
 
@@ -112,8 +112,8 @@ fn a_backup_fails_when_too_many_changes_are_buffered() {
 
 #[test]
 fn readable_data_is_salvaged_from_a_damaged_directory() {
-    let folder = tempfile::tempdir().unwrap();
-    let (intact, damaged) = (folder.path().join("whole"), folder.path().join("damaged"));
+    let directory = tempfile::tempdir().unwrap();
+    let (intact, damaged) = (directory.path().join("whole"), directory.path().join("damaged"));
     let config = StoreConfig { checkpoint_interval: Duration::from_secs(3_600), ..config(&intact) };
     let store = Store::open(config.clone()).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     let mut ops = (0..50).map(|n| retain(&store, &format!("t/{n}"), &[9; 300])).collect::<Vec<_>>();

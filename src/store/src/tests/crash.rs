@@ -12,7 +12,7 @@ const CLIENTS: [&str; 3] = ["one", "two", "three"];
 struct Model {
     retained: BTreeMap<&'static str, Vec<u8>>,
     queues: BTreeMap<&'static str, VecDeque<(u64, Vec<u8>)>>,
-    next: BTreeMap<&'static str, u64>,
+    next_sequences: BTreeMap<&'static str, u64>,
 }
 
 struct Run {
@@ -22,7 +22,7 @@ struct Run {
     random: Random,
     model: Model,
     sessions: BTreeMap<&'static str, (ShardId, SessionId)>,
-    written: u64,
+    submission_count: u64,
 }
 
 impl Run {
@@ -30,14 +30,14 @@ impl Run {
         let disk = SimDisk::new(seed);
         let tables = Arc::new(SimTables::new(&disk, failure_rate));
         let (model, sessions) = (Model::default(), BTreeMap::new());
-        let mut run = Self { disk, tables, durability, random: Random(seed), model, sessions, written: 0 };
+        let mut run = Self { disk, tables, durability, random: Random(seed), model, sessions, submission_count: 0 };
         let store = run.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
         submit_and_wait(&store, CLIENTS.iter().map(|client| attach(&store, client)).collect());
         for client in CLIENTS {
             let shard = store.shard_of(client);
             let guard = store.lock(shard);
             let session = guard.session_id_by_client(client).unwrap();
-            run.model.next.insert(client, guard.session(session).unwrap().next_sequence());
+            run.model.next_sequences.insert(client, guard.session(session).unwrap().next_sequence());
             run.model.queues.insert(client, VecDeque::new());
             run.sessions.insert(client, (shard, session));
         }
@@ -57,8 +57,8 @@ impl Run {
         }
     }
 
-    fn observed(&self, store: &Store) -> Model {
-        let mut model = Model { next: self.model.next.clone(), ..Model::default() };
+    fn read_actual_state(&self, store: &Store) -> Model {
+        let mut model = Model { next_sequences: self.model.next_sequences.clone(), ..Model::default() };
         for topic in TOPICS {
             if let Some(payload) = retained(store, topic) {
                 model.retained.insert(topic, payload);
@@ -67,16 +67,17 @@ impl Run {
         for (client, &(shard, session)) in &self.sessions {
             model.queues.insert(client, queue(store, shard, session).into());
             let next = store.lock(shard).session(session).unwrap().next_sequence();
-            model.next.insert(client, next);
+            model.next_sequences.insert(client, next);
         }
         model
     }
 
-    /// One submission with up to five changes on any shards, each marked with its number.
-    fn step(&mut self, store: &Store) -> Vec<(ShardId, Op)> {
-        self.written += 1;
+    /// Generates the next submission, with up to five random changes on any shards, and applies it to the model. Each
+    /// payload contains the submission's number.
+    fn next_submission(&mut self, store: &Store) -> Vec<(ShardId, Op)> {
+        self.submission_count += 1;
         let size = if self.random.below(20) == 0 { 3000 } else { 30 };
-        let mark = format!("{:0size$}", self.written, size = size).into_bytes();
+        let mark = format!("{:0size$}", self.submission_count, size = size).into_bytes();
         let mut ops = Vec::new();
         for _ in 0..1 + self.random.below(5) {
             match self.random.below(3) {
@@ -88,7 +89,7 @@ impl Run {
                 1 => {
                     let client = CLIENTS[self.random.below(CLIENTS.len() as u64) as usize];
                     let (shard, session) = self.sessions[client];
-                    let next = self.model.next.get_mut(client).unwrap();
+                    let next = self.model.next_sequences.get_mut(client).unwrap();
                     self.model.queues.get_mut(client).unwrap().push_back((*next, mark.clone()));
                     *next += 1;
                     ops.push(enqueue(shard, session, &mark));
@@ -108,7 +109,7 @@ impl Run {
 
     /// Submits until the power fails or `steps` are done. Then power-cycles the disk, recovers, and compares the state
     /// with the model. The power may fail during recovery too.
-    fn round(&mut self, steps: u64, calls: u64) {
+    fn run_until_power_cut(&mut self, steps: u64, calls: u64) {
         let (store, history, acknowledged) = self.submit_until_failure(steps, |disk| disk.fail_in(calls));
         self.disk.fail_in(1 + self.random.below(3));
         store.stop();
@@ -118,15 +119,15 @@ impl Run {
             drop(open(small_config(self.durability), &self.disk, &self.tables));
             self.disk.power_cut();
         }
-        self.compare(&history, &acknowledged);
+        self.assert_recovered_state(&history, &acknowledged);
     }
 
-    /// Like `round`, but with one failed write or sync. The next process starts without a power cycle, so the page
-    /// cache survives.
-    fn round_with_bad_block(&mut self, steps: u64, calls: u64) {
+    /// Like `run_until_power_cut`, but with one failed write or sync. The next process starts without a power cycle, so
+    /// the page cache survives.
+    fn run_with_bad_block(&mut self, steps: u64, calls: u64) {
         let (store, history, acknowledged) = self.submit_until_failure(steps, |disk| disk.fail_once_in(calls));
         store.stop();
-        self.compare(&history, &acknowledged);
+        self.assert_recovered_state(&history, &acknowledged);
     }
 
     /// Opens the store, injects a fault with `arm`, and submits until the store fails or `steps` are done. Returns the
@@ -137,12 +138,12 @@ impl Run {
         arm: impl FnOnce(&SimDisk),
     ) -> (Store, Vec<Model>, Arc<LastPosition>) {
         let store = self.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
-        assert_eq!(self.observed(&store), self.model);
+        assert_eq!(self.read_actual_state(&store), self.model);
         arm(&self.disk);
         let acknowledged = Arc::new(LastPosition::default());
         let mut history = vec![self.model.clone()];
         for _ in 0..steps {
-            let mut ops = self.step(&store);
+            let mut ops = self.next_submission(&store);
             history.push(self.model.clone());
             store.submit_ops(&mut ops, Some(Arc::clone(&acknowledged) as _));
             if self.random.below(8) == 0 {
@@ -155,10 +156,10 @@ impl Run {
         (store, history, acknowledged)
     }
 
-    fn compare(&mut self, history: &[Model], acknowledged: &LastPosition) {
+    fn assert_recovered_state(&mut self, history: &[Model], acknowledged: &LastPosition) {
         let acknowledged = usize::try_from(acknowledged.0.lock().0).unwrap();
         let store = self.open().store().clone();
-        let found = self.observed(&store);
+        let found = self.read_actual_state(&store);
         let newest = history.iter().rposition(|model| *model == found);
         let Some(newest) = newest else {
             panic!("the state matches no submission.\nfound: {found:?}\nexpected: {:?}", self.model);
@@ -176,7 +177,7 @@ fn a_power_cut_at_any_call_loses_nothing_acknowledged() {
         let mut run = Run::new(seed, Durability::Sync, 0);
         for _ in 0..8 {
             let (steps, calls) = (1 + run.random.below(120), 1 + run.random.below(150));
-            run.round(steps, calls);
+            run.run_until_power_cut(steps, calls);
         }
     }
 }
@@ -185,8 +186,8 @@ fn a_power_cut_at_any_call_loses_nothing_acknowledged() {
 fn a_power_cut_at_each_of_the_first_calls_loses_nothing() {
     for calls in 1..80 {
         let mut run = Run::new(1000 + calls, Durability::Sync, 0);
-        run.round(40, calls);
-        run.round(40, calls);
+        run.run_until_power_cut(40, calls);
+        run.run_until_power_cut(40, calls);
     }
 }
 
@@ -198,9 +199,9 @@ fn a_failed_write_or_sync_and_then_a_power_cut_lose_nothing() {
         let mut run = Run::new(4000 + seed, Durability::Sync, 0);
         for _ in 0..4 {
             let (steps, calls) = (1 + run.random.below(120), 1 + run.random.below(100));
-            run.round_with_bad_block(steps, calls);
+            run.run_with_bad_block(steps, calls);
             let (steps, calls) = (1 + run.random.below(120), 1 + run.random.below(150));
-            run.round(steps, calls);
+            run.run_until_power_cut(steps, calls);
         }
     }
 }
@@ -210,7 +211,7 @@ fn temporary_table_errors_lose_nothing() {
     for seed in 0..4 {
         let mut run = Run::new(2000 + seed, Durability::Sync, 40);
         for _ in 0..4 {
-            run.round(100, 150);
+            run.run_until_power_cut(100, 150);
         }
     }
 }
@@ -221,7 +222,7 @@ fn interval_durability_restores_an_older_consistent_state() {
         let mut run = Run::new(3000 + seed, Durability::Interval(Duration::from_millis(2)), 0);
         for _ in 0..6 {
             let (steps, calls) = (1 + run.random.below(120), 1 + run.random.below(200));
-            run.round(steps, calls);
+            run.run_until_power_cut(steps, calls);
         }
     }
 }
@@ -250,12 +251,12 @@ fn a_clean_stop_checkpoints_everything() {
     let mut run = Run::new(7, Durability::Sync, 0);
     let store = run.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     for _ in 0..300 {
-        let ops = run.step(&store);
+        let ops = run.next_submission(&store);
         submit(&store, ops);
     }
     store.stop();
     let opened = run.open();
-    assert_eq!(run.observed(opened.store()), run.model);
+    assert_eq!(run.read_actual_state(opened.store()), run.model);
     assert!(opened.store().core.overlay_bytes.load(std::sync::atomic::Ordering::Relaxed) < 20_000);
 }
 
@@ -266,17 +267,17 @@ fn a_stop_that_abandons_its_checkpoint_loses_nothing() {
     for timeout_ms in [0, 1, 0, 1, 0, 1, 0, 2, 0, 3, 0] {
         let store = run.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
         for _ in 0..50 {
-            let ops = run.step(&store);
+            let ops = run.next_submission(&store);
             submit(&store, ops);
         }
         store.clone().stop_within(std::time::Duration::from_millis(timeout_ms));
         let is_behind = |group: usize| {
-            let checkpointed = store.core.checkpointed[group].load(std::sync::atomic::Ordering::Acquire);
+            let checkpointed = store.core.checkpointed_indexes[group].load(std::sync::atomic::Ordering::Acquire);
             store.core.with_state(group, |state, _| state.applied()) > checkpointed
         };
-        abandoned += usize::from((0..store.core.groups()).any(is_behind));
+        abandoned += usize::from((0..store.core.group_count()).any(is_behind));
         drop(store);
-        assert_eq!(run.observed(run.open().store()), run.model);
+        assert_eq!(run.read_actual_state(run.open().store()), run.model);
     }
     assert!(abandoned > 0, "no checkpoint was abandoned");
 }

@@ -1,8 +1,8 @@
-//! Full disks, damaged journals, and the bounds that keep both rare.
+//! Tests of full disks and damaged journals, and of the limits on the journal's size.
 
 use super::*;
 use crate::files::Files;
-use crate::segment::HEADER_BLOCK;
+use crate::segment::HEADER_BLOCK_BYTES;
 use crate::{Health, segment};
 use std::sync::atomic::Ordering;
 
@@ -16,35 +16,37 @@ fn start(config: StoreConfig, disk: &SimDisk, tables: &Arc<SimTables>) -> Store 
     open(config, disk, tables).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap()
 }
 
-/// Checkpoints only on request.
-fn without_checkpoints() -> StoreConfig {
+/// A configuration that writes checkpoints only on request.
+fn config_without_checkpoints() -> StoreConfig {
     StoreConfig { checkpoint_interval: Duration::from_secs(3600), ..small_config(Durability::Sync) }
 }
 
 /// The disk of a killed store, with `count` submissions in its journal and none in its tables.
-fn journal_only(count: u64) -> (SimDisk, Arc<SimTables>) {
+fn disk_with_journal_only(count: u64) -> (SimDisk, Arc<SimTables>) {
     let (disk, tables) = new_disk_and_tables(1);
-    let store = start(without_checkpoints(), &disk, &tables);
+    let store = start(config_without_checkpoints(), &disk, &tables);
     for number in 0..count {
         submit_and_wait(&store, vec![retain(&store, &format!("t/{number}"), &[7; 100])]);
     }
-    // Without a last checkpoint, as if killed.
+    // Cut the power, so that stopping the store cannot write a final checkpoint.
     disk.fail_in(1);
     store.stop();
     disk.power_cut();
     (disk, tables)
 }
 
-fn open_error(disk: &SimDisk, tables: &Arc<SimTables>) -> StoreError {
-    open(without_checkpoints(), disk, tables).map(|_| ()).expect_err("damage must be refused")
+fn expect_open_error(disk: &SimDisk, tables: &Arc<SimTables>) -> StoreError {
+    open(config_without_checkpoints(), disk, tables).map(|_| ()).expect_err("damage must be refused")
 }
 
 #[test]
 fn submissions_are_applied_and_reported_in_order() {
     let (disk, tables) = new_disk_and_tables(1);
     let handler = RecordingHandler::default();
-    let store =
-        open(without_checkpoints(), &disk, &tables).unwrap().start_standalone(Box::new(handler.clone())).unwrap();
+    let store = open(config_without_checkpoints(), &disk, &tables)
+        .unwrap()
+        .start_standalone(Box::new(handler.clone()))
+        .unwrap();
     let waiter = Arc::new(LastPosition::default());
     for number in 0..1000 {
         let mut ops = vec![attach(&store, &format!("client {number}"))];
@@ -73,7 +75,7 @@ fn submissions_are_applied_and_reported_in_order() {
 #[test]
 fn submissions_after_a_stop_are_dropped() {
     let (disk, tables) = new_disk_and_tables(1);
-    let store = start(without_checkpoints(), &disk, &tables);
+    let store = start(config_without_checkpoints(), &disk, &tables);
     let other = store.clone();
     store.stop();
     let position = submit(&other, vec![retain(&other, "t", b"1")]);
@@ -84,20 +86,20 @@ fn submissions_after_a_stop_are_dropped() {
 #[test]
 fn the_error_names_a_zeroed_or_truncated_segment() {
     for change in [0, 1, 2] {
-        let (disk, tables) = journal_only(20);
+        let (disk, tables) = disk_with_journal_only(20);
         disk.damage(&segment::file_name(1), |content| match change {
             0 => content.fill(0),
             1 => content.truncate(content.len() / 2),
             _ => content.clear(),
         });
-        let error = open_error(&disk, &tables);
+        let error = expect_open_error(&disk, &tables);
         assert!(matches!(&error, StoreError::Corrupt { file, .. } if file.ends_with(segment::file_name(1))), "{error}");
         assert!(error.is_damage(), "{error}");
     }
 }
 
-/// Offset of the last whole record.
-fn last_record(disk: &SimDisk) -> usize {
+/// The offset of the last complete record in the first segment.
+fn last_record_offset(disk: &SimDisk) -> usize {
     let content = disk.open(&segment::file_name(1)).unwrap().read_all().unwrap();
     let file = std::path::Path::new("x");
     let mut last = 0;
@@ -112,11 +114,15 @@ fn last_record(disk: &SimDisk) -> usize {
 #[test]
 fn every_flipped_bit_before_the_last_record_is_refused() {
     for number in 0..60 {
-        let (disk, tables) = journal_only(20);
-        let last = last_record(&disk);
-        let at = if number < 20 { number * 3 } else { HEADER_BLOCK + (last - HEADER_BLOCK) * (number - 20) / 40 };
+        let (disk, tables) = disk_with_journal_only(20);
+        let last = last_record_offset(&disk);
+        let at = if number < 20 {
+            number * 3
+        } else {
+            HEADER_BLOCK_BYTES + (last - HEADER_BLOCK_BYTES) * (number - 20) / 40
+        };
         disk.damage(&segment::file_name(1), |content| content[at] ^= 4);
-        let error = open_error(&disk, &tables);
+        let error = expect_open_error(&disk, &tables);
         assert!(matches!(error, StoreError::Corrupt { .. }), "{at}: {error}");
     }
 }
@@ -124,7 +130,7 @@ fn every_flipped_bit_before_the_last_record_is_refused() {
 #[test]
 fn a_truncated_tail_never_reappears() {
     let config =
-        || StoreConfig { durability: Durability::Interval(Duration::from_secs(3600)), ..without_checkpoints() };
+        || StoreConfig { durability: Durability::Interval(Duration::from_secs(3600)), ..config_without_checkpoints() };
     // Writes these topics, and returns the disk as a killed process would leave it.
     let killed = |disk: &SimDisk, tables: &Arc<SimTables>, topics: &[&str]| {
         let store = start(config(), disk, tables);
@@ -136,7 +142,7 @@ fn a_truncated_tail_never_reappears() {
     let (disk, tables) = new_disk_and_tables(1);
     let (disk, tables) = killed(&disk, &tables, &["t/1", "t/2", "t/3"]);
     // Damage a record that was not synced; the one after it, of equal length, stays valid.
-    let last = last_record(&disk);
+    let last = last_record_offset(&disk);
     disk.damage(&segment::file_name(1), |content| content[last - 20] ^= 1);
     let (disk, tables) = killed(&disk, &tables, &["t/4"]);
     let opened = open(config(), &disk, &tables).unwrap();
@@ -146,23 +152,23 @@ fn a_truncated_tail_never_reappears() {
 
 #[test]
 fn a_missing_segment_is_refused() {
-    let (disk, tables) = journal_only(900);
+    let (disk, tables) = disk_with_journal_only(900);
     let names: Vec<String> = disk.list().unwrap().into_iter().map(|(name, _)| name).collect();
     let journal: Vec<&String> = names.iter().filter(|name| segment::parse_name(name).is_some()).collect();
     assert!(journal.len() >= 3);
     disk.remove(journal[1]).unwrap();
-    assert!(matches!(open_error(&disk, &tables), StoreError::Corrupt { .. }));
+    assert!(matches!(expect_open_error(&disk, &tables), StoreError::Corrupt { .. }));
     for name in &journal {
         let _ = disk.remove(name);
     }
-    assert!(open_error(&disk, &tables).to_string().contains("journal is missing"));
+    assert!(expect_open_error(&disk, &tables).to_string().contains("journal is missing"));
 }
 
 #[test]
 fn lost_tables_are_rebuilt_only_from_a_complete_journal() {
-    let (disk, _) = journal_only(20);
+    let (disk, _) = disk_with_journal_only(20);
     let empty = Arc::new(SimTables::new(&disk, 0));
-    let opened = open(without_checkpoints(), &disk, &empty).unwrap();
+    let opened = open(config_without_checkpoints(), &disk, &empty).unwrap();
     assert_eq!(retained(opened.store(), "t/19"), Some(vec![7; 100]));
 
     let (disk, tables) = new_disk_and_tables(3);
@@ -176,21 +182,21 @@ fn lost_tables_are_rebuilt_only_from_a_complete_journal() {
     until("trimmed", || disk.open(&segment::file_name(1)).is_err());
     store.stop();
     let empty = Arc::new(SimTables::new(&disk, 0));
-    assert!(open_error(&disk, &empty).is_damage());
-    assert!(open(without_checkpoints(), &disk, &tables).is_ok());
+    assert!(expect_open_error(&disk, &empty).is_damage());
+    assert!(open(config_without_checkpoints(), &disk, &tables).is_ok());
 }
 
 #[test]
 fn temporary_table_errors_are_not_reported_as_damage() {
-    let (disk, _) = journal_only(20);
-    let error = open_error(&disk, &Arc::new(SimTables::new(&disk, 1)));
+    let (disk, _) = disk_with_journal_only(20);
+    let error = expect_open_error(&disk, &Arc::new(SimTables::new(&disk, 1)));
     assert!(!error.is_damage(), "{error}");
 }
 
 #[test]
 fn a_full_disk_stalls_and_recovers_by_itself() {
     let (disk, tables) = new_disk_and_tables(1);
-    let store = start(StoreConfig { reserve_bytes: 0, ..without_checkpoints() }, &disk, &tables);
+    let store = start(StoreConfig { reserve_bytes: 0, ..config_without_checkpoints() }, &disk, &tables);
     submit_and_wait(&store, vec![retain(&store, "before", b"1")]);
     until("a spare", || disk.used() >= 128 << 10);
     disk.set_capacity(disk.used());
@@ -211,7 +217,7 @@ fn a_full_disk_stalls_and_recovers_by_itself() {
     assert_eq!(store.health(), Health::Writable);
     submit_and_wait(&store, vec![retain(&store, "after", b"2")]);
     store.stop();
-    let opened = open(without_checkpoints(), &disk, &tables).unwrap();
+    let opened = open(config_without_checkpoints(), &disk, &tables).unwrap();
     assert_eq!(retained(opened.store(), "after"), Some(b"2".to_vec()));
     assert_eq!(retained(opened.store(), "t/0"), Some(vec![1; 4000]));
 }
@@ -219,7 +225,7 @@ fn a_full_disk_stalls_and_recovers_by_itself() {
 #[test]
 fn the_reserve_is_used_first_and_restored_later() {
     let (disk, tables) = new_disk_and_tables(1);
-    let config = StoreConfig { reserve_bytes: 256 << 10, ..without_checkpoints() };
+    let config = StoreConfig { reserve_bytes: 256 << 10, ..config_without_checkpoints() };
     let store = start(config, &disk, &tables);
     let has_reserve = || disk.open("reserve").is_ok();
     until("the reserve and a spare", || has_reserve() && disk.used() >= 384 << 10);
@@ -239,7 +245,7 @@ fn the_reserve_is_used_first_and_restored_later() {
 #[test]
 fn a_store_on_a_full_disk_can_be_stopped() {
     let (disk, tables) = new_disk_and_tables(1);
-    let store = start(StoreConfig { reserve_bytes: 0, ..without_checkpoints() }, &disk, &tables);
+    let store = start(StoreConfig { reserve_bytes: 0, ..config_without_checkpoints() }, &disk, &tables);
     disk.set_capacity(disk.used());
     until("the stall", || {
         submit(&store, vec![retain(&store, "t", &[1; 4000])]);
@@ -251,7 +257,7 @@ fn a_store_on_a_full_disk_can_be_stopped() {
 #[test]
 fn checkpoints_wait_for_disk_space_and_slow_publishers_down() {
     let (disk, tables) = new_disk_and_tables(1);
-    let store = start(without_checkpoints(), &disk, &tables);
+    let store = start(config_without_checkpoints(), &disk, &tables);
     until("the start", || disk.open("reserve").is_ok());
     disk.set_capacity(disk.used() + (256 << 10));
     let mut number = 0;
@@ -270,7 +276,8 @@ fn checkpoints_wait_for_disk_space_and_slow_publishers_down() {
 #[test]
 fn the_rows_of_a_running_checkpoint_count_towards_backpressure() {
     let (disk, tables) = new_disk_and_tables(1);
-    let config = StoreConfig { checkpoint_overlay_bytes: 100_000, journal_budget: 64 << 20, ..without_checkpoints() };
+    let config =
+        StoreConfig { checkpoint_overlay_bytes: 100_000, journal_budget: 64 << 20, ..config_without_checkpoints() };
     let store = start(config, &disk, &tables);
     tables.set_paused(true);
     let add = |bytes| submit_and_wait(&store, vec![retain(&store, "t", &vec![1; bytes])]);
@@ -323,14 +330,14 @@ fn the_journal_stays_within_its_budget_and_recycles_segments() {
 #[test]
 fn a_message_larger_than_a_segment_is_stored() {
     let (disk, tables) = new_disk_and_tables(1);
-    let store = start(without_checkpoints(), &disk, &tables);
+    let store = start(config_without_checkpoints(), &disk, &tables);
     let payload = vec![3; 300 << 10];
     submit_and_wait(&store, vec![retain(&store, "large", &payload)]);
     submit_and_wait(&store, vec![retain(&store, "small", b"1")]);
     disk.fail_in(1);
     store.stop();
     disk.power_cut();
-    let opened = open(without_checkpoints(), &disk, &tables).unwrap();
+    let opened = open(config_without_checkpoints(), &disk, &tables).unwrap();
     assert_eq!(retained(opened.store(), "large"), Some(payload));
     assert_eq!(retained(opened.store(), "small"), Some(b"1".to_vec()));
 }
@@ -341,7 +348,7 @@ fn a_failed_sync_is_fatal() {
     let reasons = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&reasons);
     let fatal = Arc::new(move |why: &str| sink.lock().push(why.to_owned()));
-    let store = start(StoreConfig { fatal, ..without_checkpoints() }, &disk, &tables);
+    let store = start(StoreConfig { fatal, ..config_without_checkpoints() }, &disk, &tables);
     submit_and_wait(&store, vec![retain(&store, "t", b"1")]);
     let (acknowledged, calls) = (store.applied(), disk.calls());
     disk.fail_in(1);
@@ -356,7 +363,8 @@ fn a_failed_sync_is_fatal() {
 #[test]
 fn interval_durability_syncs_periodically_and_memory_never() {
     let (disk, tables) = new_disk_and_tables(1);
-    let config = StoreConfig { durability: Durability::Interval(Duration::from_millis(5)), ..without_checkpoints() };
+    let config =
+        StoreConfig { durability: Durability::Interval(Duration::from_millis(5)), ..config_without_checkpoints() };
     let store = start(config, &disk, &tables);
     until("the start", || disk.open("reserve").is_ok());
     let before = store.stats().syncs;
@@ -369,7 +377,7 @@ fn interval_durability_syncs_periodically_and_memory_never() {
     assert!(disk.syncs() > 0);
     store.stop();
 
-    let store = Store::open(StoreConfig { durability: Durability::Memory, ..without_checkpoints() }).unwrap();
+    let store = Store::open(StoreConfig { durability: Durability::Memory, ..config_without_checkpoints() }).unwrap();
     let store = store.start_standalone(Box::new(RecordingHandler::default())).unwrap();
     submit_and_wait(&store, vec![retain(&store, "t", b"1"), retain(&store, "u", b"2")]);
     store.checkpoint();

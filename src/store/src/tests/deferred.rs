@@ -26,7 +26,7 @@ fn deferred_submissions_are_stored_without_later_submissions() {
     }
     until("the last one is applied", || store.applied() == last);
     assert_eq!(retained(&store, "t").unwrap(), 499_u16.to_be_bytes());
-    // One write per deferral period: at its end, or at its start if the previous period was idle.
+    // Expect one write per deferral period: at its end, or at its start if the previous period was idle.
     let max_writes = 2 + began.elapsed().as_micros() / DEFERRAL.as_micros();
     assert!(u128::from(store.stats().batches) <= max_writes, "{} writes, not {max_writes}", store.stats().batches);
     until("the journal sleeps without a timer", || !store.core.queue.lock().is_polling);

@@ -5,17 +5,17 @@ use crate::{export, set_aside};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-fn config(folder: &Path) -> StoreConfig {
-    StoreConfig { folder: folder.to_owned(), sled_cache_bytes: 1 << 20, ..small_config(Durability::Sync) }
+fn config(directory: &Path) -> StoreConfig {
+    StoreConfig { folder: directory.to_owned(), sled_cache_bytes: 1 << 20, ..small_config(Durability::Sync) }
 }
 
-fn start(folder: &Path) -> Store {
-    Store::open(config(folder)).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap()
+fn start(directory: &Path) -> Store {
+    Store::open(config(directory)).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap()
 }
 
 /// Creates a directory with data in journal and tables.
-fn fill_directory(folder: &Path) {
-    let store = start(folder);
+fn fill_directory(directory: &Path) {
+    let store = start(directory);
     for number in 0..200 {
         submit(&store, vec![retain(&store, &format!("t/{number}"), &[9; 300])]);
     }
@@ -25,8 +25,8 @@ fn fill_directory(folder: &Path) {
 
 #[test]
 fn acknowledged_messages_survive_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("data");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("data");
     fill_directory(&path);
     let opened = Store::open(config(&path)).unwrap();
     for number in 0..200 {
@@ -44,21 +44,21 @@ fn acknowledged_messages_survive_a_restart() {
 
 #[test]
 fn the_lock_error_names_the_holding_process() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = start(folder.path());
-    let error = Store::open(config(folder.path())).unwrap_err();
+    let directory = tempfile::tempdir().unwrap();
+    let store = start(directory.path());
+    let error = Store::open(config(directory.path())).unwrap_err();
     assert!(matches!(error, StoreError::Locked { pid, .. } if pid == Some(std::process::id())), "{error}");
-    assert!(matches!(export(folder.path(), &mut Vec::new()), Err(StoreError::Locked { .. })));
-    assert!(matches!(set_aside(folder.path()), Err(StoreError::Locked { .. })));
+    assert!(matches!(export(directory.path(), &mut Vec::new()), Err(StoreError::Locked { .. })));
+    assert!(matches!(set_aside(directory.path()), Err(StoreError::Locked { .. })));
     store.stop();
-    start(folder.path()).stop();
+    start(directory.path()).stop();
 }
 
 #[test]
 fn an_existing_directory_keeps_its_shard_count() {
-    let folder = tempfile::tempdir().unwrap();
-    start(folder.path()).stop();
-    let store = Store::open(StoreConfig { shards: 7, ..config(folder.path()) }).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    start(directory.path()).stop();
+    let store = Store::open(StoreConfig { shards: 7, ..config(directory.path()) }).unwrap();
     assert_eq!(store.store().shard_count(), 3);
 }
 
@@ -71,8 +71,8 @@ fn shards_of_keys_never_change() {
 
 #[test]
 fn damage_is_rejected_exported_and_quarantined() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("data");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("data");
     fill_directory(&path);
     let segment = std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
     let segment = segment.filter(|path| path.to_string_lossy().contains("journal-")).max().unwrap();
@@ -101,8 +101,8 @@ fn damage_is_rejected_exported_and_quarantined() {
 
 #[test]
 fn lost_records_at_the_end_of_a_segment_are_exported_as_damage() {
-    let folder = tempfile::tempdir().unwrap();
-    let (original, path) = (folder.path().join("lived"), folder.path().join("data"));
+    let directory = tempfile::tempdir().unwrap();
+    let (original, path) = (directory.path().join("lived"), directory.path().join("data"));
     let config = StoreConfig { checkpoint_interval: Duration::from_secs(3_600), ..config(&original) };
     let store = Store::open(config).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     for number in 0..300 {
@@ -137,10 +137,10 @@ fn lost_records_at_the_end_of_a_segment_are_exported_as_damage() {
 
 #[test]
 fn damaged_tables_never_open_as_empty_ones() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for (number, file) in ["db", "conf"].into_iter().enumerate() {
         for cut in [0, 1, 2] {
-            let path = folder.path().join(format!("{number}-{cut}"));
+            let path = directory.path().join(format!("{number}-{cut}"));
             fill_directory(&path);
             let target = path.join("sled").join(file);
             let mut content = std::fs::read(&target).unwrap();
@@ -166,8 +166,8 @@ fn damaged_tables_never_open_as_empty_ones() {
 
 #[test]
 fn a_task_can_wait_for_a_position() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = start(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let store = start(directory.path());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let position = submit(&store, vec![retain(&store, "t", b"1")]);
     runtime.block_on(store.wait(position));

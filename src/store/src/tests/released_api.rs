@@ -8,7 +8,7 @@ use nightjar_shard::{Effect, Op};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-fn released((shard, op): (ShardId, nightjar_shard::internal::Op)) -> Vec<(ShardId, Op)> {
+fn to_released_ops((shard, op): (ShardId, nightjar_shard::internal::Op)) -> Vec<(ShardId, Op)> {
     vec![(shard, Op::from_internal(op).unwrap())]
 }
 
@@ -41,13 +41,13 @@ fn released_operations_are_applied_and_reach_both_kinds_of_handler() {
         }
         let store = Store::open(small_config(Durability::Memory)).unwrap().start(handler).unwrap();
 
-        let mut ops = released(retain(&store, "synced", b"1"));
+        let mut ops = to_released_ops(retain(&store, "synced", b"1"));
         store.submit(&mut ops, None);
         assert!(ops.is_empty(), "callers reuse the vector");
-        store.submit_unsynced(&mut released(retain(&store, "unsynced", b"1")));
-        store.submit_deferred(&mut released(retain(&store, "deferred", b"1")));
-        store.submit_after_pending(released(retain(&store, "later", b"1")));
-        store.apply_blocking(&mut released(attach(&store, "client"))).unwrap();
+        store.submit_unsynced(&mut to_released_ops(retain(&store, "unsynced", b"1")));
+        store.submit_deferred(&mut to_released_ops(retain(&store, "deferred", b"1")));
+        store.submit_after_pending(to_released_ops(retain(&store, "later", b"1")));
+        store.apply_blocking(&mut to_released_ops(attach(&store, "client"))).unwrap();
         store.apply_blocking(&mut Vec::new()).unwrap();
         for topic in ["synced", "unsynced", "deferred", "later"] {
             assert_eq!(retained(&store, topic).as_deref(), Some(&b"1"[..]), "{topic}");

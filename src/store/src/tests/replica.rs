@@ -43,14 +43,14 @@ fn retain_op(value: u64) -> Op {
     Op::Retain { message: Arc::new(Message::new("the/last", &[], &payload)), now: Wall(1) }
 }
 
-fn entry(point: EntryId, value: u64) -> LogEntry {
+fn retain_entry(point: EntryId, value: u64) -> LogEntry {
     let mut payload = Vec::new();
     let batch = Batch { incarnation: 9, sequence: point.index };
     nightjar_proposals::internal::encode_batch(batch, &[retain_op(value), retain_op(value)], &mut payload);
     LogEntry { point, content: Content::Batches, payload: payload.into() }
 }
 
-fn value(store: &Store, group: ShardId) -> u64 {
+fn retained_value(store: &Store, group: ShardId) -> u64 {
     let found = store.lock(group).retained(store.tables(), "the/last").unwrap();
     found.map_or(0, |(message, _)| u64::from_be_bytes(message.payload()[..8].try_into().unwrap()))
 }
@@ -64,10 +64,10 @@ struct GroupModel {
     applied: u64,
     purged: u64,
     /// Entries up to this index were purged, but the purge may not be on disk, so the journal may still contain them.
-    purge_pending: u64,
+    pending_purge_index: u64,
     /// The last index that was reported as durable.
     durable: Arc<AtomicU64>,
-    voted: Arc<AtomicU64>,
+    durable_vote_term: Arc<AtomicU64>,
 }
 
 struct Run {
@@ -75,7 +75,7 @@ struct Run {
     tables: Arc<SimTables>,
     random: Random,
     groups: Vec<GroupModel>,
-    values: u64,
+    last_value: u64,
 }
 
 impl Run {
@@ -83,15 +83,15 @@ impl Run {
         let disk = SimDisk::new(seed);
         let tables = Arc::new(SimTables::new(&disk, 0));
         let log_model = (0..GROUPS).map(|_| GroupModel { term: 1, ..GroupModel::default() }).collect();
-        Self { disk, tables, random: Random(seed), groups: log_model, values: 0 }
+        Self { disk, tables, random: Random(seed), groups: log_model, last_value: 0 }
     }
 
     fn open(&self) -> Node {
         start(open(small_config(Durability::Sync), &self.disk, &self.tables).unwrap(), None)
     }
 
-    /// One random action of a group.
-    fn step(&mut self, node: &Node) {
+    /// Performs one random log or state operation on a random group, and updates the model.
+    fn perform_random_action(&mut self, node: &Node) {
         let number = usize::try_from(self.random.below(GROUPS.into())).unwrap();
         let group = ShardId(number as u16);
         let log = node.store.group_log(group);
@@ -100,10 +100,10 @@ impl Run {
         match self.random.below(60) {
             0 => {
                 log_model.term += 1;
-                let (term, voted) = (log_model.term, Arc::clone(&log_model.voted));
+                let (term, durable_vote_term) = (log_model.term, Arc::clone(&log_model.durable_vote_term));
                 let vote = Bytes::copy_from_slice(&term.to_be_bytes());
                 let done = Box::new(move || {
-                    voted.fetch_max(term, Ordering::SeqCst);
+                    durable_vote_term.fetch_max(term, Ordering::SeqCst);
                 });
                 let _ = log.save_vote(vote, done);
             }
@@ -112,7 +112,7 @@ impl Run {
                 let keep = log_model.applied + self.random.below(last - log_model.applied);
                 log_model.term += 1;
                 log_model.entries.split_off(&(keep + 1));
-                // Reports for truncated entries that arrive late must not count.
+                // Use a new counter, so that late durability callbacks for the truncated entries are ignored.
                 log_model.durable = Arc::new(AtomicU64::new(log_model.durable.load(Ordering::SeqCst).min(keep)));
                 let _ = log.truncate(keep, Box::new(|| {}));
             }
@@ -121,8 +121,8 @@ impl Run {
                 if checkpointed > log_model.purged {
                     let term = log.term_at(checkpointed).unwrap();
                     let _ = log.purge(EntryId { term, index: checkpointed });
-                    (log_model.purged, log_model.purge_pending) =
-                        (checkpointed, checkpointed.max(log_model.purge_pending));
+                    (log_model.purged, log_model.pending_purge_index) =
+                        (checkpointed, checkpointed.max(log_model.pending_purge_index));
                     log_model.entries = log_model.entries.split_off(&(checkpointed + 1));
                 }
             }
@@ -144,9 +144,9 @@ impl Run {
                 let count = 1 + self.random.below(3);
                 let mut entries = Vec::new();
                 for index in last + 1..=last + count {
-                    self.values += 1;
-                    log_model.entries.insert(index, (log_model.term, self.values));
-                    entries.push(entry(EntryId { term: log_model.term, index }, self.values));
+                    self.last_value += 1;
+                    log_model.entries.insert(index, (log_model.term, self.last_value));
+                    entries.push(retain_entry(EntryId { term: log_model.term, index }, self.last_value));
                 }
                 let durable = Arc::clone(&log_model.durable);
                 let done = Box::new(move || {
@@ -158,28 +158,28 @@ impl Run {
     }
 
     /// Runs until the power fails. Then power-cycles the disk, recovers, and compares the logs with the model.
-    fn round(&mut self, steps: u64, calls: u64) {
+    fn run_until_power_cut(&mut self, steps: u64, calls: u64) {
         let node = self.open();
         self.disk.fail_in(calls);
         for _ in 0..steps {
-            self.step(&node);
+            self.perform_random_action(&node);
         }
         node.store.stop();
         self.disk.power_cut();
         let node = self.open();
         for number in 0..usize::from(GROUPS) {
-            self.compare(&node, number);
+            self.assert_log_matches_model(&node, number);
         }
         node.store.stop();
     }
 
-    fn compare(&mut self, node: &Node, number: usize) {
+    fn assert_log_matches_model(&mut self, node: &Node, number: usize) {
         let group = ShardId(number as u16);
         let (log, log_model) = (node.store.group_log(group), &mut self.groups[number]);
         let state = log.state();
         let vote = state.vote.map_or(0, |vote| u64::from_be_bytes(vote[..].try_into().unwrap()));
         assert!(
-            vote >= log_model.voted.load(Ordering::SeqCst) && vote <= log_model.term,
+            vote >= log_model.durable_vote_term.load(Ordering::SeqCst) && vote <= log_model.term,
             "vote {vote} of {}",
             log_model.term
         );
@@ -191,15 +191,15 @@ impl Run {
             let index = found.point.index;
             match log_model.entries.get(&index) {
                 Some(&(term, value)) if found.point.term == term => {
-                    assert_eq!(found, entry(found.point, value), "group {number}, entry {index}");
+                    assert_eq!(found, retain_entry(found.point, value), "group {number}, entry {index}");
                 }
                 expected => {
                     assert!(
-                        index > durable || index <= log_model.purge_pending,
+                        index > durable || index <= log_model.pending_purge_index,
                         "entry {index}: {expected:?}, {:?}",
                         found.point
                     );
-                    // The truncation did not reach the disk: the leader repeats it.
+                    // The truncation did not reach the disk, so repeat it as the leader would.
                     if index > durable {
                         log.truncate(index - 1, Box::new(|| {})).unwrap();
                         log_model.entries.split_off(&index);
@@ -219,11 +219,11 @@ impl Run {
                 .unwrap();
         }
         if let Some((_, expected)) = log_model.entries.get(&log_model.applied) {
-            assert_eq!(value(&node.store, group), *expected, "group {number} at {}", log_model.applied);
+            assert_eq!(retained_value(&node.store, group), *expected, "group {number} at {}", log_model.applied);
         }
         log_model.purged = state.purged.index;
-        let voted = log_model.voted.load(Ordering::SeqCst).max(vote);
-        log_model.voted = Arc::new(AtomicU64::new(voted));
+        let durable_vote_term = log_model.durable_vote_term.load(Ordering::SeqCst).max(vote);
+        log_model.durable_vote_term = Arc::new(AtomicU64::new(durable_vote_term));
         let last = log_model.entries.last_key_value().map_or(log_model.purged, |(index, _)| *index);
         log_model.durable = Arc::new(AtomicU64::new(durable.min(last)));
     }
@@ -235,16 +235,16 @@ fn logs_votes_and_states_survive_power_cuts() {
         let mut run = Run::new(seed);
         for _ in 0..8 {
             let calls = 5 + run.random.below(120);
-            run.round(150, calls);
+            run.run_until_power_cut(150, calls);
         }
     }
 }
 
 #[test]
 fn an_entry_without_batches_counts_as_applied() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let open =
-        || Store::open(StoreConfig { folder: folder.path().to_owned(), ..small_config(Durability::Sync) }).unwrap();
+        || Store::open(StoreConfig { folder: directory.path().to_owned(), ..small_config(Durability::Sync) }).unwrap();
     let node = start(open(), None);
     let (group, point) = (ShardId(0), EntryId { term: 1, index: 1 });
     let empty = LogEntry { point, content: Content::Batches, payload: Bytes::new() };
@@ -253,7 +253,7 @@ fn an_entry_without_batches_counts_as_applied() {
     node.store.stop();
 }
 
-/// Threads of sled may hold the lock for a moment after closing.
+/// Opens a store with retries, because sled's threads may hold its lock for a moment after it was closed.
 fn reopen(open: impl Fn() -> Result<RecoveredStore, StoreError>) -> Node {
     let mut opened = None;
     until("the store opens again", || {
@@ -265,32 +265,32 @@ fn reopen(open: impl Fn() -> Result<RecoveredStore, StoreError>) -> Node {
 
 #[test]
 fn installing_a_snapshot_keeps_later_log_entries() {
-    let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let open = |at: usize| {
-        Store::open(StoreConfig { folder: folders[at].path().to_owned(), ..small_config(Durability::Sync) })
+        Store::open(StoreConfig { folder: directories[at].path().to_owned(), ..small_config(Durability::Sync) })
     };
     let (group, point) = (ShardId(1), |index| EntryId { term: 1, index });
     let (from, to) = (start(open(0).unwrap(), None), start(open(1).unwrap(), None));
     for index in 1..=3 {
-        from.applier.lock().apply_batches(group, &entry(point(index), index), |_, _| {}).unwrap();
+        from.applier.lock().apply_batches(group, &retain_entry(point(index), index), |_, _| {}).unwrap();
     }
     from.store.checkpoint();
     until("a checkpoint", || from.store.group_log(group).checkpointed() == 3);
     // The follower has applied nothing yet, and appends more entries while it receives the snapshot.
     let log = to.store.group_log(group);
-    log.append((1..=4).map(|index| entry(point(index), index)).collect(), Box::new(|| {})).unwrap();
+    log.append((1..=4).map(|index| retain_entry(point(index), index)).collect(), Box::new(|| {})).unwrap();
     let mut outgoing = from.store.send_snapshot(group).unwrap();
     let mut received = to.store.receive_snapshot(group, point(3)).unwrap();
     while let Some(chunk) = outgoing.next_chunk().unwrap() {
         received.write_chunk(&chunk).unwrap();
     }
     let (sender, durable) = std::sync::mpsc::channel();
-    log.append(vec![entry(point(5), 5)], Box::new(move || sender.send(()).unwrap())).unwrap();
+    log.append(vec![retain_entry(point(5), 5)], Box::new(move || sender.send(()).unwrap())).unwrap();
     durable.recv().unwrap();
     received.install(&to.applier).unwrap();
     let check = |node: &Node| {
-        let (log, kept) = (node.store.group_log(group), [4, 5].map(|index| entry(point(index), index)));
-        assert_eq!((value(&node.store, group), log.state().last), (3, point(5)));
+        let (log, kept) = (node.store.group_log(group), [4, 5].map(|index| retain_entry(point(index), index)));
+        assert_eq!((retained_value(&node.store, group), log.state().last), (3, point(5)));
         assert_eq!(log.read(4, 6, usize::MAX).unwrap(), kept);
     };
     check(&to);
@@ -304,11 +304,11 @@ fn installing_a_snapshot_keeps_later_log_entries() {
 
 #[test]
 fn applied_entries_become_visible_with_publish_applied() {
-    let folder = tempfile::tempdir().unwrap();
-    let open = || Store::open(StoreConfig { folder: folder.path().to_owned(), ..small_config(Durability::Sync) });
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Store::open(StoreConfig { folder: directory.path().to_owned(), ..small_config(Durability::Sync) });
     let node = start(open().unwrap(), None);
     let (group, point) = (ShardId(1), EntryId { term: 1, index: 1 });
-    node.applier.lock().apply_batches(group, &entry(point, 5), |_, _| {}).unwrap();
+    node.applier.lock().apply_batches(group, &retain_entry(point, 5), |_, _| {}).unwrap();
     let indexes = |store: &Store| {
         (store.applied_state(group).point.index, store.visible_index(group), store.visible_index(ShardId(0)))
     };
@@ -320,7 +320,7 @@ fn applied_entries_become_visible_with_publish_applied() {
     node.store.checkpoint();
     until("a checkpoint", || node.store.group_log(group).checkpointed() == 1);
     node.stop();
-    // There are no clients yet whose effects could be pending.
+    // After a restart, all applied entries are visible at once, because no client has effects pending.
     let node = reopen(open);
     assert_eq!(indexes(&node.store), (1, 1, 0));
     node.stop();
@@ -328,9 +328,9 @@ fn applied_entries_become_visible_with_publish_applied() {
 
 #[test]
 fn a_standalone_node_cannot_open_the_directory_of_a_cluster_node() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let open =
-        || Store::open(StoreConfig { folder: folder.path().to_owned(), ..small_config(Durability::Sync) }).unwrap();
+        || Store::open(StoreConfig { folder: directory.path().to_owned(), ..small_config(Durability::Sync) }).unwrap();
     start(open(), None).store.stop();
     assert!(open().is_replicated());
     assert!(matches!(open().start_standalone(Box::new(RecordingHandler::default())), Err(StoreError::Setting(_))));

@@ -67,7 +67,7 @@ fn a_slow_read_does_not_block_other_operations() {
         submit_and_wait(&store, vec![enqueue(shard, session, payload), retain(&store, "large", payload)]);
     }
     for shard in [shard, store.shard_of("large")] {
-        let checkpointed = &store.core.checkpointed[usize::from(shard.0)];
+        let checkpointed = &store.core.checkpointed_indexes[usize::from(shard.0)];
         until("all is in the tables", || checkpointed.load(Ordering::Acquire) == store.lock(shard).applied());
     }
 
