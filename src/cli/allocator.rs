@@ -10,10 +10,11 @@ use std::process::Command;
 
 /// Hosts with at most this much memory get the settings below.
 const SMALL_HOST_BYTES: u64 = 1 << 30;
-/// One arena. Large buffers are mapped separately, and return to the system when they are freed.
+/// Makes glibc use one arena, and map large buffers separately so that they return to the system when they are freed.
 const GLIBC_SETTINGS: &[(&str, &str)] =
     &[("MALLOC_ARENA_MAX", "1"), ("MALLOC_MMAP_THRESHOLD_", "1048576"), ("MALLOC_TRIM_THRESHOLD_", "2097152")];
-/// One arena, which returns freed pages at once. Transparent huge pages would keep them resident.
+/// Makes jemalloc use one arena and release freed pages at once. Transparent huge pages are disabled, because they
+/// would keep freed pages resident.
 const JEMALLOC_SETTINGS: &[(&str, &str)] = &[("_RJEM_MALLOC_CONF", "narenas:1,dirty_decay_ms:0,thp:never")];
 /// Marks the re-executed process. The settings cannot serve as the marker, because glibc removes them for a program
 /// with capabilities.

@@ -161,7 +161,8 @@ fn revoke(dir: &Path, file: &Path) -> Result<(), Failure> {
     let previous = path.exists().then(|| read_text(&path)).transpose()?;
     let list = authority.revoke(previous.as_deref(), &read_text(file)?);
     let list = list.map_err(|why| Failure::Other(format!("cannot revoke {}: {why}", file.display()).into()))?;
-    // A broker may be watching the file, so write it atomically. It may run as another user, so make the file readable.
+    // Write the revocation list atomically, because a broker may be watching it. Make it readable, because the broker
+    // may run as another user.
     let written = atomic_file::write_atomic(&path, list.as_bytes())
         .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o644)));
     written.map_err(|error| Failure::Other(format!("{}: {error}", path.display()).into()))?;
@@ -247,7 +248,7 @@ fn write_files(dir: &Path, files: &[OutputFile], force: bool) -> Result<(), Fail
     }
     for (name, text, mode) in files {
         let path = dir.join(name);
-        // An existing file would keep its mode.
+        // Remove any existing file first, because overwriting it would keep its old permissions.
         let _ = fs::remove_file(&path);
         let file = fs::OpenOptions::new().write(true).create_new(true).mode(*mode).open(&path);
         file.and_then(|mut file| file.write_all(text.as_bytes())).map_err(|error| failure_at(&path, error))?;

@@ -94,7 +94,7 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
             &import_service::Options { dry_run, force, stop_mosquitto, accept_losses },
         );
     }
-    // In an unpacked release archive, `nightjar` is the binary itself.
+    // Choose another output directory if `nightjar` is a file, as it is in an unpacked release archive.
     let out =
         out.unwrap_or_else(|| if Path::new("nightjar").is_file() { "nightjar-imported" } else { "nightjar" }.into());
     let plan = ImportPlan::new(&Request { conf, db, out, data: None, force }, Clock::machine().now())?;
@@ -128,7 +128,7 @@ pub(super) fn losses(plan: &ImportPlan) -> String {
 pub(super) fn validate_planned_config(plan: &ImportPlan) -> Result<String, Failure> {
     let path = std::env::temp_dir().join(format!("nightjar-import-{:016x}.toml", entropy::u64()));
     let failed = |error: std::io::Error| Failure::Other(format!("{}: {error}", path.display()).into());
-    // The file may contain passwords.
+    // Only the owner may read the file, because it may contain passwords.
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
     let written = file.and_then(|mut file| file.write_all(plan.config().as_bytes()));
     let result = written.map(|()| validate_config(plan, &path));

@@ -21,7 +21,7 @@ use user::{Copies, ServiceUser};
 /// The configuration and data directories of the package.
 const CONFIG_DIR: &str = "/etc/nightjar";
 const DATA_DIR: &str = "/var/lib/nightjar";
-/// Copies of mosquitto's files that the service could not read.
+/// The directory for copies of those mosquitto files that the service's user cannot read.
 const COPIES_DIR: &str = "/etc/nightjar/mosquitto";
 /// The only directory in which the systemd unit lets the broker create sockets.
 const SOCKET_DIR: &str = "/run/nightjar";
@@ -68,7 +68,7 @@ pub(super) fn run(conf: PathBuf, db: Option<PathBuf>, options: &Options) -> Resu
     let user = ServiceUser::find()?;
     migration.check(&migration.plan(Some(&user))?)?;
     if let Some(process) = process_of(&migration.request.conf).filter(|_| !options.stop_mosquitto) {
-        return Err(abort(format!(
+        return Err(abort_failure(format!(
             "mosquitto is running (process {process}) and saves its data at shutdown: use --stop-mosquitto to stop and disable it"
         )));
     }
@@ -120,7 +120,7 @@ impl Migration<'_> {
         if losses.is_empty() || self.options.accept_losses {
             return Ok(());
         }
-        Err(abort(format!("{losses}nothing was imported: use --accept-losses to start the service anyway")))
+        Err(abort_failure(format!("{losses}nothing was imported: use --accept-losses to start the service anyway")))
     }
 
     fn dry_run(&self) -> Result<(), Failure> {
@@ -148,7 +148,7 @@ impl Migration<'_> {
         undo: &mut Undo,
     ) -> Result<ServicePlan, Failure> {
         let check_interrupt = || match interrupted.load(Ordering::Relaxed) {
-            true => Err(abort("interrupted: nothing was imported".to_owned())),
+            true => Err(abort_failure("interrupted: nothing was imported".to_owned())),
             false => Ok(()),
         };
         // Also stop a service that is restarting because mosquitto has its port. It is not `active`, but would bind the
@@ -160,7 +160,7 @@ impl Migration<'_> {
         systemctl(&["stop", SERVICE])?;
         if let Some(what) = if self.options.force { None } else { describe_existing_data()? } {
             let text = format!("{DATA_DIR} already contains {what}: use --force to move the existing data aside");
-            return Err(abort(text));
+            return Err(abort_failure(text));
         }
         check_interrupt()?;
         if self.options.stop_mosquitto {
@@ -185,11 +185,11 @@ impl Migration<'_> {
         // mosquitto may still be running if it was started without systemd, or by another unit.
         let Some(process) = process_of(&self.request.conf) else { return Ok(()) };
         let why = stopped.err().map_or_else(String::new, |error| format!(" ({error})"));
-        Err(abort(format!("mosquitto is still running (process {process}){why}: stop it, and import again")))
+        Err(abort_failure(format!("mosquitto is still running (process {process}){why}: stop it, and import again")))
     }
 
-    /// Makes the service start at boot instead of mosquitto. Clients are already being served, so failures are only
-    /// returned as remaining steps.
+    /// Makes Nightjar start at boot instead of mosquitto. Clients are already being served, so a failure is not fatal.
+    /// It is returned as a step for the operator to complete.
     fn switch_boot_service(&self) -> Vec<String> {
         let mut steps = Vec::new();
         if let Err(error) = systemctl(&["enable", SERVICE]) {
@@ -229,7 +229,7 @@ impl ServicePlan {
             written.push(COPIES_DIR.into());
         }
         for (from, to) in &self.copies {
-            user::copy(from, to).map_err(|error| failed("copy", from, &error))?;
+            user::copy(from, to).map_err(|error| io_failure("copy", from, &error))?;
         }
         self.import.write()?;
         written.iter().chain([&config]).try_for_each(|path| user.grant_read_access(path))?;
@@ -265,11 +265,11 @@ impl ServicePlan {
     }
 }
 
-fn abort(text: String) -> Failure {
+fn abort_failure(text: String) -> Failure {
     Failure::Answered { code: 1, text }
 }
 
-fn failed(action: &str, path: &Path, error: &std::io::Error) -> Failure {
+fn io_failure(action: &str, path: &Path, error: &std::io::Error) -> Failure {
     Failure::Other(format!("cannot {action} {}: {error}", path.display()).into())
 }
 
@@ -294,7 +294,7 @@ fn describe_existing_data() -> Result<Option<String>, Failure> {
         (totals != ShardTotals::default()).then(text)
     });
     // Opening the store as root has created files that the service must be able to read.
-    Store::give_to_owner(directory).map_err(|error| failed("change the owner of", directory, &error))?;
+    Store::give_to_owner(directory).map_err(|error| io_failure("change the owner of", directory, &error))?;
     Ok(totals?)
 }
 

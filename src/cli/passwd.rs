@@ -140,7 +140,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                 return Err(unknown_user(user, file));
             }
             if hashes.all(|hash| hash.verify(password.as_bytes())) {
-                // Scripts may compare this word.
+                // Do not change this output, because scripts may compare it.
                 return super::print("right\n");
             }
             Err(Failure::Other("wrong password".into()))
@@ -212,10 +212,10 @@ fn save(path: &Path, lines: &[String]) -> Result<(), Failure> {
     let text: String = lines.iter().flat_map(|line| [line, "\n"]).collect();
     // Symbolic links are followed, so that the target is replaced and not the link.
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let saved = replace(&target, &text).or_else(|error| match error.kind() {
+    let saved = replace_atomically(&target, &text).or_else(|error| match error.kind() {
         // A bind-mounted file cannot be replaced, and in a container its directory is often not writable.
         ErrorKind::ResourceBusy | ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied if target.is_file() => {
-            overwrite(&target, &text)
+            overwrite_in_place(&target, &text)
         }
         _ => Err(error),
     });
@@ -231,7 +231,7 @@ fn save(path: &Path, lines: &[String]) -> Result<(), Failure> {
 }
 
 /// Replaces the file atomically, so that a reader never sees a partial file. Keeps its owner and mode.
-fn replace(path: &Path, text: &str) -> io::Result<()> {
+fn replace_atomically(path: &Path, text: &str) -> io::Result<()> {
     let new_path = path.with_added_extension("new");
     let old = fs::metadata(path).ok();
     // A new file is readable by its group: in a set-group-ID directory, that is the broker's group.
@@ -248,7 +248,7 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Writes the file in place. The file grows first, so that a full disk leaves the existing users intact.
-fn overwrite(path: &Path, text: &str) -> io::Result<()> {
+fn overwrite_in_place(path: &Path, text: &str) -> io::Result<()> {
     let file = fs::OpenOptions::new().write(true).open(path)?;
     let (old_size, new_size) = (file.metadata()?.len(), text.len() as u64);
     file.write_all_at(&vec![b'\n'; new_size.saturating_sub(old_size) as usize], old_size)?;

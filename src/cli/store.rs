@@ -117,7 +117,8 @@ fn set_aside(directory: &Path, even_if_undamaged: bool) -> Result<(), Failure> {
         .map_err(|source| StoreError::io("cannot create", directory, source).into())
 }
 
-/// Recreates the directory if it belongs to another user or contained backups, which a restore now needs.
+/// Recreates a data directory after it was quarantined, if its owner must be preserved or it contained backups. The
+/// backups are moved back, because a restore needs them.
 fn recreate_directory(directory: &Path, before: &Metadata, quarantine: &Path) -> io::Result<()> {
     if directory.exists() {
         return Ok(());

@@ -1,28 +1,34 @@
-//! One-line replacements for the usage errors that the habits of mosquitto users cause.
+//! Short hints that replace clap's usage errors when the arguments are those of mosquitto or `mosquitto_passwd`.
 //!
 //! A hint never quotes an argument. clap's own errors do, and the argument may be a password.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-const DAEMON: &str = "Nightjar has no daemon mode (-d): start the service with `sudo systemctl start nightjar`, \
+const DAEMON_HINT: &str = "Nightjar has no daemon mode (-d): start the service with `sudo systemctl start nightjar`, \
     or run `nightjar` in the background from your shell";
-const BATCH: &str = "mosquitto_passwd's -b is not supported: pipe the password to \
+const BATCH_HINT: &str = "mosquitto_passwd's -b is not supported: pipe the password to \
     `nightjar passwd add --stdin FILE USER`, or use `passwd change` for an existing user";
-const CREATE: &str = "mosquitto_passwd's -c is not needed: `nightjar passwd add FILE USER` creates a missing file, \
+const CREATE_HINT: &str = "mosquitto_passwd's -c is not needed: `nightjar passwd add FILE USER` creates a missing file, \
     and keeps the users of an existing file";
-const DELETE: &str = "mosquitto_passwd's -D is not supported: use `nightjar passwd remove FILE USER`";
-const UPGRADE: &str = "mosquitto_passwd's -U is not supported: add each user to a new file with \
+const DELETE_HINT: &str = "mosquitto_passwd's -D is not supported: use `nightjar passwd remove FILE USER`";
+const UPGRADE_HINT: &str = "mosquitto_passwd's -U is not supported: add each user to a new file with \
     `nightjar passwd add FILE USER`";
-const HASH: &str =
+const HASH_HINT: &str =
     "mosquitto_passwd's -H and -I are not supported: `nightjar passwd add FILE USER` always uses Argon2id";
-const NO_COMMAND: &str = "expected a command after `passwd`: use `nightjar passwd add FILE USER` for a new user, \
+const NO_COMMAND_HINT: &str = "expected a command after `passwd`: use `nightjar passwd add FILE USER` for a new user, \
     or `nightjar passwd change FILE USER` for an existing user";
-const EXTRA_ARGUMENT: &str = "unexpected argument: passwords are not accepted on the command line; \
+const EXTRA_ARGUMENT_HINT: &str = "unexpected argument: passwords are not accepted on the command line; \
     enter the password at the prompt, or use --stdin or --password-file";
 
 /// The flags of `mosquitto_passwd`. If several are given, the first in this list selects the hint.
-const PASSWD_FLAGS: [(char, &str); 6] =
-    [('D', DELETE), ('U', UPGRADE), ('b', BATCH), ('c', CREATE), ('H', HASH), ('I', HASH)];
+const PASSWD_FLAGS: [(char, &str); 6] = [
+    ('D', DELETE_HINT),
+    ('U', UPGRADE_HINT),
+    ('b', BATCH_HINT),
+    ('c', CREATE_HINT),
+    ('H', HASH_HINT),
+    ('I', HASH_HINT),
+];
 
 /// Returns the hint that replaces `error`, if there is one. `arguments` excludes the program name.
 pub(super) fn for_error(error: &clap::Error, arguments: &[&str]) -> Option<&'static str> {
@@ -35,11 +41,11 @@ pub(super) fn for_error(error: &clap::Error, arguments: &[&str]) -> Option<&'sta
     let has_no_command =
         error.kind() == ErrorKind::InvalidSubcommand && error.get(ContextKind::SuggestedSubcommand).is_none();
     match *arguments.first()? {
-        "passwd" if has_no_command => passwd_flag_hint(arguments).or(Some(NO_COMMAND)),
-        "passwd" if may_be_password => passwd_flag_hint(arguments).or(Some(EXTRA_ARGUMENT)),
-        "ctl" if may_be_password && sets_user_password(arguments) => Some(EXTRA_ARGUMENT),
+        "passwd" if has_no_command => passwd_flag_hint(arguments).or(Some(NO_COMMAND_HINT)),
+        "passwd" if may_be_password => passwd_flag_hint(arguments).or(Some(EXTRA_ARGUMENT_HINT)),
+        "ctl" if may_be_password && sets_user_password(arguments) => Some(EXTRA_ARGUMENT_HINT),
         first if first == "serve" || first.starts_with('-') => {
-            matches!(unknown, Some("-d" | "--daemon")).then_some(DAEMON)
+            matches!(unknown, Some("-d" | "--daemon")).then_some(DAEMON_HINT)
         }
         _ => None,
     }

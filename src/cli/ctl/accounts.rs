@@ -23,8 +23,8 @@ Examples:
   nightjar ctl api-key add grafana --role viewer --expires 90d > grafana.key
   nightjar ctl --url https://mqtt.example:9883 --token-file grafana.key status";
 
-const ACCOUNTS: &str = "/api/v1/accounts";
-const KEYS: &str = "/api/v1/api-keys";
+const ACCOUNTS_PATH: &str = "/api/v1/accounts";
+const API_KEYS_PATH: &str = "/api/v1/api-keys";
 const ROLES: [&str; 3] = ["viewer", "operator", "administrator"];
 
 const ACCOUNT_COLUMNS: &[(&str, &str)] = &[
@@ -119,20 +119,20 @@ pub(super) enum ApiKey {
 }
 
 fn account_path(name: &str) -> String {
-    format!("{ACCOUNTS}/{}", percent_encode(name))
+    format!("{ACCOUNTS_PATH}/{}", percent_encode(name))
 }
 
 impl AdminSession {
-    pub(super) fn account(&self, command: Account) -> Result<(), Failure> {
+    pub(super) fn run_account_command(&self, command: Account) -> Result<(), Failure> {
         let send = |method, path: &str, body: Value| {
             let account = self.client.call(method, path, Some(&body))?;
             self.print(&account, |account| table::table(ACCOUNT_COLUMNS, std::slice::from_ref(account)))
         };
         let change = |name: &str, body| send(Method::PATCH, &account_path(name), body);
         match command {
-            Account::List => self.list(ACCOUNTS, ACCOUNT_COLUMNS),
+            Account::List => self.list(ACCOUNTS_PATH, ACCOUNT_COLUMNS),
             Account::Add { name, role, password } => {
-                send(Method::POST, ACCOUNTS, json!({"name": name, "role": role, "password": password.read(true)?}))
+                send(Method::POST, ACCOUNTS_PATH, json!({"name": name, "role": role, "password": password.read(true)?}))
             }
             Account::Role { name, role } => change(&name, json!({"role": role})),
             Account::Password { name, password } => change(&name, json!({"password": password.read(true)?})),
@@ -152,16 +152,16 @@ impl AdminSession {
         }
     }
 
-    pub(super) fn api_key(&self, command: ApiKey) -> Result<(), Failure> {
+    pub(super) fn run_api_key_command(&self, command: ApiKey) -> Result<(), Failure> {
         match command {
-            ApiKey::List => self.list(KEYS, KEY_COLUMNS),
+            ApiKey::List => self.list(API_KEYS_PATH, KEY_COLUMNS),
             ApiKey::Add { name, role, expires } => {
                 let body =
                     json!({"name": name, "role": role, "expires_in_seconds": expires.map(|time| time.as_secs())});
-                let created = self.client.call(Method::POST, KEYS, Some(&body))?;
+                let created = self.client.call(Method::POST, API_KEYS_PATH, Some(&body))?;
                 self.print(&created, |created| format!("{}\n", table::cell(&created["key"])))
             }
-            ApiKey::Remove { name } => self.delete(&format!("{KEYS}/{}", percent_encode(&name)), "removed"),
+            ApiKey::Remove { name } => self.delete(&format!("{API_KEYS_PATH}/{}", percent_encode(&name)), "removed"),
         }
     }
 }

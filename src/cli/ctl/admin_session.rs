@@ -56,7 +56,8 @@ impl AdminSession {
         self.print(&response, |_| format!("{done}\n"))
     }
 
-    /// Returns `None` if the queue does not exist, or if a node's release has no dead letters.
+    /// The number of messages in a queue. Returns `None` if the queue does not exist, or if a node runs a release from
+    /// before dead letters.
     pub(super) fn queue_length(&self, name: &str) -> Option<u64> {
         self.client.call(Method::GET, &queue_path(name), None).ok()?["queued"].as_u64()
     }
@@ -80,7 +81,7 @@ impl AdminSession {
         path: &str,
         columns: &[(&str, &str)],
     ) -> Result<(), Failure> {
-        let mut response = self.all_pages(path)?;
+        let mut response = self.fetch_all_pages(path)?;
         let items = response["items"].take();
         self.print(&items, |items| table::table(columns, items.as_array().map_or(&[], Vec::as_slice)))?;
         report_missing_nodes(&response, must_be_complete)
@@ -106,7 +107,7 @@ impl AdminSession {
     }
 
     /// The first `limit` items of a list, and whether there are more.
-    pub(super) fn first_items(
+    pub(super) fn fetch_first_items(
         &self,
         path: &str,
         mut parameters: Parameters,
@@ -124,7 +125,7 @@ impl AdminSession {
     }
 
     /// Fetches all pages of a list, and merges them into one response.
-    pub(super) fn all_pages(&self, path: &str) -> Result<Value, Failure> {
+    pub(super) fn fetch_all_pages(&self, path: &str) -> Result<Value, Failure> {
         let (mut items, mut missing) = (Vec::new(), Vec::new());
         let mut page = path.to_owned();
         loop {

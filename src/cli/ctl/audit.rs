@@ -28,9 +28,9 @@ pub(super) struct Audit {
 }
 
 impl AdminSession {
-    pub(super) fn audit(&self, Audit { words, account, limit }: Audit) -> Result<(), Failure> {
+    pub(super) fn show_audit_log(&self, Audit { words, account, limit }: Audit) -> Result<(), Failure> {
         let parameters = vec![("account", account), ("search", Some(words.join(" ")))];
-        let (items, has_more) = self.first_items("/api/v1/audit", parameters, limit)?;
+        let (items, has_more) = self.fetch_first_items("/api/v1/audit", parameters, limit)?;
         self.print(&items, |items| table::table_with_nodes(COLUMNS, items))?;
         if has_more {
             eprintln!("note: there are older entries: raise --limit");

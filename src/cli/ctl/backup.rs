@@ -11,7 +11,7 @@ use std::io::{self, IsTerminal as _, Write};
 use std::path::Path;
 
 const PATH: &str = "/api/v1/backup";
-const EXPECTED_BYTES: &str = "nightjar-expected-bytes";
+const EXPECTED_BYTES_HEADER: &str = "nightjar-expected-bytes";
 
 impl AdminSession {
     pub(super) fn backup(&self, path: &Path) -> Result<(), Failure> {
@@ -33,7 +33,7 @@ impl AdminSession {
         let part = file.part().to_owned();
         on_interrupt(move || drop(fs::remove_file(part)))?;
         let (progress, mut done) = (Progress::bytes("backup"), 0);
-        let downloaded = self.client.download(PATH, EXPECTED_BYTES, |bytes, expected| {
+        let downloaded = self.client.download(PATH, EXPECTED_BYTES_HEADER, |bytes, expected| {
             done += bytes.len() as u64;
             progress.set(done, expected.max(done));
             file.write_all(bytes).map_err(failed)
@@ -56,7 +56,7 @@ impl AdminSession {
     }
 
     fn stream_backup(&self, out: &mut dyn Write, failed: &dyn Fn(io::Error) -> Failure) -> Result<(), Failure> {
-        self.client.download(PATH, EXPECTED_BYTES, |bytes, _| out.write_all(bytes).map_err(failed))?;
+        self.client.download(PATH, EXPECTED_BYTES_HEADER, |bytes, _| out.write_all(bytes).map_err(failed))?;
         out.flush().map_err(failed)
     }
 }

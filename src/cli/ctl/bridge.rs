@@ -173,7 +173,7 @@ impl Secrets {
                 line.and_then(|line| if line.is_empty() { Err("the line is empty".to_owned()) } else { Ok(line) });
             let secret =
                 secret.map_err(|why| Failure::Input(format!("cannot read {key} from standard input: {why}").into()))?;
-            // The secret replaces a file that the bridge has used so far.
+            // Clear the corresponding `_file` setting, so that this secret replaces one that was read from a file.
             all.entry(format!("{key}_file")).or_insert_with(|| "none".into());
             all.insert(key, secret.into());
         }
@@ -188,7 +188,7 @@ pub(super) fn parse_setting(text: &str) -> Result<(String, Value), String> {
 }
 
 impl AdminSession {
-    pub(super) fn bridge(&self, command: Bridge) -> Result<(), Failure> {
+    pub(super) fn run_bridge_command(&self, command: Bridge) -> Result<(), Failure> {
         match command {
             Bridge::List { all } => self.list_bridges(all),
             Bridge::Show { name, all } => self.show_bridge(&name, all),
@@ -220,31 +220,33 @@ impl AdminSession {
     }
 
     fn list_bridges(&self, all: bool) -> Result<(), Failure> {
-        let bridges = self.node_items("/api/v1/bridges", all)?;
+        let bridges = self.fetch_node_items("/api/v1/bridges", all)?;
         self.print(&bridges, format_bridges)?;
-        bridges.as_array().into_iter().flatten().for_each(|bridge| self.note_bridge_owner(bridge));
+        bridges.as_array().into_iter().flatten().for_each(|bridge| self.print_bridge_owner(bridge));
         self.report_unresponsive_nodes(all)
     }
 
     fn show_bridge(&self, name: &str, all: bool) -> Result<(), Failure> {
         let queries_owner = (all || !self.json) && self.client.node.is_none();
-        if queries_owner && let Some(status) = self.bridge_at_owner(name) {
-            return self.print(&self.with_details(status), table::lines);
+        if queries_owner && let Some(status) = self.fetch_bridge_from_owner(name) {
+            return self.print(&self.add_bridge_details(status), table::lines);
         }
-        // The node that runs the bridge may be unreachable.
+        // Report unresponsive nodes, because one of them may be running the bridge.
         self.report_unresponsive_nodes(all)?;
         let status = self.call_bridge(Method::GET, name, "", None)?;
         self.print(&status, table::lines)?;
-        self.note_bridge_owner(&status);
+        self.print_bridge_owner(&status);
         Ok(())
     }
 
-    /// Adds the fields that lists and the responses to changes omit, from the node that reported `status`.
-    fn with_details(&self, mut status: Value) -> Value {
+    /// Adds the detail fields to a bridge's `status`, by querying the node that reported it. Lists and the responses to
+    /// changes omit those fields.
+    fn add_bridge_details(&self, mut status: Value) -> Value {
         let path = bridge_path(status["name"].as_str().unwrap_or_default());
-        if let (Ok(Value::Object(details)), Some(fields)) =
-            (self.client.get_at(status["node"].as_str().or(self.client.node.as_deref()), &path), status.as_object_mut())
-        {
+        if let (Ok(Value::Object(details)), Some(fields)) = (
+            self.client.get_from_node(status["node"].as_str().or(self.client.node.as_deref()), &path),
+            status.as_object_mut(),
+        ) {
             fields.extend(details);
         }
         status
@@ -254,7 +256,7 @@ impl AdminSession {
         let path = format!("{}/map?topic={}", bridge_path(name), percent_encode(topic));
         let response = match self.client.call(Method::GET, &path, None) {
             Err(unknown) if unknown.code() == NOT_FOUND && self.client.node.is_none() => {
-                self.client.get_at(self.bridge_at_owner(name).ok_or(unknown)?["node"].as_str(), &path)?
+                self.client.get_from_node(self.fetch_bridge_from_owner(name).ok_or(unknown)?["node"].as_str(), &path)?
             }
             response => response?,
         };
@@ -269,7 +271,7 @@ impl AdminSession {
         body: Option<&Value>,
     ) -> Result<Value, Failure> {
         let response = self.client.call(method, &(bridge_path(name) + suffix), body);
-        response.map_err(|failure| self.refer_to_bridge_owner(name, failure))
+        response.map_err(|failure| self.add_bridge_owner_to_error(name, failure))
     }
 
     fn change_bridge(&self, method: Method, name: &str, suffix: &str, body: Option<&Value>) -> Result<(), Failure> {
@@ -281,16 +283,16 @@ impl AdminSession {
             eprintln!("warning: {warning}");
         }
         if !self.json && status["state"] == "elsewhere" {
-            status = self.bridge_after_change(name, &status).unwrap_or(status);
+            status = self.wait_for_bridge_change(name, &status).unwrap_or(status);
         }
-        // The node that runs the bridge has tried the filter on the backlog.
+        // Show any warning from the node that runs the bridge, which has tested the new filter on the queued messages.
         if filter.is_some()
-            && let Some(warning) = self.with_details(status.clone())["filter_warning"].as_str()
+            && let Some(warning) = self.add_bridge_details(status.clone())["filter_warning"].as_str()
         {
             eprintln!("warning: {warning}");
         }
         self.print(&status, |status| format_bridges(&json!([status])))?;
-        self.note_bridge_owner(&status);
+        self.print_bridge_owner(&status);
         Ok(())
     }
 
@@ -309,7 +311,8 @@ impl AdminSession {
         self.print(&response, |_| format!("removed{backlog}\n"))
     }
 
-    /// The old queue is removed last, so an interrupted command loses nothing and can be repeated.
+    /// Renames a bridge and moves its backlog. The old queue is removed last, so an interrupted command loses nothing
+    /// and can be repeated.
     fn rename_bridge(&self, old: &str, new: &str) -> Result<(), Failure> {
         self.move_messages(&(bridge_path(old) + "/rename"), &vec![("to", Some(new.to_owned()))], "moved")?;
         self.call_bridge(Method::DELETE, old, "", None).map(drop)

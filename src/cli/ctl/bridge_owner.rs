@@ -7,52 +7,53 @@ use nightjar_platform::clock::Clock;
 use serde_json::Value;
 use std::time::Duration;
 
-/// How often, and for how long, to check whether the owner has applied a change.
-const SETTLE_INTERVAL: Duration = Duration::from_millis(100);
-const SETTLE_MS: u64 = 3_000;
+/// How often to check whether the node that runs a bridge has applied a change.
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const CHANGE_TIMEOUT_MS: u64 = 3_000;
 
 impl AdminSession {
     /// The status of a bridge at the node that runs it, with that node's name in `node`.
-    pub(super) fn bridge_at_owner(&self, name: &str) -> Option<Value> {
-        let all = self.client.get_at(None, "/api/v1/bridges?nodes=all").ok()?;
+    pub(super) fn fetch_bridge_from_owner(&self, name: &str) -> Option<Value> {
+        let all = self.client.get_from_node(None, "/api/v1/bridges?nodes=all").ok()?;
         all.as_array()?.iter().find(|bridge| bridge["name"] == name && bridge["node"].is_string()).cloned()
     }
 
-    /// Waits until the owner has applied a change, and returns the owner's status. `changed` is the status that another
-    /// node returned for the change.
-    pub(super) fn bridge_after_change(&self, name: &str, changed: &Value) -> Option<Value> {
+    /// Waits until the node that runs a bridge has applied a change, and returns the bridge's status there. `changed`
+    /// is the status that another node returned for the change.
+    pub(super) fn wait_for_bridge_change(&self, name: &str, changed: &Value) -> Option<Value> {
         let clock = Clock::machine();
         let start = clock.tick();
-        while clock.tick().since(start) < SETTLE_MS {
-            match self.bridge_at_owner(name) {
-                Some(status) if has_applied(&status, changed) => return Some(status),
-                _ => std::thread::sleep(SETTLE_INTERVAL),
+        while clock.tick().since(start) < CHANGE_TIMEOUT_MS {
+            match self.fetch_bridge_from_owner(name) {
+                Some(status) if has_applied_change(&status, changed) => return Some(status),
+                _ => std::thread::sleep(CHANGE_POLL_INTERVAL),
             }
         }
-        self.bridge_at_owner(name)
+        self.fetch_bridge_from_owner(name)
     }
 
     /// Prints which node runs a bridge whose state is `elsewhere`.
-    pub(super) fn note_bridge_owner(&self, bridge: &Value) {
+    pub(super) fn print_bridge_owner(&self, bridge: &Value) {
         let Some(name) = bridge["name"].as_str().filter(|_| !self.json && bridge["state"] == "elsewhere") else {
             return;
         };
-        match self.bridge_at_owner(name) {
+        match self.fetch_bridge_from_owner(name) {
             Some(status) => eprintln!("note: bridge {name} runs on node {}", table::cell(&status["node"])),
             None => eprintln!("note: no reachable node runs bridge {name}; see nightjar ctl nodes"),
         }
     }
 
-    /// If only other nodes have the bridge in their configuration, adds the owner's name to the "not found" error.
-    pub(super) fn refer_to_bridge_owner(&self, name: &str, failure: Failure) -> Failure {
+    /// If only other nodes have the bridge in their configuration, extends the "not found" error with the name of the
+    /// node that runs it.
+    pub(super) fn add_bridge_owner_to_error(&self, name: &str, failure: Failure) -> Failure {
         let Failure::Answered { code: NOT_FOUND, text } = &failure else { return failure };
-        let Some(status) = self.bridge_at_owner(name) else { return failure };
+        let Some(status) = self.fetch_bridge_from_owner(name) else { return failure };
         let text = format!("{text} on this node: run the command on node {}", table::cell(&status["node"]));
         Failure::Answered { code: NOT_FOUND, text }
     }
 }
 
-fn has_applied(status: &Value, changed: &Value) -> bool {
+fn has_applied_change(status: &Value, changed: &Value) -> bool {
     let follows_mode = match status["mode"].as_str() {
         Some("paused") => status["state"] == "paused",
         Some("running") => !matches!(status["state"].as_str(), Some("paused" | "draining" | "drained")),

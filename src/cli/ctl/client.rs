@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::TlsConnector;
 
-/// Exit codes for errors of the admin API.
+/// The exit code when the requested object does not exist.
 pub(super) const NOT_FOUND: u8 = 5;
 pub(super) const REFUSED: u8 = 6;
 pub(super) const UNREACHABLE: u8 = 7;
@@ -28,9 +28,9 @@ pub(super) const UNREACHABLE: u8 = 7;
 /// The timeout for a complete response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for changes to users, which is longer because each new password must be hashed.
-const USERS_TIMEOUT: Duration = Duration::from_secs(600);
+const USER_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The idle timeout of a streamed response. A backup waits for checkpoints, which may wait for a slow disk.
-const STREAM_TIMEOUT: Duration = Duration::from_secs(300);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum length of a line in a streamed response.
 const MAX_LINE_BYTES: usize = 1 << 20;
 /// The configuration file and admin socket of the Debian package. The socket is tried unless the arguments name another
@@ -125,8 +125,8 @@ impl Client {
         read_json(self.exchange_raw(method, &with_node_parameter(self.node.as_deref(), path), body)?)
     }
 
-    /// Fetches JSON from `node`, or from the node at the address, regardless of `--node`.
-    pub(super) fn get_at(&self, node: Option<&str>, path: &str) -> Result<Value, Failure> {
+    /// Fetches JSON from `node`, ignoring `--node`. With `None`, the node that receives the request answers it.
+    pub(super) fn get_from_node(&self, node: Option<&str>, path: &str) -> Result<Value, Failure> {
         read_json(self.exchange_raw(Method::GET, &with_node_parameter(node, path), None)?)
     }
 
@@ -146,7 +146,7 @@ impl Client {
 
     fn exchange_raw(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<(StatusCode, Bytes), Failure> {
         let changes_users = path.starts_with("/api/v1/dynsec") && body.is_some();
-        let limit = if changes_users { USERS_TIMEOUT } else { RESPONSE_TIMEOUT };
+        let limit = if changes_users { USER_CHANGE_TIMEOUT } else { RESPONSE_TIMEOUT };
         self.runtime.block_on(async {
             let round_trip = async {
                 let response = self.send(method, path, body).await?;
@@ -198,7 +198,7 @@ impl Client {
             let expected = response.headers().get(size_header).and_then(|number| number.to_str().ok()?.parse().ok());
             let expected = expected.unwrap_or_default();
             loop {
-                let frame = task::timeout(STREAM_TIMEOUT, response.body_mut().frame()).await;
+                let frame = task::timeout(STREAM_IDLE_TIMEOUT, response.body_mut().frame()).await;
                 let Some(frame) =
                     frame.map_err(|_| failure(UNREACHABLE, "timed out waiting for more data from the broker"))?
                 else {
@@ -259,7 +259,7 @@ impl Client {
         I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
     {
         let (mut sender, connection) = http1::handshake(io).await.map_err(|error| self.incomplete_response(&error))?;
-        // The task ends with the request.
+        // The connection's task exits when the request is complete.
         task::spawn(connection);
         sender.send_request(request).await.map_err(|error| self.incomplete_response(&error))
     }

@@ -92,18 +92,18 @@ pub(super) struct List {
     all: bool,
 }
 
-fn seconds(duration: Option<Duration>) -> Option<String> {
+fn seconds_parameter(duration: Option<Duration>) -> Option<String> {
     duration.map(|duration| duration.as_secs().to_string())
 }
 
 impl AdminSession {
-    pub(super) fn clients(&self, command: Clients) -> Result<(), Failure> {
+    pub(super) fn run_clients_command(&self, command: Clients) -> Result<(), Failure> {
         let path = |client: &str| format!("/api/v1/clients/{}", percent_encode(client));
         match command {
-            Clients::List(list) => self.connected_clients(list),
+            Clients::List(list) => self.list_connected_clients(list),
             Clients::Disconnected { within, search } => {
-                let parameters = [("within_seconds", seconds(within)), ("search", search)];
-                let response = self.all_pages(&query("/api/v1/disconnected-clients", &parameters))?;
+                let parameters = [("within_seconds", seconds_parameter(within)), ("search", search)];
+                let response = self.fetch_all_pages(&query("/api/v1/disconnected-clients", &parameters))?;
                 self.print(&response["items"], |items| table::table_with_nodes(DISCONNECTED_COLUMNS, items))?;
                 report_missing_nodes(&response, false)
             }
@@ -112,9 +112,9 @@ impl AdminSession {
         }
     }
 
-    fn connected_clients(&self, list: List) -> Result<(), Failure> {
+    fn list_connected_clients(&self, list: List) -> Result<(), Failure> {
         let List { user, address, listener, part, search, silent, sort, all } = list;
-        // A script that looks for a device must not miss it because it is on another node.
+        // Search all nodes, so that a script that looks for a device also finds it on another node.
         let is_search = search.is_some() || silent.is_some() || sort.is_some();
         let parameters = [
             ("user", user),
@@ -122,10 +122,10 @@ impl AdminSession {
             ("listener", listener),
             ("match", part),
             ("search", search),
-            ("silent_seconds", seconds(silent)),
+            ("silent_seconds", seconds_parameter(silent)),
             self.nodes_parameter(all || is_search),
         ];
-        let mut response = self.all_pages(&query("/api/v1/clients", &parameters))?;
+        let mut response = self.fetch_all_pages(&query("/api/v1/clients", &parameters))?;
         if let Some((order, clients)) = sort.zip(response["items"].as_array_mut()) {
             sort_clients(clients, &order);
         }
@@ -134,7 +134,8 @@ impl AdminSession {
     }
 }
 
-/// The broker could sort too, but a busy client would then move from page to page, and the list might never end.
+/// Sorts the clients locally. With sorting in the broker, a busy client would move from page to page, and the list
+/// might never end.
 fn sort_clients(clients: &mut [Value], order: &str) {
     let rate = |client: &Value| client["message_rate"].as_f64().unwrap_or_default();
     if order == "rate" {
@@ -155,7 +156,7 @@ fn format_clients(clients: &Value) -> String {
     table::table(CONNECTED_COLUMNS, &rows)
 }
 
-/// A rate in the smallest unit of time that has at least one message.
+/// Formats a rate per second, minute or hour, choosing the shortest unit that has about one message or more.
 fn format_rate(per_second: f64) -> String {
     let units = [(1.0, "s"), (60.0, "min"), (3_600.0, "h")];
     let (seconds, unit) = units.into_iter().find(|(seconds, _)| per_second * seconds >= 0.95).unwrap_or(units[2]);

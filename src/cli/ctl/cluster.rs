@@ -96,7 +96,7 @@ pub(super) enum Cluster {
 }
 
 impl AdminSession {
-    pub(super) fn cluster(&self, command: Cluster) -> Result<(), Failure> {
+    pub(super) fn run_cluster_command(&self, command: Cluster) -> Result<(), Failure> {
         match command {
             Cluster::Status => {
                 let response = self.client.call(Method::GET, "/api/v1/cluster", None)?;
@@ -185,7 +185,7 @@ pub(super) fn node_table(response: &Value) -> String {
     }
     // Commands need the ID only to distinguish nodes with the same name.
     let id = nodes.iter().any(|node| !has_unique_name(&nodes, node)).then_some(("ID", "/id"));
-    let role = role_column(&mut nodes);
+    let role = add_role_column(&mut nodes);
     if nodes.is_empty() {
         String::new()
     } else {
@@ -193,8 +193,8 @@ pub(super) fn node_table(response: &Value) -> String {
     }
 }
 
-/// Adds `role` to each node. Returns its column if the cluster has a witness.
-pub(super) fn role_column(nodes: &mut [Value]) -> Option<(&'static str, &'static str)> {
+/// Adds the field `role` to each node. Returns the table column for that field if the cluster has a witness.
+pub(super) fn add_role_column(nodes: &mut [Value]) -> Option<(&'static str, &'static str)> {
     for node in &mut *nodes {
         node["role"] = if node["witness"] == true { "witness" } else { "server" }.into();
     }
@@ -211,7 +211,8 @@ fn node_name<'a>(response: &'a Value, id: &'a Value) -> &'a Value {
     nodes.iter().find(|node| node["id"] == *id && has_unique_name(nodes, node)).map_or(id, |node| &node["name"])
 }
 
-/// Puts the count first, because a bare shard number reads as a count.
+/// Formats a list of shards, such as `1 of 8 (shard 3)`. The count comes first, because a shard number alone would be
+/// mistaken for a count.
 fn format_shards(shards: &Value, total: &Value) -> String {
     match shards.as_array().map_or(0, Vec::len) {
         0 => "none".to_owned(),
@@ -226,7 +227,7 @@ fn format_status(response: &Value) -> String {
     if let Some(status) = status.as_object_mut() {
         status.remove("nodes");
         status.remove("witnesses");
-        // An older name for `has_quorum`.
+        // Hide `in_touch`, which is an older name for `has_quorum`.
         if status.contains_key("has_quorum") {
             status.remove("in_touch");
         }

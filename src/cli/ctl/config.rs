@@ -34,7 +34,7 @@ fn join_cells(list: &Value) -> String {
     items(list).map(table::cell).collect::<Vec<_>>().join(" ")
 }
 
-/// A text from the broker on one line. Client IDs and topics may contain control characters.
+/// Formats a text from the broker as one line, because client IDs and topics in it may contain control characters.
 fn one_line(text: &Value) -> String {
     text.as_str().unwrap_or_default().replace(char::is_control, " ")
 }
@@ -66,7 +66,7 @@ impl AdminSession {
         Ok(())
     }
 
-    pub(super) fn config_diff(&self) -> Result<(), Failure> {
+    pub(super) fn show_config_diff(&self) -> Result<(), Failure> {
         let response = self.client.call(Method::GET, "/api/v1/config/diff", None)?;
         self.print(&response, describe_diff)?;
         report_missing_nodes(&response, false)

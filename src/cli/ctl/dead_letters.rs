@@ -105,7 +105,7 @@ impl Selection {
     }
 }
 
-fn advice(cause: &str) -> &str {
+fn advice_for_unmoved(cause: &str) -> &str {
     match cause {
         "no_destination" => "the session or bridge does not exist: create it first, or use --to or --to-bridge",
         "incoming" => "they came from a remote broker: correct the bridge's rules or filter, and it publishes them",
@@ -125,7 +125,7 @@ fn advice(cause: &str) -> &str {
 }
 
 impl AdminSession {
-    pub(super) fn dead_letters(&self, command: Option<DeadLetters>) -> Result<(), Failure> {
+    pub(super) fn run_dead_letters_command(&self, command: Option<DeadLetters>) -> Result<(), Failure> {
         match command.unwrap_or_else(|| DeadLetters::List(Queues::default())) {
             DeadLetters::List(queues) => self.list(&query(PATH, &queues.parameters()), QUEUE_COLUMNS),
             DeadLetters::Show { selection, limit } => self.show_dead_letters(&selection.parameters(), limit),
@@ -138,13 +138,13 @@ impl AdminSession {
                 })
             }
             DeadLetters::Replay { selection, to, to_bridge } => {
-                let mut parameters = self.existing_selection(selection)?;
+                let mut parameters = self.validate_selection(selection)?;
                 parameters.push(("to", to_bridge.as_deref().map(bridge_destination).or(to)));
                 self.move_messages(REPLAY_PATH, &parameters, "replayed")
             }
             DeadLetters::Discard(selection) => {
                 let mut discarded = 0;
-                self.for_each_response(&Method::DELETE, PATH, &self.existing_selection(selection)?, |response| {
+                self.for_each_response(&Method::DELETE, PATH, &self.validate_selection(selection)?, |response| {
                     discarded += response["discarded"].as_u64().unwrap_or_default();
                     Ok(true)
                 })?;
@@ -155,7 +155,7 @@ impl AdminSession {
 
     /// Returns the parameters for a replay or discard. Fails if the selection has no condition or matches nothing,
     /// unless `--all` is given.
-    fn existing_selection(&self, selection: Selection) -> Result<Parameters, Failure> {
+    fn validate_selection(&self, selection: Selection) -> Result<Parameters, Failure> {
         let is_all = selection.all;
         let parameters = selection.parameters();
         if parameters.iter().all(|(_, value)| value.is_none()) {
@@ -173,7 +173,7 @@ impl AdminSession {
     }
 
     fn show_dead_letters(&self, parameters: &Parameters, limit: usize) -> Result<(), Failure> {
-        let (items, has_more) = self.first_items(MESSAGES_PATH, parameters.clone(), limit)?;
+        let (items, has_more) = self.fetch_first_items(MESSAGES_PATH, parameters.clone(), limit)?;
         let more = if has_more { "There are more messages: raise --limit, or use export.\n" } else { "" };
         self.print(&items, |items| match items.as_array().map_or(&[][..], Vec::as_slice) {
             [only] => table::lines(only) + more,
@@ -193,7 +193,7 @@ impl AdminSession {
             Ok(true)
         })?;
         let lines: Vec<String> =
-            kept.iter().map(|(cause, count)| format!("{count} kept: {}\n", advice(cause))).collect();
+            kept.iter().map(|(cause, count)| format!("{count} kept: {}\n", advice_for_unmoved(cause))).collect();
         self.print(&json!({"replayed": replayed, "kept": kept}), |_| format!("{replayed} {verb}\n{}", lines.concat()))?;
         if kept.keys().any(|cause| cause != "already_received") {
             return Err(Failure::Answered { code: 1, text: "some messages were not moved".to_owned() });

@@ -25,7 +25,7 @@ pub(super) enum Delayed {
 }
 
 impl AdminSession {
-    pub(super) fn delayed(&self, command: Delayed) -> Result<(), Failure> {
+    pub(super) fn run_delayed_command(&self, command: Delayed) -> Result<(), Failure> {
         match command {
             Delayed::List { filter } => self.list(
                 &query("/api/v1/delayed", &[("filter", filter)]),

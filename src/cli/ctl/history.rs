@@ -19,9 +19,9 @@ Examples:
   nightjar ctl replay start database 'plant/#' --from -12h --to -8h
   nightjar ctl replay cancel 1f0c77a2";
 
-const MESSAGES: &str = "/api/v1/stream-messages";
-const REPLAYS: &str = "/api/v1/replays";
-const TABLE_ROWS: usize = 100;
+const MESSAGES_PATH: &str = "/api/v1/stream-messages";
+const REPLAYS_PATH: &str = "/api/v1/replays";
+const DEFAULT_TABLE_ROWS: usize = 100;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 const MESSAGE_COLUMNS: &[(&str, &str)] =
     &[("OFFSET", "/offset"), ("ARRIVED", "/arrived_at"), ("TOPIC", "/topic"), ("QOS", "/qos"), ("PAYLOAD", "/payload")];
@@ -122,11 +122,12 @@ fn replay_table(replay: &Value) -> String {
 }
 
 impl AdminSession {
-    pub(super) fn history(&self, History { selection, format, limit }: History) -> Result<(), Failure> {
+    pub(super) fn show_history(&self, History { selection, format, limit }: History) -> Result<(), Failure> {
         let Selection { filter, from, to, stream } = selection;
         let mut parameters = vec![("filter", Some(filter)), ("from", from), ("to", to), ("stream", stream)];
         if format == Format::Table {
-            let (items, has_more) = self.first_items(MESSAGES, parameters, limit.unwrap_or(TABLE_ROWS))?;
+            let (items, has_more) =
+                self.fetch_first_items(MESSAGES_PATH, parameters, limit.unwrap_or(DEFAULT_TABLE_ROWS))?;
             self.print(&items, message_table)?;
             if has_more {
                 eprintln!("note: there are later messages: set --from, raise --limit, or use --format jsonl or csv");
@@ -136,7 +137,7 @@ impl AdminSession {
         parameters.push(("limit", Some("1000".to_owned())));
         let (mut remaining, mut skipped) = (limit.unwrap_or(usize::MAX), json!(0));
         let mut text = if format == Format::Csv { csv_line(CSV_COLUMNS) } else { String::new() };
-        self.for_each_response(&Method::GET, MESSAGES, &parameters, |page| {
+        self.for_each_response(&Method::GET, MESSAGES_PATH, &parameters, |page| {
             for item in page["items"].as_array().into_iter().flatten().take(remaining) {
                 text += &if format == Format::Csv { csv_row(item) } else { format!("{item}\n") };
                 remaining -= 1;
@@ -150,18 +151,19 @@ impl AdminSession {
         Ok(())
     }
 
-    pub(super) fn replay(&self, command: Replay) -> Result<(), Failure> {
+    pub(super) fn run_replay_command(&self, command: Replay) -> Result<(), Failure> {
         let (bridge, Selection { filter, from, to, stream }, dry_run, yes, no_wait) = match command {
-            Replay::List => return self.list(REPLAYS, REPLAY_COLUMNS),
+            Replay::List => return self.list(REPLAYS_PATH, REPLAY_COLUMNS),
             Replay::Cancel { id } => {
-                let replay = self.client.call(Method::DELETE, &format!("{REPLAYS}/{}", percent_encode(&id)), None)?;
+                let replay =
+                    self.client.call(Method::DELETE, &format!("{REPLAYS_PATH}/{}", percent_encode(&id)), None)?;
                 return self.print(&replay, replay_table);
             }
             Replay::Start { bridge, selection, dry_run, yes, no_wait } => (bridge, selection, dry_run, yes, no_wait),
         };
         let mut request = json!({"bridge": bridge, "filter": filter, "from": from, "to": to, "stream": stream});
         if dry_run || (!yes && prompt::is_interactive()) {
-            let preview = self.client.call(Method::POST, &format!("{REPLAYS}/preview"), Some(&request))?;
+            let preview = self.client.call(Method::POST, &format!("{REPLAYS_PATH}/preview"), Some(&request))?;
             if dry_run || (preview["messages"] == 0 && preview["is_estimate"] == false) {
                 return self.print(&preview, describe_preview);
             }
@@ -170,7 +172,7 @@ impl AdminSession {
             )?;
             ["stream", "from", "to"].into_iter().for_each(|field| request[field] = preview[field].clone());
         }
-        let mut replay = self.client.call(Method::POST, REPLAYS, Some(&request))?;
+        let mut replay = self.client.call(Method::POST, REPLAYS_PATH, Some(&request))?;
         if !no_wait {
             replay = self.follow_replay(replay)?;
         }
@@ -189,7 +191,7 @@ impl AdminSession {
         );
         while replay["state"] == "running" {
             nightjar_platform::thread::sleep(PROGRESS_INTERVAL);
-            let all = self.client.call(Method::GET, REPLAYS, None)?;
+            let all = self.client.call(Method::GET, REPLAYS_PATH, None)?;
             let Some(current) = all["items"].as_array().into_iter().flatten().find(|other| other["id"] == id) else {
                 break;
             };

@@ -4,7 +4,7 @@ use super::{AdminSession, table};
 use crate::cli::Failure;
 
 impl AdminSession {
-    pub(super) fn listeners(&self, all: bool) -> Result<(), Failure> {
+    pub(super) fn list_listeners(&self, all: bool) -> Result<(), Failure> {
         let columns = &[
             ("NAME", "/name"),
             ("ADDRESS", "/address"),
@@ -14,7 +14,7 @@ impl AdminSession {
             ("CONNECTIONS", "/connections"),
             ("CERTIFICATE EXPIRES", "/certificate_expires"),
         ];
-        self.print(&self.node_items("/api/v1/listeners", all)?, |items| table::table_with_nodes(columns, items))?;
+        self.print(&self.fetch_node_items("/api/v1/listeners", all)?, |items| table::table_with_nodes(columns, items))?;
         self.report_unresponsive_nodes(all)
     }
 }

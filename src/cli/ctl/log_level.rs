@@ -19,7 +19,7 @@ pub(super) enum Log {
 }
 
 impl AdminSession {
-    pub(super) fn log_level(&self, method: Method, body: Option<&Value>) -> Result<(), Failure> {
+    pub(super) fn request_log_level(&self, method: Method, body: Option<&Value>) -> Result<(), Failure> {
         let response = self.client.call(method, "/api/v1/log", body)?;
         self.print(&response, |response| format!("{}\n", table::cell(&response["level"])))
     }

@@ -58,7 +58,8 @@ pub(super) fn run(mut ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Resul
     // systemd passes the service's process ID to its reload command in `MAINPID`.
     let service = environment.iter().find(|(name, _)| name == "MAINPID").and_then(|(_, id)| id.to_str()?.parse().ok());
     if let Command::Reload(reload) = &mut ctl.command {
-        // Programs that were written for earlier releases expect one node to reload.
+        // Reload only one node for `--node`, systemd and `--json`, because programs written for earlier releases expect
+        // that.
         reload.local |= !reload.all && (ctl.at_node.is_some() || service.is_some() || (ctl.json && !reload.dry_run));
     }
     let (Some(service), Command::Reload(config::Reload { all: false, dry_run: false, .. }), Some(_)) =
@@ -94,63 +95,71 @@ fn connect_and_execute(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Resu
     let result = execute(&session, ctl.command);
     let was_reachable = !result.as_ref().is_err_and(|failure| failure.code() == client::UNREACHABLE);
     if let Some(scope) = scope.filter(|_| was_reachable) {
-        session.note_scope(scope);
+        session.print_scope_note(scope);
     }
     result
 }
 
 fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
     match command {
-        Command::Status { figures } => session.status(figures),
+        Command::Status { figures } => session.show_status(figures),
         Command::Alerts { command: Some(webhooks::Alerts::Webhook { command }), .. } => {
-            session.webhook(command.unwrap_or(webhooks::Webhook::List))
+            session.run_webhook_command(command.unwrap_or(webhooks::Webhook::List))
         }
-        Command::Alerts { history: false, .. } => session.alerts(),
-        Command::Alerts { history: true, .. } => session.alert_history(),
-        Command::Account { command } => session.account(command.unwrap_or(accounts::Account::List)),
-        Command::ApiKey { command } => session.api_key(command.unwrap_or(accounts::ApiKey::List)),
-        Command::Audit(audit) => session.audit(audit),
-        Command::Counts => session.counts(),
-        Command::Nodes => session.nodes(),
-        Command::Topics { under } => session.topics(under),
+        Command::Alerts { history: false, .. } => session.show_alerts(),
+        Command::Alerts { history: true, .. } => session.show_alert_history(),
+        Command::Account { command } => session.run_account_command(command.unwrap_or(accounts::Account::List)),
+        Command::ApiKey { command } => session.run_api_key_command(command.unwrap_or(accounts::ApiKey::List)),
+        Command::Audit(audit) => session.show_audit_log(audit),
+        Command::Counts => session.show_counts(),
+        Command::Nodes => session.list_nodes(),
+        Command::Topics { under } => session.show_topics(under),
         Command::Clients { command: Some(_), list } if list != clients::List::default() => {
             Err(Failure::Answered { code: 2, text: "put the options after the subcommand".to_owned() })
         }
-        Command::Clients { command, list } => session.clients(command.unwrap_or(clients::Clients::List(list))),
-        Command::Sessions { command } => session.sessions(command.unwrap_or(sessions::Sessions::List)),
-        Command::Subscriptions { command } => session.subscriptions(command.unwrap_or_default()),
+        Command::Clients { command, list } => {
+            session.run_clients_command(command.unwrap_or(clients::Clients::List(list)))
+        }
+        Command::Sessions { command } => session.run_sessions_command(command.unwrap_or(sessions::Sessions::List)),
+        Command::Subscriptions { command } => session.list_subscriptions(command.unwrap_or_default()),
         Command::Retained { command: Some(_), filter: Some(_) } => {
             Err(Failure::Answered { code: 2, text: "put the topic or filter after the subcommand".to_owned() })
         }
         Command::Retained { command, filter } => {
             let filter = filter.unwrap_or_else(|| "#".to_owned());
-            session.retained(command.unwrap_or(retained::Retained::List { filter }))
+            session.run_retained_command(command.unwrap_or(retained::Retained::List { filter }))
         }
-        Command::Stream { command } => session.stream(command.unwrap_or(streams::Stream::List)),
-        Command::History(history) => session.history(history),
-        Command::Replay { command } => session.replay(command.unwrap_or(history::Replay::List)),
-        Command::Queue(queue) => session.queue(queue),
-        Command::DeadLetters { command } => session.dead_letters(command),
-        Command::Delayed { command } => session.delayed(command.unwrap_or(delayed::Delayed::List { filter: None })),
-        Command::Listeners { all } => session.listeners(all),
-        Command::Bridge { command } => session.bridge(command.unwrap_or(bridge::Bridge::List { all: false })),
-        Command::Cluster(command) => session.cluster(command),
-        Command::User { command } => session.user(command.unwrap_or(users::User::List)),
-        Command::Group { command } => session.group(command.unwrap_or(users::Group::List)),
-        Command::Role { command } => session.role(command.unwrap_or(users::Role::List)),
+        Command::Stream { command } => session.run_stream_command(command.unwrap_or(streams::Stream::List)),
+        Command::History(history) => session.show_history(history),
+        Command::Replay { command } => session.run_replay_command(command.unwrap_or(history::Replay::List)),
+        Command::Queue(queue) => session.show_queue(queue),
+        Command::DeadLetters { command } => session.run_dead_letters_command(command),
+        Command::Delayed { command } => {
+            session.run_delayed_command(command.unwrap_or(delayed::Delayed::List { filter: None }))
+        }
+        Command::Listeners { all } => session.list_listeners(all),
+        Command::Bridge { command } => {
+            session.run_bridge_command(command.unwrap_or(bridge::Bridge::List { all: false }))
+        }
+        Command::Cluster(command) => session.run_cluster_command(command),
+        Command::User { command } => session.run_user_command(command.unwrap_or(users::User::List)),
+        Command::Group { command } => session.run_group_command(command.unwrap_or(users::Group::List)),
+        Command::Role { command } => session.run_role_command(command.unwrap_or(users::Role::List)),
         Command::Publish { topic, message, qos, retain } => session.publish(&topic, &message, qos, retain),
         Command::Acl(test) => session.test_acl(test),
         Command::Trace(trace) => trace::trace(session, &trace),
         Command::Explain { about, topic } => session.explain(about, topic),
         Command::Reload(reload) => session.reload(&reload),
-        Command::Log(log_level::Log::Get) => session.log_level(Method::GET, None),
-        Command::Log(log_level::Log::Set { level }) => session.log_level(Method::PUT, Some(&json!({"level": level}))),
-        Command::Config { command: Some(config::Config::Diff) } => session.config_diff(),
+        Command::Log(log_level::Log::Get) => session.request_log_level(Method::GET, None),
+        Command::Log(log_level::Log::Set { level }) => {
+            session.request_log_level(Method::PUT, Some(&json!({"level": level})))
+        }
+        Command::Config { command: Some(config::Config::Diff) } => session.show_config_diff(),
         Command::Config { command: None } => {
             let response = session.client.call(Method::GET, "/api/v1/config", None)?;
             session.print(&response, |response| response["toml"].as_str().unwrap_or_default().to_owned())
         }
-        Command::Store { command } => session.store(command.as_ref()),
+        Command::Store { command } => session.run_store_command(command.as_ref()),
         Command::Backup { file } => session.backup(&file),
     }
 }

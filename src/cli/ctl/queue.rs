@@ -30,7 +30,7 @@ pub(super) struct Queue {
 }
 
 impl AdminSession {
-    pub(super) fn queue(&self, Queue { name, messages, limit, export }: Queue) -> Result<(), Failure> {
+    pub(super) fn show_queue(&self, Queue { name, messages, limit, export }: Queue) -> Result<(), Failure> {
         let path = queue_path(&name) + "/messages";
         if export {
             let parameters = vec![("payloads", Some("true".to_owned())), ("limit", Some("1000".to_owned()))];
@@ -42,7 +42,7 @@ impl AdminSession {
         if !messages {
             return self.show(&queue_path(&name));
         }
-        let (items, has_more) = self.first_items(&path, Vec::new(), limit)?;
+        let (items, has_more) = self.fetch_first_items(&path, Vec::new(), limit)?;
         self.print(&items, |items| table::table_with_nodes(COLUMNS, items))?;
         if has_more {
             eprintln!("note: there are more messages: raise --limit, or use --export");

@@ -41,7 +41,7 @@ pub(super) enum Retained {
 }
 
 impl AdminSession {
-    pub(super) fn retained(&self, command: Retained) -> Result<(), Failure> {
+    pub(super) fn run_retained_command(&self, command: Retained) -> Result<(), Failure> {
         match command {
             Retained::List { filter } => self.list(
                 &query("/api/v1/retained", &[("filter", Some(filter))]),
@@ -68,7 +68,8 @@ impl AdminSession {
                 let path = format!("/api/v1/retained?filter={}&notify={notify}", percent_encode(&filter));
                 let mut deleted = 0;
                 loop {
-                    // Each request has a time limit below the client's timeout, so a large deletion takes several.
+                    // The broker ends each request before this client would time out, so a large deletion takes several
+                    // requests.
                     let response = self.client.call(Method::DELETE, &path, None)?;
                     deleted += response["deleted"].as_u64().unwrap_or_default();
                     if response["more"] != true {

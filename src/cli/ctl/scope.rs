@@ -58,7 +58,7 @@ impl AdminSession {
     }
 
     /// Prints a note if another node might return a different result.
-    pub(super) fn note_scope(&self, scope: Scope) {
+    pub(super) fn print_scope_note(&self, scope: Scope) {
         let Some(status) = self.cluster_status() else { return };
         let name = table::cell(&status["name"]);
         match scope {
@@ -76,18 +76,18 @@ impl AdminSession {
     }
 
     /// Fetches the listeners or the bridges, from the nodes that [`Self::nodes_parameter`] selects.
-    pub(super) fn node_items(&self, path: &str, all: bool) -> Result<Value, Failure> {
+    pub(super) fn fetch_node_items(&self, path: &str, all: bool) -> Result<Value, Failure> {
         self.client.call(Method::GET, &query(path, &[self.nodes_parameter(all)]), None)
     }
 
-    /// Prints the nodes that do not respond, and fails if `all` is set. [`Self::node_items`] returns plain arrays,
+    /// Prints the nodes that do not respond, and fails if `all` is set. [`Self::fetch_node_items`] returns plain arrays,
     /// which cannot carry this information.
     pub(super) fn report_unresponsive_nodes(&self, all: bool) -> Result<(), Failure> {
         if (self.json && !all) || self.cluster_status().is_none() {
             return Ok(());
         }
         let nodes = match self.client.call(Method::GET, "/api/v1/nodes", None) {
-            // Older releases lack this path, and the list has been printed already.
+            // Ignore the error: older releases lack this endpoint, and the command's output has been printed already.
             Err(_) if !all => return Ok(()),
             nodes => nodes?,
         };

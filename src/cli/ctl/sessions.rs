@@ -23,7 +23,7 @@ pub(super) enum Sessions {
 }
 
 impl AdminSession {
-    pub(super) fn sessions(&self, command: Sessions) -> Result<(), Failure> {
+    pub(super) fn run_sessions_command(&self, command: Sessions) -> Result<(), Failure> {
         match command {
             Sessions::List => self.list(
                 "/api/v1/sessions",

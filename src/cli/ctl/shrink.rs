@@ -20,9 +20,9 @@ The command succeeds without a change if the cluster is small enough, or if the 
 
 const STATUS_PATH: &str = "/api/v1/cluster";
 /// How long a failed step is retried, in milliseconds. Leaders change during a drain, and so do the nodes behind a load balancer.
-const RETRY_MS: u64 = 30_000;
+const RETRY_TIMEOUT_MS: u64 = 30_000;
 /// The smallest cluster that tolerates a node failure.
-const FAULT_TOLERANT_NODES: usize = 3;
+const MIN_FAULT_TOLERANT_NODES: usize = 3;
 
 /// The arguments of `nightjar ctl cluster shrink`.
 #[derive(Debug, Args)]
@@ -41,7 +41,8 @@ pub(super) struct Shrink {
 impl AdminSession {
     pub(super) fn shrink(&self, options: &Shrink) -> Result<(), Failure> {
         let keep = usize::from(options.count);
-        // With `--node`, "not found" may refer to that node.
+        // "Not found" means a standalone broker, except with `--node`, where it may mean that the named node is
+        // unknown.
         let has_no_cluster =
             |code| code == NOT_FOUND && self.client.node.is_none() || code == UNREACHABLE && options.if_running;
         let mut status = match self.client.call(Method::GET, STATUS_PATH, None) {
@@ -56,7 +57,7 @@ impl AdminSession {
             return self.print(&status, |_| format!("nothing to do: the number of nodes is {count}\n"));
         }
         let names: Vec<String> = surplus.iter().map(|node| table::cell(&node["name"])).collect();
-        if keep < FAULT_TOLERANT_NODES && !self.json {
+        if keep < MIN_FAULT_TOLERANT_NODES && !self.json {
             eprintln!("warning: with fewer than three nodes, an acknowledged message may be on only one disk");
         }
         if !options.yes && !self.json && prompt::is_interactive() {
@@ -79,7 +80,7 @@ impl AdminSession {
             match self.advance_removal(id) {
                 Ok(status) if nodes(&status).iter().all(|node| node["id"] != id) => return Ok(status),
                 Ok(_) => last_success = clock.tick(),
-                Err(failure) if failure.code() != REFUSED && clock.tick().since(last_success) < RETRY_MS => {}
+                Err(failure) if failure.code() != REFUSED && clock.tick().since(last_success) < RETRY_TIMEOUT_MS => {}
                 Err(failure) => return Err(failure),
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -108,8 +109,8 @@ fn nodes(status: &Value) -> &[Value] {
     status["nodes"].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The nodes beyond the first `keep`, the highest number first. The queried node comes last, because it exits when it is
-/// removed. The error says why the nodes cannot be removed.
+/// The nodes to remove so that `keep` remain, starting with the highest number in its name. The queried node comes
+/// last, because it exits when it is removed. The error says why the nodes cannot be removed.
 fn surplus_nodes(status: &Value, keep: usize) -> Result<Vec<Value>, String> {
     let mut all = nodes(status).to_vec();
     if all.len() <= keep {
@@ -141,7 +142,7 @@ fn surplus_nodes(status: &Value, keep: usize) -> Result<Vec<Value>, String> {
     Ok(surplus)
 }
 
-/// A name without its digits, and its numbers.
+/// Splits a node name into its text without digits and the numbers that it contains.
 fn split_numbers(name: &str) -> (String, Vec<u64>) {
     let numbers = name.split(|letter: char| !letter.is_ascii_digit()).filter_map(|digits| digits.parse().ok());
     (name.replace(|letter: char| letter.is_ascii_digit(), ""), numbers.collect())
@@ -155,22 +156,28 @@ mod tests {
         json!({"nodes": names.iter().map(|name| json!({"name": name, "up": true, "stage": "active"})).collect::<Value>()})
     }
 
-    fn surplus(status: &Value, keep: usize) -> Result<Vec<String>, String> {
+    fn surplus_node_names(status: &Value, keep: usize) -> Result<Vec<String>, String> {
         Ok(surplus_nodes(status, keep)?.iter().map(|node| table::cell(&node["name"])).collect())
     }
 
     #[test]
     fn the_highest_numbers_are_removed_first() {
         let pods = status(&["k8s-10.peers:7883", "k8s-0.peers:7883", "k8s-9.peers:7883"]);
-        assert_eq!(surplus(&pods, 1), Ok(vec!["k8s-10.peers:7883".to_owned(), "k8s-9.peers:7883".to_owned()]));
-        assert_eq!(surplus(&pods, 3), Ok(vec![]));
+        assert_eq!(
+            surplus_node_names(&pods, 1),
+            Ok(vec!["k8s-10.peers:7883".to_owned(), "k8s-9.peers:7883".to_owned()])
+        );
+        assert_eq!(surplus_node_names(&pods, 3), Ok(vec![]));
     }
 
     #[test]
     fn names_without_an_order_are_refused() {
         for names in [["n1", "n2", "witness"], ["n1", "n2", "n2"], ["a", "b", "c"]] {
-            assert!(surplus(&status(&names), 2).is_err_and(|why| why.contains("cluster drain")), "{names:?}");
-            assert_eq!(surplus(&status(&names), 3), Ok(vec![]));
+            assert!(
+                surplus_node_names(&status(&names), 2).is_err_and(|why| why.contains("cluster drain")),
+                "{names:?}"
+            );
+            assert_eq!(surplus_node_names(&status(&names), 3), Ok(vec![]));
         }
     }
 
@@ -178,7 +185,10 @@ mod tests {
     fn only_the_nodes_that_stay_must_be_in_service() {
         let mut three = status(&["n1", "n2", "n3"]);
         three["nodes"][1]["up"] = false.into();
-        assert!(surplus(&three, 2).is_err_and(|why| why.contains("n2 would stay in the cluster, but it is down")));
-        assert_eq!(surplus(&three, 1).map(|names| names.len()), Ok(2));
+        assert!(
+            surplus_node_names(&three, 2)
+                .is_err_and(|why| why.contains("n2 would stay in the cluster, but it is down"))
+        );
+        assert_eq!(surplus_node_names(&three, 1).map(|names| names.len()), Ok(2));
     }
 }

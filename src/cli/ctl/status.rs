@@ -23,7 +23,7 @@ const NODE_COLUMNS: &[(&str, &str)] = &[
 ];
 
 impl AdminSession {
-    pub(super) fn status(&self, figures: bool) -> Result<(), Failure> {
+    pub(super) fn show_status(&self, figures: bool) -> Result<(), Failure> {
         if self.json {
             return self.show("/api/v1/status");
         }
@@ -41,12 +41,12 @@ impl AdminSession {
         Ok(())
     }
 
-    pub(super) fn alerts(&self) -> Result<(), Failure> {
+    pub(super) fn show_alerts(&self) -> Result<(), Failure> {
         let attention = self.client.call(Method::GET, "/api/v1/alerts", None)?;
         self.print(&attention, |attention| format_alerts(attention, usize::MAX))
     }
 
-    pub(super) fn alert_history(&self) -> Result<(), Failure> {
+    pub(super) fn show_alert_history(&self) -> Result<(), Failure> {
         let columns = [
             ("BEGAN", "/began_at"),
             ("CLEARED", "/cleared_at"),
@@ -58,7 +58,7 @@ impl AdminSession {
         self.list("/api/v1/alerts/history", &columns)
     }
 
-    pub(super) fn counts(&self) -> Result<(), Failure> {
+    pub(super) fn show_counts(&self) -> Result<(), Failure> {
         let counts = self.client.call(Method::GET, "/api/v1/counts", None)?;
         let columns = [
             ("CLIENTS", "/clients"),
@@ -71,8 +71,8 @@ impl AdminSession {
         report_missing_nodes(&counts, false)
     }
 
-    pub(super) fn nodes(&self) -> Result<(), Failure> {
-        let response = self.all_pages("/api/v1/nodes")?;
+    pub(super) fn list_nodes(&self) -> Result<(), Failure> {
+        let response = self.fetch_all_pages("/api/v1/nodes")?;
         self.print(&response["items"], format_nodes)?;
         report_missing_nodes(&response, false)
     }
@@ -88,7 +88,7 @@ fn format_nodes(nodes: &Value) -> String {
             }
         }
     }
-    let role = super::cluster::role_column(&mut nodes);
+    let role = super::cluster::add_role_column(&mut nodes);
     table::table(&[NODE_COLUMNS, role.as_slice()].concat(), &nodes)
 }
 

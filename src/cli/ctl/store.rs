@@ -19,7 +19,7 @@ pub(super) enum Store {
 }
 
 impl AdminSession {
-    pub(super) fn store(&self, command: Option<&Store>) -> Result<(), Failure> {
+    pub(super) fn run_store_command(&self, command: Option<&Store>) -> Result<(), Failure> {
         match command {
             None | Some(Store::Status) => self.show(STATUS_PATH),
             Some(Store::Compact) => self.compact(),

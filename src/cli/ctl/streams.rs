@@ -73,7 +73,7 @@ pub(super) enum Stream {
     },
 }
 
-fn path(name: &str) -> String {
+fn stream_path(name: &str) -> String {
     format!("{PATH}/{}", percent_encode(name))
 }
 
@@ -101,7 +101,7 @@ fn stream_table(streams: &[Value]) -> String {
         + &streams.iter().filter_map(note).collect::<String>()
 }
 
-/// Deleted history cannot be recovered, so a script must pass `--yes`.
+/// Asks for confirmation before deleting a stream's messages. They cannot be recovered, so a script must pass `--yes`.
 fn confirm_deletion(what: &str) -> Result<(), Failure> {
     if prompt::is_interactive() {
         return prompt::confirm(&format!("This permanently deletes {what}.\n"));
@@ -110,19 +110,19 @@ fn confirm_deletion(what: &str) -> Result<(), Failure> {
 }
 
 impl AdminSession {
-    pub(super) fn stream(&self, command: Stream) -> Result<(), Failure> {
+    pub(super) fn run_stream_command(&self, command: Stream) -> Result<(), Failure> {
         let changed = match command {
             Stream::List => {
                 let streams = self.client.call(Method::GET, PATH, None)?["items"].take();
                 return self.print(&streams, |streams| stream_table(streams.as_array().map_or(&[], Vec::as_slice)));
             }
-            Stream::Show { name } => return self.show(&path(&name)),
+            Stream::Show { name } => return self.show(&stream_path(&name)),
             Stream::Remove { name, yes } => {
-                let stream = self.client.call(Method::GET, &path(&name), None)?;
+                let stream = self.client.call(Method::GET, &stream_path(&name), None)?;
                 if !yes && stream["messages"] != 0 && stream["is_configured"] == false {
                     confirm_deletion(&format!("the stream's messages: {}", stream["messages"]))?;
                 }
-                return self.delete(&path(&name), "removed");
+                return self.delete(&stream_path(&name), "removed");
             }
             Stream::Set { name, topics, max_age, max_bytes } => {
                 let topics = (!topics.is_empty()).then(|| json!(topics));
@@ -132,16 +132,16 @@ impl AdminSession {
                     ("max_bytes", max_bytes.map(Value::from)),
                 ];
                 let settings = given.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
-                self.client.call(Method::PUT, &path(&name), Some(&settings))?
+                self.client.call(Method::PUT, &stream_path(&name), Some(&settings))?
             }
-            Stream::Stop { name } => self.client.call(Method::POST, &(path(&name) + "/stop"), None)?,
+            Stream::Stop { name } => self.client.call(Method::POST, &(stream_path(&name) + "/stop"), None)?,
             Stream::Trim { name, yes } => {
-                let stream = self.client.call(Method::GET, &path(&name), None)?;
+                let stream = self.client.call(Method::GET, &stream_path(&name), None)?;
                 if !yes && stream["messages"] != 0 && !stream["limits_apply_at"].is_null() {
                     let (age, bytes) = (format_age(&stream["max_age_seconds"]), &stream["max_bytes"]);
                     confirm_deletion(&format!("the messages beyond max_age = {age} or max_bytes = {bytes}"))?;
                 }
-                self.client.call(Method::POST, &(path(&name) + "/trim"), None)?
+                self.client.call(Method::POST, &(stream_path(&name) + "/trim"), None)?
             }
         };
         self.print(&changed, |stream| stream_table(std::slice::from_ref(stream)))

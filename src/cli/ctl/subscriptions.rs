@@ -27,7 +27,7 @@ impl Default for Subscriptions {
 }
 
 impl AdminSession {
-    pub(super) fn subscriptions(&self, command: Subscriptions) -> Result<(), Failure> {
+    pub(super) fn list_subscriptions(&self, command: Subscriptions) -> Result<(), Failure> {
         let Subscriptions::List { client, topic, all } = command;
         let path = query("/api/v1/subscriptions", &[("client", client), ("topic", topic), self.nodes_parameter(all)]);
         self.list_across_nodes(

@@ -11,12 +11,12 @@ use std::time::Duration;
 const SAMPLE_PERIOD: Duration = Duration::from_secs(3);
 
 impl AdminSession {
-    pub(super) fn topics(&self, under: Option<String>) -> Result<(), Failure> {
+    pub(super) fn show_topics(&self, under: Option<String>) -> Result<(), Failure> {
         let under = under.map(|under| format!("&under={}", percent_encode(&under))).unwrap_or_default();
         let path = format!("/api/v1/topics?limit=1000{under}");
         self.client.call(Method::GET, &path, None)?;
         std::thread::sleep(SAMPLE_PERIOD);
-        let response = self.all_pages(&path)?;
+        let response = self.fetch_all_pages(&path)?;
         self.print(&response, format_levels)?;
         if response["too_many"] == true {
             eprintln!("too many active topics to track: the least recently active topics are omitted");
@@ -28,7 +28,7 @@ impl AdminSession {
 fn format_levels(response: &Value) -> String {
     let rate = |level: &Value| {
         let (messages, millis) = (level["messages"].as_f64().unwrap_or(0.0), level["since_ms"].as_f64().unwrap_or(0.0));
-        // One message on each topic does not show how often they are published.
+        // A rate is known only if some topic has had more than one message.
         let is_known = level["topics"].as_f64().is_some_and(|topics| messages > topics);
         is_known.then(|| format!("{:.1}/s", messages / (millis / 1_000.0).max(SAMPLE_PERIOD.as_secs_f64())))
     };

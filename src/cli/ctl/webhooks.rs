@@ -72,12 +72,12 @@ pub(super) enum Webhook {
     },
 }
 
-fn path(name: &str) -> String {
+fn webhook_path(name: &str) -> String {
     format!("{PATH}/{}", percent_encode(name))
 }
 
 impl AdminSession {
-    pub(super) fn webhook(&self, command: Webhook) -> Result<(), Failure> {
+    pub(super) fn run_webhook_command(&self, command: Webhook) -> Result<(), Failure> {
         match command {
             Webhook::List => self.list(PATH, COLUMNS),
             Webhook::Set { name, destination, format, severity, authorization_file, no_test } => {
@@ -87,7 +87,7 @@ impl AdminSession {
                 let authorization = authorization_file.map(read).transpose()?;
                 let body =
                     json!({"url": destination, "format": format, "severity": severity, "authorization": authorization});
-                let webhook = self.client.call(Method::PUT, &path(&name), Some(&body))?;
+                let webhook = self.client.call(Method::PUT, &webhook_path(&name), Some(&body))?;
                 if no_test {
                     return self.print(&webhook, |_| "stored\n".to_owned());
                 }
@@ -98,12 +98,12 @@ impl AdminSession {
                 let response = self.test_webhook(&name, "the test failed")?;
                 self.print(&response, |_| "a test notification was sent\n".to_owned())
             }
-            Webhook::Remove { name } => self.delete(&path(&name), "removed"),
+            Webhook::Remove { name } => self.delete(&webhook_path(&name), "removed"),
         }
     }
 
     fn test_webhook(&self, name: &str, failure: &str) -> Result<Value, Failure> {
-        let response = self.client.call(Method::POST, &(path(name) + "/test"), None)?;
+        let response = self.client.call(Method::POST, &(webhook_path(name) + "/test"), None)?;
         match &response["error"] {
             Value::Null => Ok(response),
             error => Err(Failure::Answered { code: 1, text: format!("{failure}: {}", table::cell(error)) }),

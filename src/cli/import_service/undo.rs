@@ -1,6 +1,6 @@
 //! Rolls back a failed `import --service`. Existing files are renamed, never deleted, so they can be restored.
 
-use super::{Failure, SERVICE, failed, systemctl};
+use super::{Failure, SERVICE, io_failure, systemctl};
 use nightjar_import::{BEFORE_IMPORT, content_of};
 use std::fs;
 use std::io::Write as _;
@@ -12,7 +12,8 @@ pub(super) struct Undo {
     pub(super) commands: Vec<&'static [&'static str]>,
     /// The files and directories that the import creates.
     pub(super) created: Vec<PathBuf>,
-    /// The data directory, once it has been emptied. The import has created everything that is new in it.
+    /// The data directory, once it has been emptied. A rollback deletes the files that the import has since created in
+    /// it.
     emptied_dir: Option<PathBuf>,
     /// The subdirectory that holds the previous contents of the data directory.
     old_content_dir: Option<PathBuf>,
@@ -45,10 +46,10 @@ impl Undo {
 
     /// Empties a data directory. The old contents move to a subdirectory, because the directory may be a mount point.
     pub(super) fn empty_data_dir(&mut self, data: &Path) -> Result<(), Failure> {
-        let content = content_of(data).map_err(|error| failed("read", data, &error))?;
+        let content = content_of(data).map_err(|error| io_failure("read", data, &error))?;
         if !content.is_empty() {
             let old = first_unused_path(|number| data.join(format!("{BEFORE_IMPORT}{number}")));
-            fs::create_dir(&old).map_err(|error| failed("create", &old, &error))?;
+            fs::create_dir(&old).map_err(|error| io_failure("create", &old, &error))?;
             self.old_content_dir = Some(old.clone());
             content.iter().try_for_each(|path| self.rename(path, old.join(path.file_name().unwrap_or_default())))?;
         }
@@ -57,7 +58,7 @@ impl Undo {
     }
 
     fn rename(&mut self, path: &Path, renamed: PathBuf) -> Result<(), Failure> {
-        fs::rename(path, &renamed).map_err(|error| failed("rename", path, &error))?;
+        fs::rename(path, &renamed).map_err(|error| io_failure("rename", path, &error))?;
         self.renamed.push((path.to_owned(), renamed));
         Ok(())
     }
@@ -86,7 +87,7 @@ impl Undo {
             }
         }
         let _ = self.old_content_dir.map(fs::remove_dir);
-        // In reverse order, so that mosquitto starts first and gets its ports back.
+        // Run the commands in reverse order, so that mosquitto starts first and gets its ports back.
         for arguments in self.commands.into_iter().rev() {
             match systemctl(arguments) {
                 Ok(_) => print_status(&format!("rolled back: systemctl {}", arguments.join(" "))),

@@ -1,6 +1,6 @@
 //! The service's operating system user: checks which files it can read, and gives it access to the others.
 
-use super::{CONFIG_DIR, COPIES_DIR, Failure, SERVICE, abort, failed};
+use super::{CONFIG_DIR, COPIES_DIR, Failure, SERVICE, abort_failure, io_failure};
 use nightjar_import::content_of;
 use nightjar_transport::files_at;
 use std::fs;
@@ -20,14 +20,14 @@ pub(super) struct ServiceUser {
 impl ServiceUser {
     pub(super) fn find() -> Result<Self, Failure> {
         if nightjar_platform::net::own_uid() != 0 {
-            return Err(abort("--service needs root: sudo nightjar import …".to_owned()));
+            return Err(abort_failure("--service needs root: sudo nightjar import …".to_owned()));
         }
         let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let fields = users.lines().map(|line| line.split(':').collect::<Vec<_>>()).find(|fields| fields[0] == SERVICE);
         let number = |at: usize| fields.as_ref()?.get(at)?.parse().ok();
         match (number(2), number(3)) {
             (Some(user), Some(group)) if Path::new(CONFIG_DIR).is_dir() => Ok(Self { user, group }),
-            _ => Err(abort(format!(
+            _ => Err(abort_failure(format!(
                 "user {SERVICE} or directory {CONFIG_DIR} is missing: install the package first, or use --out"
             ))),
         }
@@ -57,15 +57,15 @@ impl ServiceUser {
             .and_then(|()| fs::set_permissions(data, fs::Permissions::from_mode(0o700)))
             .and_then(|()| chown(data, Some(self.user), Some(self.group)))
             .and_then(|()| content_of(data));
-        let content = given.map_err(|error| failed("change the owner of", data, &error))?;
+        let content = given.map_err(|error| io_failure("change the owner of", data, &error))?;
         content.iter().try_for_each(|path| self.chown_recursive(path, self.user))
     }
 
     /// Recursively changes the owner of `path` to `owner`, and its group to the service's group.
     fn chown_recursive(&self, path: &Path, owner: u32) -> Result<(), Failure> {
-        lchown(path, Some(owner), Some(self.group)).map_err(|error| failed("change the owner of", path, &error))?;
+        lchown(path, Some(owner), Some(self.group)).map_err(|error| io_failure("change the owner of", path, &error))?;
         if path.is_dir() && !path.is_symlink() {
-            let entries = fs::read_dir(path).map_err(|error| failed("read", path, &error))?;
+            let entries = fs::read_dir(path).map_err(|error| io_failure("read", path, &error))?;
             for entry in entries.flatten() {
                 self.chown_recursive(&entry.path(), owner)?;
             }

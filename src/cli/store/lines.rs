@@ -122,7 +122,7 @@ pub(super) fn export(export: &Export) -> Result<(), Failure> {
         (Some(directory), _) => write_lines(directory, &selection, &mut out),
         (None, Some(backup)) => {
             let _unpacked = UnpackedBackup::new(backup)?;
-            write_lines(Path::new(UNPACKED_DATA), &selection, &mut out)
+            write_lines(Path::new(UNPACKED_DATA_DIR), &selection, &mut out)
         }
         (None, None) => Err(Failure::Input("expected --data or --backup".into())),
     }
@@ -140,7 +140,7 @@ fn write_lines(directory: &Path, selection: &Selection, out: &mut dyn std::io::W
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
         exported => exported.map_err(other_failure)?,
     };
-    note_damage(counts.damaged);
+    warn_if_damaged(counts.damaged);
     if lacks_users {
         note("users, groups and roles are not in an export: use `nightjar ctl user export` or a backup to save them");
     }
@@ -155,7 +155,7 @@ fn write_lines(directory: &Path, selection: &Selection, out: &mut dyn std::io::W
     unmatched.map_or(Ok(()), |what| Err(Failure::Input(what.into())))
 }
 
-fn note_damage(places: u64) {
+fn warn_if_damaged(places: u64) {
     if places > 0 {
         note(&format!(
             "the export comes from a damaged store and may be incomplete: see its {places} lines of type `damage`"
@@ -163,8 +163,8 @@ fn note_damage(places: u64) {
     }
 }
 
-/// The data directory of an [`UnpackedBackup`] backup.
-const UNPACKED_DATA: &str = "./unpacked-backup";
+/// The data directory inside an [`UnpackedBackup`], relative to the working directory.
+const UNPACKED_DATA_DIR: &str = "./unpacked-backup";
 
 /// A temporary directory that holds an unpacked backup. It becomes the working directory of the process.
 struct UnpackedBackup {
@@ -174,7 +174,7 @@ struct UnpackedBackup {
 impl UnpackedBackup {
     fn new(backup: &Path) -> Result<Self, Failure> {
         let mut backup = input::open(backup, None)?;
-        // A relative path would be invalid in the new working directory.
+        // Keep the backup open, because a relative path to it would be invalid after the working directory changes.
         backup.keep_open()?;
         let parent = std::path::absolute(Path::new(".").join(std::env::temp_dir())).map_err(other_failure)?;
         // Others may write to the parent directory, so the name is unpredictable and must not exist yet.
@@ -182,15 +182,16 @@ impl UnpackedBackup {
         let failed = |error| other_failure(format!("cannot create {}: {error}", directory.display()));
         DirBuilder::new().mode(0o700).create(&directory).map_err(failed)?;
         let unpacked = Self { directory: directory.clone() };
-        // The store creates missing parent directories. With an absolute path, it could recreate this one after an
-        // interrupt has removed it. Nothing can be created in a removed working directory.
+        // Work with relative paths inside the temporary directory. The store creates missing parent directories, so
+        // with an absolute path it could recreate the directory after an interrupt has removed it. Nothing can be
+        // created in a removed working directory.
         std::env::set_current_dir(&directory).map_err(failed)?;
         on_interrupt(move || {
             // Retry, because the main thread may still be creating files.
             while fs::remove_dir_all(&directory).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty) {}
         })?;
         let progress = Progress::bytes("unpack");
-        restore_from(&mut backup, Path::new(UNPACKED_DATA), None, &mut |done, all| progress.set(done, all))?;
+        restore_from(&mut backup, Path::new(UNPACKED_DATA_DIR), None, &mut |done, all| progress.set(done, all))?;
         Ok(unpacked)
     }
 }
@@ -217,7 +218,7 @@ pub(super) fn import(import: &Import) -> Result<(), Failure> {
     let imported = nightjar_backup::internal::import(&mut source, &selection, (data, shards), &mqtt, now, &mut step)?;
     drop(progress);
     let Imported { counts: Counts { retained, sessions, subscriptions, queued, damaged }, shards } = imported;
-    note_damage(damaged);
+    warn_if_damaged(damaged);
     print(&format!(
         "imported into {}: {} with {}, {queued} queued and {}\n\
          to add cluster nodes, set store.shards = {shards} on them before their first start\n",
@@ -272,7 +273,7 @@ fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(
     if let Some(why) = unconfirmed {
         text += &format!("check that the server has stored all messages: {why}\n");
     }
-    note_damage(damaged);
+    warn_if_damaged(damaged);
     print(&text)?;
     if refused > 0 {
         return Err(other_failure(format!("{refused} were refused:\n{}", reasons.join("\n"))));

@@ -68,7 +68,7 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// The operator's next step if this happens repeatedly.
+    /// What the operator should do if clients are repeatedly refused or disconnected for this cause.
     #[must_use]
     pub fn advice(self) -> &'static str {
         match self {

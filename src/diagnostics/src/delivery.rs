@@ -1,4 +1,4 @@
-//! The checks between a topic and a subscriber.
+//! The checks that decide whether a message on a topic reaches a subscriber.
 
 use crate::queue::{Queue, WhenFull};
 use nightjar_policy::Verdict;
@@ -21,7 +21,7 @@ pub enum Presence {
 pub enum Check {
     /// Where the client is connected.
     Client(Presence),
-    /// None of the client's subscriptions matches. Contains their number.
+    /// None of the client's subscriptions matches the topic. Contains the number of subscriptions.
     NoSubscription(usize),
     /// These filters match, but the client's roles no longer allow them.
     Suspended(Vec<String>, Verdict),
@@ -79,7 +79,7 @@ pub enum Check {
 }
 
 impl Check {
-    /// The value of `what` in the admin API.
+    /// The check's name, which the admin API returns in the field `what`.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -141,28 +141,30 @@ impl Check {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Delivery {
-    /// The results.
+    /// The result of each check.
     pub checks: Vec<Check>,
 }
 
 impl Delivery {
-    /// The first check that no message passes.
+    /// The first check that blocks every message.
     #[must_use]
     pub fn failure(&self) -> Option<&Check> {
         self.checks.iter().find(|check| check.passes() == Some(false))
     }
 
-    /// The first failure, or else a full queue, which also loses messages.
+    /// The first check that blocks every message. If there is none, a check that found a full queue, which also loses
+    /// messages.
     pub(crate) fn obstacle(&self) -> Option<&Check> {
         self.failure().or_else(|| self.checks.iter().find(|check| check.is_full_queue()))
     }
 
-    /// The checks that only some messages pass, last first.
+    /// The checks that block only some messages, in reverse order.
     pub(crate) fn caveats(&self) -> impl Iterator<Item = &Check> {
         self.checks.iter().rev().filter(|check| check.passes().is_none())
     }
 
-    /// The last caveat that is worth showing in a list of subscribers. The others apply to many subscribers alike.
+    /// The last of the [`Self::caveats`] that is worth showing in a list of subscribers. Caveats that are common to
+    /// many subscribers are skipped.
     pub(crate) fn notable_caveat(&self) -> Option<&Check> {
         self.caveats().find(|check| !matches!(check, Check::Client(_) | Check::Qos0NotQueued | Check::NoLocal))
     }

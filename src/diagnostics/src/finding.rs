@@ -32,7 +32,7 @@ pub enum Category {
     RefusedPublish,
     RefusedConnect,
     Disconnected,
-    // Reported by a node of a later release.
+    // A category that this release does not know, reported by a node of a later release.
     #[serde(other)]
     #[cfg_attr(feature = "openapi", schemars(skip))]
     Other,
@@ -80,7 +80,7 @@ pub enum Publisher {
     Unknown,
 }
 
-/// The rule that denies a request now. The rules may have changed since the request.
+/// The access rule that currently denies a refused request. The rules may have changed since the request was made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Denial {
@@ -212,7 +212,7 @@ pub enum Fact {
     },
     /// The queue of the shared subscription with this filter.
     SharedQueue(String, Queue),
-    /// A member of a shared subscription with a hash strategy, by client ID, and the messages in its own queue.
+    /// The client ID and queue length of one member of a shared subscription that uses a hash strategy.
     MemberQueue(String, u64),
     /// A connected client of the user or address in question.
     Client {
@@ -329,7 +329,8 @@ impl From<Fact> for Finding {
     }
 }
 
-/// The numbers of a topic's subscribers that are not listed individually. Nodes exchange the field names.
+/// Counts of the subscribers of a topic that are not listed individually. Nodes exchange this type, so the field names
+/// must not change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct OtherReceivers {

@@ -38,7 +38,7 @@ impl Queue {
     }
 }
 
-/// The settings that limit the queue of the client, bridge or shared subscription `name`.
+/// Names the settings that limit the queue of the client, bridge or shared subscription `name`.
 #[must_use]
 pub fn queue_settings(name: &str, is_stored: bool) -> String {
     let prefix = match name.strip_prefix(BRIDGE_PREFIX) {

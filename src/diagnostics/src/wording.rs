@@ -9,8 +9,9 @@ use nightjar_policy::{BRIDGE_PREFIX, Verdict};
 use nightjar_telemetry::plain;
 use std::fmt::{Display, Formatter, Result};
 
-/// The `file` of rules that come with a client's credentials. Their text already names that source.
-const TOKEN_RULES: &str = "credentials";
+/// The placeholder file name of access rules that come from a client's credentials. It is not printed, because the
+/// rule's text already names that source.
+const CREDENTIALS_RULE_SOURCE: &str = "credentials";
 
 impl Display for WhenFull {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
@@ -74,7 +75,7 @@ impl Display for Check {
                 f.write_str("messages published at QoS 0 are not queued while the client is offline")
             }
             Self::OfflineQueue { queue, messages, bytes } => {
-                write!(f, "{} ({bytes} bytes", queued(*messages))?;
+                write!(f, "{} ({bytes} bytes", queued_phrase(*messages))?;
                 match messages.saturating_sub(queue.messages) {
                     0 => f.write_str(")"),
                     uncounted => write!(f, "; {uncounted} in flight or expired)"),
@@ -82,7 +83,7 @@ impl Display for Check {
                 if queue.is_full { write!(f, " and the queue is full: {}", queue.when_full) } else { Ok(()) }
             }
             Self::StorageLimit => f.write_str("the broker has reached its total queue limit or is low on disk space"),
-            Self::Outbox { bytes, is_slow: true } => write!(f, "the client {}", reads_slowly(*bytes)),
+            Self::Outbox { bytes, is_slow: true } => write!(f, "the client {}", slow_reader_phrase(*bytes)),
             Self::Outbox { bytes, is_slow: false } => write!(f, "{bytes} unsent bytes"),
             Self::Window { in_flight, size } => {
                 write!(f, "{in_flight} of at most {size} messages are in flight")?;
@@ -90,7 +91,7 @@ impl Display for Check {
                 if in_flight >= size { f.write_str(resumes) } else { Ok(()) }
             }
             Self::QueueFull(queue) => {
-                write!(f, "{} and the queue is full: {}", queued(queue.messages), queue.when_full)
+                write!(f, "{} and the queue is full: {}", queued_phrase(queue.messages), queue.when_full)
             }
             Self::Backlog(None) => f.write_str("the client's backlog is delivered first"),
             Self::Backlog(Some(count)) => write!(f, "a backlog of {} is delivered first", messages(*count as u64)),
@@ -113,7 +114,7 @@ impl Delivery {
     }
 }
 
-/// The verdict if the check `name` lets only some messages pass.
+/// The one-line verdict for a delivery in which the check `name` blocks some messages.
 #[must_use]
 pub fn caveat_summary(name: &str, detail: impl Display) -> String {
     format!("deliverable with a caveat ({name}): {detail}")
@@ -127,7 +128,7 @@ impl Display for Fact {
                 "Connected since {}{}, from {address} on listener {listener}, using MQTT {version}. \
                  The client has sent {} to the broker.",
                 since.to_date_time(),
-                optional("as", user),
+                optional_phrase("as", user),
                 messages(*published)
             ),
             Self::LastMessage => f.write_str("The client published its last message."),
@@ -146,11 +147,11 @@ impl Display for Fact {
             Self::Sent(count) => write!(f, "The broker has sent {} on this connection.", messages(*count)),
             Self::NoQueue => f.write_str("The client has no queue."),
             Self::Queued(0) => f.write_str("No messages are queued."),
-            Self::Queued(count) => write!(f, "{}.", queued(*count)),
+            Self::Queued(count) => write!(f, "{}.", queued_phrase(*count)),
             Self::QueueFull(name, queue) => {
-                write!(f, "The queue is full with {}: {}.", messages(queue.messages), overflow(name, queue))
+                write!(f, "The queue is full with {}: {}.", messages(queue.messages), overflow_phrase(name, queue))
             }
-            Self::SlowReader(bytes) => write!(f, "The client {}.", reads_slowly(*bytes)),
+            Self::SlowReader(bytes) => write!(f, "The client {}.", slow_reader_phrase(*bytes)),
             Self::WindowFull { in_flight, size, queued } => write!(
                 f,
                 "The in-flight window is full ({in_flight} of {size}), with {queued} more queued. \
@@ -158,7 +159,11 @@ impl Display for Fact {
             ),
             Self::SharedQueue(filter, queue) => {
                 write!(f, "The queue of the shared subscription {} has {}", named(filter), messages(queue.messages))?;
-                if queue.is_full { write!(f, " and is full: {}.", overflow(filter, queue)) } else { f.write_str(".") }
+                if queue.is_full {
+                    write!(f, " and is full: {}.", overflow_phrase(filter, queue))
+                } else {
+                    f.write_str(".")
+                }
             }
             Self::MemberQueue(client_id, count) => write!(
                 f,
@@ -167,13 +172,13 @@ impl Display for Fact {
                 messages(*count)
             ),
             Self::Client { client_id, user, address, since } => {
-                let (user, since) = (optional("as", user), since.to_date_time());
+                let (user, since) = (optional_phrase("as", user), since.to_date_time());
                 write!(f, "{} has been connected{user} from {address} since {since}.", named(client_id))
             }
             Self::MoreClients => f.write_str("More clients match. See the client list."),
             Self::User(name, login) => write!(f, "The user {} {login}.", named(name)),
             Self::Retained(bytes) => write!(f, "New subscribers receive a retained message of {bytes} bytes."),
-            Self::Receiver(client_id, delivery) => receiver(f, client_id, delivery),
+            Self::Receiver(client_id, delivery) => write_receiver(f, client_id, delivery),
             Self::Published(publisher) => write!(f, "{publisher} published last."),
             Self::Matched(publisher, topic) => write!(f, "{publisher} published last on {}.", named(topic)),
             Self::Incident(incident) => incident.fmt(f),
@@ -224,11 +229,14 @@ impl Display for Incident {
             1 => String::new(),
             count => format!(" {count} times since {}", self.since.to_date_time()),
         };
-        let (on, origin) = (optional("on", &self.topic), optional("from", &self.host) + &optional("as", &self.user));
+        let (on, origin) = (
+            optional_phrase("on", &self.topic),
+            optional_phrase("from", &self.host) + &optional_phrase("as", &self.user),
+        );
         match self.kind {
             IncidentKind::PublishRefused => write!(f, "{who} was refused{times} when trying to publish{on}"),
             IncidentKind::SubscribeRefused => {
-                write!(f, "{who} was refused{times} when trying to subscribe{}", optional("to", &self.topic))
+                write!(f, "{who} was refused{times} when trying to subscribe{}", optional_phrase("to", &self.topic))
             }
             IncidentKind::QueueRefused => write!(f, "{count} for {who} {were} rejected at publish time"),
             IncidentKind::Dropped => write!(f, "{count}{on} for {who} {were} dropped"),
@@ -245,7 +253,7 @@ impl Display for Incident {
     }
 }
 
-fn receiver(f: &mut Formatter<'_>, client_id: &str, delivery: &Delivery) -> Result {
+fn write_receiver(f: &mut Formatter<'_>, client_id: &str, delivery: &Delivery) -> Result {
     let (who, outcome) = match client_id.strip_prefix(BRIDGE_PREFIX) {
         Some(bridge) => (format!("The bridge {}", named(bridge)), "accepts this topic for forwarding"),
         None if delivery.checks.contains(&Check::Client(Presence::Here)) => (named(client_id), "receives this topic"),
@@ -262,37 +270,37 @@ fn receiver(f: &mut Formatter<'_>, client_id: &str, delivery: &Delivery) -> Resu
 }
 
 /// Returns ` PREPOSITION NAME`, or an empty string if there is no name.
-fn optional(preposition: &str, name: &Option<String>) -> String {
+fn optional_phrase(preposition: &str, name: &Option<String>) -> String {
     name.as_deref().map_or_else(String::new, |name| format!(" {preposition} {}", named(name)))
 }
 
-fn queued(count: u64) -> String {
+fn queued_phrase(count: u64) -> String {
     format!("{} {} queued", messages(count), if count == 1 { "is" } else { "are" })
 }
 
-fn reads_slowly(bytes: usize) -> String {
+fn slow_reader_phrase(bytes: usize) -> String {
     format!("reads too slowly ({bytes} unsent bytes), so QoS 0 messages are dropped")
 }
 
-fn overflow(name: &str, queue: &Queue) -> String {
+fn overflow_phrase(name: &str, queue: &Queue) -> String {
     format!("{} ({})", queue.when_full, queue_settings(name, queue.is_stored))
 }
 
 /// The deciding rule with its location.
-fn rule(verdict: &Verdict) -> Option<String> {
+fn format_rule(verdict: &Verdict) -> Option<String> {
     verdict.rule.as_ref().map(|rule| match rule.line {
-        0 if &*rule.file == TOKEN_RULES => rule.text.clone(),
+        0 if &*rule.file == CREDENTIALS_RULE_SOURCE => rule.text.clone(),
         0 => format!("{}: {}", rule.file, rule.text),
         line => format!("{}:{line}: {}", rule.file, rule.text),
     })
 }
 
 fn rule_or_reason(verdict: &Verdict) -> String {
-    rule(verdict).unwrap_or_else(|| verdict.why.clone())
+    format_rule(verdict).unwrap_or_else(|| verdict.why.clone())
 }
 
 fn rule_and_reason(verdict: &Verdict) -> String {
-    rule(verdict).map_or_else(|| verdict.why.clone(), |rule| format!("{rule}; {}", verdict.why))
+    format_rule(verdict).map_or_else(|| verdict.why.clone(), |rule| format!("{rule}; {}", verdict.why))
 }
 
 #[cfg(test)]

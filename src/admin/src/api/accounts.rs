@@ -17,12 +17,12 @@ use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-const PASSWORD_CHARACTERS: RangeInclusive<usize> = 12..=1_024;
-/// From one second to a hundred years.
-const KEY_SECONDS: RangeInclusive<u64> = 1..=100 * 365 * 86_400;
+const PASSWORD_LENGTH_RANGE: RangeInclusive<usize> = 12..=1_024;
+/// The allowed lifetime of an API key: from one second to a hundred years.
+const KEY_LIFETIME_SECONDS: RangeInclusive<u64> = 1..=100 * 365 * 86_400;
 
 pub(crate) async fn hash_password(state: &AdminState, password: String) -> Result<String, ApiError> {
-    if !PASSWORD_CHARACTERS.contains(&password.chars().count()) {
+    if !PASSWORD_LENGTH_RANGE.contains(&password.chars().count()) {
         return Err(ApiError::invalid("password: expected 12 to 1,024 characters"));
     }
     let hash = state.handle.access().auth.hash_password(Password(password)).await;
@@ -56,7 +56,7 @@ impl AccountView {
 }
 
 /// Lists all accounts.
-pub(crate) async fn accounts(State(state): State<Arc<AdminState>>) -> Json<Page<AccountView>> {
+pub(crate) async fn list_accounts(State(state): State<Arc<AdminState>>) -> Json<Page<AccountView>> {
     let items = state.list().into_iter().map(|(name, account)| AccountView::new(&state, name, account)).collect();
     Json(Page { items, next: None })
 }
@@ -198,7 +198,7 @@ impl ApiKeyView {
 }
 
 /// Lists all API keys.
-pub(crate) async fn api_keys(State(state): State<Arc<AdminState>>) -> Json<Page<ApiKeyView>> {
+pub(crate) async fn list_api_keys(State(state): State<Arc<AdminState>>) -> Json<Page<ApiKeyView>> {
     Json(Page { items: state.list().into_iter().map(ApiKeyView::new).collect(), next: None })
 }
 
@@ -224,7 +224,7 @@ pub(crate) async fn add_api_key(
     check_name(&name)?;
     caller.audit_target(&name);
     caller.audit_detail(format!("role {}", role.name()));
-    if expires_in_seconds.is_some_and(|seconds| !KEY_SECONDS.contains(&seconds)) {
+    if expires_in_seconds.is_some_and(|seconds| !KEY_LIFETIME_SECONDS.contains(&seconds)) {
         return Err(ApiError::invalid("expires_in_seconds: expected one second to 100 years"));
     }
     let (text, now) = (ApiKey::generate(&name), state.handle.now());

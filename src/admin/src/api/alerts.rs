@@ -10,13 +10,13 @@ use axum::Extension;
 use axum::extract::State;
 use std::sync::Arc;
 
-/// Returns this node's report to another node.
-pub(crate) async fn report(State(state): State<Arc<AdminState>>) -> Json<Report> {
+/// Returns this node's inputs to the cluster's alerts, for another node.
+pub(crate) async fn local_alert_report(State(state): State<Arc<AdminState>>) -> Json<Report> {
     Json(state.own_report())
 }
 
 /// Returns the alerts of the whole cluster. A peer node receives only this node's alerts.
-pub(crate) async fn attention(
+pub(crate) async fn active_alerts(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
 ) -> Json<Attention> {
@@ -28,7 +28,7 @@ pub(crate) async fn attention(
 }
 
 /// Returns the alerts of the whole cluster that this node has observed.
-pub(crate) async fn history(
+pub(crate) async fn alert_history(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
 ) -> Json<Vec<AlertOccurrence>> {

@@ -1,6 +1,6 @@
 //! Reads the audit log, newest entry first.
 
-use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_text};
+use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_cursor_text};
 use crate::state::AdminState;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -10,11 +10,11 @@ use serde::Deserialize;
 use serde_json::json;
 use std::sync::Arc;
 
-/// The number of entries per read, and the maximum number that one request examines.
+/// The number of audit entries that are read from the store at a time.
 const ENTRIES_PER_READ: u64 = 256;
-const MAX_EXAMINED: usize = 20_000;
-/// The number of recent changes that `explain` searches.
-const EXPLAINED_CHANGES: u64 = 5_000;
+const MAX_EXAMINED_PER_REQUEST: usize = 20_000;
+/// The number of recent administrative changes that `explain` searches for its subject.
+const MAX_RECENT_CHANGES: u64 = 5_000;
 
 /// Selects the entries that meet all given conditions.
 #[derive(Deserialize)]
@@ -29,13 +29,13 @@ pub(crate) struct AuditQuery {
 /// Reads one of the audit logs backwards.
 struct ReverseReader {
     log: AuditLog,
-    /// The sequence number after the newest entry that has not been returned yet.
+    /// The exclusive upper bound of the sequence numbers that have not been returned yet.
     end: u64,
     chunk: Vec<(u64, AuditEntry)>,
 }
 
 impl ReverseReader {
-    async fn fill(&mut self, state: &AdminState) -> Result<(), String> {
+    async fn read_chunk_if_empty(&mut self, state: &AdminState) -> Result<(), String> {
         let stored = state.handle.audit_range(self.log);
         self.end = self.end.min(stored.end);
         if self.chunk.is_empty() && self.end > stored.start {
@@ -45,7 +45,7 @@ impl ReverseReader {
         Ok(())
     }
 
-    fn take(&mut self) -> Option<AuditEntry> {
+    fn pop_newest(&mut self) -> Option<AuditEntry> {
         let (sequence, entry) = self.chunk.pop()?;
         self.end = sequence;
         Some(entry)
@@ -54,12 +54,12 @@ impl ReverseReader {
 
 /// Extra search words for an action. The log calls deletions `end` or `remove`, whereas commands and buttons say
 /// `delete`.
-fn synonyms(action: &str) -> &'static str {
+fn search_synonyms(action: &str) -> &'static str {
     if ["end ", "remove "].iter().any(|verb| action.starts_with(verb)) { "delete remove" } else { "" }
 }
 
 /// Returns a page of the audit log.
-pub(crate) async fn entries(
+pub(crate) async fn list_entries(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<AuditQuery>,
     Query(page): Query<PageQuery>,
@@ -69,11 +69,12 @@ pub(crate) async fn entries(
     let words = Search::new(query.search.as_deref().unwrap_or_default());
     let is_selected = |entry: &AuditEntry| {
         query.account.as_ref().is_none_or(|account| account.is_empty() || *account == entry.account)
-            && words.matches(&[&entry.action, synonyms(&entry.action), &entry.target, &entry.address])
+            && words.matches(&[&entry.action, search_synonyms(&entry.action), &entry.target, &entry.address])
     };
     let mut items: Vec<AuditEntry> = Vec::new();
     if ends.is_none() {
-        // Behind a load balancer, the caller's last change may have been committed through another node.
+        // Catch up first: behind a load balancer, the caller's last change may have been committed through another
+        // node.
         if state.handle.can_store_admin_data() {
             let _ = state.handle.catch_up().await;
         }
@@ -85,28 +86,32 @@ pub(crate) async fn entries(
         readers.map(|(log, end)| ReverseReader { log, end, chunk: Vec::new() }).collect();
     for examined in 0.. {
         for reader in readers.iter_mut().filter(|reader| reader.chunk.is_empty()) {
-            reader.fill(&state).await.map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
+            reader
+                .read_chunk_if_empty(&state)
+                .await
+                .map_err(|why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
         }
         if readers.iter().all(|reader| reader.chunk.is_empty()) {
             return Ok(Json(Page { items, next: None }));
         }
-        if items.len() >= page.limit() || examined == MAX_EXAMINED {
+        if items.len() >= page.limit() || examined == MAX_EXAMINED_PER_REQUEST {
             break;
         }
         let newest = readers.iter_mut().max_by_key(|reader| reader.chunk.last().map(|(_, entry)| entry.at));
-        // An entry is stored again if its node lost contact before it learned of the commit.
-        let entry = newest.and_then(ReverseReader::take).filter(is_selected);
+        // Skip duplicates. A node stores an entry twice if it lost contact with the cluster before it learned of the
+        // first commit.
+        let entry = newest.and_then(ReverseReader::pop_newest).filter(is_selected);
         let entry = entry.filter(|entry| items.iter().all(|listed| listed.id != entry.id));
         items.extend(entry);
     }
     let ends: Vec<u64> = readers.iter().map(|reader| reader.end).collect();
-    Ok(Json(Page { items, next: Some(encode_text(json!(ends).to_string())) }))
+    Ok(Json(Page { items, next: Some(encode_cursor_text(json!(ends).to_string())) }))
 }
 
 /// The latest administrative changes, oldest first.
 pub(crate) async fn recent_changes(state: &AdminState) -> Vec<AuditEntry> {
     let stored = state.handle.audit_range(AuditLog::Changes);
-    let start = stored.end.saturating_sub(EXPLAINED_CHANGES).max(stored.start);
+    let start = stored.end.saturating_sub(MAX_RECENT_CHANGES).max(stored.start);
     // Ignore a read error, because the rest of a diagnosis is still useful.
     let entries = state.handle.read_audit(AuditLog::Changes, start..stored.end).await.unwrap_or_default();
     entries.into_iter().map(|(_, entry)| entry).collect()

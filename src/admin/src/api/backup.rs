@@ -13,10 +13,10 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use tokio::sync::mpsc::{Sender, channel};
 
-/// The maximum number of chunks buffered for a receiver that is slower than the disk.
+/// The maximum number of backup chunks that are buffered while the HTTP client is slower than the disk.
 const MAX_BUFFERED_CHUNKS: usize = 4;
 /// The header that gives the approximate size of the backup, for progress bars.
-const EXPECTED_BYTES: &str = "nightjar-expected-bytes";
+const EXPECTED_BYTES_HEADER: &str = "nightjar-expected-bytes";
 
 /// Returns the backup status.
 pub(crate) async fn status(State(state): State<Arc<AdminState>>) -> Json<BackupStatus> {
@@ -45,7 +45,7 @@ pub(crate) async fn create(State(state): State<Arc<AdminState>>) -> Result<Respo
         (header::CONTENT_TYPE.as_str(), "application/octet-stream"),
         (header::CACHE_CONTROL.as_str(), "no-store"),
         (header::CONTENT_DISPOSITION.as_str(), "attachment; filename=\"nightjar.backup\""),
-        (EXPECTED_BYTES, expected.as_str()),
+        (EXPECTED_BYTES_HEADER, expected.as_str()),
     ];
     let body = stream::poll_fn(move |context| chunks.poll_recv(context));
     Ok((headers, Body::from_stream(body)).into_response())

@@ -40,7 +40,7 @@ pub(crate) struct TestRequest {
 }
 
 impl TestRequest {
-    fn given(&self) -> Result<Option<Message>, ApiError> {
+    fn sample_message(&self) -> Result<Option<Message>, ApiError> {
         let Some(name) = &self.topic else { return Ok(None) };
         topic::validate_name(name.as_bytes()).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;
         if name.len() > topic::MAX_LENGTH {
@@ -57,7 +57,7 @@ impl TestRequest {
         Ok(Some(message))
     }
 
-    async fn stored(&self, state: &AdminState, bridge: &str) -> Result<Option<StoredEntry>, ApiError> {
+    async fn read_stored_message(&self, state: &AdminState, bridge: &str) -> Result<Option<StoredEntry>, ApiError> {
         let (page, what) = match &self.dead_letter {
             Some(id) => {
                 let id = id.parse().map_err(|_| ApiError::invalid("dead_letter: expected an ID such as 0-7-1"))?;
@@ -78,13 +78,14 @@ impl TestRequest {
 }
 
 /// Tests a bridge from this node.
-pub(crate) async fn test(
+pub(crate) async fn test_bridge(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
     Json(request): Json<TestRequest>,
 ) -> ApiResult<BridgeTested> {
-    // Other settings could send the bridge's secrets, or a file, to any address.
+    // Only administrators may override settings, because an override could send the bridge's secrets, or a file, to any
+    // address.
     if !request.settings.is_empty() && !caller.is_administrator() {
         return Err(ApiError::new(StatusCode::FORBIDDEN, "only an administrator can test other settings"));
     }
@@ -92,7 +93,7 @@ pub(crate) async fn test(
     if !(u8::from(request.send)..=1).contains(&samples) {
         return Err(ApiError::invalid("expected one of topic, queued and dead_letter"));
     }
-    let (given, stored) = (request.given()?, request.stored(&state, &name).await?);
+    let (given, stored) = (request.sample_message()?, request.read_stored_message(&state, &name).await?);
     caller.audit_detail(if request.send { "send a message" } else { "" });
     let test = BridgeTest { settings: request.settings, given, stored, sends: request.send };
     let tested = state.node.test_bridge(&name, test).await?;

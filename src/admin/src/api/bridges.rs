@@ -136,11 +136,12 @@ pub(crate) async fn map_topic(
     state.node.map_topic(&name, &query.topic).map(Json).ok_or_else(|| BridgeChangeError::Unknown.into())
 }
 
-/// The interval and maximum number of checks while a request waits for a bridge to apply a change.
-const SETTLE_INTERVAL: Duration = Duration::from_millis(20);
-const SETTLE_ROUNDS: u32 = 150;
+/// How often a request checks whether the bridge has applied a change.
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_CHANGE_POLLS: u32 = 150;
 
-/// Lists the settings that differ, with values that a viewer may see, so that a mistake can be undone from the audit log.
+/// Describes the changed settings with their old and new values, so that a mistake can be undone from the audit log.
+/// Secrets are omitted, because viewers can read that log.
 fn describe_changes(old: &[ShownSetting], new: &[ShownSetting]) -> String {
     let describe = |new: &ShownSetting| {
         let old = old.iter().find(|old| old.key == new.key && old.value != new.value)?;
@@ -149,7 +150,8 @@ fn describe_changes(old: &[ShownSetting], new: &[ShownSetting]) -> String {
     new.iter().filter(|setting| !setting.is_secret).filter_map(describe).collect()
 }
 
-/// Applies a change and returns the bridge's new status. `summary` has no values, which may be secrets.
+/// Applies a change and returns the bridge's new status. `summary` goes to the audit log, so it must not contain the
+/// values of settings, which may be secrets.
 async fn apply_change(
     state: &AdminState,
     caller: &Caller,
@@ -164,11 +166,11 @@ async fn apply_change(
     caller.audit_detail(format!("{summary}{}", describe_changes(&old, &settings())));
     state.mark(format!("bridge {name}: {summary}"));
     let mut status = state.node.bridge(name);
-    for _ in 0..SETTLE_ROUNDS {
+    for _ in 0..MAX_CHANGE_POLLS {
         if status.as_ref().is_none_or(|status| status.follows_mode() && !status.shows_old_address()) {
             break;
         }
-        task::sleep(SETTLE_INTERVAL).await;
+        task::sleep(CHANGE_POLL_INTERVAL).await;
         status = state.node.bridge(name);
     }
     status.map(Json).ok_or_else(|| BridgeChangeError::Unknown.into())
@@ -185,7 +187,7 @@ pub(crate) async fn add(
 }
 
 /// Changes settings of a bridge and keeps the others. `null` restores the value of the config file.
-pub(crate) async fn set(
+pub(crate) async fn update_settings(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,

@@ -60,8 +60,8 @@ pub(crate) async fn clients(
     let mut search = ClientSearch::default();
     (search.words, search.silent_for) = (parse_search(text.as_deref()), silent_seconds.map(Duration::from_secs));
     if let Some(order_by) = order_by.as_ref().filter(|_| all_nodes && !caller.is_peer()) {
-        // An older node would ignore these conditions. It lacks `/peer/client-search`, so it is reported as missing
-        // instead.
+        // An older node would ignore the search conditions. Searches therefore use `/peer/client-search`, which an
+        // older node lacks, so that it is reported as missing.
         let is_plain = search.words.is_empty() && search.silent_for.is_none();
         let path = if is_plain { "/api/v1/clients" } else { "/peer/client-search" };
         let path = format!("{path}?{}", uri.query().unwrap_or_default());
@@ -88,8 +88,9 @@ pub(crate) struct DisconnectedQuery {
     within_seconds: Option<u64>,
 }
 
-/// Lists the clients that have disconnected from any node and not returned. A peer node receives only this node's.
-pub(crate) async fn disconnected(
+/// Lists the clients that have disconnected from any node and not reconnected. A query from a peer node returns only
+/// this node's clients.
+pub(crate) async fn list_disconnected(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -136,14 +137,14 @@ async fn forward_to_client_node(
     what: &str,
 ) -> Result<Response, ApiError> {
     let Some(node) = state.handle.node_of(client_id).filter(|_| !caller.is_peer()) else {
-        return Err(not_on_this_node(state, client_id, what));
+        return Err(not_on_this_node_error(state, client_id, what));
     };
     let path = uri.path_and_query().map_or_else(String::new, ToString::to_string);
     state.forward(&node, method, &path, None).await
 }
 
 /// The error for a client that is not connected to this node. Names the other node if there is one.
-pub(crate) fn not_on_this_node(state: &AdminState, client_id: &str, what: &str) -> ApiError {
+pub(crate) fn not_on_this_node_error(state: &AdminState, client_id: &str, what: &str) -> ApiError {
     match state.handle.node_of(client_id) {
         Some(node) => ApiError::new(
             StatusCode::NOT_FOUND,

@@ -127,7 +127,7 @@ pub(crate) async fn replace(
 }
 
 /// Sets how many nodes vote on each shard.
-pub(crate) async fn replicas(
+pub(crate) async fn set_replicas(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Json(ReplicasBody { replicas }): Json<ReplicasBody>,

@@ -53,7 +53,7 @@ pub(crate) struct ReloadPreviews {
     missing: Vec<Missing>,
 }
 
-pub(crate) async fn own_report(State(state): State<Arc<AdminState>>) -> Json<ConfigReport> {
+pub(crate) async fn local_config_report(State(state): State<Arc<AdminState>>) -> Json<ConfigReport> {
     Json(state.node.config_report())
 }
 
@@ -67,14 +67,14 @@ pub(crate) async fn diff(State(state): State<Arc<AdminState>>) -> Json<ConfigDif
     Json(ConfigDiff { differences, nodes: answers.into_iter().map(describe).collect(), missing })
 }
 
-pub(crate) async fn own_preview(State(state): State<Arc<AdminState>>) -> ApiResult<ReloadPreview> {
+pub(crate) async fn local_reload_preview(State(state): State<Arc<AdminState>>) -> ApiResult<ReloadPreview> {
     task::blocking("preview", move || Json(state.node.preview_reload()))
         .await
         .map_err(|error| ApiError::internal(&error))
 }
 
 /// Previews a reload.
-pub(crate) async fn preview(
+pub(crate) async fn preview_reload(
     State(state): State<Arc<AdminState>>,
     Query(PreviewQuery { local }): Query<PreviewQuery>,
 ) -> Json<ReloadPreviews> {

@@ -43,7 +43,7 @@ struct SharedQueue {
     queued: u64,
 }
 
-/// The counts that only one node knows.
+/// The counts that are not replicated, so each node must report its own.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct OwnCounts {
     clients: usize,
@@ -58,7 +58,7 @@ pub(crate) async fn own_counts(State(state): State<Arc<AdminState>>) -> Json<Own
     })
 }
 
-/// Returns the counts of the whole cluster. A peer node receives only this node's view.
+/// Returns the counts of the whole cluster. A query from a peer node returns only this node's counts.
 pub(crate) async fn counts(State(state): State<Arc<AdminState>>, Extension(caller): Extension<Caller>) -> Json<Counts> {
     let path = |node: Peer<'_>| (node.this || !caller.is_peer()).then(|| "/peer/counts".to_owned());
     let (nodes, missing) = parse_responses::<OwnCounts>(state.query_each(path, None).await);

@@ -1,7 +1,7 @@
 //! Endpoints to list, read, replay and discard dead letters.
 
 use crate::http::caller::Caller;
-use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_text};
+use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_cursor_text};
 use crate::state::AdminState;
 use axum::Extension;
 use axum::extract::{Path, State};
@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// After this many milliseconds, a response has a `next` with which to continue.
+/// The time limit of a request. After it, the response has a `next` cursor with which the caller continues.
 const TIME_LIMIT_MS: u64 = 2_000;
 /// A page of messages ends when its payloads have reached this size.
-const PAGE_BYTES: usize = 1 << 20;
+const MAX_PAGE_PAYLOAD_BYTES: usize = 1 << 20;
 
 /// Selects the dead letters that meet all given conditions.
 #[derive(Deserialize)]
@@ -166,7 +166,7 @@ pub(crate) fn decode_cursor<T: Default + DeserializeOwned>(page: &PageQuery) -> 
 }
 
 pub(crate) fn encode_cursor(cursor: impl Serialize) -> Option<String> {
-    serde_json::to_string(&cursor).ok().map(encode_text)
+    serde_json::to_string(&cursor).ok().map(encode_cursor_text)
 }
 
 pub(crate) fn unavailable(why: String) -> ApiError {
@@ -207,7 +207,7 @@ pub(crate) async fn list(
 }
 
 /// Lists dead letters.
-pub(crate) async fn messages(
+pub(crate) async fn list_messages(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<SelectionQuery>,
     Query(PayloadQuery { payloads }): Query<PayloadQuery>,
@@ -218,7 +218,7 @@ pub(crate) async fn messages(
     let is_out_of_time = time_limit_check(&state);
     let mut items = Vec::new();
     let mut bytes = 0;
-    while items.len() < page.limit() && bytes < PAGE_BYTES && !is_out_of_time() {
+    while items.len() < page.limit() && bytes < MAX_PAGE_PAYLOAD_BYTES && !is_out_of_time() {
         let read = state.handle.read_dead_letters(&selection, &mut cursor, page.limit() - items.len()).await;
         let Some((queue, entries)) = read.map_err(unavailable)? else { break };
         bytes += entries.iter().map(|entry| entry.message.size()).sum::<usize>();
@@ -296,7 +296,8 @@ pub(crate) async fn rename_bridge(
     if !state.handle.has_session(&format!("{BRIDGE_PREFIX}{name}")) {
         return Err(ApiError::not_found("bridge"));
     }
-    // During a rolling upgrade, queues have no message counts yet, and older nodes could not read the change.
+    // Refuse to rename during a rolling upgrade, because older nodes could not read the change. Queues have no message
+    // counts until the upgrade is complete.
     if state.handle.account(&format!("{BRIDGE_PREFIX}{name}")).is_none() {
         return conflict("a node runs an older release: finish the upgrade first");
     }

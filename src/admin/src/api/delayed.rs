@@ -11,9 +11,9 @@ use nightjar_mqtt::topic;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The number of messages that are cancelled together, so that they share a sync.
+/// The number of messages that are cancelled together, so that they share one disk sync.
 const CANCEL_BATCH_SIZE: usize = 4_096;
-/// The time limit of a bulk cancellation in milliseconds. After it, the response has a `next`.
+/// The time limit of a bulk cancellation. After it, the response has a `next` cursor with which the caller continues.
 const CANCEL_TIME_LIMIT_MS: u64 = 20_000;
 
 /// Selects delayed messages.

@@ -1,14 +1,14 @@
 //! The handlers of `explain`, which ask all nodes about a client, user, address or topic.
 
 use crate::api::audit::recent_changes;
-use crate::api::clients::not_on_this_node;
+use crate::api::clients::not_on_this_node_error;
 use crate::diagnostics::checklist::Checklist;
 use crate::diagnostics::explain::{Answer, Kind};
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Query};
 use crate::model::Missing;
 use crate::state::AdminState;
-use crate::state::attention::FULL_TIMEOUT;
+use crate::state::attention::PEER_QUERY_WAIT;
 use crate::state::peers::{Peer, parse_responses};
 use axum::Extension;
 use axum::extract::State;
@@ -67,8 +67,8 @@ pub(crate) struct ReportQuery {
     absent: bool,
 }
 
-/// Returns `None` if `name` is not valid for this kind of subject.
-fn subject(kind: Kind, name: &str) -> Option<Subject<'_>> {
+/// Parses the subject of a diagnosis. Returns `None` if `name` is not valid for this kind of subject.
+fn parse_subject(kind: Kind, name: &str) -> Option<Subject<'_>> {
     match kind {
         Kind::Client => Some(Subject::Client(name)),
         Kind::User => Some(Subject::User(name)),
@@ -79,16 +79,16 @@ fn subject(kind: Kind, name: &str) -> Option<Subject<'_>> {
 }
 
 /// Returns this node's findings to another node.
-pub(crate) async fn own_report(
+pub(crate) async fn local_findings(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<ReportQuery>,
 ) -> ApiResult<Report> {
-    let subject = subject(query.kind, &query.name).ok_or_else(|| ApiError::not_found("subject"))?;
+    let subject = parse_subject(query.kind, &query.name).ok_or_else(|| ApiError::not_found("subject"))?;
     Ok(Json(Report::of(state.handle.findings(subject, query.absent), state.handle.own_node().as_deref())))
 }
 
-/// Returns this node's last message for each filter to another node.
-pub(crate) async fn own_matches(
+/// For each topic filter, describes the last matching message on this node. Called by other nodes.
+pub(crate) async fn local_last_matches(
     State(state): State<Arc<AdminState>>,
     Json(filters): Json<Vec<String>>,
 ) -> Json<Vec<Option<Statement>>> {
@@ -144,7 +144,7 @@ async fn diagnose(
     name: &str,
     changes: &[AuditEntry],
 ) -> (Option<Answer>, Vec<Missing>) {
-    if subject(kind, name).is_none() {
+    if parse_subject(kind, name).is_none() {
         return (None, Vec::new());
     }
     let query = format!("kind={}&name={}", json!(kind).as_str().unwrap_or_default(), percent_encode(name));
@@ -174,7 +174,7 @@ async fn diagnose(
         None => Vec::new(),
     };
     if !used.is_empty() || answer.depends_on_bridges() {
-        let alerts = state.attention(FULL_TIMEOUT).await.alerts;
+        let alerts = state.attention(PEER_QUERY_WAIT).await.alerts;
         alerts
             .iter()
             .filter(|alert| alert.kind.starts_with("bridge_"))
@@ -216,7 +216,7 @@ async fn check_delivery(
 ) -> Result<Checklist, ApiError> {
     topic::validate_name(name.as_bytes()).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;
     if caller.is_peer() {
-        return own_checklist(state, client, name).ok_or_else(|| not_on_this_node(state, client, "client"));
+        return local_checklist(state, client, name).ok_or_else(|| not_on_this_node_error(state, client, "client"));
     }
     // Only the client's node knows the state of the connection.
     let remote = async { remote_checklist(state, &state.handle.node_of(client)?, client, name).await };
@@ -224,9 +224,9 @@ async fn check_delivery(
     if let Some(node) = unresponsive_node_of(state, client, &missing).filter(|_| remote.is_none()) {
         return Ok(Checklist::for_unresponsive_node(node));
     }
-    let Some(mut checklist) = remote.or_else(|| own_checklist(state, client, name)) else {
+    let Some(mut checklist) = remote.or_else(|| local_checklist(state, client, name)) else {
         return Err(match state.handle.node_of(client) {
-            Some(_) => not_on_this_node(state, client, "client"),
+            Some(_) => not_on_this_node_error(state, client, "client"),
             None => {
                 let what = "client: it is offline and has no session; omit the topic to see its recent events";
                 ApiError::not_found(what).with_missing_nodes(missing)
@@ -240,7 +240,7 @@ async fn check_delivery(
     Ok(checklist)
 }
 
-fn own_checklist(state: &AdminState, client: &str, name: &str) -> Option<Checklist> {
+fn local_checklist(state: &AdminState, client: &str, name: &str) -> Option<Checklist> {
     let delivery = state.handle.delivery(client, name)?;
     let drops = state.handle.client_with_activity(client).map(|found| found.client.drops).unwrap_or_default();
     let mut checklist = Checklist::new(&delivery, &drops);

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The timeout for other nodes' alerts. They affect only the summary text, and probes usually time out after a second.
+/// How long the readiness probe waits for other nodes' alerts. It is short, because the alerts affect only the summary
+/// text, and probes usually time out after a second.
 const ALERTS_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The result of one health check.
@@ -74,7 +75,8 @@ pub(crate) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: 
     const BLOCKED: &str = "storage cannot keep up, so publishers are under backpressure";
     let is_blocked = handle.holds_publishers_back();
     let failure = match handle.health() {
-        // If no node is ready, the consumers that would free the space cannot connect through a load balancer.
+        // Backpressure fails the check only while another node accepts publishers. If no node were ready, the consumers
+        // that would free the space could not connect through a load balancer.
         Health::Writable if is_blocked && handle.others_accept_publishers() => Some(BLOCKED.to_owned()),
         Health::Writable => None,
         Health::Stalled { why, .. } => Some(format!("temporarily unwritable: {why}")),

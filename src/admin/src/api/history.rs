@@ -4,7 +4,9 @@ use crate::http::caller::Caller;
 use crate::http::response::{ApiResult, Json, Query};
 use crate::model::Missing;
 use crate::state::AdminState;
-use crate::state::history::{COARSE_INTERVAL, Charts, DAY, FINE_INTERVAL, HOUR, Histories, MAX_SAMPLE_DELAY};
+use crate::state::history::{
+    COARSE_INTERVAL_SECONDS, Charts, DAY, FINE_INTERVAL_SECONDS, HOUR, Histories, MAX_SAMPLE_DELAY_SECONDS,
+};
 use crate::state::peers::{Peer, parse_responses};
 use axum::Extension;
 use axum::extract::State;
@@ -30,7 +32,7 @@ pub(crate) struct SinceQuery {
     of: String,
 }
 
-/// Returns the histories of this node, of the requesting node, and of nodes that are down.
+/// Returns the chart histories of this node, of the requesting node, and of nodes that are down. Called by other nodes.
 pub(crate) async fn peer_history(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<SinceQuery>,
@@ -45,7 +47,7 @@ async fn fetch_peer_histories(state: &Arc<AdminState>) -> Vec<Missing> {
     let Some(own) = state.node.cluster().map(|cluster| cluster.name) else { return Vec::new() };
     let last_received = state.history.lock().last_received.clone();
     let path = |node: Peer<'_>| {
-        let since = last_received.get(node.name).map_or(0, |at| at.saturating_sub(2 * COARSE_INTERVAL));
+        let since = last_received.get(node.name).map_or(0, |at| at.saturating_sub(2 * COARSE_INTERVAL_SECONDS));
         (!node.this).then(|| format!("/peer/history?since={since}&of={}", percent_encode(&own)))
     };
     let (answers, missing) = parse_responses(state.query_each(path, None).await);
@@ -56,12 +58,13 @@ async fn fetch_peer_histories(state: &Arc<AdminState>) -> Vec<Missing> {
 }
 
 /// Keeps the copies of other nodes' histories current, even when no dashboard is open.
-pub(crate) async fn exchange(state: Arc<AdminState>) {
+pub(crate) async fn sync_histories_periodically(state: Arc<AdminState>) {
     while state.node.cluster().is_some() {
         // Wait until every node has taken its next sample.
         let now = state.handle.now().0.0;
         task::sleep(Duration::from_millis(
-            FINE_INTERVAL * 1_000 - now.saturating_sub(MAX_SAMPLE_DELAY * 1_000) % (FINE_INTERVAL * 1_000),
+            FINE_INTERVAL_SECONDS * 1_000
+                - now.saturating_sub(MAX_SAMPLE_DELAY_SECONDS * 1_000) % (FINE_INTERVAL_SECONDS * 1_000),
         ))
         .await;
         fetch_peer_histories(&state).await;
@@ -69,7 +72,7 @@ pub(crate) async fn exchange(state: Arc<AdminState>) {
 }
 
 /// Returns the statistics aggregated over all nodes. A peer node receives only this node's statistics.
-pub(crate) async fn history(
+pub(crate) async fn charts(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<HistoryQuery>,

@@ -8,7 +8,7 @@ use crate::http::token::random;
 use crate::model::Role;
 use crate::state::AdminState;
 use crate::state::accounts::Account;
-use crate::state::logins::{LOGIN_SECONDS, Login, LoginQuery};
+use crate::state::logins::{LOGIN_LIFETIME_SECONDS, Login, LoginQuery};
 use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -73,7 +73,7 @@ async fn verify_password(
     name: &str,
     password: &str,
 ) -> Result<Account, ApiError> {
-    state.accounts_ready().await;
+    state.wait_for_accounts().await;
     let account = state.get::<Account>(name);
     let shown = if account.is_some() { name } else { UNKNOWN_ACCOUNT };
     let hash = account.as_ref().map(|account| account.password_hash.as_str());
@@ -83,7 +83,7 @@ async fn verify_password(
             None => "this account is disabled: ask an administrator to enable it",
         },
         Err(Denied::Banned { millis }) => {
-            state.audit_rejection(shown, "password", from, "too many failed logins");
+            state.audit_failed_login_throttled(shown, "password", from, "too many failed logins");
             let text = format!("too many failed logins: try again in {} seconds", millis.div_ceil(1000));
             return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text));
         }
@@ -107,7 +107,7 @@ pub(crate) async fn login(
     let (principal, epoch) = match body {
         LoginBody { token: Some(token), username: None, .. } => {
             let Some(principal) = state.tokens.load().principal(&token) else {
-                state.audit_rejection(UNKNOWN_ACCOUNT, "token", from, "wrong token");
+                state.audit_failed_login_throttled(UNKNOWN_ACCOUNT, "token", from, "wrong token");
                 task::sleep(WRONG_TOKEN_DELAY).await;
                 return Err(ApiError::new(StatusCode::UNAUTHORIZED, "wrong token"));
             };
@@ -119,13 +119,13 @@ pub(crate) async fn login(
         }
         _ => return Err(ApiError::invalid("expected either username and password, or token")),
     };
-    // The password may have changed while it was verified.
+    // This fails if the password was changed while it was being verified.
     let value = state.begin_login(&principal.name, &epoch);
     let value = value.ok_or_else(|| ApiError::new(StatusCode::UNAUTHORIZED, WRONG_PASSWORD))?;
     let caller = Caller::new(from, principal, Credential::Connection);
-    state.audit(AuditLog::Logins, state.audit_entry(&caller, "log in"), Some(&caller));
+    state.audit(AuditLog::Logins, state.new_audit_entry(&caller, "log in"), Some(&caller));
     state.flush_outbox().await;
-    let cookie = cookie::set(&headers, encrypted, &value, LOGIN_SECONDS);
+    let cookie = cookie::set(&headers, encrypted, &value, LOGIN_LIFETIME_SECONDS);
     Ok((cookie, Json(LoggedIn::new(&state, &caller.principal))).into_response())
 }
 
@@ -148,7 +148,7 @@ pub(crate) async fn logout(
     if let Some(Extension(caller)) = &caller
         && let Credential::Cookie(value) = &caller.credential
     {
-        state.audit(AuditLog::Logins, state.audit_entry(caller, "log out"), Some(caller));
+        state.audit(AuditLog::Logins, state.new_audit_entry(caller, "log out"), Some(caller));
         state.end_login(value).await;
         state.flush_outbox().await;
     }
@@ -165,7 +165,7 @@ pub(crate) struct PasswordChange {
     password: String,
 }
 
-/// Changes the caller's own password. Its other logins end.
+/// Changes the caller's own password, and ends the account's other logins.
 pub(crate) async fn change_password(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -192,7 +192,7 @@ pub(crate) async fn change_password(
     };
     state.update(name, update).await?;
     let value = state.begin_login(name, &epoch).unwrap_or_default();
-    Ok((StatusCode::NO_CONTENT, cookie::set(&headers, encrypted, &value, LOGIN_SECONDS)).into_response())
+    Ok((StatusCode::NO_CONTENT, cookie::set(&headers, encrypted, &value, LOGIN_LIFETIME_SECONDS)).into_response())
 }
 
 /// Records a logout that a peer node reports, and returns this node's state of the login.

@@ -90,12 +90,12 @@ pub(crate) enum Values {
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
-fn number(value: u64) -> Values {
+fn single_value(value: u64) -> Values {
     Values::Single(value as f64)
 }
 
-fn size(value: usize) -> Values {
-    number(value as u64)
+fn single_count(value: usize) -> Values {
+    single_value(value as u64)
 }
 
 /// A metric that only exists in a cluster.
@@ -104,12 +104,12 @@ fn cluster_number(sources: &MetricSources, value: impl Fn(&Status) -> u64) -> Va
     Values::Series(sources.cluster.iter().map(|cluster| (Vec::new(), value(cluster) as f64)).collect())
 }
 
-fn flag(value: bool) -> Values {
-    number(u64::from(value))
+fn single_flag(value: bool) -> Values {
+    single_value(u64::from(value))
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
-fn each(values: impl Iterator<Item = (&'static str, u64)>) -> Values {
+fn by_label(values: impl Iterator<Item = (&'static str, u64)>) -> Values {
     Values::ByLabel(values.map(|(label, value)| (label.to_owned(), value as f64)).collect())
 }
 
@@ -124,7 +124,7 @@ fn by_bridge(sources: &MetricSources, value: impl Fn(&BridgeStatus) -> u64) -> V
     Values::ByLabel(sources.bridges.iter().map(|bridge| (bridge.name.clone(), value(bridge) as f64)).collect())
 }
 
-/// One or more series for each bridge, with labels in addition to `bridge`.
+/// Builds one or more series for each bridge. Each series has the label `bridge` and further labels.
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
 fn bridge_series(
     sources: &MetricSources,
@@ -141,15 +141,16 @@ fn bridge_series(
 }
 
 /// The number of active alerts of each kind.
-fn alerts(sources: &MetricSources) -> Values {
-    each(KINDS.iter().map(|kind| {
+fn alert_counts(sources: &MetricSources) -> Values {
+    by_label(KINDS.iter().map(|kind| {
         let of_kind = sources.alerts.iter().filter(|alert| alert.kind == kind.name);
         (kind.name, of_kind.count() as u64)
     }))
 }
 
-/// The alerts that concern one bridge or listener. Alert routing needs these names as labels.
-fn alert_subjects(sources: &MetricSources) -> Values {
+/// Builds a series for each alert about a bridge or listener. Its name is a label, so that operators can route the
+/// alert by it.
+fn alert_subject_series(sources: &MetricSources) -> Values {
     let labels = |alert: &Alert| {
         let subject = alert.subject.clone()?;
         let is_listener = || {
@@ -170,7 +171,7 @@ fn bridge_states(sources: &MetricSources) -> Values {
     })
 }
 
-fn by_reason(sources: &MetricSources, values: impl Fn(&BridgeStatus) -> Vec<(&'static str, u64)>) -> Values {
+fn by_bridge_and_reason(sources: &MetricSources, values: impl Fn(&BridgeStatus) -> Vec<(&'static str, u64)>) -> Values {
     bridge_series(sources, |bridge| {
         values(bridge).into_iter().map(|(reason, value)| (vec![("reason", reason.to_owned())], value)).collect()
     })
@@ -181,13 +182,13 @@ fn by_stream(sources: &MetricSources, read: impl Fn(&StreamStatus) -> u64) -> Va
 }
 
 fn dead_letters(sources: &MetricSources) -> Values {
-    by_reason(sources, |bridge| {
+    by_bridge_and_reason(sources, |bridge| {
         let letters = &bridge.set_aside;
         vec![("too_large", letters.too_large), ("refused", letters.refused), ("closed_at", letters.closed_at)]
     })
 }
 
-fn by_rule(sources: &MetricSources, value: impl Fn(&Carried) -> u64) -> Values {
+fn by_bridge_rule(sources: &MetricSources, value: impl Fn(&Carried) -> u64) -> Values {
     bridge_series(sources, |bridge| {
         let series = |(number, rule): (usize, &BridgeRule)| {
             let labels =
@@ -214,61 +215,61 @@ metrics! {
             ("node", f.node_id.clone()),
             ("durability", f.durability.to_owned()),
         ]);
-    "nightjar_uptime_seconds" Gauge "seconds" "" "Time since the broker started." |f| number(f.uptime_seconds);
-    "nightjar_ready" Gauge "" "" "1 if the readiness check (`/readyz`) passes, else 0." |f| flag(f.ready);
-    "nightjar_alerts" Gauge "" "alert" "Active alerts of this node and cluster-wide alerts that it detects, by [kind](alerts.md)." |f| alerts(f);
-    "nightjar_alert_subjects" Gauge "" "alert, bridge, listener" "1 for each bridge or listener that has an active alert. A series has only one of these two labels." alert_subjects;
+    "nightjar_uptime_seconds" Gauge "seconds" "" "Time since the broker started." |f| single_value(f.uptime_seconds);
+    "nightjar_ready" Gauge "" "" "1 if the readiness check (`/readyz`) passes, else 0." |f| single_flag(f.ready);
+    "nightjar_alerts" Gauge "" "alert" "Active alerts of this node and cluster-wide alerts that it detects, by [kind](alerts.md)." |f| alert_counts(f);
+    "nightjar_alert_subjects" Gauge "" "alert, bridge, listener" "1 for each bridge or listener that has an active alert. A series has only one of these two labels." alert_subject_series;
 
-    "nightjar_clients_connected" Gauge "" "" "Connected clients." |f| size(f.snapshot.clients.connected);
-    "nightjar_sessions" Gauge "" "" "Persistent sessions, online or offline, plus connected transient sessions that have a last will. In a cluster, all transient sessions are included." |f| size(f.snapshot.clients.sessions);
-    "nightjar_sessions_disconnected" Gauge "" "" "Persistent sessions whose client is offline." |f| size(f.snapshot.clients.disconnected);
-    "nightjar_sessions_expired_total" Counter "" "" "Persistent sessions that expired." |f| number(f.snapshot.totals.sessions_expired);
-    "nightjar_connections_half_open" Gauge "" "" "Open sockets that have not completed the MQTT handshake." |f| size(f.snapshot.clients.half_open);
-    "nightjar_sockets_accepted_total" Counter "" "" "Sockets accepted by listeners." |f| number(f.snapshot.totals.sockets_opened);
-    "nightjar_connects_total" Counter "" "" "CONNECT packets accepted." |f| number(f.snapshot.totals.connections);
-    "nightjar_disconnects_total" Counter "" "" "Client connections closed." |f| number(f.snapshot.totals.disconnections);
-    "nightjar_refused_total" Counter "" "reason" "Rejected connections, and messages and subscriptions rejected by a limit." |f| each(f.snapshot.totals.refused());
-    "nightjar_denied_total" Counter "" "action" "Publishes and subscriptions denied by authorization." |f| each(f.snapshot.totals.denied());
-    "nightjar_throttled_total" Counter "" "" "Times the broker paused reading from a client that exceeded a publish rate limit." |f| number(f.snapshot.totals.throttled);
+    "nightjar_clients_connected" Gauge "" "" "Connected clients." |f| single_count(f.snapshot.clients.connected);
+    "nightjar_sessions" Gauge "" "" "Persistent sessions, online or offline, plus connected transient sessions that have a last will. In a cluster, all transient sessions are included." |f| single_count(f.snapshot.clients.sessions);
+    "nightjar_sessions_disconnected" Gauge "" "" "Persistent sessions whose client is offline." |f| single_count(f.snapshot.clients.disconnected);
+    "nightjar_sessions_expired_total" Counter "" "" "Persistent sessions that expired." |f| single_value(f.snapshot.totals.sessions_expired);
+    "nightjar_connections_half_open" Gauge "" "" "Open sockets that have not completed the MQTT handshake." |f| single_count(f.snapshot.clients.half_open);
+    "nightjar_sockets_accepted_total" Counter "" "" "Sockets accepted by listeners." |f| single_value(f.snapshot.totals.sockets_opened);
+    "nightjar_connects_total" Counter "" "" "CONNECT packets accepted." |f| single_value(f.snapshot.totals.connections);
+    "nightjar_disconnects_total" Counter "" "" "Client connections closed." |f| single_value(f.snapshot.totals.disconnections);
+    "nightjar_refused_total" Counter "" "reason" "Rejected connections, and messages and subscriptions rejected by a limit." |f| by_label(f.snapshot.totals.refused());
+    "nightjar_denied_total" Counter "" "action" "Publishes and subscriptions denied by authorization." |f| by_label(f.snapshot.totals.denied());
+    "nightjar_throttled_total" Counter "" "" "Times the broker paused reading from a client that exceeded a publish rate limit." |f| single_value(f.snapshot.totals.throttled);
     "nightjar_listener_connections" Gauge "" "listener" "Open connections on the listener."
         |f| by_listener(f, |listener| Some(listener.connections as u64));
     "nightjar_certificate_expiry_timestamp_seconds" Gauge "seconds" "listener" "Earliest expiry of the listener's certificates, as a Unix timestamp."
         |f| by_listener(f, |listener| Some(listener.certificate_expires?.0.0 / 1000));
 
-    "nightjar_received_bytes_total" Counter "bytes" "" "Bytes read from clients." |f| number(f.snapshot.totals.bytes_received);
-    "nightjar_sent_bytes_total" Counter "bytes" "" "Bytes written to clients." |f| number(f.snapshot.totals.bytes_sent);
-    "nightjar_packets_received_total" Counter "" "" "Control packets of any kind received." |f| number(f.snapshot.totals.packets_received);
-    "nightjar_packets_sent_total" Counter "" "" "Control packets of any kind sent." |f| number(f.snapshot.totals.packets_sent);
-    "nightjar_messages_received_total" Counter "" "" "PUBLISH packets received." |f| number(f.snapshot.totals.publish_received);
-    "nightjar_messages_sent_total" Counter "" "" "PUBLISH packets sent." |f| number(f.snapshot.totals.publish_sent);
-    "nightjar_payload_received_bytes_total" Counter "bytes" "" "Payload bytes of the PUBLISH packets received." |f| number(f.snapshot.totals.publish_bytes_received);
-    "nightjar_payload_sent_bytes_total" Counter "bytes" "" "Payload bytes of the PUBLISH packets sent." |f| number(f.snapshot.totals.publish_bytes_sent);
-    "nightjar_messages_dropped_total" Counter "" "reason" "Messages dropped instead of being delivered to a subscriber." |f| each(f.snapshot.totals.dropped());
-    "nightjar_messages_unmatched_total" Counter "" "" "Messages published by clients that matched no subscription." |f| number(f.snapshot.totals.unmatched);
+    "nightjar_received_bytes_total" Counter "bytes" "" "Bytes read from clients." |f| single_value(f.snapshot.totals.bytes_received);
+    "nightjar_sent_bytes_total" Counter "bytes" "" "Bytes written to clients." |f| single_value(f.snapshot.totals.bytes_sent);
+    "nightjar_packets_received_total" Counter "" "" "Control packets of any kind received." |f| single_value(f.snapshot.totals.packets_received);
+    "nightjar_packets_sent_total" Counter "" "" "Control packets of any kind sent." |f| single_value(f.snapshot.totals.packets_sent);
+    "nightjar_messages_received_total" Counter "" "" "PUBLISH packets received." |f| single_value(f.snapshot.totals.publish_received);
+    "nightjar_messages_sent_total" Counter "" "" "PUBLISH packets sent." |f| single_value(f.snapshot.totals.publish_sent);
+    "nightjar_payload_received_bytes_total" Counter "bytes" "" "Payload bytes of the PUBLISH packets received." |f| single_value(f.snapshot.totals.publish_bytes_received);
+    "nightjar_payload_sent_bytes_total" Counter "bytes" "" "Payload bytes of the PUBLISH packets sent." |f| single_value(f.snapshot.totals.publish_bytes_sent);
+    "nightjar_messages_dropped_total" Counter "" "reason" "Messages dropped instead of being delivered to a subscriber." |f| by_label(f.snapshot.totals.dropped());
+    "nightjar_messages_unmatched_total" Counter "" "" "Messages published by clients that matched no subscription." |f| single_value(f.snapshot.totals.unmatched);
 
-    "nightjar_subscriptions" Gauge "" "" "Subscriptions, including shared subscriptions." |f| size(f.snapshot.subscriptions);
-    "nightjar_subscriptions_shared" Gauge "" "" "Shared subscriptions." |f| size(f.snapshot.shared_subscriptions);
-    "nightjar_delayed_messages" Gauge "" "" "Delayed messages that are not published yet." |f| number(f.delayed_messages);
-    "nightjar_retained_messages" Gauge "" "" "Retained messages." |f| size(f.snapshot.retained.messages);
-    "nightjar_retained_bytes" Gauge "bytes" "" "Total size of retained messages." |f| number(f.snapshot.retained.bytes);
-    "nightjar_queue_messages" Gauge "" "" "Messages in the queues of persistent sessions." |f| number(f.snapshot.queued.messages);
-    "nightjar_queue_bytes" Gauge "bytes" "" "Total size of the messages in the queues of persistent sessions." |f| number(f.snapshot.queued.bytes);
+    "nightjar_subscriptions" Gauge "" "" "Subscriptions, including shared subscriptions." |f| single_count(f.snapshot.subscriptions);
+    "nightjar_subscriptions_shared" Gauge "" "" "Shared subscriptions." |f| single_count(f.snapshot.shared_subscriptions);
+    "nightjar_delayed_messages" Gauge "" "" "Delayed messages that are not published yet." |f| single_value(f.delayed_messages);
+    "nightjar_retained_messages" Gauge "" "" "Retained messages." |f| single_count(f.snapshot.retained.messages);
+    "nightjar_retained_bytes" Gauge "bytes" "" "Total size of retained messages." |f| single_value(f.snapshot.retained.bytes);
+    "nightjar_queue_messages" Gauge "" "" "Messages in the queues of persistent sessions." |f| single_value(f.snapshot.queued.messages);
+    "nightjar_queue_bytes" Gauge "bytes" "" "Total size of the messages in the queues of persistent sessions." |f| single_value(f.snapshot.queued.bytes);
     "nightjar_queue_undelivered_total" Counter "" "reason" "Messages that left a stored queue undelivered, and deleted dead letters, by [reason](dead-letters.md#reasons). The counts survive restarts, and are the same on all nodes."
-        |f| each(Reason::ALL.iter().map(|reason| (reason.name(), f.dead_letters.undelivered.get(reason).copied().unwrap_or_default())));
-    "nightjar_dead_letter_messages" Gauge "" "" "Stored dead letters." |f| number(f.dead_letters.totals.messages);
-    "nightjar_dead_letter_bytes" Gauge "bytes" "" "Total size of the stored dead letters." |f| number(f.dead_letters.totals.bytes);
+        |f| by_label(Reason::ALL.iter().map(|reason| (reason.name(), f.dead_letters.undelivered.get(reason).copied().unwrap_or_default())));
+    "nightjar_dead_letter_messages" Gauge "" "" "Stored dead letters." |f| single_value(f.dead_letters.totals.messages);
+    "nightjar_dead_letter_bytes" Gauge "bytes" "" "Total size of the stored dead letters." |f| single_value(f.dead_letters.totals.bytes);
     "nightjar_stream_messages" Gauge "" "stream" "Messages in the stream." |f| by_stream(f, |stream| stream.offsets.end - stream.offsets.start);
     "nightjar_stream_bytes" Gauge "bytes" "stream" "Total size of the stream's messages." |f| by_stream(f, |stream| stream.bytes);
     "nightjar_stream_recorded_total" Counter "" "stream" "Messages that the stream has ever recorded, on any node." |f| by_stream(f, |stream| stream.offsets.end - 1);
     "nightjar_stream_trimmed_total" Counter "" "stream" "Messages that were ever deleted from the stream." |f| by_stream(f, |stream| stream.offsets.start - 1);
-    "nightjar_stream_unrecorded_total" Counter "" "" "QoS 0 messages that were not recorded for lack of space." |f| number(f.stream_losses.unrecorded);
-    "nightjar_stream_skipped_total" Counter "" "" "Messages that were trimmed before an MQTT reader got them." |f| number(f.stream_losses.skipped);
+    "nightjar_stream_unrecorded_total" Counter "" "" "QoS 0 messages that were not recorded for lack of space." |f| single_value(f.stream_losses.unrecorded);
+    "nightjar_stream_skipped_total" Counter "" "" "Messages that were trimmed before an MQTT reader got them." |f| single_value(f.stream_losses.skipped);
 
-    "nightjar_dynsec_users" Gauge "" "" "Users in [dynamic security](dynamic-security.md)." |f| size(f.users.users);
-    "nightjar_dynsec_groups" Gauge "" "" "Groups in dynamic security." |f| size(f.users.groups);
-    "nightjar_dynsec_roles" Gauge "" "" "Roles in dynamic security." |f| size(f.users.roles);
-    "nightjar_dynsec_changes_total" Counter "" "" "Dynamic security changes applied across the cluster. This counter survives restarts." |f| number(f.users.changes);
-    "nightjar_dynsec_changes_failed_total" Counter "" "" "Dynamic security changes rejected on this node." |f| number(f.snapshot.totals.user_changes_failed);
+    "nightjar_dynsec_users" Gauge "" "" "Users in [dynamic security](dynamic-security.md)." |f| single_count(f.users.users);
+    "nightjar_dynsec_groups" Gauge "" "" "Groups in dynamic security." |f| single_count(f.users.groups);
+    "nightjar_dynsec_roles" Gauge "" "" "Roles in dynamic security." |f| single_count(f.users.roles);
+    "nightjar_dynsec_changes_total" Counter "" "" "Dynamic security changes applied across the cluster. This counter survives restarts." |f| single_value(f.users.changes);
+    "nightjar_dynsec_changes_failed_total" Counter "" "" "Dynamic security changes rejected on this node." |f| single_value(f.snapshot.totals.user_changes_failed);
 
     "nightjar_bridge_connected" Gauge "" "bridge" "1 if the bridge is connected to the remote, else 0."
         |f| by_bridge(f, |bridge| u64::from(bridge.is_connected()));
@@ -281,17 +282,17 @@ metrics! {
     "nightjar_bridge_inflight_messages" Gauge "" "bridge" "Messages sent to the remote and not yet acknowledged." |f| by_bridge(f, |bridge| bridge.queue.under_way as u64);
     "nightjar_bridge_under_way" Gauge "" "bridge" "Older name of `nightjar_bridge_inflight_messages`." |f| by_bridge(f, |bridge| bridge.queue.under_way as u64);
     "nightjar_bridge_messages_total" Counter "" "bridge, rule, direction" "Messages sent to (`out`) or received from (`in`) the remote, including retransmissions. Rules are numbered from 1 in configuration order."
-        |f| by_rule(f, |carried| carried.messages);
-    "nightjar_bridge_payload_bytes_total" Counter "bytes" "bridge, rule, direction" "Payload bytes sent to (`out`) or received from (`in`) the remote." |f| by_rule(f, |carried| carried.bytes);
+        |f| by_bridge_rule(f, |carried| carried.messages);
+    "nightjar_bridge_payload_bytes_total" Counter "bytes" "bridge, rule, direction" "Payload bytes sent to (`out`) or received from (`in`) the remote." |f| by_bridge_rule(f, |carried| carried.bytes);
     "nightjar_bridge_acknowledged_total" Counter "" "bridge" "QoS 1 and 2 messages acknowledged by the remote." |f| by_bridge(f, |bridge| bridge.acknowledged);
     "nightjar_bridge_dropped_total" Counter "" "bridge, reason" "Messages dropped because the bridge queue was full (`queue_full`)."
-        |f| by_reason(f, |bridge| vec![("queue_full", bridge.queue.dropped)]);
+        |f| by_bridge_and_reason(f, |bridge| vec![("queue_full", bridge.queue.dropped)]);
     "nightjar_bridge_dead_letters_total" Counter "" "bridge, reason" "Undeliverable outgoing messages: too large for the remote (`too_large`), rejected (`refused`), or repeatedly followed by a disconnect (`closed_at`)."
         dead_letters;
     "nightjar_bridge_set_aside_total" Counter "" "bridge, reason" "Older name of `nightjar_bridge_dead_letters_total`."
         dead_letters;
     "nightjar_bridge_not_taken_total" Counter "" "bridge, reason" "Incoming messages that this broker rejected (`too_large` or `refused`)."
-        |f| by_reason(f, |bridge| vec![("too_large", bridge.not_taken.too_large), ("refused", bridge.not_taken.refused)]);
+        |f| by_bridge_and_reason(f, |bridge| vec![("too_large", bridge.not_taken.too_large), ("refused", bridge.not_taken.refused)]);
     "nightjar_bridge_filtered_total" Counter "" "bridge" "Messages that `exclude` or `filter` removed, in either direction." |f| by_bridge(f, |bridge| f.filtered.get(&bridge.name).copied().unwrap_or(0));
     "nightjar_bridge_unmatched_total" Counter "" "bridge" "Messages not forwarded because they no longer match a bridge rule." |f| by_bridge(f, |bridge| bridge.unmatched);
     "nightjar_bridge_echoes_total" Counter "" "bridge" "Forwarded messages that the remote broker sent back." |f| by_bridge(f, |bridge| bridge.echoes);
@@ -312,29 +313,29 @@ metrics! {
 
     "nightjar_ack_latency_seconds" Histogram "seconds" "" "Longest acknowledgement delay in each journal batch: the time from the first submission until the batch is durable." |f| Values::Histogram(f.snapshot.store.ack_times);
     "nightjar_journal_sync_seconds" Histogram "seconds" "" "Time to write and sync a journal batch." |f| Values::Histogram(f.snapshot.store.sync_times);
-    "nightjar_journal_syncs_total" Counter "" "" "Disk syncs of the journal (write-ahead log)." |f| number(f.snapshot.store.syncs);
-    "nightjar_journal_batches_total" Counter "" "" "Journal batches applied." |f| number(f.snapshot.store.batches);
-    "nightjar_journal_ops_total" Counter "" "" "Journal operations applied." |f| number(f.snapshot.store.ops);
-    "nightjar_journal_written_bytes_total" Counter "bytes" "" "Bytes written to the journal." |f| number(f.snapshot.store.bytes);
-    "nightjar_journal_bytes" Gauge "bytes" "" "Size of the journal that a restart would replay." |f| number(f.snapshot.store.journal_bytes);
-    "nightjar_journal_budget_bytes" Gauge "bytes" "" "Journal size above which the broker applies backpressure to publishers (`store.journal_budget`)." |f| number(f.snapshot.store.journal_budget);
-    "nightjar_journal_allocated_bytes" Gauge "bytes" "" "Disk space used by the journal, including preallocated files." |f| number(f.disk.journal_allocated_bytes);
-    "nightjar_journal_waiting_bytes" Gauge "bytes" "" "Bytes queued for writing to the journal." |f| number(f.snapshot.store.pending_bytes);
-    "nightjar_journal_writable" Gauge "" "" "1 if the journal is writable, so that messages can be acknowledged, else 0." |f| flag(f.snapshot.health == Health::Writable);
-    "nightjar_store_overlay_bytes" Gauge "bytes" "" "Memory used by durable changes that are not yet checkpointed to the database." |f| number(f.snapshot.store.overlay_bytes);
-    "nightjar_store_live_bytes" Gauge "bytes" "" "Estimated size of the live data in the database." |f| number(f.disk.live_bytes);
-    "nightjar_store_allocated_bytes" Gauge "bytes" "" "Disk space used by the database." |f| number(f.disk.allocated_bytes);
-    "nightjar_store_compactions_total" Counter "" "" "Completed compactions of the database." |f| number(f.disk.compactions);
-    "nightjar_store_compaction_failed" Gauge "" "" "1 if the most recent compaction failed, else 0." |f| flag(f.disk.compaction_error.is_some());
-    "nightjar_store_checkpoints_total" Counter "" "" "Completed shard checkpoints." |f| number(f.snapshot.store.checkpoints);
-    "nightjar_store_checkpoint_held" Gauge "" "" "1 if checkpoints are waiting for disk space, else 0." |f| flag(f.snapshot.store.checkpoint_held);
-    "nightjar_store_errors_total" Counter "" "" "Database errors from which the broker has recovered or is recovering." |f| number(f.snapshot.store.tables_errors);
-    "nightjar_backup_failed" Gauge "" "" "1 if the most recent scheduled backup (`backup.every`) failed, else 0." |f| flag(f.backup.failed_at.is_some());
-    "nightjar_backup_last_success_timestamp_seconds" Gauge "seconds" "" "Start of the most recent successful backup as a Unix timestamp, or 0 if none is known." |f| number(f.backup.last_at.map_or(0, |at| at.0.0 / 1000));
-    "nightjar_disk_free_bytes" Gauge "bytes" "" "Free space on the file system of the data directory." |f| number(f.snapshot.disk_free.unwrap_or(0));
-    "nightjar_memory_resident_bytes" Gauge "bytes" "" "Resident memory of the process." |f| number(f.snapshot.memory.resident_bytes);
-    "nightjar_memory_resident_maximum_bytes" Gauge "bytes" "" "Peak resident memory of the process." |f| number(f.snapshot.memory.maximum_bytes);
-    "nightjar_memory_mark_bytes" Gauge "bytes" "" "Resident memory above which the broker rejects new work (`limits.memory_high_watermark`)." |f| number(f.snapshot.memory.mark_bytes);
+    "nightjar_journal_syncs_total" Counter "" "" "Disk syncs of the journal (write-ahead log)." |f| single_value(f.snapshot.store.syncs);
+    "nightjar_journal_batches_total" Counter "" "" "Journal batches applied." |f| single_value(f.snapshot.store.batches);
+    "nightjar_journal_ops_total" Counter "" "" "Journal operations applied." |f| single_value(f.snapshot.store.ops);
+    "nightjar_journal_written_bytes_total" Counter "bytes" "" "Bytes written to the journal." |f| single_value(f.snapshot.store.bytes);
+    "nightjar_journal_bytes" Gauge "bytes" "" "Size of the journal that a restart would replay." |f| single_value(f.snapshot.store.journal_bytes);
+    "nightjar_journal_budget_bytes" Gauge "bytes" "" "Journal size above which the broker applies backpressure to publishers (`store.journal_budget`)." |f| single_value(f.snapshot.store.journal_budget);
+    "nightjar_journal_allocated_bytes" Gauge "bytes" "" "Disk space used by the journal, including preallocated files." |f| single_value(f.disk.journal_allocated_bytes);
+    "nightjar_journal_waiting_bytes" Gauge "bytes" "" "Bytes queued for writing to the journal." |f| single_value(f.snapshot.store.pending_bytes);
+    "nightjar_journal_writable" Gauge "" "" "1 if the journal is writable, so that messages can be acknowledged, else 0." |f| single_flag(f.snapshot.health == Health::Writable);
+    "nightjar_store_overlay_bytes" Gauge "bytes" "" "Memory used by durable changes that are not yet checkpointed to the database." |f| single_value(f.snapshot.store.overlay_bytes);
+    "nightjar_store_live_bytes" Gauge "bytes" "" "Estimated size of the live data in the database." |f| single_value(f.disk.live_bytes);
+    "nightjar_store_allocated_bytes" Gauge "bytes" "" "Disk space used by the database." |f| single_value(f.disk.allocated_bytes);
+    "nightjar_store_compactions_total" Counter "" "" "Completed compactions of the database." |f| single_value(f.disk.compactions);
+    "nightjar_store_compaction_failed" Gauge "" "" "1 if the most recent compaction failed, else 0." |f| single_flag(f.disk.compaction_error.is_some());
+    "nightjar_store_checkpoints_total" Counter "" "" "Completed shard checkpoints." |f| single_value(f.snapshot.store.checkpoints);
+    "nightjar_store_checkpoint_held" Gauge "" "" "1 if checkpoints are waiting for disk space, else 0." |f| single_flag(f.snapshot.store.checkpoint_held);
+    "nightjar_store_errors_total" Counter "" "" "Database errors from which the broker has recovered or is recovering." |f| single_value(f.snapshot.store.tables_errors);
+    "nightjar_backup_failed" Gauge "" "" "1 if the most recent scheduled backup (`backup.every`) failed, else 0." |f| single_flag(f.backup.failed_at.is_some());
+    "nightjar_backup_last_success_timestamp_seconds" Gauge "seconds" "" "Start of the most recent successful backup as a Unix timestamp, or 0 if none is known." |f| single_value(f.backup.last_at.map_or(0, |at| at.0.0 / 1000));
+    "nightjar_disk_free_bytes" Gauge "bytes" "" "Free space on the file system of the data directory." |f| single_value(f.snapshot.disk_free.unwrap_or(0));
+    "nightjar_memory_resident_bytes" Gauge "bytes" "" "Resident memory of the process." |f| single_value(f.snapshot.memory.resident_bytes);
+    "nightjar_memory_resident_maximum_bytes" Gauge "bytes" "" "Peak resident memory of the process." |f| single_value(f.snapshot.memory.maximum_bytes);
+    "nightjar_memory_mark_bytes" Gauge "bytes" "" "Resident memory above which the broker rejects new work (`limits.memory_high_watermark`)." |f| single_value(f.snapshot.memory.mark_bytes);
 }
 
 /// The manual's page about metrics.

@@ -84,7 +84,7 @@ pub(crate) async fn log_level(State(state): State<Arc<AdminState>>) -> Json<LogL
 }
 
 /// Sets the log level until the next reload or restart.
-pub(crate) async fn set_level(
+pub(crate) async fn set_log_level(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Json(LogLevel { level }): Json<LogLevel>,

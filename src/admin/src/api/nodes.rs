@@ -86,14 +86,14 @@ fn local_statistics(state: &AdminState) -> NodeFigures {
         bridges: state.node.bridges().iter().filter_map(runs).collect(),
         messages_in: rates.publish_received,
         messages_out: rates.publish_sent,
-        processors: state.history.lock().processors(),
+        processors: state.history.lock().cpu_cores_used(),
         memory_bytes: snapshot.memory.resident_bytes,
         disk_free_bytes: snapshot.disk_free,
     }
 }
 
 /// Returns this node's statistics to a peer node.
-pub(crate) async fn figures(State(state): State<Arc<AdminState>>) -> Json<NodeFigures> {
+pub(crate) async fn local_node_statistics(State(state): State<Arc<AdminState>>) -> Json<NodeFigures> {
     Json(local_statistics(&state))
 }
 

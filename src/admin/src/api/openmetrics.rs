@@ -21,7 +21,7 @@ use std::time::Duration;
 /// The timeout for other nodes' alerts.
 const ALERTS_TIMEOUT: Duration = Duration::from_secs(1);
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-const PLAIN_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Returns all metrics.
 pub(crate) async fn metrics(State(state): State<Arc<AdminState>>, headers: HeaderMap) -> Result<Response, ApiError> {
@@ -55,14 +55,14 @@ pub(crate) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
     let mut text = String::new();
     encode(&mut text, &registry).map_err(|error| ApiError::internal(&error))?;
     let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
-    if prefers_plain(accept) {
-        return Ok(([(header::CONTENT_TYPE, PLAIN_CONTENT_TYPE)], to_plain(&text)).into_response());
+    if prefers_prometheus_text(accept) {
+        return Ok(([(header::CONTENT_TYPE, PROMETHEUS_CONTENT_TYPE)], to_prometheus_text(&text)).into_response());
     }
     Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response())
 }
 
 /// Whether an `Accept` header prefers the Prometheus text format to OpenMetrics.
-fn prefers_plain(accept: &str) -> bool {
+fn prefers_prometheus_text(accept: &str) -> bool {
     let weight = |kind: &str| {
         let mut found = accept.split(',').map(|media_range| media_range.split(';').map(str::trim));
         let mut parameters =
@@ -75,7 +75,7 @@ fn prefers_plain(accept: &str) -> bool {
 
 /// Converts OpenMetrics text to the Prometheus text format 0.0.4. In that format, `HELP` and `TYPE` lines include the
 /// name's suffix, there are no units, and `info` metrics are gauges.
-fn to_plain(text: &str) -> String {
+fn to_prometheus_text(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for line in text.lines() {
         let comment = line.strip_prefix("# ").and_then(|comment| comment.split_once(' '));
@@ -86,7 +86,7 @@ fn to_plain(text: &str) -> String {
             continue;
         };
         let (name, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-        let metric = METRICS.iter().find(|metric| short_name(metric) == name);
+        let metric = METRICS.iter().find(|metric| name_without_suffix(metric) == name);
         let rest = if kind == "TYPE" && rest == "info" { "gauge" } else { rest };
         plain.extend(["# ", kind, " ", metric.map_or(name, |metric| metric.name), " ", rest, "\n"]);
     }
@@ -94,7 +94,7 @@ fn to_plain(text: &str) -> String {
 }
 
 /// The name without the suffix that the format requires, which the encoder adds.
-fn short_name(metric: &Metric) -> &'static str {
+fn name_without_suffix(metric: &Metric) -> &'static str {
     metric.name.trim_end_matches("_total").trim_end_matches("_info")
 }
 
@@ -105,7 +105,7 @@ impl Collector for MetricSources {
 }
 
 fn encode_metric(metric: &Metric, values: Values, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    let name = short_name(metric);
+    let name = name_without_suffix(metric);
     let kind = match metric.kind {
         MetricKind::Counter => MetricType::Counter,
         MetricKind::Gauge => MetricType::Gauge,
@@ -126,7 +126,7 @@ fn encode_metric(metric: &Metric, values: Values, encoder: &mut DescriptorEncode
             values.iter().try_for_each(|(labels, value)| encode_series(metric.kind, labels, *value, &mut encoder))
         }
         Values::Histogram(latency) => {
-            let (sum, count, buckets) = in_seconds(&latency);
+            let (sum, count, buckets) = histogram_in_seconds(&latency);
             encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
         }
         Values::Labels(labels) => encoder.encode_info(&labels),
@@ -149,7 +149,7 @@ fn encode_series(
 
 /// The histogram in seconds: the sum, the count, and the upper bound and count of each bucket.
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
-fn in_seconds(latency: &Latency) -> (f64, u64, Vec<(f64, u64)>) {
+fn histogram_in_seconds(latency: &Latency) -> (f64, u64, Vec<(f64, u64)>) {
     let bounds = BUCKET_BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::INFINITY]);
     (latency.sum_micros as f64 / 1e6, latency.count(), bounds.zip(latency.counts).collect())
 }

@@ -50,7 +50,7 @@ impl QueueAccount {
 }
 
 /// The message counts of a session, a bridge or a shared subscription.
-pub(crate) async fn account(State(state): State<Arc<AdminState>>, Name(name): Name) -> ApiResult<QueueAccount> {
+pub(crate) async fn message_counts(State(state): State<Arc<AdminState>>, Name(name): Name) -> ApiResult<QueueAccount> {
     QueueAccount::of(&state, &name).map(Json).ok_or_else(|| ApiError::not_found("queue"))
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct QueuedMessages {
 }
 
 /// Reads a page of a queue without consuming it.
-pub(crate) async fn messages(
+pub(crate) async fn list_messages(
     State(state): State<Arc<AdminState>>,
     Name(name): Name,
     Query(PayloadQuery { payloads }): Query<PayloadQuery>,

@@ -1,6 +1,6 @@
 //! Endpoints to preview, start, list and cancel the replays of streams.
 
-use crate::api::stream_messages::{Period, with_bounds};
+use crate::api::stream_messages::{Period, resolve_open_period};
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json};
 use crate::state::AdminState;
@@ -11,8 +11,8 @@ use nightjar_broker::internal::{ReplayEnd, Scan, StreamReplay};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// After this many milliseconds, a preview estimates the rest.
-const PREVIEW_LIMIT_MS: u64 = 10_000;
+/// The time limit for counting the messages of a preview. After it, the counts are extrapolated.
+const PREVIEW_TIME_LIMIT_MS: u64 = 10_000;
 
 /// The messages to replay, and their destination.
 #[derive(Deserialize)]
@@ -34,7 +34,7 @@ pub(crate) struct ReplayRequest {
 impl ReplayRequest {
     async fn begin_scan(self, state: &AdminState) -> Result<(String, Scan), ApiError> {
         let scan = Period { stream: self.stream, from: self.from, to: self.to }.begin_scan(state, &self.filter).await?;
-        Ok((self.bridge, with_bounds(state, scan).await))
+        Ok((self.bridge, resolve_open_period(state, scan).await))
     }
 }
 
@@ -67,11 +67,11 @@ pub(crate) async fn preview(
     loop {
         let (queued, excluded) = state.handle.preview_replay_page(&bridge, &mut scan).await?;
         counts = (counts.0 + queued, counts.1 + excluded);
-        if scan.is_finished() || state.handle.tick().since(began) >= PREVIEW_LIMIT_MS {
+        if scan.is_finished() || state.handle.tick().since(began) >= PREVIEW_TIME_LIMIT_MS {
             break;
         }
     }
-    let share = progress(first, &scan).max(f64::MIN_POSITIVE);
+    let share = scanned_fraction(first, &scan).max(f64::MIN_POSITIVE);
     let [messages, excluded] = <[u64; 2]>::from(counts).map(|count| (count as f64 / share) as u64);
     let is_estimate = !scan.is_finished();
     Ok(Json(ReplayPreview {
@@ -84,7 +84,7 @@ pub(crate) async fn preview(
     }))
 }
 
-fn progress(first: u64, scan: &Scan) -> f64 {
+fn scanned_fraction(first: u64, scan: &Scan) -> f64 {
     if scan.is_finished() { 1.0 } else { (scan.next - first) as f64 / (scan.end - first) as f64 }
 }
 
@@ -132,7 +132,7 @@ impl ReplayView {
             Some(ReplayEnd::Cancelled) => ("cancelled", None),
             Some(ReplayEnd::Failed(why)) => ("failed", Some(why)),
         };
-        let percent = (100.0 * progress(first, &scan)) as u8;
+        let percent = (100.0 * scanned_fraction(first, &scan)) as u8;
         let Scan { stream, filter, from, to, skipped, .. } = scan;
         let (from, to, started_at) = (Time(from), Time(to), Time(started_at));
         Self {

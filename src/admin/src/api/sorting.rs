@@ -61,7 +61,8 @@ impl OrderQuery {
         }
     }
 
-    /// The requested order. Without one, a list that `needs_order` ascends by the first column, as a merged list does.
+    /// The requested sort order. If there is none and `needs_order` is set, returns ascending order by the first
+    /// column.
     pub(crate) fn order_or_first(&self, columns: &[&str], needs_order: bool) -> Result<Option<Order>, ApiError> {
         let first = || Order { column: columns.first().copied().unwrap_or_default().to_owned(), descending: false };
         Ok(self.order(columns)?.or_else(|| needs_order.then(first)))
@@ -113,7 +114,7 @@ fn sort_value(item: &Value, column: &str) -> SortValue {
 }
 
 /// The path that requests one node's part of a merged page.
-fn part_path(path: &str, limit: usize) -> String {
+fn node_page_path(path: &str, limit: usize) -> String {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let rest: Vec<&str> = query.split('&').filter(|pair| !pair.starts_with("limit=")).collect();
     format!("{path}?limit={limit}&merging=true&{}", rest.join("&"))
@@ -130,7 +131,7 @@ pub(crate) async fn merge(
     let cursor = page.cursor()?;
     let mut limit = page.limit();
     let (answers, missing) = loop {
-        let answers = state.query_all(&part_path(path, limit)).await;
+        let answers = state.query_all(&node_page_path(path, limit)).await;
         // If a node's response was too large, for example because of long names, retry with a smaller page.
         if limit == 1 || !answers.iter().any(NodeResponse::is_too_large) {
             break split(answers);
@@ -146,7 +147,7 @@ pub(crate) async fn merge(
             sorting.offer(sort_value(&item, &order.column), key(&item), || item);
         }
     }
-    // Any items that a node did not send sort after the last item of this page.
+    // The items that a node has not sent yet all sort after this page's last item, so the page has no gaps.
     let merged = sorting.page_of_parts(has_more);
     Ok(Listed { page: encode_cursor(merged), total, missing: Some(missing) })
 }

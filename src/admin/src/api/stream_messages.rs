@@ -24,14 +24,14 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// After this many milliseconds, a response has a `next` with which to continue.
+/// The time limit of a request. After it, the response has a `next` cursor with which the caller continues.
 const TIME_LIMIT_MS: u64 = 2_000;
 /// A page ends when its payloads have reached this size.
-const PAGE_BYTES: usize = 1 << 20;
-const NEXT_CURSOR: HeaderName = HeaderName::from_static("x-next-cursor");
-const DEFAULT_BUCKETS: u64 = 500;
-const MAX_BUCKETS: u64 = 2_000;
-const MAX_SERIES: usize = 64;
+const MAX_PAGE_PAYLOAD_BYTES: usize = 1 << 20;
+const NEXT_CURSOR_HEADER: HeaderName = HeaderName::from_static("x-next-cursor");
+const DEFAULT_PLOT_BUCKETS: u64 = 500;
+const MAX_PLOT_BUCKETS: u64 = 2_000;
+const MAX_PLOT_SERIES: usize = 64;
 
 /// The fields of a message in CSV.
 pub const CSV_COLUMNS: [&str; 7] = ["offset", "arrived_at", "topic", "qos", "retain", "payload", "payload_base64"];
@@ -60,7 +60,7 @@ pub(crate) struct Period {
 }
 
 impl Period {
-    fn times(&self, now: Wall) -> Result<Range<Wall>, ApiError> {
+    fn parse_time_range(&self, now: Wall) -> Result<Range<Wall>, ApiError> {
         let parse = |key: &str, text: &Option<String>, default| {
             let Some(text) = text.as_deref().filter(|text| !text.is_empty()) else { return Ok(default) };
             let expected = "a time before now such as -12h, a date, or a time with its zone such as 2027-01-31T08:00Z";
@@ -70,7 +70,7 @@ impl Period {
     }
 
     pub(crate) async fn begin_scan(&self, state: &AdminState, filter: &str) -> Result<Scan, ApiError> {
-        let times = self.times(state.handle.now().0)?;
+        let times = self.parse_time_range(state.handle.now().0)?;
         Ok(state.handle.begin_scan(self.stream.as_deref(), filter, times).await?)
     }
 }
@@ -122,7 +122,7 @@ pub(crate) struct StreamMessage {
     user_properties: Vec<[String; 2]>,
 }
 
-fn arrival(entry: &StoredEntry) -> Wall {
+fn arrival_time(entry: &StoredEntry) -> Wall {
     entry.arrived.map_or(Wall(0), |arrived| arrived.wall())
 }
 
@@ -141,7 +141,7 @@ impl StreamMessage {
         let text = str::from_utf8(message.payload()).ok();
         Self {
             offset: entry.sequence,
-            arrived_at: Time(arrival(entry)),
+            arrived_at: Time(arrival_time(entry)),
             topic: message.topic().to_owned(),
             qos: message.qos as u8,
             retain: message.retain,
@@ -172,7 +172,7 @@ fn next_cursor(scan: &Scan) -> Option<String> {
 }
 
 /// Returns a page of a stream's messages.
-pub(crate) async fn messages(
+pub(crate) async fn list_messages(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<MessagesQuery>,
     Query(period): Query<Period>,
@@ -186,7 +186,7 @@ pub(crate) async fn messages(
     let (mut items, mut bytes) = (Vec::new(), 0);
     'pages: while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
         for entry in state.handle.scan_page(&mut scan).await? {
-            if items.len() == page.limit() || bytes >= PAGE_BYTES {
+            if items.len() == page.limit() || bytes >= MAX_PAGE_PAYLOAD_BYTES {
                 scan.next = entry.sequence;
                 break 'pages;
             }
@@ -208,7 +208,8 @@ pub(crate) async fn messages(
             )
         }
     };
-    Ok(([(header::CONTENT_TYPE, kind)], AppendHeaders(next.map(|next| (NEXT_CURSOR, next))), body).into_response())
+    Ok(([(header::CONTENT_TYPE, kind)], AppendHeaders(next.map(|next| (NEXT_CURSOR_HEADER, next))), body)
+        .into_response())
 }
 
 /// The resolution of a plot.
@@ -251,13 +252,13 @@ pub(crate) struct StreamPlot {
     next: Option<String>,
 }
 
-/// The extremes of each field in each interval. They preserve peaks, which an average would hide.
+/// The lowest and the highest point of each field in each interval of a plot. Unlike an average, they preserve peaks.
 #[derive(Default)]
-struct Extremes(BTreeMap<String, BTreeMap<u64, [[f64; 2]; 2]>>);
+struct BucketExtremes(BTreeMap<String, BTreeMap<u64, [[f64; 2]; 2]>>);
 
-impl Extremes {
+impl BucketExtremes {
     fn add(&mut self, field: String, bucket: u64, point: [f64; 2]) {
-        if self.0.len() < MAX_SERIES || self.0.contains_key(&field) {
+        if self.0.len() < MAX_PLOT_SERIES || self.0.contains_key(&field) {
             let [lowest, highest] = self.0.entry(field).or_default().entry(bucket).or_insert([point; 2]);
             if point[1] < lowest[1] {
                 *lowest = point;
@@ -289,17 +290,21 @@ pub(crate) async fn plot(
     let began = state.handle.tick();
     let mut scan = match decode_cursor(&PageQuery { limit: None, cursor })? {
         Some(scan) => scan,
-        None => with_bounds(&state, period.begin_scan(&state, &name).await?).await,
+        None => resolve_open_period(&state, period.begin_scan(&state, &name).await?).await,
     };
-    let bucket_ms =
-        scan.to.0.saturating_sub(scan.from.0).div_ceil(buckets.unwrap_or(DEFAULT_BUCKETS).clamp(1, MAX_BUCKETS)).max(1);
+    let bucket_ms = scan
+        .to
+        .0
+        .saturating_sub(scan.from.0)
+        .div_ceil(buckets.unwrap_or(DEFAULT_PLOT_BUCKETS).clamp(1, MAX_PLOT_BUCKETS))
+        .max(1);
     let (born, definitions) = last_birth(&state, &name).await.unwrap_or((Time(Wall(0)), Vec::new()));
-    // An earlier message may belong to a BIRTH with other aliases.
+    // Apply the last Sparkplug BIRTH only to messages that follow it. Earlier messages may use other metric aliases.
     let births = sparkplug::is_sparkplug(&name).then(|| [Birth::default(), Birth::new(&definitions)]);
-    let (mut extremes, mut messages) = (Extremes::default(), 0);
+    let (mut extremes, mut messages) = (BucketExtremes::default(), 0);
     while !scan.is_finished() && state.handle.tick().since(began) < TIME_LIMIT_MS {
         for entry in state.handle.scan_page(&mut scan).await? {
-            let (payload, at) = (entry.message.payload(), arrival(&entry).0);
+            let (payload, at) = (entry.message.payload(), arrival_time(&entry).0);
             let decoded =
                 births.as_ref().and_then(|births| sparkplug::decode(payload, &births[usize::from(at >= born.0.0)]));
             let text = decoded.as_deref().or_else(|| str::from_utf8(payload).ok()).unwrap_or_default();
@@ -321,8 +326,9 @@ pub(crate) async fn plot(
     }))
 }
 
-/// Replaces the open ends of a scan's period, so that it can be shown, divided and repeated.
-pub(crate) async fn with_bounds(state: &AdminState, mut scan: Scan) -> Scan {
+/// Gives a scan's period a concrete start and end where it has none, so that the period can be displayed, divided into
+/// intervals and requested again.
+pub(crate) async fn resolve_open_period(state: &AdminState, mut scan: Scan) -> Scan {
     let times = match state.handle.streams().iter().find(|stream| stream.name == scan.stream) {
         Some(stream) => state.handle.stream_times(stream).await,
         None => None,
@@ -333,7 +339,7 @@ pub(crate) async fn with_bounds(state: &AdminState, mut scan: Scan) -> Scan {
         scan.to = Wall(now.max(newest).0 + 1);
     }
     if scan.from == Wall(0) {
-        // In a cluster, the first message need not be the oldest.
+        // Start a little earlier, because in a cluster the first message need not have the earliest arrival time.
         scan.from = Wall(oldest.min(scan.to).0.saturating_sub(2_000));
     }
     scan

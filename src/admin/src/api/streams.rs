@@ -56,7 +56,7 @@ pub(crate) struct StreamView {
     newest_at: Option<Time>,
 }
 
-async fn view(state: &AdminState, stream: StreamStatus) -> StreamView {
+async fn build_stream_view(state: &AdminState, stream: StreamStatus) -> StreamView {
     let (oldest, newest) = state.handle.stream_times(&stream).await.unzip();
     let StreamStatus { name, definition, offsets, bytes } = stream;
     let limits = definition.settings.limits;
@@ -98,20 +98,20 @@ pub(crate) async fn list(
     for stream in state.handle.streams() {
         let filters = &stream.definition.recorded_topics;
         if query.topic.as_ref().is_none_or(|name| filters.iter().any(|filter| topic::matches(filter, name))) {
-            items.push(view(&state, stream).await);
+            items.push(build_stream_view(&state, stream).await);
         }
     }
     Json(Page { items, next: None })
 }
 
-fn find(state: &AdminState, name: &str) -> Option<StreamStatus> {
+fn find_stream(state: &AdminState, name: &str) -> Option<StreamStatus> {
     state.handle.streams().into_iter().find(|stream| stream.name == name)
 }
 
 /// Returns one stream.
 pub(crate) async fn show(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<StreamView> {
-    let stream = find(&state, &name).ok_or_else(|| ApiError::not_found("stream"))?;
-    Ok(Json(view(&state, stream).await))
+    let stream = find_stream(&state, &name).ok_or_else(|| ApiError::not_found("stream"))?;
+    Ok(Json(build_stream_view(&state, stream).await))
 }
 
 /// The settings `topics`, `max_age` and `max_bytes`, with the same value types as in the configuration file.
@@ -126,7 +126,7 @@ pub(crate) async fn set(
     Path(name): Path<String>,
     Json(StreamSettings(settings)): Json<StreamSettings>,
 ) -> ApiResult<StreamView> {
-    let old = find(&state, &name).map(|old| format!("; was {}", json!(old.definition.settings)));
+    let old = find_stream(&state, &name).map(|old| format!("; was {}", json!(old.definition.settings)));
     caller.audit_detail(format!("{}{}", json!(settings), old.unwrap_or_default()));
     state.handle.set_stream(&name, &settings).await?;
     show(State(state), Path(name)).await
@@ -150,7 +150,7 @@ pub(crate) async fn remove(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let messages = find(&state, &name).map_or(0, |stream| stream.offsets.end - stream.offsets.start);
+    let messages = find_stream(&state, &name).map_or(0, |stream| stream.offsets.end - stream.offsets.start);
     caller.audit_detail(format!("messages: {messages}"));
     state.handle.remove_stream(&name).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -48,7 +48,7 @@ pub(crate) async fn subscriptions(
     let count = |persistent| state.handle.count_subscriptions(client, name, persistent);
     if let Some(order_by) = order_by.as_ref().filter(|_| all_nodes && !caller.is_peer()) {
         let path = format!("/api/v1/subscriptions?{}", uri.query().unwrap_or_default());
-        let mut merged = merge(&state, &path, order_by, &page_query, key_of).await?;
+        let mut merged = merge(&state, &path, order_by, &page_query, subscription_key).await?;
         merged.total = merged.total.map(|transient| transient + count(true));
         return Ok(merged.into_response());
     }
@@ -60,7 +60,7 @@ pub(crate) async fn subscriptions(
 }
 
 /// The key that identifies a subscription. It must match the key that the nodes sort by.
-fn key_of(item: &Value) -> String {
+fn subscription_key(item: &Value) -> String {
     let text = |name: &str| item[name].as_str().unwrap_or_default().to_owned();
     format!("{}\n{}", text("client_id"), text("filter"))
 }

@@ -1,7 +1,7 @@
 //! The recent messages of one topic, from all nodes.
 
 use crate::http::caller::Caller;
-use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query, encode_text};
+use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query, encode_cursor_text};
 use crate::model::Missing;
 use crate::model::sparkplug::{self, Birth, Definition};
 use crate::state::AdminState;
@@ -19,10 +19,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The sequence number of the last message that the reader has received from each node.
-type Positions = BTreeMap<String, u64>;
+type SequenceByNode = BTreeMap<String, u64>;
 
-/// The key under which a cursor stores the time of its response. No node can have this name.
-const RESPONSE_TIME: &str = "\0";
+/// The key under which a cursor stores the time of the response that returned it. The other keys are node names, and no
+/// node can have this one.
+const RESPONSE_TIME_KEY: &str = "\0";
 /// Tolerance for clock differences between nodes, in milliseconds. A recording that began this soon after a response is
 /// not reported as a gap.
 const CLOCK_TOLERANCE_MS: u64 = 2_000;
@@ -79,25 +80,25 @@ impl DecodedMessage {
     }
 }
 
-/// Another node's position in this node's history.
+/// Another node's query for the messages that this node has recorded after a sequence number.
 #[derive(Debug, Deserialize)]
-pub(crate) struct AfterQuery {
+pub(crate) struct MessagesAfterQuery {
     after: u64,
     /// The time of the previous response, in Unix milliseconds.
     since: Option<u64>,
 }
 
-/// A node's recording gap and Sparkplug BIRTH for a topic.
+/// One node's additional data about a topic: when its gap in the recording ended, and the last Sparkplug BIRTH message.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TopicContext {
     end_of_gap: Option<Wall>,
     birth: Option<(Time, Vec<Definition>)>,
 }
 
-/// Returns this node's gap and Sparkplug BIRTH for a topic to a peer node.
-pub(crate) async fn own_context(
+/// Returns this node's [`TopicContext`] for a topic. Called by other nodes.
+pub(crate) async fn local_topic_context(
     State(state): State<Arc<AdminState>>,
-    Query(AfterQuery { after, since }): Query<AfterQuery>,
+    Query(MessagesAfterQuery { after, since }): Query<MessagesAfterQuery>,
     Json(name): Json<String>,
 ) -> Json<TopicContext> {
     let since = since.map(|since| Wall(since.saturating_add(CLOCK_TOLERANCE_MS)));
@@ -120,9 +121,9 @@ pub(crate) async fn last_birth(state: &Arc<AdminState>, name: &str) -> Option<(T
 }
 
 /// Returns the messages that this node has recorded to a peer node. The topic is in the body, because it can be long.
-pub(crate) async fn own_messages(
+pub(crate) async fn local_messages(
     State(state): State<Arc<AdminState>>,
-    Query(query): Query<AfterQuery>,
+    Query(query): Query<MessagesAfterQuery>,
     Json(name): Json<String>,
 ) -> Json<Vec<(u64, TopicMessage)>> {
     Json(state.handle.watch_topic(&name, query.after))
@@ -137,8 +138,8 @@ pub(crate) async fn history(
 ) -> ApiResult<TopicHistory> {
     topic::validate_name(name.as_bytes()).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;
     let cursor = PageQuery { cursor: position.cursor, limit: None }.cursor()?;
-    let mut positions: Positions = cursor.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-    let since = positions.get(RESPONSE_TIME).copied();
+    let mut positions: SequenceByNode = cursor.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+    let since = positions.get(RESPONSE_TIME_KEY).copied();
     let ask = async |resource: &str| {
         let path = |node: Peer<'_>| {
             let after = positions.get(node.name).copied().unwrap_or_default();
@@ -148,7 +149,7 @@ pub(crate) async fn history(
         state.query_each(path, Some(&json!(name))).await
     };
     let (answers, missing) = parse_responses::<Vec<(u64, TopicMessage)>>(ask("topic-history").await);
-    // This is a separate query, because older nodes do not support it.
+    // The contexts need a separate query, because older nodes do not support them.
     let (contexts, _) = parse_responses::<TopicContext>(ask("topic-context").await);
     let end_of_gap = contexts.iter().filter_map(|(_, context)| context.end_of_gap).max();
     let gap = since
@@ -158,7 +159,8 @@ pub(crate) async fn history(
     let last_birth = last_birth.map(|(at, definitions)| (*at, Birth::new(definitions)));
     let no_birth = Birth::default();
     let decode = |message: TopicMessage| {
-        // An earlier message may belong to a BIRTH with other aliases.
+        // Apply the last Sparkplug BIRTH only to messages that follow it. Earlier messages may use other metric
+        // aliases.
         let birth = last_birth.as_ref().filter(|(at, _)| *at <= message.at).map_or(&no_birth, |(_, birth)| birth);
         DecodedMessage::new(&name, message, birth)
     };
@@ -169,6 +171,12 @@ pub(crate) async fn history(
     }
     messages.sort_by_key(|decoded| decoded.message.at);
     let retained = state.handle.retained_topic_message(&name).map_err(|error| ApiError::internal(&error))?.map(decode);
-    positions.insert(RESPONSE_TIME.to_owned(), state.handle.now().0.0);
-    Ok(Json(TopicHistory { messages, retained, cursor: encode_text(json!(positions).to_string()), gap, missing }))
+    positions.insert(RESPONSE_TIME_KEY.to_owned(), state.handle.now().0.0);
+    Ok(Json(TopicHistory {
+        messages,
+        retained,
+        cursor: encode_cursor_text(json!(positions).to_string()),
+        gap,
+        missing,
+    }))
 }

@@ -2,7 +2,7 @@
 
 use crate::api::topics::count_subscribers;
 use crate::http::caller::Caller;
-use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_text};
+use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_cursor_text};
 use crate::model::Missing;
 use crate::model::sparkplug::is_sparkplug;
 use crate::state::AdminState;
@@ -99,7 +99,7 @@ impl TreeLevel {
         }
     }
 
-    fn add_live(&mut self, live: TopicLevel) {
+    fn add_live_traffic(&mut self, live: TopicLevel) {
         (self.topic, self.messages) = (live.topic, live.messages);
         self.topics += live.topics;
         self.last_message_at = self.last_message_at.max(Time::parse(&live.last_at));
@@ -112,7 +112,7 @@ impl TreeLevel {
 }
 
 /// Returns this node's live traffic to a peer node.
-pub(crate) async fn own_levels(
+pub(crate) async fn local_topic_levels(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<TreeQuery>,
     Query(page): Query<PageQuery>,
@@ -141,7 +141,7 @@ pub(crate) async fn tree(
     let mut levels: BTreeMap<String, TreeLevel> =
         retained.into_iter().map(|(topic, level)| (topic.clone(), TreeLevel::from_retained(&topic, level))).collect();
     for level in live.into_levels() {
-        levels.entry(level.topic.clone()).or_default().add_live(level);
+        levels.entry(level.topic.clone()).or_default().add_live_traffic(level);
     }
     let has_more = has_more_retained || has_more_live || levels.len() > limit;
     let mut items: Vec<TreeLevel> = levels.into_values().take(limit).collect();
@@ -153,6 +153,6 @@ pub(crate) async fn tree(
             (value.subscribers, value.is_sparkplug) = (subscribers.next().flatten(), is_sparkplug(&level.topic));
         }
     }
-    let next = items.last().filter(|_| has_more).map(|level| encode_text(level.topic.clone()));
+    let next = items.last().filter(|_| has_more).map(|level| encode_cursor_text(level.topic.clone()));
     Ok(Json(Tree { items, next, too_many, missing }))
 }

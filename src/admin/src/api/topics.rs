@@ -1,7 +1,7 @@
 //! The live topic tree: topics with recent traffic on any node, one level at a time.
 
 use crate::http::caller::Caller;
-use crate::http::response::{ApiResult, Json, PageQuery, Query, encode_text};
+use crate::http::response::{ApiResult, Json, PageQuery, Query, encode_cursor_text};
 use crate::model::Missing;
 use crate::state::AdminState;
 use crate::state::peers::{Peer, parse_responses};
@@ -35,8 +35,8 @@ pub(crate) struct Levels {
     missing: Vec<Missing>,
 }
 
-/// Returns the levels recorded on this node to a peer node.
-pub(crate) async fn own_levels(
+/// Returns the topic levels that have had traffic on this node. Called by other nodes.
+pub(crate) async fn local_topic_levels(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<TopicsQuery>,
     Query(page): Query<PageQuery>,
@@ -51,7 +51,7 @@ pub(crate) struct ReceiversQuery {
 }
 
 /// Returns this node's subscriber count for each topic to a peer node.
-pub(crate) async fn own_receivers(
+pub(crate) async fn local_subscriber_counts(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<ReceiversQuery>,
     Json(topics): Json<Vec<String>>,
@@ -65,7 +65,7 @@ pub(crate) async fn topics(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    // Each node parses this from the forwarded query string.
+    // Only validated here. Each node parses the parameters from the forwarded query string.
     _: Query<TopicsQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Levels> {
@@ -82,7 +82,7 @@ pub(crate) async fn topics(
     for (message, count) in items.iter_mut().filter_map(|level| level.message.as_mut()).zip(counts) {
         message.receivers = count;
     }
-    let next = items.last().map(|level| encode_text(level.topic.clone())).filter(|_| has_more);
+    let next = items.last().map(|level| encode_cursor_text(level.topic.clone())).filter(|_| has_more);
     Ok(Json(Levels { items, next, too_many, missing }))
 }
 

@@ -3,7 +3,7 @@
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_cursor};
 use crate::state::AdminState;
-use crate::state::body_limits::{USERS_FILE, max_body};
+use crate::state::body_limits::{USERS_IMPORT_PATH, max_body};
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -20,7 +20,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use std::sync::Arc;
 
-fn failure(refusal: &Refusal, missing: StatusCode) -> ApiError {
+fn refusal_to_error(refusal: &Refusal, missing: StatusCode) -> ApiError {
     let status = match refusal.kind {
         RefusalKind::Missing => missing,
         RefusalKind::Exists => StatusCode::CONFLICT,
@@ -29,8 +29,8 @@ fn failure(refusal: &Refusal, missing: StatusCode) -> ApiError {
     ApiError::new(status, refusal.to_string())
 }
 
-fn refused(refusal: Refusal) -> ApiError {
-    failure(&refusal, StatusCode::UNPROCESSABLE_ENTITY)
+fn rejected_change_error(refusal: Refusal) -> ApiError {
+    refusal_to_error(&refusal, StatusCode::UNPROCESSABLE_ENTITY)
 }
 
 /// The status of dynamic security.
@@ -94,25 +94,25 @@ pub(crate) struct RequestQuery {
 }
 
 /// Runs the commands of a request.
-pub(crate) async fn request(
+pub(crate) async fn run_commands(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<RequestQuery>,
     Json(DynsecRequest(request)): Json<DynsecRequest>,
 ) -> ApiResult<nightjar_dynsec::Response> {
-    let (payload, origin) = (text_of(request).into_bytes(), caller.origin());
+    let (payload, origin) = (into_raw_text(request).into_bytes(), caller.origin());
     let commands = nightjar_dynsec::read_typed_request(&payload);
     let response = match query.explain {
         Some(true) => state.handle.serve_and_explain_users_request(payload, origin).await,
         _ => state.handle.serve_users_request(payload, origin).await,
     };
-    let response = response.map_err(refused)?;
+    let response = response.map_err(rejected_change_error)?;
     caller.notes.lock().parts = Some(user_changes(&commands, &response));
     Ok(Json(response))
 }
 
 /// Returns the body as unparsed text, because it may be too large to parse into a tree of values.
-fn text_of(body: Box<RawValue>) -> String {
+fn into_raw_text(body: Box<RawValue>) -> String {
     Box::<str>::from(body).into_string()
 }
 
@@ -175,11 +175,11 @@ pub(crate) async fn preview(
     Query(keep): Query<KeepQuery>,
 ) -> ApiResult<AffectedClients> {
     let change = match query.username {
-        Some(user) => Change::initialize(&user, "unused in a preview").map_err(refused)?,
+        Some(user) => Change::initialize(&user, "unused in a preview").map_err(rejected_change_error)?,
         None => Change { command: Command::Switch(true), password: None },
     };
     let impact = state.handle.preview_users(Enabling::Change(change), keep.methods()?.as_deref()).await;
-    Ok(Json(impact.map_err(refused)?.into()))
+    Ok(Json(impact.map_err(rejected_change_error)?.into()))
 }
 
 /// The credentials of the initial administrator.
@@ -200,7 +200,8 @@ pub(crate) async fn initialize(
     Json(first): Json<FirstAdministrator>,
 ) -> ApiResult<Summary> {
     caller.audit_target(&first.username);
-    enable(&state, &caller, &keep, Change::initialize(&first.username, &first.password).map_err(refused)?).await
+    enable(&state, &caller, &keep, Change::initialize(&first.username, &first.password).map_err(rejected_change_error)?)
+        .await
 }
 
 /// A request to enable or disable dynamic security.
@@ -212,7 +213,7 @@ pub(crate) struct Switch {
 }
 
 /// Enables or disables dynamic security. Existing users, groups and roles are kept.
-pub(crate) async fn switch(
+pub(crate) async fn set_enabled(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(keep): Query<KeepQuery>,
@@ -223,13 +224,13 @@ pub(crate) async fn switch(
     if on {
         return enable(&state, &caller, &keep, change).await;
     }
-    state.handle.change_users(change, caller.origin()).await.map_err(refused)?;
+    state.handle.change_users(change, caller.origin()).await.map_err(rejected_change_error)?;
     Ok(summary(State(state)).await)
 }
 
 async fn enable(state: &AdminState, caller: &Caller, keep: &KeepQuery, change: Change) -> ApiResult<Summary> {
     let impact = state.handle.enable_users(Enabling::Change(change), keep.methods()?.as_deref(), caller.origin()).await;
-    Ok(Json(Summary { affected: impact.map_err(refused)?.into(), ..Summary::of(&state.handle) }))
+    Ok(Json(Summary { affected: impact.map_err(rejected_change_error)?.into(), ..Summary::of(&state.handle) }))
 }
 
 /// Options for an export.
@@ -261,7 +262,7 @@ pub(crate) async fn export(
         Some("2.0") => Edition::V20,
         Some(_) => return Err(ApiError::invalid("mosquitto: expected 2.0 or 2.1")),
     };
-    // Another node may have forwarded the request for a viewer.
+    // Check the role here too, because another node may have forwarded the request on behalf of a viewer.
     if !caller.is_administrator() {
         let text = "the file contains password hashes: request it as an administrator, without naming a node";
         return Err(ApiError::new(StatusCode::FORBIDDEN, text));
@@ -301,9 +302,9 @@ pub(crate) async fn import(
     Query(keep): Query<KeepQuery>,
     Json(ImportedFile(file)): Json<ImportedFile>,
 ) -> ApiResult<Imported> {
-    let import = Enabling::Import(text_of(file));
+    let import = Enabling::Import(into_raw_text(file));
     let impact = state.handle.enable_users(import, keep.methods()?.as_deref(), caller.origin()).await;
-    Ok(Json(impact.map_err(refused)?.into()))
+    Ok(Json(impact.map_err(rejected_change_error)?.into()))
 }
 
 /// Shows what an import would do.
@@ -312,8 +313,8 @@ pub(crate) async fn preview_import(
     Query(keep): Query<KeepQuery>,
     Json(ImportedFile(file)): Json<ImportedFile>,
 ) -> ApiResult<Imported> {
-    let impact = state.handle.preview_users(Enabling::Import(text_of(file)), keep.methods()?.as_deref()).await;
-    Ok(Json(impact.map_err(refused)?.into()))
+    let impact = state.handle.preview_users(Enabling::Import(into_raw_text(file)), keep.methods()?.as_deref()).await;
+    Ok(Json(impact.map_err(rejected_change_error)?.into()))
 }
 
 /// The limits on an import.
@@ -325,12 +326,12 @@ pub(crate) struct ImportLimits {
 }
 
 /// Returns the size limit, so that a client can reject an oversized file before reading it.
-pub(crate) async fn limits(State(state): State<Arc<AdminState>>) -> Json<ImportLimits> {
-    Json(ImportLimits { max_file_bytes: max_body(&state, USERS_FILE) })
+pub(crate) async fn import_limits(State(state): State<Arc<AdminState>>) -> Json<ImportLimits> {
+    Json(ImportLimits { max_file_bytes: max_body(&state, USERS_IMPORT_PATH) })
 }
 
 /// One page of objects that are sorted by name.
-fn page<'a, T: 'a, V>(
+fn paginate_by_name<'a, T: 'a, V>(
     query: &PageQuery,
     all: impl Iterator<Item = &'a Arc<T>>,
     name: fn(&T) -> &Arc<str>,
@@ -364,7 +365,7 @@ pub(crate) async fn users(
     };
     let directory = directory.read();
     let view = |user: &User| directory.user_view(user, &connections);
-    Ok(Json(encode_cursor(page(&query, directory.users_behind(&after), |user| &user.name, view))))
+    Ok(Json(encode_cursor(paginate_by_name(&query, directory.users_behind(&after), |user| &user.name, view))))
 }
 
 /// Groups, sorted by name.
@@ -375,7 +376,12 @@ pub(crate) async fn groups(
     let after = query.cursor()?.unwrap_or_default();
     let directory = state.handle.directory().read();
     let after_cursor = directory.groups().filter(|group| *group.name > *after);
-    Ok(Json(encode_cursor(page(&query, after_cursor, |group| &group.name, |group| directory.group_view(group)))))
+    Ok(Json(encode_cursor(paginate_by_name(
+        &query,
+        after_cursor,
+        |group| &group.name,
+        |group| directory.group_view(group),
+    ))))
 }
 
 /// Roles, sorted by name.
@@ -386,7 +392,7 @@ pub(crate) async fn roles(
     let after = query.cursor()?.unwrap_or_default();
     let directory = state.handle.directory().read();
     let after_cursor = directory.roles().filter(|role| *role.name > *after);
-    Ok(Json(encode_cursor(page(&query, after_cursor, |role| &role.name, RoleView::of))))
+    Ok(Json(encode_cursor(paginate_by_name(&query, after_cursor, |role| &role.name, RoleView::of))))
 }
 
 async fn read(state: &AdminState, kind: ObjectKind, name: &str) -> Result<Response, ApiError> {
@@ -396,7 +402,7 @@ async fn read(state: &AdminState, kind: ObjectKind, name: &str) -> Result<Respon
         ObjectKind::Role => Question::Role(name.into()),
     };
     let result = state.handle.directory().read().tell(&question);
-    let mut result = result.map_err(|refusal| failure(&refusal, StatusCode::NOT_FOUND))?;
+    let mut result = result.map_err(|refusal| refusal_to_error(&refusal, StatusCode::NOT_FOUND))?;
     if let Some(users) = result.users() {
         result.set_connections(state.handle.user_connections(users).await);
     }
@@ -437,10 +443,10 @@ async fn put(
     name: &str,
     fields: &Value,
 ) -> Result<Response, ApiError> {
-    let change = Change::put(kind, name, fields).map_err(refused)?;
+    let change = Change::put(kind, name, fields).map_err(rejected_change_error)?;
     caller
         .audit_detail(fields.as_object().into_iter().flat_map(|all| all.keys().cloned()).collect::<Vec<_>>().join(" "));
-    state.handle.change_users(change, caller.origin()).await.map_err(refused)?;
+    state.handle.change_users(change, caller.origin()).await.map_err(rejected_change_error)?;
     read(state, kind, name).await
 }
 
@@ -456,7 +462,7 @@ async fn delete(state: &AdminState, caller: &Caller, kind: ObjectKind, name: &st
         ObjectKind::Role => Command::DeleteRole(name.into()),
     };
     let done = state.handle.change_users(Change { command, password: None }, caller.origin()).await;
-    done.map_err(|refusal| failure(&refusal, StatusCode::NOT_FOUND))?;
+    done.map_err(|refusal| refusal_to_error(&refusal, StatusCode::NOT_FOUND))?;
     Ok(Json(Removed {}))
 }
 

@@ -15,7 +15,7 @@ use nightjar_broker::inspect::{Page, Time};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-const MAX_TEXT_BYTES: usize = 4_096;
+const MAX_FIELD_BYTES: usize = 4_096;
 
 /// A webhook, without its secrets.
 #[derive(Serialize)]
@@ -53,7 +53,7 @@ impl WebhookView {
 
 /// Lists all webhooks, each with its last request from any node.
 pub(crate) async fn list(State(state): State<Arc<AdminState>>) -> Json<Page<WebhookView>> {
-    let mut by_node: Vec<_> = state.other_notifiers().await.into_iter().map(|report| report.attempts).collect();
+    let mut by_node: Vec<_> = state.query_peer_notifiers().await.into_iter().map(|report| report.attempts).collect();
     by_node.push(state.notifications.lock().attempts.clone());
     let view = |(name, webhook): (String, Webhook)| {
         let attempts: Vec<_> = by_node.iter().filter_map(|attempts| attempts.get(&name)).collect();
@@ -73,14 +73,14 @@ pub(crate) async fn put(
     webhook.url = webhook.url.trim().to_owned();
     webhook.authorization =
         webhook.authorization.map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
-    // The library's error quotes the URL, which would reach the audit log.
-    if webhook.url.len() > MAX_TEXT_BYTES || nightjar_auth::internal::check_url(&webhook.url).is_err() {
+    // Discard the URL check's own error. It quotes the URL, which is a secret and would reach the audit log.
+    if webhook.url.len() > MAX_FIELD_BYTES || nightjar_auth::internal::check_url(&webhook.url).is_err() {
         return Err(ApiError::invalid(
             "url: expected an http:// or https:// URL without spaces, a user name or a password; \
              put credentials into authorization",
         ));
     }
-    let is_header = |value: &String| value.len() <= MAX_TEXT_BYTES && HeaderValue::from_str(value).is_ok();
+    let is_header = |value: &String| value.len() <= MAX_FIELD_BYTES && HeaderValue::from_str(value).is_ok();
     if !webhook.authorization.iter().all(is_header) {
         return Err(ApiError::invalid("authorization: expected one line of up to 4,096 bytes, such as `Bearer TOKEN`"));
     }
@@ -106,7 +106,7 @@ pub(crate) struct WebhookTested {
 }
 
 /// Sends a test notification from this node.
-pub(crate) async fn test(
+pub(crate) async fn send_test_notification(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
@@ -120,14 +120,14 @@ pub(crate) async fn test(
     Ok(Json(WebhookTested { error }))
 }
 
-/// The digest of the requesting node's notices.
+/// A query with the hash of the requesting node's alert notifications, so that an identical list need not be sent.
 #[derive(Deserialize)]
 pub(crate) struct DigestQuery {
     digest: u64,
 }
 
-/// Returns this node's notices to another node.
-pub(crate) async fn own_report(
+/// Returns this node's alert notifications and webhook results. Called by other nodes.
+pub(crate) async fn local_notifier_report(
     State(state): State<Arc<AdminState>>,
     Query(DigestQuery { digest }): Query<DigestQuery>,
 ) -> Json<NotifierReport> {

@@ -35,7 +35,7 @@ struct Step {
 }
 
 impl Step {
-    fn of_node(ok: Option<bool>, detail: String) -> Self {
+    fn node_step(ok: Option<bool>, detail: String) -> Self {
         Self { what: "node".into(), ok, detail }
     }
 }
@@ -50,35 +50,37 @@ impl Checklist {
     /// The result for a client whose node did not respond.
     pub(crate) fn for_unresponsive_node(Missing { node, why }: &Missing) -> Self {
         let mut checklist = Self::new(&Delivery::default(), &[]);
-        checklist.fail_at_node(format!("the client is connected to node {node}, which {why}"));
+        checklist.record_node_failure(format!("the client is connected to node {node}, which {why}"));
         checklist
     }
 
     pub(crate) fn add_lost_quorum(&mut self, node: &str) {
-        self.fail_at_node(format!("node {node} has no quorum, so only its own QoS 0 messages are delivered"));
+        self.record_node_failure(format!("node {node} has no quorum, so only its own QoS 0 messages are delivered"));
     }
 
-    /// Makes a node problem the verdict, unless another check has already failed.
-    fn fail_at_node(&mut self, detail: String) {
+    /// Records a problem with the client's node as the reason for non-delivery, unless another check has already
+    /// failed.
+    fn record_node_failure(&mut self, detail: String) {
         if std::mem::take(&mut self.receives) {
             self.summary.clone_from(&detail);
-            self.steps.push(Step::of_node(Some(false), detail));
+            self.steps.push(Step::node_step(Some(false), detail));
         }
     }
 
-    /// Adds that the checks ran on another node.
+    /// Adds a first step that names the other node to which the client is connected.
     pub(crate) fn add_remote_node(&mut self, node: &str) {
-        self.steps.insert(0, Step::of_node(Some(true), format!("connected to node {node}")));
+        self.steps.insert(0, Step::node_step(Some(true), format!("connected to node {node}")));
     }
 
     pub(crate) fn add_missing_node(&mut self, Missing { node, why }: &Missing) {
-        self.steps.push(Step::of_node(None, format!("{node} {why}, so this result may be incomplete")));
+        self.steps.push(Step::node_step(None, format!("{node} {why}, so this result may be incomplete")));
     }
 
     /// Adds the topic's last publisher. A subscriber also receives nothing if the publisher is refused.
     pub(crate) fn add_publisher(&mut self, topic: &Answer) {
-        let published = topic.latest(Category::Published).and_then(|last| Some((&last.text, last.at.as_ref()?)));
-        let (ok, detail) = match (topic.refused_publisher(), published) {
+        let published =
+            topic.latest_finding(Category::Published).and_then(|last| Some((&last.text, last.at.as_ref()?)));
+        let (ok, detail) = match (topic.last_refused_publish(), published) {
             (Some(refused), _) => (None, refused.text.clone()),
             (None, Some((text, at))) => (Some(true), format!("{text} (at {at})")),
             (None, None) => return,

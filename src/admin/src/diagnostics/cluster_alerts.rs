@@ -18,14 +18,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A node reports at most this many full queues, and this many clients for each kind of incident.
-const MAX_REPORTED: usize = 200;
-/// The maximum number of other affected subjects in an alert's `others`, and in its text.
-const MAX_LISTED: usize = 20;
-const MAX_NAMED: usize = 3;
+const MAX_REPORT_ENTRIES: usize = 200;
+/// The maximum number of further affected subjects in an alert's `others` field.
+const MAX_OTHER_SUBJECTS: usize = 20;
+const MAX_SUBJECTS_IN_TEXT: usize = 3;
 /// This many refused or dropped packets raise an alert.
-const PACKET_THRESHOLD: u64 = 3;
+const PACKET_INCIDENT_THRESHOLD: u64 = 3;
 /// This many refused connections or takeovers raise an alert. An occasional one is normal.
-const CONNECTION_THRESHOLD: u64 = 5;
+const CONNECTION_INCIDENT_THRESHOLD: u64 = 5;
 
 /// One node's inputs to the cluster's alerts. Nodes of different releases exchange it, so the field names must not
 /// change.
@@ -40,12 +40,13 @@ pub(crate) struct Report {
     /// The bridges that should run, each with whether this node runs it.
     pub(crate) bridges: BTreeMap<String, bool>,
     pub(crate) publishes_presence: bool,
-    /// Missing from the reports of older nodes.
+    /// The state of the node's configuration. Older nodes do not send it.
     #[serde(default)]
     pub(crate) config: ConfigReport,
 }
 
-/// The broker's [`Troubled`](nightjar_broker::inspect::Troubled), with the cause of the last incident.
+/// A client's repeated incidents of one kind: the broker's [`Troubled`](nightjar_broker::inspect::Troubled), plus the
+/// cause of the last incident.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Troubled {
     trouble: Trouble,
@@ -54,7 +55,7 @@ pub(crate) struct Troubled {
     address: Option<String>,
     topic: Option<String>,
     reason: String,
-    /// Missing from the reports of older nodes.
+    /// The cause of the last incident. Older nodes do not send it.
     #[serde(default)]
     cause: Cause,
     streak: Streak,
@@ -78,16 +79,17 @@ impl Troubled {
 }
 
 impl Report {
-    /// Keeps only the worst queues and clients.
-    pub(crate) fn bounded(mut self) -> Self {
+    /// Limits the report's size, keeping the longest full queues and the clients with the most relevant incidents.
+    pub(crate) fn truncated(mut self) -> Self {
         self.full_queues.sort_by(|one, other| (other.messages, &one.name).cmp(&(one.messages, &other.name)));
-        self.full_queues.truncate(MAX_REPORTED);
-        self.troubled.sort_by_key(|entry| Reverse((entry.streak.count.min(CONNECTION_THRESHOLD), entry.streak.last)));
+        self.full_queues.truncate(MAX_REPORT_ENTRIES);
+        self.troubled
+            .sort_by_key(|entry| Reverse((entry.streak.count.min(CONNECTION_INCIDENT_THRESHOLD), entry.streak.last)));
         let mut counts: BTreeMap<Trouble, usize> = BTreeMap::new();
         self.troubled.retain(|entry| {
             let count = counts.entry(entry.trouble).or_default();
             *count += 1;
-            *count <= MAX_REPORTED
+            *count <= MAX_REPORT_ENTRIES
         });
         self
     }
@@ -106,29 +108,30 @@ pub(crate) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<
     }
     let is_down =
         |node: &String| found.iter().any(|entry| entry.kind == "node_missing" && entry.subject.as_ref() == Some(node));
-    let unreported: Vec<Alert> = missing.iter().filter(|entry| !is_down(&entry.node)).map(unreported).collect();
-    // A node that is up but did not respond may be running the bridges.
+    let unreported: Vec<Alert> =
+        missing.iter().filter(|entry| !is_down(&entry.node)).map(unresponsive_node_alert).collect();
+    // Report bridges as not running only if every live node responded, because a silent node may be running them.
     found.extend(if unreported.is_empty() { bridges_not_running(reports) } else { unreported });
-    found.extend(presence(reports));
+    found.extend(presence_mismatch_alert(reports));
     found.extend(drift::alerts(
         &reports.iter().map(|report| (report.node.as_deref().unwrap_or_default(), &report.config)).collect(),
     ));
     let queues = full_queues(reports);
-    found.extend(queue_alert(&queues));
+    found.extend(full_queue_alert(&queues));
     // Each cause has its own advice, and therefore its own alert.
     let reported = reports.iter().flat_map(|report| &report.troubled);
     for (trouble, cause) in reported.map(|one| (one.trouble, one.cause)).collect::<BTreeSet<_>>() {
-        let mut all = troubled(reports, trouble, cause, now);
+        let mut all = clients_with_incidents(reports, trouble, cause, now);
         if trouble == Trouble::QueueFull && !queues.is_empty() {
             all.retain(|entry| entry.name.as_ref().is_some_and(|name| queues.iter().all(|queue| queue.name != *name)));
         }
-        found.extend(trouble_alert(&all));
+        found.extend(incident_alert(&all));
     }
     sort(&mut found);
     found
 }
 
-fn unreported(Missing { node, why }: &Missing) -> Alert {
+fn unresponsive_node_alert(Missing { node, why }: &Missing) -> Alert {
     let next = "The node's alerts are missing from this list. Query the node directly.";
     alert("node_unheard", format!("{} {why}.", named(node)), next)
         .subject(node)
@@ -148,7 +151,7 @@ fn bridges_not_running(reports: &[Report]) -> Vec<Alert> {
     all.into_iter().filter(|name| !is_run(name)).map(alert).collect()
 }
 
-fn presence(reports: &[Report]) -> Option<Alert> {
+fn presence_mismatch_alert(reports: &[Report]) -> Option<Alert> {
     let off = reports.iter().find(|report| !report.publishes_presence)?.node.as_deref()?;
     let on = reports.iter().find(|report| report.publishes_presence)?.node.as_deref()?;
     let text = format!(
@@ -170,13 +173,13 @@ fn full_queues(reports: &[Report]) -> Vec<&FullQueue> {
     all
 }
 
-fn queue_alert(all: &[&FullQueue]) -> Option<Alert> {
+fn full_queue_alert(all: &[&FullQueue]) -> Option<Alert> {
     let (first, others) = all.split_first()?;
     let subject = Subject::Named(&first.name);
     let text =
         format!("The queue of {} is full with {}: {}.", subject.phrase(), messages(first.messages), first.consequence);
     let settings: BTreeSet<String> =
-        all.iter().take(1 + MAX_NAMED).map(|queue| queue_settings(&queue.name, queue.is_stored)).collect();
+        all.iter().take(1 + MAX_SUBJECTS_IN_TEXT).map(|queue| queue_settings(&queue.name, queue.is_stored)).collect();
     let settings = Vec::from_iter(settings).join("; ");
     let next = format!("Check whether the consumer is offline or too slow, or raise the limit ({settings}).");
     Some(
@@ -188,11 +191,11 @@ fn queue_alert(all: &[&FullQueue]) -> Option<Alert> {
 }
 
 /// The clients with ongoing incidents of this kind and cause, summed over all nodes, highest count first.
-fn troubled(reports: &[Report], trouble: Trouble, cause: Cause, now: Wall) -> Vec<Troubled> {
+fn clients_with_incidents(reports: &[Report], trouble: Trouble, cause: Cause, now: Wall) -> Vec<Troubled> {
     let threshold = match trouble {
         Trouble::QueueFull => 1,
-        Trouble::Connect | Trouble::TakenOver => CONNECTION_THRESHOLD,
-        _ => PACKET_THRESHOLD,
+        Trouble::Connect | Trouble::TakenOver => CONNECTION_INCIDENT_THRESHOLD,
+        _ => PACKET_INCIDENT_THRESHOLD,
     };
     let all = reports
         .iter()
@@ -205,10 +208,11 @@ fn troubled(reports: &[Report], trouble: Trouble, cause: Cause, now: Wall) -> Ve
         .partition(|entry| entry.streak.count >= threshold);
     let is_refusal = !matches!(trouble, Trouble::TakenOver | Trouble::QueueFull | Trouble::Dropped);
     if is_refusal {
-        // A program may use a new client ID each time.
+        // Sum the refusals below the threshold by address and user, because a program may use a new client ID each
+        // time.
         rest.extend(below_threshold.into_iter().map(|entry| Troubled { name: None, ..entry }));
     } else if found.iter().any(|entry| entry.streak.goes_on(now)) {
-        // Unattributed losses are reported only if no client is named.
+        // Report losses that have no known client only if no specific client has ongoing losses.
         rest.clear();
     }
     found.extend(sum_by_key(rest, |entry| (entry.address.clone(), entry.user.clone())));
@@ -232,7 +236,7 @@ fn sum_by_key<K: Ord>(mut all: Vec<Troubled>, key: impl Fn(&Troubled) -> K) -> V
     sums.into_values().collect()
 }
 
-fn trouble_alert(all: &[Troubled]) -> Option<Alert> {
+fn incident_alert(all: &[Troubled]) -> Option<Alert> {
     let (first, others) = all.split_first()?;
     let Troubled { trouble, topic, reason, cause, streak, .. } = first;
     let (subject, count, last) = (Subject::of(first), streak.count, streak.last);
@@ -324,11 +328,12 @@ impl<'a> Subject<'a> {
 
     /// Sets the alert's subject, command and link, and lists the other affected subjects.
     fn apply_to(self, mut alert: Alert, others: Vec<Self>) -> Alert {
-        alert.others = others.iter().filter_map(|other| other.list_entry()).take(MAX_LISTED).collect();
-        let mut names: Vec<String> = alert.others.iter().take(MAX_NAMED).map(|other| named(&other.name)).collect();
+        alert.others = others.iter().filter_map(|other| other.list_entry()).take(MAX_OTHER_SUBJECTS).collect();
+        let mut names: Vec<String> =
+            alert.others.iter().take(MAX_SUBJECTS_IN_TEXT).map(|other| named(&other.name)).collect();
         match others.len() - names.len() {
             0 => {}
-            more if others.len() + 1 >= MAX_REPORTED => names.push(format!("and at least {more} more")),
+            more if others.len() + 1 >= MAX_REPORT_ENTRIES => names.push(format!("and at least {more} more")),
             more => names.push(format!("and {more} more")),
         }
         if !alert.others.is_empty() {
@@ -363,7 +368,7 @@ mod tests {
         }
     }
 
-    fn texts(by_node: Vec<Vec<Troubled>>, now: u64) -> Vec<String> {
+    fn alert_texts(by_node: Vec<Vec<Troubled>>, now: u64) -> Vec<String> {
         let reports: Vec<Report> =
             by_node.into_iter().map(|troubled| Report { troubled, ..Report::default() }).collect();
         let found = alerts(&reports, &[], Wall(now));
@@ -373,11 +378,11 @@ mod tests {
     #[test]
     fn client_incidents_are_summed_over_nodes_and_expire() {
         let twin = || vec![vec![troubled(Trouble::TakenOver, Some("twin"), 2)]; 3];
-        assert_eq!(texts(twin(), 0), ["twin was disconnected 6 times, most recently at T: why."]);
-        assert_eq!(texts(twin(), 120_000), [""; 0]);
+        assert_eq!(alert_texts(twin(), 0), ["twin was disconnected 6 times, most recently at T: why."]);
+        assert_eq!(alert_texts(twin(), 120_000), [""; 0]);
         let lost = vec![vec![troubled(Trouble::QueueFull, Some("$bridge/hub"), 100)]; 3];
         assert_eq!(
-            texts(lost, 0),
+            alert_texts(lost, 0),
             ["The bridge hub missed 100 messages, most recently on \"hall/press 1\" at T: why."]
         );
     }
@@ -386,11 +391,11 @@ mod tests {
     fn clients_with_changing_ids_are_grouped_by_address() {
         let each = |trouble| vec![(0..5).map(|id| troubled(trouble, Some(&id.to_string()), 1)).collect()];
         assert_eq!(
-            texts(each(Trouble::Connect), 0),
+            alert_texts(each(Trouble::Connect), 0),
             ["A client at 10.0.0.1 failed to connect 5 times, most recently at T: why."]
         );
         assert_eq!(
-            texts(each(Trouble::TakenOver), 0),
+            alert_texts(each(Trouble::TakenOver), 0),
             [""; 0],
             "devices behind one address may reconnect occasionally"
         );

@@ -5,13 +5,14 @@ use crate::model::config::{ComparedValue, ConfigReport};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A difference or an edit raises an alert after this many milliseconds, so that a reload in progress raises none.
+/// How long a difference between nodes or an unapplied edit must last to raise an alert, so that a reload in progress
+/// raises none.
 const ALERT_AFTER_MS: u64 = 10_000;
 /// How many settings an alert names.
-const MAX_NAMED: usize = 5;
-const COMMAND: &str = "nightjar ctl config diff";
+const MAX_SETTINGS_IN_TEXT: usize = 5;
+const DIFF_COMMAND: &str = "nightjar ctl config diff";
 
-/// The reports by node name, which is empty on a standalone broker.
+/// The configuration reports by node name. The name is empty on a standalone broker.
 pub(crate) type Reports<'a> = BTreeMap<&'a str, &'a ConfigReport>;
 
 /// A setting, listener or bridge that differs between nodes.
@@ -60,10 +61,10 @@ pub(crate) fn differences(reports: &Reports<'_>) -> Vec<ConfigDifference> {
 }
 
 pub(super) fn alerts(reports: &Reports<'_>) -> impl Iterator<Item = Alert> {
-    let failed = first_with_nodes(reports, |report| report.error.as_ref()).map(|text| {
+    let failed = format_nodes_and_first_problem(reports, |report| report.error.as_ref()).map(|text| {
         alert("reload_failed", format!("A reload failed{text}"), "Fix the error, and run nightjar ctl reload.")
     });
-    let edited = first_with_nodes(reports, |report| {
+    let edited = format_nodes_and_first_problem(reports, |report| {
         report.not_applied.as_ref().filter(|_| report.error.is_none() && report.not_applied_ms >= ALERT_AFTER_MS)
     });
     let edited = edited.map(|text| {
@@ -71,11 +72,17 @@ pub(super) fn alerts(reports: &Reports<'_>) -> impl Iterator<Item = Alert> {
             "Check the edit with nightjar ctl reload --dry-run and reload, or undo it. A restart would apply it.";
         alert("config_not_applied", format!("An edited file is not in effect{text}"), next)
     });
-    [failed, drift(reports), edited].into_iter().flatten().map(|alert| alert.command(COMMAND).link("#/config"))
+    [failed, config_drift_alert(reports), edited]
+        .into_iter()
+        .flatten()
+        .map(|alert| alert.command(DIFF_COMMAND).link("#/config"))
 }
 
 /// Formats the names of the nodes that have a problem, followed by the first node's problem.
-fn first_with_nodes(reports: &Reports<'_>, problem: impl Fn(&ConfigReport) -> Option<&String>) -> Option<String> {
+fn format_nodes_and_first_problem(
+    reports: &Reports<'_>,
+    problem: impl Fn(&ConfigReport) -> Option<&String>,
+) -> Option<String> {
     let (nodes, problems): (Vec<&str>, Vec<_>) =
         reports.iter().filter_map(|(name, report)| Some((*name, problem(report)?))).unzip();
     let place = if nodes == [""] { String::new() } else { format!(" on {}", nodes.join(", ")) };
@@ -83,7 +90,7 @@ fn first_with_nodes(reports: &Reports<'_>, problem: impl Fn(&ConfigReport) -> Op
     Some(format!("{place}: {problem}{}", if problem.ends_with(['.', '?']) { "" } else { "." }))
 }
 
-fn drift(reports: &Reports<'_>) -> Option<Alert> {
+fn config_drift_alert(reports: &Reports<'_>) -> Option<Alert> {
     let mut stable = reports.clone();
     stable.retain(|_, report| report.stable_ms >= ALERT_AFTER_MS);
     let persistent = differences(&stable);
@@ -95,8 +102,8 @@ fn drift(reports: &Reports<'_>) -> Option<Alert> {
         let groups: Vec<String> = difference.values.iter().map(|variant| variant.nodes.join(", ")).collect();
         format!("{} ({})", difference.setting, groups.join(" versus "))
     };
-    let mut named: Vec<String> = found.iter().take(MAX_NAMED).map(describe).collect();
-    named.extend((found.len() > MAX_NAMED).then(|| format!("{} more", found.len() - MAX_NAMED)));
+    let mut named: Vec<String> = found.iter().take(MAX_SETTINGS_IN_TEXT).map(describe).collect();
+    named.extend((found.len() > MAX_SETTINGS_IN_TEXT).then(|| format!("{} more", found.len() - MAX_SETTINGS_IN_TEXT)));
     let next =
         "Give all nodes the same files and run nightjar ctl reload. List deliberate differences in cluster.may_differ.";
     (!found.is_empty())
@@ -115,7 +122,9 @@ mod tests {
     #[test]
     fn only_a_persistent_and_unintended_difference_raises_an_alert() {
         let with_bridge = report(&["bridges.hub", "bridges.hub.address"]);
-        let text = |other: ConfigReport| drift(&[("a", &with_bridge), ("b", &other)].into()).map(|alert| alert.text);
+        let text = |other: ConfigReport| {
+            config_drift_alert(&[("a", &with_bridge), ("b", &other)].into()).map(|alert| alert.text)
+        };
         let allowing = |entry: &str| ConfigReport { may_differ: vec![entry.to_owned()], ..report(&[]) };
         assert_eq!(
             text(allowing("bridges.h")).as_deref(),

@@ -38,10 +38,10 @@ const VERDICT_ORDER: [Category; 10] = [
 ];
 
 /// The number of administrative changes that a diagnosis lists.
-const MAX_CHANGES: usize = 5;
+const MAX_LISTED_CHANGES: usize = 5;
 
-/// How long an event counts as a current problem.
-const CURRENT_FOR_MS: u64 = 600_000;
+/// For how many milliseconds a past event counts as a current problem.
+const CURRENT_PROBLEM_WINDOW_MS: u64 = 600_000;
 
 /// The diagnosis of one subject.
 #[derive(Debug, Serialize)]
@@ -77,7 +77,7 @@ impl Answer {
         let (mut all, mut replicated, mut others) = (Vec::<Statement>::new(), Vec::new(), OtherReceivers::default());
         for (index, (_, report)) in reports.into_iter().enumerate() {
             for statement in report.state.into_iter().filter(|_| kind != Kind::Client || index == here.unwrap_or(0)) {
-                // Every node reports replicated state, such as a retained message.
+                // Skip duplicates, because every node reports replicated state, such as a retained message.
                 if !all.iter().any(|known| known.text == statement.text) {
                     all.push(statement);
                 }
@@ -101,28 +101,28 @@ impl Answer {
         let name = name.to_owned();
         let mut answer = Self { kind, name, node, connected, ok: None, summary: String::new(), sentences: all };
         if kind == Kind::Topic {
-            answer.complete_topic(others);
+            answer.add_topic_findings(others);
         }
         Some(answer)
     }
 
     /// Adds the findings about a topic that depend on the reports of all nodes.
-    fn complete_topic(&mut self, others: OtherReceivers) {
-        let last = self.latest(Category::Published).map(|published| published.at.clone());
+    fn add_topic_findings(&mut self, others: OtherReceivers) {
+        let last = self.latest_finding(Category::Published).map(|published| published.at.clone());
         self.sentences.retain(|one| one.about != Category::Published || Some(&one.at) == last.as_ref());
-        // The broker does not record its own messages.
+        // Skip `$` topics, because the broker does not record the messages that it publishes itself.
         if !self.name.starts_with('$') {
-            if let Some(refused) = self.refused_publisher() {
+            if let Some(refused) = self.last_refused_publish() {
                 let who = refused.client_id.as_deref().map_or_else(|| "its publisher".to_owned(), named);
                 let text = format!("The last message on this topic was not delivered: {who} was refused.");
                 let mut statement = Statement::new(Category::Published, false, text);
                 statement.client_id.clone_from(&refused.client_id);
                 self.sentences.push(statement);
-            } else if last.is_none() && self.latest(Category::Retained).is_none() {
+            } else if last.is_none() && self.latest_finding(Category::Retained).is_none() {
                 self.add(Category::Published, None, "The broker has no record of a message on this topic.");
             }
         }
-        if self.latest(Category::Receivers).is_none() {
+        if self.latest_finding(Category::Receivers).is_none() {
             self.add(Category::Receivers, Some(false), "The topic has no subscribers.");
         }
         for (count, ok, which) in [
@@ -140,17 +140,18 @@ impl Answer {
         self.sentences.push(Statement::new(category, ok, text));
     }
 
-    pub(super) fn latest(&self, category: Category) -> Option<&Statement> {
+    pub(super) fn latest_finding(&self, category: Category) -> Option<&Statement> {
         self.sentences.iter().filter(|statement| statement.about == category).max_by_key(|statement| &statement.at)
     }
 
     /// The last refused publish on the topic, unless a later one was accepted.
-    pub(super) fn refused_publisher(&self) -> Option<&Statement> {
-        let published = self.latest(Category::Published).and_then(|published| published.at.as_ref());
-        self.latest(Category::RefusedPublish).filter(|refused| refused.at.as_ref() > published)
+    pub(super) fn last_refused_publish(&self) -> Option<&Statement> {
+        let published = self.latest_finding(Category::Published).and_then(|published| published.at.as_ref());
+        self.latest_finding(Category::RefusedPublish).filter(|refused| refused.at.as_ref() > published)
     }
 
-    /// Adds that the client's node did not respond, unless another node has the connection.
+    /// Adds the finding that the client's node did not respond, unless another node has reported the client's
+    /// connection.
     pub(crate) fn add_unresponsive_node(&mut self, Missing { node, why }: &Missing) {
         if self.node.is_none() {
             (self.node, self.connected) = (Some(node.clone()), Some(true));
@@ -162,7 +163,7 @@ impl Answer {
     pub(crate) fn add_last_match<'a>(&mut self, filter: &str, of_nodes: impl Iterator<Item = &'a Statement>) {
         match of_nodes.max_by_key(|statement| &statement.at) {
             Some(last) => self.sentences.push(last.clone()),
-            // Wildcards are matched only against topics with current traffic, so no match proves nothing.
+            // Wildcards are matched only against topics with current traffic, so the absence of a match proves nothing.
             None if nightjar_mqtt::topic::has_wildcard(filter) => {}
             None => {
                 let text = format!("The broker has no record of a message on {}.", named(filter));
@@ -172,25 +173,26 @@ impl Answer {
     }
 
     /// The name of the bridge, if the subject is a bridge.
-    fn bridge(&self) -> Option<&str> {
+    fn bridge_name(&self) -> Option<&str> {
         self.name.strip_prefix(BRIDGE_PREFIX).filter(|_| self.kind == Kind::Client)
     }
 
     /// The node that the subject is connected to, if it is a connected client. The name is empty on a standalone broker.
     pub(crate) fn node_of_client(&self) -> Option<&str> {
-        let is_client = self.kind == Kind::Client && self.connected == Some(true) && self.bridge().is_none();
+        let is_client = self.kind == Kind::Client && self.connected == Some(true) && self.bridge_name().is_none();
         is_client.then(|| self.node.as_deref().unwrap_or_default())
     }
 
     /// Whether [`Self::add_bridge_alert`] could add anything for a subject that is not a connected client.
     pub(crate) fn depends_on_bridges(&self) -> bool {
-        self.bridge().is_some() || self.sentences.iter().any(|statement| receiving_bridge(statement).is_some())
+        self.bridge_name().is_some() || self.sentences.iter().any(|statement| receiving_bridge(statement).is_some())
     }
 
-    /// Adds the latest administrative changes to a subject. If the nodes do not know the subject, they are the whole answer.
+    /// Adds the latest audit log entries about a subject to its diagnosis. If no node knows the subject (`answer` is
+    /// `None`), creates a diagnosis that contains only those entries.
     pub(crate) fn with_changes(answer: Option<Self>, kind: Kind, name: &str, changes: &[AuditEntry]) -> Option<Self> {
         let statements = changes.iter().rev().filter_map(|change| change_statement(kind, name, change));
-        let statements: Vec<_> = statements.take(MAX_CHANGES).collect();
+        let statements: Vec<_> = statements.take(MAX_LISTED_CHANGES).collect();
         let mut answer = answer.or_else(|| {
             let connected = matches!(kind, Kind::Client | Kind::User).then_some(false);
             let (name, summary, sentences) = (name.to_owned(), String::new(), Vec::new());
@@ -200,14 +202,14 @@ impl Answer {
         Some(answer)
     }
 
-    /// Adds a bridge's alert, because a bridge accepts messages even if its remote broker is down. `used` lists the
-    /// bridges that forward a topic of the client.
+    /// Adds a bridge's alert to the diagnosis, because a bridge accepts messages even if its remote broker is down.
+    /// `used` lists the bridges that forward a topic of the client.
     pub(crate) fn add_bridge_alert(&mut self, alert: &Alert, used: &[String]) {
         let Some(name) = alert.subject.as_deref() else { return };
         for statement in self.sentences.iter_mut().filter(|statement| receiving_bridge(statement) == Some(name)) {
             (statement.ok, statement.text) = (Some(false), format!("{} {}", statement.text, alert.text));
         }
-        if self.bridge() == Some(name) {
+        if self.bridge_name() == Some(name) {
             self.add(Category::Connection, Some(false), &alert.text);
         } else if used.iter().any(|bridge| bridge == name) {
             self.add(Category::Receivers, None, format!("A bridge problem may affect this client: {}", alert.text));
@@ -225,14 +227,15 @@ impl Answer {
     }
 
     fn verdict(&self, now: Wall) -> (Option<bool>, String) {
-        let problems = || self.sentences.iter().filter(|one| one.ok == Some(false) && self.is_current(one, now));
+        let problems =
+            || self.sentences.iter().filter(|one| one.ok == Some(false) && self.is_current_problem(one, now));
         if let Some(problem) = VERDICT_ORDER.iter().find_map(|about| problems().find(|one| one.about == *about)) {
             return (Some(false), problem.text.clone());
         }
         let idle = match self.connected {
             Some(true) => {
                 // Many clients publish rarely, so silence is reported but is not a problem.
-                let last = self.latest(Category::Published).and_then(|last| last.at.as_deref());
+                let last = self.latest_finding(Category::Published).and_then(|last| last.at.as_deref());
                 let is_old = |at: &&str| Wall::from_date_time(at).is_some_and(|at| at.0 + SILENT_AFTER_MS < now.0);
                 if let Some(at) = last.filter(is_old) {
                     return (None, format!("The client is connected, but has not published since {at}."));
@@ -240,27 +243,28 @@ impl Answer {
                 None
             }
             Some(false) => {
-                let [disconnect, session] = [Category::Disconnected, Category::Session].map(|about| self.latest(about));
+                let [disconnect, session] =
+                    [Category::Disconnected, Category::Session].map(|about| self.latest_finding(about));
                 // Among the session findings, only administrative changes have a time.
                 let later_change = session.filter(|change| change.at > disconnect.and_then(|event| event.at.clone()));
                 let known = later_change.or(disconnect).or(session);
                 Some(known.map_or("No client is connected.", |statement| &statement.text))
             }
-            None => self.latest(Category::Published).filter(|last| last.ok.is_none()).map(|last| &*last.text),
+            None => self.latest_finding(Category::Published).filter(|last| last.ok.is_none()).map(|last| &*last.text),
         };
         idle.map_or_else(|| (Some(true), "No problem found.".to_owned()), |text| (None, text.to_owned()))
     }
 
     /// Whether a problem still applies. The findings also contain problems that were fixed long ago.
-    fn is_current(&self, problem: &Statement, now: Wall) -> bool {
+    fn is_current_problem(&self, problem: &Statement, now: Wall) -> bool {
         let Some(at) = problem.at.as_deref().and_then(Wall::from_date_time) else { return true };
-        let is_recent = now.0.saturating_sub(at.0) < CURRENT_FOR_MS;
+        let is_recent = now.0.saturating_sub(at.0) < CURRENT_PROBLEM_WINDOW_MS;
         match (problem.about, self.kind, self.connected) {
-            (Category::RefusedPublish, Kind::Topic, _) => self.refused_publisher() == Some(problem),
+            (Category::RefusedPublish, Kind::Topic, _) => self.last_refused_publish() == Some(problem),
             (Category::RefusedConnect, Kind::Client, Some(true)) => false,
             // The last connection event explains why a client is offline, however old it is.
             (Category::RefusedConnect | Category::Disconnected, _, Some(false)) => {
-                let events = [Category::RefusedConnect, Category::Disconnected].map(|about| self.latest(about));
+                let events = [Category::RefusedConnect, Category::Disconnected].map(|about| self.latest_finding(about));
                 events.iter().flatten().all(|event| event.at <= problem.at)
             }
             _ => is_recent,

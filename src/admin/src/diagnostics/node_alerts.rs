@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 /// Free space below which a large disk raises an alert. For a small disk the limit is a third of its capacity.
 const LOW_DISK_BYTES: u64 = 1 << 30;
-/// Draining the queues is advised only if they hold at least this much.
+/// The disk alert advises draining the queues only if they hold at least this many bytes.
 const SIGNIFICANT_QUEUED_BYTES: u64 = 1 << 20;
 /// An alert is raised if the disk will be full within this many hours at the current growth rate.
 const DISK_FULL_WARNING_HOURS: f64 = 24.0;
@@ -33,24 +33,24 @@ pub(crate) struct Facts {
     pub(crate) now: Wall,
     pub(crate) durability: &'static str,
     pub(crate) health: Health,
-    pub(crate) holds_publishers_back: bool,
-    pub(crate) loops_run: bool,
+    pub(crate) has_backpressure: bool,
+    pub(crate) event_loops_running: bool,
     pub(crate) is_stopping: bool,
     pub(crate) disk_free: Option<u64>,
     pub(crate) disk: DiskUsage,
-    pub(crate) checkpoint_held: bool,
+    pub(crate) checkpoint_waits_for_space: bool,
     pub(crate) queued_bytes: u64,
     /// Hours until the disk is full, at the growth rate of the last few hours.
-    pub(crate) full_in_hours: Option<f64>,
+    pub(crate) hours_until_disk_full: Option<f64>,
     pub(crate) memory: Memory,
     pub(crate) full_limits: Vec<FullLimit>,
     pub(crate) listeners: Vec<ListenerStatus>,
     pub(crate) bridges: Vec<BridgeStatus>,
     pub(crate) cluster: Option<Status>,
     /// When this node's cluster certificate expires.
-    pub(crate) node_certificate: Option<Time>,
+    pub(crate) node_certificate_expires: Option<Time>,
     /// Certificate validity periods, by configuration section.
-    pub(crate) validities: BTreeMap<String, Validity>,
+    pub(crate) certificate_validities: BTreeMap<String, Validity>,
     pub(crate) trends: Trends,
     pub(crate) concerns: Vec<Concern>,
     /// Why certificates or keys cannot be refreshed, by configuration section.
@@ -62,9 +62,10 @@ pub(crate) struct Facts {
     pub(crate) queues: QueueFacts,
     pub(crate) streams: Vec<StreamStatus>,
     pub(crate) stream_losses: StreamLosses,
-    /// Why a bridge's `local_user` keeps it from forwarding, by bridge.
+    /// By bridge name: why the permissions of the bridge's `local_user` prevent it from forwarding.
     pub(crate) denied_bridges: BTreeMap<String, String>,
-    /// The probably misspelled field of a filter, by bridge.
+    /// By bridge name: a warning that the bridge's `filter` refers to a field that no message has, which is probably a
+    /// typo.
     pub(crate) filter_warnings: BTreeMap<String, String>,
     pub(crate) foreign_prefixes: Vec<PrefixNotice>,
     pub(crate) control_character_publishers: Vec<Notice>,
@@ -73,27 +74,36 @@ pub(crate) struct Facts {
 /// Returns the alerts of a node and of the cluster as that node sees it, most severe first.
 pub(crate) fn alerts(facts: &Facts) -> Vec<Alert> {
     let mut own = Vec::new();
-    for rule in
-        [store, clients_served, disk, memory, node_limits, certificates, credentials, concerns, bridges, backups]
-    {
+    for rule in [
+        add_store_alerts,
+        add_availability_alerts,
+        add_disk_alerts,
+        add_memory_alert,
+        add_node_limit_alerts,
+        add_certificate_alerts,
+        add_credential_alerts,
+        add_concern_alerts,
+        add_bridge_alerts,
+        add_backup_alert,
+    ] {
         rule(facts, &mut own);
     }
     own.extend(stream_alerts::node_alert(&facts.stream_losses, facts.now));
-    topic_alerts::foreign_prefixes(facts, &mut own);
-    topic_alerts::control_characters(facts, &mut own);
+    topic_alerts::add_foreign_prefix_alerts(facts, &mut own);
+    topic_alerts::add_control_character_alert(facts, &mut own);
     let mut found: Vec<Alert> = own.into_iter().map(|alert| alert.at_node(facts.node.as_deref())).collect();
-    found.extend(facts.full_limits.iter().filter(|limit| limit.is_of_cluster).map(limit));
+    found.extend(facts.full_limits.iter().filter(|limit| limit.is_of_cluster).map(limit_reached_alert));
     found.extend(queue_alerts::alerts(&facts.queues));
     found.extend(stream_alerts::cluster_alerts(&facts.streams, &facts.stream_losses));
     if let Some(status) = &facts.cluster {
-        nodes(status, &mut found);
-        shards(status, &mut found);
+        add_cluster_node_alerts(status, &mut found);
+        add_shard_alerts(status, &mut found);
     }
     sort(&mut found);
     found
 }
 
-fn store(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_store_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     match &facts.health {
         Health::Failed { why } => {
             let text = format!("Messages are not acknowledged because a journal write failed ({}).", escape(why));
@@ -109,12 +119,12 @@ fn store(facts: &Facts, found: &mut Vec<Alert>) {
             let next = "Free some disk space. The broker resumes automatically.";
             found.push(alert("not_durable", text, next).command(STATISTICS_COMMAND));
         }
-        Health::Writable if facts.holds_publishers_back && facts.checkpoint_held => {
+        Health::Writable if facts.has_backpressure && facts.checkpoint_waits_for_space => {
             let text = "Publishers are blocked: the remaining disk space is reserved for delivering stored messages.";
             let next = "Reconnect the consumers, or free some disk space. Publishing resumes automatically.";
             found.push(alert("publishers_held_back", text, next).command("nightjar ctl store"));
         }
-        Health::Writable if facts.holds_publishers_back => {
+        Health::Writable if facts.has_backpressure => {
             let text = "Publishers are under backpressure because storage cannot keep up.";
             let next = "Check the disk's sync latency and the busiest topics.";
             found.push(alert("publishers_held_back", text, next).command(STATISTICS_COMMAND).link("#/topics"));
@@ -140,10 +150,10 @@ fn store(facts: &Facts, found: &mut Vec<Alert>) {
     found.push(alert("acknowledged_early", text, next).command("nightjar ctl config").link("#/config"));
 }
 
-fn clients_served(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_availability_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     // A node that starts while it is drained opens its listeners when it is resumed.
     let is_draining = facts.cluster.as_ref().is_some_and(|cluster| cluster.state == "draining");
-    if !facts.loops_run {
+    if !facts.event_loops_running {
         let next = "Check the log. Restart the broker if it does not recover.";
         found.push(
             alert("not_serving", "The node is not serving clients: an event loop is stalled.", next)
@@ -164,7 +174,7 @@ fn clients_served(facts: &Facts, found: &mut Vec<Alert>) {
     }
 }
 
-fn disk(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_disk_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     let Some(free) = facts.disk_free else { return };
     let alert = |text| {
         if facts.queued_bytes < SIGNIFICANT_QUEUED_BYTES {
@@ -175,14 +185,14 @@ fn disk(facts: &Facts, found: &mut Vec<Alert>) {
     };
     let megabytes = free >> 20;
     let limit = facts.disk.capacity_bytes.map_or(LOW_DISK_BYTES, |capacity| LOW_DISK_BYTES.min(capacity / 3));
-    if free < limit || facts.checkpoint_held {
+    if free < limit || facts.checkpoint_waits_for_space {
         found.push(alert(format!("The disk has {megabytes} MiB left.")));
-    } else if let Some(hours) = facts.full_in_hours.filter(|hours| *hours < DISK_FULL_WARNING_HOURS) {
+    } else if let Some(hours) = facts.hours_until_disk_full.filter(|hours| *hours < DISK_FULL_WARNING_HOURS) {
         found.push(alert(format!("The disk will be full in about {hours:.0} hours at the current growth rate.")));
     }
 }
 
-fn memory(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_memory_alert(facts: &Facts, found: &mut Vec<Alert>) {
     let Memory { resident_bytes, mark_bytes, .. } = facts.memory;
     // The broker starts rejecting new retained topics at three quarters of the watermark.
     if resident_bytes > mark_bytes - mark_bytes / 4 {
@@ -194,7 +204,7 @@ fn memory(facts: &Facts, found: &mut Vec<Alert>) {
     }
 }
 
-fn limit(limit: &FullLimit) -> Alert {
+fn limit_reached_alert(limit: &FullLimit) -> Alert {
     let FullLimit { setting, consequence, .. } = *limit;
     let (list, link) = match setting {
         _ if setting.contains("retained") => ("retained", "#/retained"),
@@ -210,9 +220,9 @@ fn limit(limit: &FullLimit) -> Alert {
     alert.subject(setting).command(format!("nightjar ctl {list} list")).link(link)
 }
 
-fn node_limits(facts: &Facts, found: &mut Vec<Alert>) {
-    found.extend(facts.full_limits.iter().filter(|limit| !limit.is_of_cluster).map(limit));
-    if let Some(closed) = facts.trends.closed_connections.active_streak(facts.now) {
+fn add_node_limit_alerts(facts: &Facts, found: &mut Vec<Alert>) {
+    found.extend(facts.full_limits.iter().filter(|limit| !limit.is_of_cluster).map(limit_reached_alert));
+    if let Some(closed) = facts.trends.refused_connections.active_streak(facts.now) {
         let text = format!(
             "{} connections were rejected by a connection limit or rate limit, most recently at {}.",
             closed.count, closed.last
@@ -223,11 +233,12 @@ fn node_limits(facts: &Facts, found: &mut Vec<Alert>) {
     }
 }
 
-fn certificates(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_certificate_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     let next = "Replace the certificate and key files. The broker loads them automatically.";
     let check = |section: &str, until: Option<Time>, name: String| {
         // A certificate of unknown lifetime gets the longest warning period.
-        let validity = facts.validities.get(section).copied().or(until.map(|until| Validity::new(Wall(0), until.0)))?;
+        let validity =
+            facts.certificate_validities.get(section).copied().or(until.map(|until| Validity::new(Wall(0), until.0)))?;
         if validity.until <= facts.now {
             let text = format!("The certificate of {name} has expired.");
             return Some(alert("certificate_expired", text, next).since(Time(validity.until)));
@@ -243,14 +254,14 @@ fn certificates(facts: &Facts, found: &mut Vec<Alert>) {
         let alert = check(&format!("bridges.{name}"), *certificate_expires, format!("the bridge {}", named(name)));
         found.extend(alert.map(|alert| alert.for_bridge(name)));
     }
-    let admin = facts.validities.get("admin").map(|validity| Time(validity.until));
+    let admin = facts.certificate_validities.get("admin").map(|validity| Time(validity.until));
     let alert = check("admin", admin, "the dashboard (admin.certificate)".to_owned());
     found.extend(alert.map(|alert| alert.subject("admin.certificate").command("nightjar ctl config")));
-    let alert = check("cluster", facts.node_certificate, "this node (cluster.certificate)".to_owned());
+    let alert = check("cluster", facts.node_certificate_expires, "this node (cluster.certificate)".to_owned());
     found.extend(alert.map(|alert| alert.subject("cluster.certificate").command("nightjar ctl config")));
 }
 
-fn credentials(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_credential_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     found.extend(facts.secret_mismatches.iter().map(|(address, cause)| {
         let text = format!("This node cannot connect to {}: {cause}.", named(address));
         let next = "Compare the secrets of both nodes. A node loads a changed cluster.secret_file automatically.";
@@ -272,7 +283,7 @@ fn credentials(facts: &Facts, found: &mut Vec<Alert>) {
     }));
 }
 
-fn concerns(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_concern_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     let crl_alert = |listener: &str, what: String, next: &str| {
         let text = format!("A revocation list of the listener {} {what}.", named(listener));
         alert("revocation_list", text, next).subject(listener).command("nightjar ctl config").link("#/config")
@@ -302,8 +313,8 @@ fn concerns(facts: &Facts, found: &mut Vec<Alert>) {
     }));
 }
 
-fn nodes(cluster: &Status, found: &mut Vec<Alert>) {
-    // `has_quorum` stays true for a moment after the other nodes fail.
+fn add_cluster_node_alerts(cluster: &Status, found: &mut Vec<Alert>) {
+    // Also count the nodes that are up, because `has_quorum` stays true for a moment after the other nodes fail.
     let can_replace = cluster.has_quorum && cluster.nodes_up() * 2 > cluster.nodes.len();
     for node in &cluster.nodes {
         let (name, quoted) = (named(&node.name), shell_quote(&node.name));
@@ -332,7 +343,7 @@ fn nodes(cluster: &Status, found: &mut Vec<Alert>) {
     }
 }
 
-fn shards(cluster: &Status, found: &mut Vec<Alert>) {
+fn add_shard_alerts(cluster: &Status, found: &mut Vec<Alert>) {
     let mut add =
         |alert: Alert| found.push(alert.command("nightjar ctl cluster status").link("#/nodes").subject("shards"));
     let (leaderless, under_replicated) = (cluster.shards_without_leader.len(), cluster.shards_missing_replicas.len());
@@ -350,7 +361,7 @@ fn shards(cluster: &Status, found: &mut Vec<Alert>) {
     }
 }
 
-fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_bridge_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     for bridge in &facts.bridges {
         let (name, trends) = (named(&bridge.name), facts.trends.bridges.get(&bridge.name));
         let is_sink = bridge.is_sink();
@@ -404,7 +415,7 @@ fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
     }
 }
 
-fn backups(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_backup_alert(facts: &Facts, found: &mut Vec<Alert>) {
     let Some((at, why)) = &facts.failed_backup else { return };
     let text = format!("The scheduled backup failed: {}.", plain(why));
     let next = "Fix the cause. The broker retries every minute.";
@@ -435,21 +446,21 @@ mod tests {
             now: Wall(100 * DAY_MILLIS),
             durability: "sync",
             health: Health::Writable,
-            holds_publishers_back: false,
-            loops_run: true,
+            has_backpressure: false,
+            event_loops_running: true,
             is_stopping: false,
             disk_free: Some(100 << 30),
             disk: DiskUsage::default(),
-            checkpoint_held: false,
+            checkpoint_waits_for_space: false,
             queued_bytes: 0,
-            full_in_hours: None,
+            hours_until_disk_full: None,
             memory: Memory { resident_bytes: 1, maximum_bytes: 2, mark_bytes: 3 },
             full_limits: Vec::new(),
             listeners: vec![listener],
             bridges: Vec::new(),
             cluster: None,
-            node_certificate: None,
-            validities: BTreeMap::new(),
+            node_certificate_expires: None,
+            certificate_validities: BTreeMap::new(),
             trends: Trends::default(),
             concerns: Vec::new(),
             credential_errors: BTreeMap::new(),
@@ -466,7 +477,7 @@ mod tests {
     }
 
     /// A healthy cluster of `count` nodes, as seen by the first.
-    fn cluster(count: usize) -> Status {
+    fn healthy_cluster(count: usize) -> Status {
         let node = |number: usize| NodeStatus {
             id: number.to_string(),
             name: format!("n{number}"),
@@ -514,7 +525,7 @@ mod tests {
         for (count, up, has_quorum, expected) in
             [(3, 2, true, true), (3, 1, false, false), (3, 1, true, false), (5, 3, false, false)]
         {
-            let mut status = Status { has_quorum, shards_missing_replicas: vec![0], ..cluster(count) };
+            let mut status = Status { has_quorum, shards_missing_replicas: vec![0], ..healthy_cluster(count) };
             status.nodes[up..].iter_mut().for_each(|node| node.up = false);
             let found = alerts(&Facts { cluster: Some(status), ..healthy_facts() });
             assert_eq!(found[0].kind, "node_missing");
@@ -525,7 +536,7 @@ mod tests {
     #[test]
     fn a_drained_node_warns_of_single_voters() {
         for (count, replicas, expected) in [(3, 1, true), (4, 3, false)] {
-            let mut status = Status { replicas, ..cluster(count) };
+            let mut status = Status { replicas, ..healthy_cluster(count) };
             status.nodes[2].stage = "draining";
             let found = alerts(&Facts { cluster: Some(status), ..healthy_facts() });
             assert_eq!(found[0].kind, "node_drained");
@@ -543,7 +554,7 @@ mod tests {
         facts.memory.resident_bytes = 4;
         facts.failed_backup = Some((Time(Wall(0)), "the folder is not there".into()));
         facts.listeners[0].certificate_expires = Some(Time(facts.now));
-        facts.node_certificate = Some(Time(Wall(facts.now.0 + 3 * DAY_MILLIS)));
+        facts.node_certificate_expires = Some(Time(Wall(facts.now.0 + 3 * DAY_MILLIS)));
         let found = alerts(&facts);
         let kinds: Vec<&str> = found.iter().map(|alert| alert.kind.as_str()).collect();
         let expected = [
@@ -565,10 +576,10 @@ mod tests {
         let mut facts = Facts { disk_free: Some(400 << 20), ..healthy_facts() };
         facts.disk.capacity_bytes = Some(1 << 30);
         assert_eq!(alerts(&facts), []);
-        (facts.checkpoint_held, facts.holds_publishers_back) = (true, true);
+        (facts.checkpoint_waits_for_space, facts.has_backpressure) = (true, true);
         assert!(alerts(&facts)[0].text.contains("disk space"));
         assert!(!alerts(&facts)[1].next.contains("queued"));
-        (facts.checkpoint_held, facts.disk_free, facts.queued_bytes) = (false, Some(300 << 20), 400 << 20);
+        (facts.checkpoint_waits_for_space, facts.disk_free, facts.queued_bytes) = (false, Some(300 << 20), 400 << 20);
         assert!(alerts(&facts)[1].next.contains("queued"));
     }
 
@@ -580,7 +591,7 @@ mod tests {
             (LOW_DISK_BYTES, Some(23.0), 1),
             (LOW_DISK_BYTES, Some(25.0), 0),
         ] {
-            let facts = Facts { disk_free: Some(free), full_in_hours: hours, ..healthy_facts() };
+            let facts = Facts { disk_free: Some(free), hours_until_disk_full: hours, ..healthy_facts() };
             assert_eq!(alerts(&facts).len(), expected, "{free} {hours:?}");
         }
     }

@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An alert must last this long to be announced, in milliseconds.
-const BEGIN_AFTER_MS: u64 = 9_000;
+const ANNOUNCE_AFTER_MS: u64 = 9_000;
 /// An alert must be absent this long to be cleared. Each recurrence within an hour doubles the time, up to the maximum.
 const CLEAR_AFTER_MS: u64 = 19_000;
 const MAX_CLEAR_AFTER_MS: u64 = 900_000;
 const HOUR_MS: u64 = 3_600_000;
-/// How long notices are kept and retried, and their maximum number. The notices of active alerts are always kept.
+/// How long a notice is kept and retried. The notices of active alerts are always kept.
 const RETENTION_MS: u64 = 24 * HOUR_MS;
 const MAX_NOTICES: usize = 500;
 
@@ -25,7 +25,8 @@ const MAX_NOTICES: usize = 500;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Notice {
     pub(crate) key: String,
-    /// Counts the notices of this key from 1, so it is odd if the alert has begun.
+    /// The position among the notices with this key, starting at 1. Odd numbers announce that the alert began, and even
+    /// numbers that it cleared.
     pub(crate) number: u64,
     pub(crate) at: Time,
     pub(crate) began_at: Time,
@@ -44,25 +45,26 @@ impl Notice {
     }
 }
 
-/// The key that identifies an alert over time. It omits the subject of alerts about clients or queues, because they
-/// name whichever one is currently the worst.
-fn key_of(alert: &Alert) -> String {
+/// The key that identifies an alert over time. For alerts about clients or queues it omits the subject, because such an
+/// alert names whichever client or queue is currently the worst.
+fn alert_key(alert: &Alert) -> String {
     let has_fixed_subject = ["bridge_", "node_", "certificate_"].iter().any(|start| alert.kind.starts_with(start));
     let subject = alert.subject.as_deref().filter(|_| has_fixed_subject).unwrap_or_default();
-    // A bridge that fails over keeps its alert.
+    // Omit the node for bridge alerts, so that the key stays the same when the bridge fails over.
     let node = alert.node.as_deref().filter(|_| !alert.kind.starts_with("bridge_")).unwrap_or_default();
     format!("{}/{node}/{subject}", alert.kind)
 }
 
-/// Since when each alert has differed from its last notice.
+/// By alert key: when the alert began or cleared, for the changes that have not lasted long enough to be announced.
 #[derive(Default)]
-pub(crate) struct Debounce(BTreeMap<String, Tick>);
+pub(crate) struct PendingAlertChanges(BTreeMap<String, Tick>);
 
 /// The result of one check of the alerts.
 pub(crate) struct Observation<'a> {
     pub(crate) alerts: &'a [Alert],
     pub(crate) missing: &'a [Missing],
-    /// False shortly after a start, when alerts that take time to detect may still be missing.
+    /// Whether absent alerts may be announced as cleared. False shortly after startup, when some alerts may not have
+    /// been detected again yet.
     pub(crate) may_clear: bool,
     pub(crate) tick: Tick,
     pub(crate) now: Time,
@@ -73,7 +75,7 @@ pub(crate) struct Observation<'a> {
 pub(crate) struct Notices(Vec<Notice>);
 
 impl Notices {
-    fn latest(&self) -> BTreeMap<&str, &Notice> {
+    fn latest_by_key(&self) -> BTreeMap<&str, &Notice> {
         let mut latest: BTreeMap<&str, &Notice> = BTreeMap::new();
         for notice in &self.0 {
             let known = latest.entry(&notice.key).or_insert(notice);
@@ -84,7 +86,7 @@ impl Notices {
         latest
     }
 
-    fn clear_after(&self, key: &str, now: Time) -> u64 {
+    fn clear_delay_ms(&self, key: &str, now: Time) -> u64 {
         let is_recent = |notice: &&Notice| notice.key == key && now.0.0.saturating_sub(notice.at.0.0) < HOUR_MS;
         let recurrences = self.0.iter().filter(is_recent).filter(|notice| !notice.has_begun()).count();
         (CLEAR_AFTER_MS << recurrences.min(8)).min(MAX_CLEAR_AFTER_MS)
@@ -93,17 +95,17 @@ impl Notices {
     /// Adds and returns the notices that are due. `destinations` selects the recipients of an alert.
     pub(crate) fn observe(
         &mut self,
-        debounce: &mut Debounce,
+        debounce: &mut PendingAlertChanges,
         observation: &Observation<'_>,
         destinations: impl Fn(&Alert) -> BTreeSet<String>,
     ) -> Vec<Notice> {
-        let latest = self.latest();
+        let latest = self.latest_by_key();
         let current: BTreeMap<String, &Alert> =
-            observation.alerts.iter().rev().map(|alert| (key_of(alert), alert)).collect();
+            observation.alerts.iter().rev().map(|alert| (alert_key(alert), alert)).collect();
         let is_active = |key: &str| latest.get(key).is_some_and(|notice| notice.has_begun());
         let begun = current.iter().filter(|(key, _)| !is_active(key));
-        let begun = begun.map(|(key, alert)| (key.as_str(), *alert, BEGIN_AFTER_MS));
-        // The problems of an unresponsive node are unknown, not solved.
+        let begun = begun.map(|(key, alert)| (key.as_str(), *alert, ANNOUNCE_AFTER_MS));
+        // Do not clear the alerts of an unresponsive node, because its problems may still exist.
         let is_unknown = |alert: &Alert| {
             !alert.kind.starts_with("bridge_")
                 && observation.missing.iter().any(|silent| alert.node.as_ref() == Some(&silent.node))
@@ -115,7 +117,7 @@ impl Notices {
                 && !is_unknown(&notice.alert)
         });
         let gone =
-            gone.map(|notice| (notice.key.as_str(), &notice.alert, self.clear_after(&notice.key, observation.now)));
+            gone.map(|notice| (notice.key.as_str(), &notice.alert, self.clear_delay_ms(&notice.key, observation.now)));
         let previous = std::mem::take(&mut debounce.0);
         let mut due = Vec::new();
         for (key, alert, delay) in begun.chain(gone) {
@@ -126,7 +128,8 @@ impl Notices {
                 continue;
             }
             let last = latest.get(key);
-            // The list is sorted by time, and the last notice may come from a node with a faster clock.
+            // Keep the new notice after the previous one in the time-sorted list, even if that came from a node with a
+            // faster clock.
             let at = last.map_or(observation.now, |last| observation.now.max(Time(Wall(last.at.0.0 + 1))));
             let first_seen = Time(Wall(observation.now.0.0.saturating_sub(waited)));
             due.push(Notice {
@@ -155,7 +158,7 @@ impl Notices {
 
     /// Removes old notices. Returns how many of them had not reached every destination.
     pub(crate) fn prune(&mut self, now: Time) -> usize {
-        let active = self.latest().into_values().filter(|notice| notice.has_begun());
+        let active = self.latest_by_key().into_values().filter(|notice| notice.has_begun());
         let active: BTreeSet<(String, u64)> = active.map(|notice| (notice.key.clone(), notice.number)).collect();
         let mut surplus = self.0.len().saturating_sub(MAX_NOTICES);
         let removed = self.0.extract_if(.., |notice| {
@@ -175,7 +178,7 @@ impl Notices {
     }
 
     /// The oldest notice that a destination has not received.
-    pub(crate) fn next_for(&self, destination: &str) -> Option<Notice> {
+    pub(crate) fn next_undelivered(&self, destination: &str) -> Option<Notice> {
         self.0.iter().find(|notice| notice.undelivered.contains(destination)).cloned()
     }
 
@@ -199,12 +202,13 @@ mod tests {
     #[derive(Default)]
     struct Node {
         notices: Notices,
-        debounce: Debounce,
+        debounce: PendingAlertChanges,
         missing: Vec<Missing>,
     }
 
     impl Node {
-        /// Checks every five seconds, and returns the second and state of each notice.
+        /// Observes the alerts every five simulated seconds. Returns each resulting notice as its time in seconds and
+        /// its state.
         fn run(
             &mut self,
             seconds: std::ops::Range<u64>,
@@ -223,19 +227,22 @@ mod tests {
         }
     }
 
-    fn down_if(is_down: bool) -> Vec<Alert> {
+    fn bridge_down_alert_if(is_down: bool) -> Vec<Alert> {
         is_down.then(|| alert("bridge_down", "down", "").for_bridge("hub")).into_iter().collect()
     }
 
     #[test]
     fn only_persistent_alerts_are_announced_and_only_once() {
-        assert_eq!(Node::default().run(0..600, |second| down_if(second < 100)), [(10, "began"), (120, "cleared")]);
-        assert_eq!(Node::default().run(0..600, |second| down_if(second % 30 < 10)), []);
+        assert_eq!(
+            Node::default().run(0..600, |second| bridge_down_alert_if(second < 100)),
+            [(10, "began"), (120, "cleared")]
+        );
+        assert_eq!(Node::default().run(0..600, |second| bridge_down_alert_if(second % 30 < 10)), []);
     }
 
     #[test]
     fn a_flapping_alert_stays_active() {
-        let announced = Node::default().run(0..3_000, |second| down_if(second % 120 < 30));
+        let announced = Node::default().run(0..3_000, |second| bridge_down_alert_if(second % 120 < 30));
         assert!(announced.len() <= 7 && announced.last().is_some_and(|(_, state)| *state == "began"), "{announced:?}");
     }
 
@@ -256,14 +263,14 @@ mod tests {
     #[test]
     fn another_node_continues_without_repeating_a_notice() {
         let (mut first, mut second) = (Node::default(), Node::default());
-        first.run(0..20, |_| down_if(true));
+        first.run(0..20, |_| bridge_down_alert_if(true));
         second.notices.merge(first.notices.clone());
-        let notice = first.notices.next_for("chat").expect("it is undelivered");
+        let notice = first.notices.next_undelivered("chat").expect("it is undelivered");
         first.notices.mark_delivered(&notice, "chat");
         assert_ne!(first.notices.digest(), second.notices.digest());
         second.notices.merge(first.notices.clone());
-        assert_eq!((second.notices.digest(), second.notices.next_for("chat")), (first.notices.digest(), None));
-        assert_eq!(second.run(20..200, |second| down_if(second < 100)), [(120, "cleared")]);
+        assert_eq!((second.notices.digest(), second.notices.next_undelivered("chat")), (first.notices.digest(), None));
+        assert_eq!(second.run(20..200, |second| bridge_down_alert_if(second < 100)), [(120, "cleared")]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use nightjar_broker::internal::{DeadLetterSummary, FillingQueue, is_incoming};
 use nightjar_diagnostics::{messages, named, queue_settings};
 use std::collections::BTreeMap;
 
-/// The inputs of these alerts.
+/// The data from which the alerts about queues and dead letters are computed.
 #[derive(Debug, Default)]
 pub(crate) struct QueueFacts {
     pub(crate) dead_letters: DeadLetterSummary,
@@ -18,11 +18,11 @@ pub(crate) struct QueueFacts {
 }
 
 pub(super) fn alerts(facts: &QueueFacts) -> impl Iterator<Item = Alert> {
-    let bridges = facts.missing_bridges.iter().map(|(name, queued)| missing_bridge(name, *queued));
-    bridges.chain(dead_letters(&facts.dead_letters)).chain(facts.filling.as_ref().map(filling))
+    let bridges = facts.missing_bridges.iter().map(|(name, queued)| missing_bridge_alert(name, *queued));
+    bridges.chain(dead_letters_alert(&facts.dead_letters)).chain(facts.filling.as_ref().map(filling_queue_alert))
 }
 
-fn missing_bridge(name: &str, queued: u64) -> Alert {
+fn missing_bridge_alert(name: &str, queued: u64) -> Alert {
     let text = format!("The bridge {} is no longer configured, and has {} queued.", named(name), messages(queued));
     let next = format!(
         "Restore its configuration. If you have renamed it, run nightjar ctl bridge rename {0} NEW_NAME. \
@@ -35,7 +35,7 @@ fn missing_bridge(name: &str, queued: u64) -> Alert {
         .link("#/config")
 }
 
-fn dead_letters(summary: &DeadLetterSummary) -> Option<Alert> {
+fn dead_letters_alert(summary: &DeadLetterSummary) -> Option<Alert> {
     let oldest = summary.oldest_unhandled.as_ref()?;
     let text = format!(
         "{} could not be delivered. The oldest dead letter is for {} ({}).",
@@ -52,7 +52,7 @@ fn dead_letters(summary: &DeadLetterSummary) -> Option<Alert> {
     Some(alert.command("nightjar ctl dead-letters list").link("#/dead-letters").since(Time(oldest.info.since)))
 }
 
-fn filling(queue: &FillingQueue) -> Alert {
+fn filling_queue_alert(queue: &FillingQueue) -> Alert {
     let mut text = format!("The queue of {} is {}% full.", named(&queue.name), (queue.fraction * 100.0).floor());
     if let Some(seconds) = queue.seconds_left {
         let left = match seconds {

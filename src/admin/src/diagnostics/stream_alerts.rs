@@ -5,10 +5,10 @@ use nightjar_base::Wall;
 use nightjar_broker::internal::{StreamLosses, StreamState, StreamStatus};
 use nightjar_diagnostics::{messages, named};
 
-/// How long the alert about a trim lasts.
-const TRIM_ALERT_MS: u64 = 3_600_000;
+/// How long the alert stays active after a stream's history was deleted early.
+const TRIM_ALERT_DURATION_MS: u64 = 3_600_000;
 const LIST_COMMAND: &str = "nightjar ctl stream";
-const PAGE: &str = "#/streams";
+const STREAMS_PAGE_LINK: &str = "#/streams";
 
 /// The alerts that are the same on all nodes of a cluster.
 pub(super) fn cluster_alerts(streams: &[StreamStatus], losses: &StreamLosses) -> Vec<Alert> {
@@ -31,12 +31,12 @@ pub(super) fn cluster_alerts(streams: &[StreamStatus], losses: &StreamLosses) ->
     };
     let streams = streams.iter().filter(|stream| stream.definition.state == StreamState::Unconfigured);
     let alerts = streams.map(unconfigured).chain(old_nodes).chain(losses.pending_trims.iter().map(lowered));
-    alerts.map(|alert| alert.command(LIST_COMMAND).link(PAGE)).collect()
+    alerts.map(|alert| alert.command(LIST_COMMAND).link(STREAMS_PAGE_LINK)).collect()
 }
 
-/// The alert about this node's disk.
+/// The alert that this node has deleted old stream messages because its disk is nearly full.
 pub(super) fn node_alert(losses: &StreamLosses, now: Wall) -> Option<Alert> {
-    let at = losses.trimmed_for_space_at.filter(|at| now.0.saturating_sub(at.0) < TRIM_ALERT_MS)?;
+    let at = losses.trimmed_for_space_at.filter(|at| now.0.saturating_sub(at.0) < TRIM_ALERT_DURATION_MS)?;
     let text = format!(
         "The oldest messages of all streams were deleted at {}, because the disk is nearly full.",
         at.to_date_time()
@@ -44,6 +44,6 @@ pub(super) fn node_alert(losses: &StreamLosses, now: Wall) -> Option<Alert> {
     Some(
         alert("stream_trimmed", text, "Free some space, enlarge the disk, or lower the streams' max_bytes.")
             .command(LIST_COMMAND)
-            .link(PAGE),
+            .link(STREAMS_PAGE_LINK),
     )
 }

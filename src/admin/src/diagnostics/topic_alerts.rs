@@ -6,14 +6,14 @@ use nightjar_broker::inspect::{Notice, PrefixNotice};
 use nightjar_diagnostics::named;
 use nightjar_telemetry::{escape, percent_encode};
 
-/// The number of further clients that an alert lists.
-const MAX_OTHERS: usize = 20;
+/// The maximum number of clients that an alert lists besides its subject.
+const MAX_OTHER_CLIENTS: usize = 20;
 
 fn client_link(notice: &Notice) -> String {
     format!("#/clients/{}", percent_encode(&notice.client_id))
 }
 
-pub(super) fn foreign_prefixes(facts: &Facts, found: &mut Vec<Alert>) {
+pub(super) fn add_foreign_prefix_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     found.extend(facts.foreign_prefixes.iter().map(|PrefixNotice { prefix, meaning, advice, notice, .. }| {
         let (client, topic) = (named(&notice.client_id), escape(&notice.topic));
         let text = format!("Client {client} uses {topic}. {prefix} is {meaning}, but has no such effect here.");
@@ -24,7 +24,7 @@ pub(super) fn foreign_prefixes(facts: &Facts, found: &mut Vec<Alert>) {
     }));
 }
 
-pub(super) fn control_characters(facts: &Facts, found: &mut Vec<Alert>) {
+pub(super) fn add_control_character_alert(facts: &Facts, found: &mut Vec<Alert>) {
     let [first, others @ ..] = &facts.control_character_publishers[..] else { return };
     let (client, topic) = (named(&first.client_id), escape(&first.topic));
     let more = match others.len() {
@@ -41,7 +41,7 @@ pub(super) fn control_characters(facts: &Facts, found: &mut Vec<Alert>) {
                 escape_properties = \"always\" on their listener.";
     let mut alert = alert("control_character", text, next).subject(&first.client_id).since(first.streak.since);
     let other = |notice: &Notice| Other { name: notice.client_id.clone(), link: client_link(notice) };
-    alert.others = others.iter().take(MAX_OTHERS).map(other).collect();
+    alert.others = others.iter().take(MAX_OTHER_CLIENTS).map(other).collect();
     found.push(
         alert.command(format!("nightjar ctl explain {}", shell_quote(&first.client_id))).link(client_link(first)),
     );

@@ -15,7 +15,7 @@ pub(crate) struct CounterTrend {
 
 impl CounterTrend {
     fn sample(&mut self, value: u64, now: Wall) {
-        // The counters of a bridge are reset when it is changed.
+        // The subtraction saturates, because a bridge's counters are reset when its settings change.
         let increase = value.saturating_sub(std::mem::replace(&mut self.value, value));
         match &mut self.streak {
             _ if increase == 0 => {}
@@ -44,7 +44,7 @@ pub(crate) struct BridgeTrends {
 pub(crate) struct Trends {
     pub(crate) queue_full: CounterTrend,
     pub(crate) dropped: CounterTrend,
-    pub(crate) closed_connections: CounterTrend,
+    pub(crate) refused_connections: CounterTrend,
     pub(crate) bridges: BTreeMap<String, BridgeTrends>,
 }
 
@@ -53,7 +53,7 @@ impl Trends {
     pub(crate) fn sample(&mut self, totals: &Totals, bridges: &[BridgeStatus], now: Wall) {
         self.queue_full.sample(totals.dropped_with(Trouble::QueueFull), now);
         self.dropped.sample(totals.dropped_with(Trouble::Dropped), now);
-        self.closed_connections.sample(totals.refused_connections, now);
+        self.refused_connections.sample(totals.refused_connections, now);
         self.bridges.retain(|name, _| bridges.iter().any(|bridge| bridge.name == *name));
         for bridge in bridges {
             let trends = self.bridges.entry(bridge.name.clone()).or_default();

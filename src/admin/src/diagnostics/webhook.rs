@@ -6,7 +6,7 @@ use nightjar_base::fnv1a;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// ntfy treats a message of more than 4,096 bytes as an attachment.
+/// The maximum length of a notification's text. ntfy treats a message of more than 4,096 bytes as an attachment.
 const MAX_TEXT_BYTES: usize = 3_000;
 
 /// The format of a webhook's requests.
@@ -79,7 +79,8 @@ impl Webhook {
         let (mut headers, body) = match self.format {
             Format::Json => (json_type, notice.to_event(sender).to_string()),
             Format::Slack => {
-                // Slack reads these three characters as links and mentions, and a client chooses its own ID.
+                // Escape `&`, `<` and `>`. Slack uses them for links and mentions, and the text may contain a
+                // client-chosen ID.
                 let text = format!("{}\n{}", notice.title(), notice.description(sender));
                 let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
                 (json_type, json!({"text": text, "mrkdwn": false}).to_string())

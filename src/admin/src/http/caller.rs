@@ -8,7 +8,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// The names of the two shared tokens in the audit log. No account may have them.
+/// The name under which the audit log records the full-access token. No account may have the name of a shared token.
 pub(crate) const FULL_TOKEN: &str = "admin.token";
 pub(crate) const READ_TOKEN: &str = "admin.read_token";
 
@@ -92,7 +92,8 @@ impl Caller {
         Self { from, principal, credential, notes: Arc::default() }
     }
 
-    /// Another node, which has checked its caller's role. That caller may be a viewer, so the node gets no secrets.
+    /// The caller for a request from another node, which has already checked the original caller's role. It gets the
+    /// viewer role and thus no secrets, because the original caller may be a viewer.
     pub(crate) fn peer() -> Self {
         let principal = Principal { name: "node".into(), role: Role::Viewer, method: "node" };
         Self::new(CallerAddress::Node, principal, Credential::Connection)
@@ -143,7 +144,7 @@ impl Caller {
     }
 }
 
-/// The two shared tokens.
+/// The shared tokens `admin.token` and `admin.read_token`.
 pub(crate) struct Tokens {
     pub(crate) full: Option<Token>,
     pub(crate) read: Option<Token>,
@@ -151,7 +152,7 @@ pub(crate) struct Tokens {
 
 impl Tokens {
     /// The token with this name, and its principal.
-    pub(crate) fn named(&self, name: &str) -> Option<(&Token, Principal)> {
+    pub(crate) fn find_by_name(&self, name: &str) -> Option<(&Token, Principal)> {
         let (token, role) = match name {
             FULL_TOKEN => (&self.full, Role::Administrator),
             READ_TOKEN => (&self.read, Role::Viewer),
@@ -160,10 +161,10 @@ impl Tokens {
         Some((token.as_ref()?, Principal { name: name.into(), role, method: "token" }))
     }
 
-    /// The principal of a token, if it is one of the two.
+    /// The principal of the shared token that equals `text`, if any.
     pub(crate) fn principal(&self, text: &str) -> Option<Principal> {
         let presented = Token::new(text);
-        let mut tokens = [FULL_TOKEN, READ_TOKEN].into_iter().filter_map(|name| self.named(name));
+        let mut tokens = [FULL_TOKEN, READ_TOKEN].into_iter().filter_map(|name| self.find_by_name(name));
         tokens.find(|(token, _)| token.matches(&presented)).map(|(_, principal)| principal)
     }
 }

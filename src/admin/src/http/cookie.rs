@@ -2,8 +2,8 @@
 
 use axum::http::{HeaderMap, HeaderValue, header};
 
-/// The cookie's name, before the port.
-const COOKIE: &str = "nightjar";
+/// The start of the cookie's name. The port number follows it.
+const COOKIE_NAME_PREFIX: &str = "nightjar";
 
 /// Marks a request that arrived over TLS.
 #[derive(Clone, Copy, Debug)]
@@ -15,9 +15,9 @@ fn name(headers: &HeaderMap) -> String {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     match host.rsplit_once(':') {
         Some((_, port)) if !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit()) => {
-            format!("{COOKIE}-{port}")
+            format!("{COOKIE_NAME_PREFIX}-{port}")
         }
-        _ => COOKIE.to_owned(),
+        _ => COOKIE_NAME_PREFIX.to_owned(),
     }
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn read(headers: &HeaderMap) -> Option<&str> {
 
 /// The response header that sets the cookie. A lifetime of 0 seconds deletes it.
 pub(crate) fn set(request: &HeaderMap, Encrypted(is_encrypted): Encrypted, value: &str, seconds: u64) -> HeaderMap {
-    // These headers need no trusted proxy: a false one only makes the sender's own cookie stricter.
+    // These headers are accepted from any sender: a forged one only adds `Secure` to the sender's own cookie.
     let says_https = |name| request.get(name).is_some_and(|value| value.as_bytes().starts_with(b"https"));
     let secure = if is_encrypted || says_https("x-forwarded-proto") || says_https("origin") { "; Secure" } else { "" };
     let cookie = format!("{}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}", name(request));

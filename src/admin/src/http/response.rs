@@ -80,8 +80,8 @@ impl ApiError {
         Self::with_mistakes("the configuration is invalid", mistakes)
     }
 
-    /// The error for a failed reload. Its text does not blame the file, because the cause may be an address in use or a
-    /// node that is not ready.
+    /// The error for a failed reload. Its text does not call the configuration file invalid, because the cause may be
+    /// an address in use or a node that is not ready.
     pub(crate) fn not_reloaded(mistakes: Vec<String>) -> Self {
         Self::with_mistakes("the configuration is invalid or cannot be applied now", mistakes)
     }
@@ -218,10 +218,10 @@ impl PageQuery {
 
 /// Encodes the cursor of a page in characters that need no escaping in a URL.
 pub(crate) fn encode_cursor<T>(page: Page<T>) -> Page<T> {
-    Page { next: page.next.map(encode_text), ..page }
+    Page { next: page.next.map(encode_cursor_text), ..page }
 }
 
 /// Encodes a single cursor as URL-safe base64.
-pub(crate) fn encode_text(cursor: String) -> String {
+pub(crate) fn encode_cursor_text(cursor: String) -> String {
     URL_SAFE_NO_PAD.encode(cursor)
 }

@@ -24,7 +24,11 @@ impl<I> TimedWriter<I> {
     }
 
     /// Returns the result of a write, or an error if it has been pending for too long.
-    fn limit_wait<T>(&mut self, context: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn apply_write_timeout<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        written: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
         if written.is_ready() {
             self.deadline = None;
             return written;
@@ -47,17 +51,17 @@ impl<I: Read + Unpin> Read for TimedWriter<I> {
 impl<I: Write + Unpin> Write for TimedWriter<I> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.inner).poll_write(context, bytes);
-        self.limit_wait(context, written)
+        self.apply_write_timeout(context, written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.inner).poll_flush(context);
-        self.limit_wait(context, flushed)
+        self.apply_write_timeout(context, flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let shut = Pin::new(&mut self.inner).poll_shutdown(context);
-        self.limit_wait(context, shut)
+        self.apply_write_timeout(context, shut)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -70,7 +74,7 @@ impl<I: Write + Unpin> Write for TimedWriter<I> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.inner).poll_write_vectored(context, slices);
-        self.limit_wait(context, written)
+        self.apply_write_timeout(context, written)
     }
 }
 

@@ -96,13 +96,13 @@ pub trait NodeApi: Send + Sync {
         Box::pin(async { Err(BridgeChangeError::Unknown) })
     }
 
-    /// How many messages each bridge has filtered on this node.
+    /// By bridge name: the number of messages that the bridge's `exclude` or `filter` has removed on this node.
     #[doc(hidden)]
     fn filtered_by_bridge(&self) -> BTreeMap<String, u64> {
         BTreeMap::new()
     }
 
-    /// The bridges on this node whose filter probably has a misspelled field, each with a description.
+    /// By bridge name: a warning that the `filter` of a bridge on this node refers to a field that no message has.
     #[doc(hidden)]
     fn filter_warnings(&self) -> BTreeMap<String, String> {
         BTreeMap::new()

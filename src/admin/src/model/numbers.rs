@@ -4,20 +4,25 @@ use serde_json::Value;
 
 const MAX_FIELDS: usize = 64;
 const MAX_DEPTH: usize = 8;
-/// Larger values would overflow the range of an axis.
+/// The limit on a number's absolute value. Larger values would overflow the range of a chart's axis.
 const MAX_MAGNITUDE: f64 = 1e300;
 
-fn number(text: &str) -> Option<f64> {
+fn parse_number(text: &str) -> Option<f64> {
     text.parse().ok().filter(|value: &f64| value.abs() < MAX_MAGNITUDE)
 }
 
-fn collect(path: &str, value: &Value, (depth, is_sparkplug): (usize, bool), fields: &mut Vec<(String, f64)>) {
+fn collect_json_numbers(
+    path: &str,
+    value: &Value,
+    (depth, is_sparkplug): (usize, bool),
+    fields: &mut Vec<(String, f64)>,
+) {
     if fields.len() >= MAX_FIELDS || depth > MAX_DEPTH {
         return;
     }
     let mut below = |key: &str, inner: &Value| {
         let path = if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
-        collect(&path, inner, (depth + 1, is_sparkplug), fields);
+        collect_json_numbers(&path, inner, (depth + 1, is_sparkplug), fields);
     };
     let found = match value {
         Value::Object(members) => {
@@ -33,41 +38,45 @@ fn collect(path: &str, value: &Value, (depth, is_sparkplug): (usize, bool), fiel
             return items.iter().enumerate().for_each(|(index, inner)| below(&index.to_string(), inner));
         }
         Value::Number(value) => value.as_f64().filter(|value| value.abs() < MAX_MAGNITUDE),
-        Value::String(text) => number(text),
+        Value::String(text) => parse_number(text),
         Value::Bool(flag) => Some(u8::from(*flag).into()),
         Value::Null => None,
     };
     fields.extend(found.map(|value| (if path.is_empty() { "value" } else { path }.to_owned(), value)));
 }
 
-/// A number with an optional unit, such as `21,5 °C`. A comma before three digits could separate thousands.
-fn number_with_unit(text: &str) -> Option<f64> {
+/// Parses a number with an optional unit, such as `21,5 °C`. A comma is a decimal separator only before one or two
+/// digits, because otherwise it could separate thousands.
+fn parse_number_with_unit(text: &str) -> Option<f64> {
     let (digits, unit) =
         text.split_at(text.find(|c: char| !c.is_ascii_digit() && !"+-.,".contains(c)).unwrap_or(text.len()));
     let unit = unit.trim_start();
     let is_unit = unit.chars().count() <= 6
         && !unit.contains(|c: char| c.is_ascii_digit() || c.is_whitespace() || ",.".contains(c));
     let is_decimal = digits.split_once(',').is_none_or(|(_, fraction)| (1..=2).contains(&fraction.len()));
-    number(&digits.replacen(',', ".", 1)).filter(|_| is_unit && is_decimal)
+    parse_number(&digits.replacen(',', ".", 1)).filter(|_| is_unit && is_decimal)
 }
 
 /// The numbers in a payload, by their JSON path, Sparkplug metric or position.
 pub(crate) fn numeric_fields(text: &str, is_sparkplug: bool) -> Vec<(String, f64)> {
     let (text, mut fields) = (text.trim(), Vec::new());
     if let Ok(json) = serde_json::from_str(text) {
-        collect("", &json, (0, is_sparkplug), &mut fields);
+        collect_json_numbers("", &json, (0, is_sparkplug), &mut fields);
         return fields;
     }
-    // A single comma does not separate values.
+    // Commas separate values only if there are several. A single comma may be a decimal separator.
     let has_commas = text.matches(',').nth(1).is_some();
     let parts = text.split(|c: char| c.is_whitespace() || ";:".contains(c) || (has_commas && c == ','));
-    let numbers: Option<Vec<f64>> = parts.filter(|part| !part.is_empty()).take(MAX_FIELDS).map(number).collect();
+    let numbers: Option<Vec<f64>> = parts.filter(|part| !part.is_empty()).take(MAX_FIELDS).map(parse_number).collect();
     if let Some(numbers) = numbers.filter(|numbers| numbers.len() > 1) {
         return (1..).map(|position| format!("value {position}")).zip(numbers).collect();
     }
     let switch = ["off", "on"].into_iter().zip([0.0, 1.0]).find(|(word, _)| text.eq_ignore_ascii_case(word));
     fields.extend(
-        switch.map(|(_, value)| value).or_else(|| number_with_unit(text)).map(|value| ("value".to_owned(), value)),
+        switch
+            .map(|(_, value)| value)
+            .or_else(|| parse_number_with_unit(text))
+            .map(|value| ("value".to_owned(), value)),
     );
     fields
 }

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::HashMap;
 
-const NODE_MESSAGES: [&str; 4] = ["NBIRTH", "NDEATH", "NDATA", "NCMD"];
-const DEVICE_MESSAGES: [&str; 4] = ["DBIRTH", "DDEATH", "DDATA", "DCMD"];
+const NODE_MESSAGE_TYPES: [&str; 4] = ["NBIRTH", "NDEATH", "NDATA", "NCMD"];
+const DEVICE_MESSAGE_TYPES: [&str; 4] = ["DBIRTH", "DDEATH", "DDATA", "DCMD"];
 
 /// The names of the data types, by number.
 const DATA_TYPES: &str = "Unknown Int8 Int16 Int32 Int64 UInt8 UInt16 UInt32 UInt64 Float Double Boolean String \
@@ -21,8 +21,8 @@ const DATA_TYPES: &str = "Unknown Int8 Int16 Int32 Int64 UInt8 UInt16 UInt32 UIn
 /// Whether the topic is `spBv1.0/GROUP/TYPE/NODE[/DEVICE]`, possibly below a mount point or a bridge's prefix.
 pub(crate) fn is_sparkplug(topic: &str) -> bool {
     match topic.split('/').collect::<Vec<_>>()[..] {
-        [.., "spBv1.0", _, kind, _] if NODE_MESSAGES.contains(&kind) => true,
-        [.., "spBv1.0", _, kind, _, _] => DEVICE_MESSAGES.contains(&kind),
+        [.., "spBv1.0", _, kind, _] if NODE_MESSAGE_TYPES.contains(&kind) => true,
+        [.., "spBv1.0", _, kind, _, _] => DEVICE_MESSAGE_TYPES.contains(&kind),
         _ => false,
     }
 }
@@ -53,14 +53,14 @@ pub(crate) struct Definition {
 
 /// The metric definitions of a BIRTH payload. A malformed payload has none.
 pub(crate) fn definitions(birth: &[u8]) -> Vec<Definition> {
-    fn define(Metric { name, alias, datatype, value, .. }: Metric) -> Definition {
+    fn to_definition(Metric { name, alias, datatype, value, .. }: Metric) -> Definition {
         let members = if let Some(Datum::Template(template)) = value { template.metrics } else { Vec::new() };
-        Definition { name, alias, datatype, members: members.into_iter().map(define).collect() }
+        Definition { name, alias, datatype, members: members.into_iter().map(to_definition).collect() }
     }
-    Payload::decode(birth).map(|birth| birth.metrics.into_iter().map(define).collect()).unwrap_or_default()
+    Payload::decode(birth).map(|birth| birth.metrics.into_iter().map(to_definition).collect()).unwrap_or_default()
 }
 
-/// Finds the definitions of one BIRTH by alias or by name.
+/// An index of the metric definitions in one Sparkplug BIRTH message, by alias and by name.
 #[derive(Default)]
 pub(crate) struct Birth<'a> {
     by_alias: HashMap<u64, &'a Definition>,
@@ -75,8 +75,8 @@ impl<'a> Birth<'a> {
         }
     }
 
-    /// Adds the names and data types that the metrics omit.
-    fn complete(&self, metrics: &mut [Metric]) {
+    /// Fills in the names and data types that the metrics omit, from the BIRTH's definitions.
+    fn fill_in_metrics(&self, metrics: &mut [Metric]) {
         for metric in metrics {
             // Some libraries encode an absent name as an empty one, and an absent data type as 0.
             let name = metric.name.take().filter(|name| !name.is_empty());
@@ -88,7 +88,7 @@ impl<'a> Birth<'a> {
             let Some(definition) = definition else { continue };
             metric.datatype = metric.datatype.filter(|number| *number != 0).or(definition.datatype);
             if let Some(Datum::Template(template)) = &mut metric.value {
-                Birth::new(&definition.members).complete(&mut template.metrics);
+                Birth::new(&definition.members).fill_in_metrics(&mut template.metrics);
             }
         }
     }
@@ -97,7 +97,7 @@ impl<'a> Birth<'a> {
 /// The payload as JSON text, or `None` if it is malformed.
 pub(crate) fn decode(payload: &[u8], birth: &Birth<'_>) -> Option<String> {
     let Payload { timestamp, mut metrics, seq, uuid, body } = Payload::decode(payload).ok()?;
-    birth.complete(&mut metrics);
+    birth.fill_in_metrics(&mut metrics);
     let (metrics, body) = (metrics_json(metrics), body.map(|bytes| STANDARD.encode(bytes)));
     let payload = json!({"timestamp": timestamp, "seq": seq, "uuid": uuid, "body": body, "metrics": metrics});
     Some(without_nulls(payload).to_string())
@@ -226,7 +226,8 @@ fn metrics_json(metrics: Vec<Metric>) -> Value {
     metrics.into_iter().map(metric_json).collect()
 }
 
-/// Signed integers are sent in two's complement, so they can be read only with their data type.
+/// Converts a metric's value to JSON. Signed integers are sent as unsigned two's complement, so decoding them needs the
+/// data type.
 fn datum_json(datum: Option<Datum>, datatype: Option<&str>) -> Value {
     let Some(datum) = datum else { return Value::Null };
     match (datum, datatype.unwrap_or_default()) {

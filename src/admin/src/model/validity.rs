@@ -5,8 +5,8 @@ use nightjar_base::Wall;
 const MINUTE_MILLIS: u64 = 60_000;
 const HOUR_MILLIS: u64 = 60 * MINUTE_MILLIS;
 const DAY_MILLIS: u64 = 24 * HOUR_MILLIS;
-/// The longest warning period.
-const MAX_NOTICE_MILLIS: u64 = 14 * DAY_MILLIS;
+/// The maximum time before a certificate's expiry at which the warning starts.
+const MAX_WARNING_PERIOD_MILLIS: u64 = 14 * DAY_MILLIS;
 
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ impl Validity {
     /// Automatic renewal usually runs when a third remains, so a warning means that it has failed.
     #[must_use]
     pub fn needs_renewal(self, now: Wall) -> bool {
-        let notice = (self.until.0.saturating_sub(self.from.0) / 4).min(MAX_NOTICE_MILLIS);
+        let notice = (self.until.0.saturating_sub(self.from.0) / 4).min(MAX_WARNING_PERIOD_MILLIS);
         now.0.saturating_add(notice) >= self.until.0
     }
 

@@ -23,7 +23,7 @@ use handlers::Handler;
 use schemas::Schemas;
 use serde_json::{Map, Value, json};
 
-const ABOUT: &str = "Health checks, metrics and broker administration. Errors have the form `{\"error\": \"…\"}`. \
+const API_DESCRIPTION: &str = "Health checks, metrics and broker administration. Errors have the form `{\"error\": \"…\"}`. \
      Lists have the form `{\"items\": […], \"next\": …}`; pass `next` as `cursor=` until it is \
      `null`. In a cluster, `node=` forwards a request to another node. Authenticate with a token, \
      an API key or a login cookie. On the Unix socket, root and the broker's own user need none. \
@@ -114,7 +114,7 @@ pub fn generate() -> Value {
     let responses: Map<String, Value> = COMMON_ERRORS.iter().map(response).collect();
     json!({
         "openapi": "3.1.0",
-        "info": {"title": "Nightjar's admin API", "description": ABOUT, "version": "{version}"},
+        "info": {"title": "Nightjar's admin API", "description": API_DESCRIPTION, "version": "{version}"},
         "security": [{"token": []}],
         "paths": paths,
         "components": {

@@ -16,7 +16,7 @@ impl Schemas {
     pub(super) fn new() -> Self {
         let settings = SchemaSettings::draft2020_12()
             .with(|settings| settings.definitions_path = "/components/schemas".into())
-            .with_transform(RecursiveTransform(tidy));
+            .with_transform(RecursiveTransform(normalize_schema));
         Self { requests: settings.clone().for_deserialize().into(), responses: settings.for_serialize().into() }
     }
 
@@ -25,7 +25,7 @@ impl Schemas {
         let object = T::json_schema(&mut self.requests).to_value();
         let parameter = |(name, field): (&String, &Value)| {
             let mut schema = Schema::try_from(field.clone()).expect("the properties of a schema are schemas");
-            tidy(&mut schema);
+            normalize_schema(&mut schema);
             // A query parameter cannot be `null`.
             if let Some(kind) = field["type"].get(0) {
                 schema.insert("type".to_owned(), kind.clone());
@@ -52,7 +52,7 @@ impl Schemas {
 }
 
 /// Joins the lines of a doc comment, and names integers by the formats that OpenAPI defines.
-fn tidy(schema: &mut Schema) {
+fn normalize_schema(schema: &mut Schema) {
     if let Some(Value::String(text)) = schema.get_mut("description") {
         *text = text.split("\n\n").map(|paragraph| paragraph.replace('\n', " ")).collect::<Vec<_>>().join("\n\n");
     }

@@ -9,7 +9,7 @@ use crate::model::Role;
 use crate::server::operations::Requirement;
 use crate::server::{audited, masking, origin, revocable};
 use crate::state::AdminState;
-use crate::state::logins::MAX_LOGINS;
+use crate::state::logins::MAX_LOGINS_PER_OWNER;
 use crate::state::public_paths::is_public;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -21,7 +21,7 @@ use nightjar_platform::task;
 use std::sync::Arc;
 
 /// The number of single sign-on tokens that a node remembers, so that it audits each login only once.
-const MAX_SIGN_ONS: usize = 16 * MAX_LOGINS;
+const MAX_REMEMBERED_SIGN_ONS: usize = 16 * MAX_LOGINS_PER_OWNER;
 
 /// Middleware that authorizes a request.
 pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request: Request, next: Next) -> Response {
@@ -31,7 +31,7 @@ pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
     };
     request.extensions_mut().insert(from);
     let is_public = is_public(&state, request.uri().path());
-    let caller = match identify(&state, from, request.headers(), is_public).await {
+    let caller = match authenticate(&state, from, request.headers(), is_public).await {
         Ok(Some(caller)) => caller,
         Ok(None) if is_public => return next.run(request).await,
         Ok(None) => {
@@ -45,7 +45,7 @@ pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
             return ApiError::new(StatusCode::UNAUTHORIZED, text).into_response();
         }
         Err((method, failure)) => {
-            state.audit_rejection(UNKNOWN_ACCOUNT, method, from, failure.text());
+            state.audit_failed_login_throttled(UNKNOWN_ACCOUNT, method, from, failure.text());
             task::sleep(WRONG_TOKEN_DELAY).await;
             return failure.into_response();
         }
@@ -74,7 +74,7 @@ pub(crate) fn forbidden(caller: &Caller, needed: Role) -> ApiError {
     ApiError::new(StatusCode::FORBIDDEN, text)
 }
 
-fn bearer(value: &header::HeaderValue) -> Option<&str> {
+fn parse_bearer_token(value: &header::HeaderValue) -> Option<&str> {
     let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
@@ -82,12 +82,12 @@ fn bearer(value: &header::HeaderValue) -> Option<&str> {
 /// The token that the single sign-on proxy has added.
 fn sign_on_token<'h>(state: &AdminState, headers: &'h HeaderMap) -> Option<&'h str> {
     let value = headers.get(state.access.load().sso_header()?)?;
-    bearer(value).or(value.to_str().ok()).filter(|token| is_token(token))
+    parse_bearer_token(value).or(value.to_str().ok()).filter(|token| is_token(token))
 }
 
 /// Authenticates the caller. Returns `None` if the request has no credentials. An error includes the authentication
 /// method that failed.
-async fn identify(
+async fn authenticate(
     state: &Arc<AdminState>,
     from: CallerAddress,
     headers: &HeaderMap,
@@ -95,11 +95,11 @@ async fn identify(
 ) -> Result<Option<Caller>, (&'static str, ApiError)> {
     let sign_on = sign_on_token(state, headers);
     if let Some(value) = headers.get(header::AUTHORIZATION) {
-        let text = bearer(value).unwrap_or_default();
+        let text = parse_bearer_token(value).unwrap_or_default();
         match state.principal_of_bearer(text).await {
             Ok(principal) => return Ok(Some(Caller::new(from, principal, Credential::Bearer(text.into())))),
             Err(error) if sign_on.is_none() => return Err(("token", error)),
-            // The single sign-on proxy may have set this header, so its token is checked below.
+            // The single sign-on proxy may have set `Authorization`, so continue and check the proxy's token below.
             Err(_) => {}
         }
     }
@@ -114,7 +114,7 @@ async fn identify(
         return Ok(None);
     }
     if let Some(value) = cookie::read(headers) {
-        state.accounts_ready().await;
+        state.wait_for_accounts().await;
         // An ended login is not an error: the page asks the user to log in again.
         if let Some(principal) = state.principal_of_cookie(value).await {
             return Ok(Some(Caller::new(from, principal, Credential::Cookie(value.into()))));
@@ -127,19 +127,19 @@ async fn identify(
             record_sign_on(state, &caller, token);
             Ok(Some(caller))
         }
-        // The page must load, so that it can show the error of its first request.
+        // Treat a failed sign-on as anonymous on public paths, so that the dashboard can load and then show the error.
         Err(_) if is_public => Ok(None),
         Err(error) => Err(("sso", error)),
     }
 }
 
-/// Records a login when this node first sees a token.
+/// Writes a login to the audit log when this node first sees a single sign-on token.
 fn record_sign_on(state: &AdminState, caller: &Caller, token: &str) {
     let digest = Token::new(token);
-    let mut seen = state.sign_ons.lock();
+    let mut seen = state.audited_sign_ons.lock();
     if !seen.contains(&digest) {
-        seen.truncate(MAX_SIGN_ONS - 1);
+        seen.truncate(MAX_REMEMBERED_SIGN_ONS - 1);
         seen.push_front(digest);
-        state.audit(AuditLog::Logins, state.audit_entry(caller, "log in"), Some(caller));
+        state.audit(AuditLog::Logins, state.new_audit_entry(caller, "log in"), Some(caller));
     }
 }

@@ -14,10 +14,11 @@ use nightjar_broker::internal::{AuditEntry, AuditLog, AuditResult};
 use nightjar_platform::task;
 use std::sync::Arc;
 
-/// The action of `POST /api/v1/publish`. Programs send it often, so its response does not wait for the entry.
-const PUBLISH: &str = "publish";
+/// The audit action of `POST /api/v1/publish`. Programs publish often, so the response does not wait until the audit
+/// entry is durable.
+const PUBLISH_ACTION: &str = "publish";
 
-/// The first parameter of the path, which names the object.
+/// The first path parameter, which the audit log records as the request's target.
 async fn path_target(request: &mut Request) -> String {
     let parameters = request.extract_parts::<RawPathParams>().await;
     parameters.ok().and_then(|all| Some(all.iter().next()?.1.to_owned())).unwrap_or_default()
@@ -35,7 +36,7 @@ pub(super) async fn deny(
         Some(_) => path_target(&mut request).await,
         None => format!("{} {}", request.method(), request.uri().path()),
     };
-    let entry = state.audit_entry(caller, requirement.action.unwrap_or("request"));
+    let entry = state.new_audit_entry(caller, requirement.action.unwrap_or("request"));
     let detail = Some(error.text().to_owned());
     state.audit(AuditLog::Denials, AuditEntry { target, result: AuditResult::Denied, detail, ..entry }, Some(caller));
     error.into_response()
@@ -57,15 +58,15 @@ pub(super) async fn run(
         let mut notes = std::mem::take(&mut *caller.notes.lock());
         notes.target.get_or_insert(target);
         notes.detail = notes.detail.or(node.map(|node| format!("on node {node}")));
-        for entry in entries(&state, &caller, action, notes, &response) {
+        for entry in build_audit_entries(&state, &caller, action, notes, &response) {
             let log = match entry.result {
                 AuditResult::Denied => AuditLog::Denials,
-                _ if action == PUBLISH => AuditLog::Publishes,
+                _ if action == PUBLISH_ACTION => AuditLog::Publishes,
                 _ => AuditLog::Changes,
             };
             state.audit(log, entry, Some(&caller));
         }
-        if action != PUBLISH {
+        if action != PUBLISH_ACTION {
             state.flush_outbox().await;
         }
         response
@@ -73,7 +74,7 @@ pub(super) async fn run(
     recorded.await.unwrap_or_else(|error| ApiError::internal(&error).into_response())
 }
 
-fn entries(
+fn build_audit_entries(
     state: &AdminState,
     caller: &Caller,
     action: &str,
@@ -90,7 +91,7 @@ fn entries(
     if let Some(parts) = notes.parts {
         let entry = |(action, target, detail): (&str, String, Option<String>)| {
             let result = detail.as_deref().map_or(result, AuditResult::of_error);
-            AuditEntry { target, result, detail, ..state.audit_entry(caller, action) }
+            AuditEntry { target, result, detail, ..state.new_audit_entry(caller, action) }
         };
         return parts.into_iter().map(entry).collect();
     }
@@ -98,5 +99,10 @@ fn entries(
     let error = error.or_else(|| (status.as_u16() >= 400).then(|| format!("status {status}")));
     let details: Vec<String> = notes.detail.into_iter().chain(error).filter(|text| !text.is_empty()).collect();
     let detail = (!details.is_empty()).then(|| details.join(": "));
-    vec![AuditEntry { target: notes.target.unwrap_or_default(), result, detail, ..state.audit_entry(caller, action) }]
+    vec![AuditEntry {
+        target: notes.target.unwrap_or_default(),
+        result,
+        detail,
+        ..state.new_audit_entry(caller, action)
+    }]
 }

@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tungstenite::handshake::derive_accept_key;
 
-/// How long a revoked console stays open to receive its DISCONNECT packet.
+/// How long a console connection stays open after its access is revoked, so that the browser receives the DISCONNECT
+/// packet.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Accepts a dashboard WebSocket as an MQTT client. Access rules do not apply.
@@ -40,7 +41,7 @@ pub(crate) async fn mqtt(
     };
     caller.audit_target("MQTT connection");
     task::spawn_isolated(async move {
-        // Completes after the response is sent; fails if the client does not read it.
+        // The upgrade completes after the response is sent. It fails if the client does not read the response.
         let Ok(upgraded) = upgrade.await else { return };
         let result = relay(state, caller, upgraded, address).await;
         tracing::debug!(?result, %address, "a console connection ended");
@@ -81,7 +82,7 @@ async fn relay(state: Arc<AdminState>, caller: Caller, upgraded: Upgraded, addre
     tokio::select! {
         result = tokio::io::copy(&mut from_browser, &mut to_broker) => return result.map(drop),
         result = &mut outgoing => return result.map(drop),
-        () = Arc::clone(&state).revoked(caller) => state.handle.close_console(address),
+        () = Arc::clone(&state).wait_until_revoked(caller) => state.handle.close_console(address),
     }
     task::timeout(DISCONNECT_TIMEOUT, outgoing).await.unwrap_or(Ok(0)).map(drop)
 }

@@ -30,7 +30,7 @@ pub(crate) async fn forward_to_named_node(
     next: Next,
 ) -> Response {
     let Some(name) = named_node(request.uri()) else { return next.run(request).await };
-    // A stream cannot be forwarded: the handler polls the named node instead.
+    // A trace is a streamed response and cannot be forwarded. Its handler polls the named node instead.
     if request.uri().path() == "/api/v1/trace" {
         return next.run(request).await;
     }

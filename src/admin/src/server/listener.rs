@@ -37,26 +37,28 @@ use tokio::runtime::Builder;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio_rustls::TlsAcceptor;
 
-/// Maximum number of TCP connections, and of Unix socket connections. Others wait to be accepted.
+/// The maximum number of open connections, counted separately for TCP and the Unix socket. Further connections wait to
+/// be accepted.
 const MAX_CONNECTIONS: usize = 128;
-/// The last this many connection slots have keep-alive disabled. Browsers keep connections open, and health probes must
-/// get through however many dashboards are open.
+/// Keep-alive is disabled for new connections once fewer than this many slots are free. Browsers keep connections open,
+/// and health probes must get a slot even if many dashboards are open.
 const NO_KEEP_ALIVE_CONNECTIONS: usize = 64;
-/// The maximum number of concurrent traces. It leaves some slots without keep-alive free for other requests.
-const MAX_STREAMS: usize = NO_KEEP_ALIVE_CONNECTIONS - 16;
+/// The maximum number of concurrent traces. It is below [`NO_KEEP_ALIVE_CONNECTIONS`], so that traces cannot occupy all
+/// the slots that are reserved for short requests.
+const MAX_TRACES: usize = NO_KEEP_ALIVE_CONNECTIONS - 16;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// The time limit for a TLS handshake, and for saving the audit entries at shutdown.
-const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDSHAKE_AND_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The length of the kernel's accept queue.
 const BACKLOG: i32 = 64;
 /// Time limit for the head of a request, counted from the connection or the previous request.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
+const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time limit for the head on a connection without keep-alive. It is short, because browsers open connections
 /// speculatively.
 const NO_KEEP_ALIVE_HEAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size limit for the head of a request, and for buffered parts of a body.
-const BUFFER_BYTES: usize = 64 * 1024;
+const MAX_BUFFER_BYTES: usize = 64 * 1024;
 /// Delay after accepting has failed, usually for lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How often rates are sampled.
@@ -196,7 +198,7 @@ fn run(
             task::spawn(accept_unix(socket, router, new_permits()));
         }
         task::spawn(sample_rates(Arc::clone(state)));
-        task::spawn(history::exchange(Arc::clone(state)));
+        task::spawn(history::sync_histories_periodically(Arc::clone(state)));
         task::spawn(attention::record_history(Arc::clone(state)));
         task::spawn(attention::remove_presence_when_disabled(Arc::clone(state)));
         task::spawn(credentials::catch_up(Arc::clone(state)));
@@ -204,7 +206,7 @@ fn run(
         task::spawn(notifier::run(Arc::clone(state)));
         task::spawn(peers::serve_queries(Arc::clone(state), pending_queries));
         let _ = stopped.wait_for(|stopped| *stopped).await;
-        let _ = task::timeout(STEP_TIMEOUT, state.outbox.save()).await;
+        let _ = task::timeout(HANDSHAKE_AND_SHUTDOWN_TIMEOUT, state.outbox.save()).await;
     });
     runtime.shutdown_background();
 }
@@ -216,7 +218,7 @@ async fn sample_rates(state: Arc<AdminState>) {
         state.samples.lock().add(now, totals);
         if state.history.lock().is_due(state.handle.now().0) {
             let snapshot = state.handle.snapshot();
-            state.history.lock().add(&snapshot, state.handle.stored_drops(), clock::processor_time());
+            state.history.lock().record_sample(&snapshot, state.handle.stored_drops(), clock::processor_time());
         }
         state.sample_counters();
         state.traces.lock().expire(now);
@@ -226,13 +228,14 @@ async fn sample_rates(state: Arc<AdminState>) {
 }
 
 async fn accept_tcp(state: Arc<AdminState>, socket: TcpListener, router: Router, permits: Arc<Semaphore>) {
-    let streams = Arc::new(Semaphore::new(MAX_STREAMS));
+    let trace_permits = Arc::new(Semaphore::new(MAX_TRACES));
     // The semaphore is never closed.
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         match socket.accept().await {
             Ok((stream, address)) => {
                 let from = CallerAddress::Address(address);
-                let connection = Connection { from, router: router.clone(), permit, streams: Arc::clone(&streams) };
+                let connection =
+                    Connection { from, router: router.clone(), permit, trace_permits: Arc::clone(&trace_permits) };
                 task::spawn_isolated(serve_tcp(stream, Arc::clone(&state), connection));
             }
             Err(error) => {
@@ -244,13 +247,14 @@ async fn accept_tcp(state: Arc<AdminState>, socket: TcpListener, router: Router,
 }
 
 async fn accept_unix(socket: UnixListener, router: Router, permits: Arc<Semaphore>) {
-    let streams = Arc::new(Semaphore::new(MAX_STREAMS));
+    let trace_permits = Arc::new(Semaphore::new(MAX_TRACES));
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         match socket.accept().await {
             Ok((stream, _)) => match net::peer_uid(&stream) {
                 Ok(uid) => {
                     let from = CallerAddress::User(uid);
-                    let connection = Connection { from, router: router.clone(), permit, streams: Arc::clone(&streams) };
+                    let connection =
+                        Connection { from, router: router.clone(), permit, trace_permits: Arc::clone(&trace_permits) };
                     task::spawn_isolated(serve(TokioIo::new(stream), Encrypted(false), connection));
                 }
                 Err(error) => tracing::warn!(%error, "cannot identify the caller on the admin socket"),
@@ -263,19 +267,20 @@ async fn accept_unix(socket: UnixListener, router: Router, permits: Arc<Semaphor
     }
 }
 
-/// Rejects a trace if there are too many. Otherwise its connection holds a permit until it ends.
-fn limit_streams(
+/// Replaces a trace response with an error if too many traces are running. Otherwise the trace's connection holds a
+/// permit until it closes.
+fn limit_traces(
     response: Response,
-    streams: Arc<Semaphore>,
-    stream_permit: &OnceLock<OwnedSemaphorePermit>,
+    trace_permits: Arc<Semaphore>,
+    trace_permit: &OnceLock<OwnedSemaphorePermit>,
 ) -> Response {
     if !is_trace(&response)
-        || stream_permit.get().is_some()
-        || streams.try_acquire_owned().is_ok_and(|free| stream_permit.set(free).is_ok())
+        || trace_permit.get().is_some()
+        || trace_permits.try_acquire_owned().is_ok_and(|free| trace_permit.set(free).is_ok())
     {
         return response;
     }
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("{MAX_STREAMS} traces are running: end one")).into_response()
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("{MAX_TRACES} traces are running: end one")).into_response()
 }
 
 /// An accepted connection, without its socket.
@@ -283,7 +288,7 @@ struct Connection {
     from: CallerAddress,
     router: Router,
     permit: OwnedSemaphorePermit,
-    streams: Arc<Semaphore>,
+    trace_permits: Arc<Semaphore>,
 }
 
 impl Connection {
@@ -292,11 +297,12 @@ impl Connection {
     }
 
     fn head_timeout(&self) -> Duration {
-        if self.is_single_request() { NO_KEEP_ALIVE_HEAD_TIMEOUT } else { HEAD_TIMEOUT }
+        if self.is_single_request() { NO_KEEP_ALIVE_HEAD_TIMEOUT } else { REQUEST_HEAD_TIMEOUT }
     }
 }
 
-/// With HTTPS, the first byte selects the protocol, so that health checks can keep using plain HTTP.
+/// Serves one TCP connection. If HTTPS is enabled, the first byte selects TLS or plain HTTP, so that health checks can
+/// keep using plain HTTP.
 async fn serve_tcp(stream: TcpStream, state: Arc<AdminState>, connection: Connection) {
     let Some(tls) = state.access.load().tls.clone() else {
         return serve(TokioIo::new(stream), Encrypted(false), connection).await;
@@ -306,7 +312,7 @@ async fn serve_tcp(stream: TcpStream, state: Arc<AdminState>, connection: Connec
     if first != [TLS_HANDSHAKE] {
         return serve(TokioIo::new(stream), Encrypted(false), connection).await;
     }
-    match task::timeout(STEP_TIMEOUT, TlsAcceptor::from(tls.server_config()).accept(stream)).await {
+    match task::timeout(HANDSHAKE_AND_SHUTDOWN_TIMEOUT, TlsAcceptor::from(tls.server_config()).accept(stream)).await {
         Ok(Ok(stream)) => serve(TokioIo::new(stream), Encrypted(true), connection).await,
         Ok(Err(error)) => {
             tracing::debug!(%error, from = %connection.from, "the TLS handshake of an admin connection failed")
@@ -320,8 +326,8 @@ where
     I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
     let (is_single_request, head_timeout) = (connection.is_single_request(), connection.head_timeout());
-    let Connection { from, router, permit, streams } = connection;
-    let (inner, stream_permit) = (TowerToHyperService::new(router), Arc::new(OnceLock::new()));
+    let Connection { from, router, permit, trace_permits } = connection;
+    let (inner, trace_permit) = (TowerToHyperService::new(router), Arc::new(OnceLock::new()));
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(from);
         request.extensions_mut().insert(encrypted);
@@ -332,15 +338,15 @@ where
         if request.method() == Method::OPTIONS && HEALTH_PATHS.contains(&request.uri().path()) {
             *request.method_mut() = Method::GET;
         }
-        let (response, streams, stream_permit) =
-            (inner.call(request), Arc::clone(&streams), Arc::clone(&stream_permit));
-        async move { response.await.map(|response| limit_streams(response, streams, &stream_permit)) }
+        let (response, trace_permits, trace_permit) =
+            (inner.call(request), Arc::clone(&trace_permits), Arc::clone(&trace_permit));
+        async move { response.await.map(|response| limit_traces(response, trace_permits, &trace_permit)) }
     });
     let mut server = http1::Builder::new();
     server
         .timer(TokioTimer::new())
         .header_read_timeout(head_timeout)
-        .max_buf_size(BUFFER_BYTES)
+        .max_buf_size(MAX_BUFFER_BYTES)
         .keep_alive(!is_single_request);
     if let Err(error) = server.serve_connection(TimedWriter::new(io), service).with_upgrades().await {
         tracing::debug!(%error, %from, "an admin connection ended");

@@ -1,4 +1,5 @@
-//! Hides the paths of webhook URLs from everyone but administrators. It edits the response, because another node may have produced it.
+//! Hides the paths of webhook URLs from everyone but administrators. The masking is applied to the finished response,
+//! because another node may have produced that response.
 
 use crate::http::response::ApiError;
 use axum::body::{Body, to_bytes};
@@ -19,20 +20,20 @@ pub(super) async fn mask_addresses(response: Response) -> Response {
         Err(error) => return ApiError::internal(&error).into_response(),
     };
     let Ok(mut value) = serde_json::from_slice(&bytes) else { return Response::from_parts(head, bytes.into()) };
-    mask("", &mut value);
+    mask_json_value("", &mut value);
     head.headers.remove(CONTENT_LENGTH);
     Response::from_parts(head, Body::from(value.to_string()))
 }
 
-fn mask(key: &str, value: &mut Value) {
+fn mask_json_value(key: &str, value: &mut Value) {
     let mask_line = |line: &str| if line.starts_with("address = ") { mask_http_paths(line) } else { line.to_owned() };
     match (key, value) {
-        (_, Value::Array(items)) => items.iter_mut().for_each(|item| mask(key, item)),
+        (_, Value::Array(items)) => items.iter_mut().for_each(|item| mask_json_value(key, item)),
         // A bridge setting has the form `{"key": …, "value": …}`.
         (_, Value::Object(members)) if members.get("key").is_some_and(|key| key == "address") => {
-            members.get_mut("value").into_iter().for_each(|value| mask("address", value));
+            members.get_mut("value").into_iter().for_each(|value| mask_json_value("address", value));
         }
-        (_, Value::Object(members)) => members.iter_mut().for_each(|(key, member)| mask(key, member)),
+        (_, Value::Object(members)) => members.iter_mut().for_each(|(key, member)| mask_json_value(key, member)),
         ("address" | "addresses", Value::String(text)) => *text = mask_http_paths(text),
         ("toml", Value::String(text)) => *text = text.split_inclusive('\n').map(mask_line).collect(),
         _ => {}

@@ -20,19 +20,21 @@ pub(super) fn guard(state: Arc<AdminState>, caller: Caller, response: Response) 
         return response;
     }
     let may_end_early = is_trace(&response);
-    response.map(|body| Body::new(Revocable { body, revoked: Some(Box::pin(state.revoked(caller))), may_end_early }))
+    response.map(|body| {
+        Body::new(RevocableBody { body, revoked: Some(Box::pin(state.wait_until_revoked(caller))), may_end_early })
+    })
 }
 
-struct Revocable {
+struct RevocableBody {
     body: Body,
-    /// `None` after the revocation.
+    /// Completes when the caller's access is revoked. `None` once it has completed.
     revoked: Option<BoxFuture<()>>,
     /// Whether the body may end normally on revocation. Otherwise the connection is aborted, so that the receiver
     /// cannot mistake a partial body for a complete one.
     may_end_early: bool,
 }
 
-impl HttpBody for Revocable {
+impl HttpBody for RevocableBody {
     type Data = Bytes;
     type Error = axum::Error;
 

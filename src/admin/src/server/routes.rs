@@ -9,7 +9,7 @@ use crate::server::access::authorize;
 use crate::server::forward::forward_to_named_node;
 use crate::server::{assets, console, operations};
 use crate::state::AdminState;
-use crate::state::body_limits::{USERS_FILE, USERS_PREVIEW, max_body};
+use crate::state::body_limits::{USERS_IMPORT_PATH, USERS_PREVIEW_PATH, max_body};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{Method, StatusCode};
@@ -35,34 +35,35 @@ pub fn document() -> Value {
 pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
     operations::routes()
         .route("/peer/client-search", get(clients::clients))
-        .route("/peer/config", get(config::own_report))
-        .route("/peer/reload-preview", get(config::own_preview))
+        .route("/peer/config", get(config::local_config_report))
+        .route("/peer/reload-preview", get(config::local_reload_preview))
         .route("/peer/counts", get(counts::own_counts))
-        .route("/peer/figures", get(nodes::figures))
+        .route("/peer/figures", get(nodes::local_node_statistics))
         .route("/peer/history", get(history::peer_history))
         .route("/peer/login", get(login::local_login))
-        .route("/peer/notifier", get(webhooks::own_report))
-        .route("/peer/report", get(alerts::report))
-        .route("/peer/story", get(explain::own_report))
-        .route("/peer/matched", get(explain::own_matches))
-        .route("/peer/topic-history", get(topic_history::own_messages))
-        .route("/peer/topic-context", get(topic_history::own_context))
-        .route("/peer/topic-tree", get(topic_tree::own_levels))
-        .route("/peer/topics", get(topics::own_levels))
+        .route("/peer/notifier", get(webhooks::local_notifier_report))
+        .route("/peer/report", get(alerts::local_alert_report))
+        .route("/peer/story", get(explain::local_findings))
+        .route("/peer/matched", get(explain::local_last_matches))
+        .route("/peer/topic-history", get(topic_history::local_messages))
+        .route("/peer/topic-context", get(topic_history::local_topic_context))
+        .route("/peer/topic-tree", get(topic_tree::local_topic_levels))
+        .route("/peer/topics", get(topics::local_topic_levels))
         .route("/peer/trace", get(polled::poll))
-        .route("/peer/receivers", get(topics::own_receivers))
+        .route("/peer/receivers", get(topics::local_subscriber_counts))
         .fallback(|| async { ApiError::not_found("path: this node may run an older release") })
-        .layer(from_fn(limit_time))
+        .layer(from_fn(limit_request_time))
         .with_state(state)
 }
 
 /// The router for the admin API's sockets: the operations, the dashboard and the console.
 pub(crate) fn router(state: Arc<AdminState>) -> Router {
-    // Parsed for each request, because keeping the document would take a quarter of an idle broker's memory.
+    // Parse the OpenAPI document for each request, because caching it would take a quarter of an idle broker's
+    // memory.
     let description = || async { Json(document()).into_response() };
     operations::routes()
         .route("/api/openapi.json", get(description))
-        .route(operations::CONSOLE, get(console::mqtt))
+        .route(operations::CONSOLE_PATH, get(console::mqtt))
         .route("/", get(assets::asset))
         .route("/page/{file}", get(assets::asset))
         .fallback(|| async { ApiError::not_found("path") })
@@ -70,7 +71,7 @@ pub(crate) fn router(state: Arc<AdminState>) -> Router {
             ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "this path does not support that method")
         })
         .layer(from_fn_with_state(Arc::clone(&state), forward_to_named_node))
-        .layer(from_fn(limit_time))
+        .layer(from_fn(limit_request_time))
         .layer(from_fn_with_state(Arc::clone(&state), limit_body))
         .layer(from_fn_with_state(Arc::clone(&state), authorize))
         .with_state(state)
@@ -82,9 +83,10 @@ async fn limit_body(State(state): State<Arc<AdminState>>, mut request: Request, 
     next.run(request).await
 }
 
-async fn limit_time(request: Request, next: Next) -> Response {
+async fn limit_request_time(request: Request, next: Next) -> Response {
     // These requests have no time limit, because their duration grows with the number of users and passwords.
-    if matches!(request.uri().path(), USERS_FILE | USERS_PREVIEW | "/api/v1/dynsec") && request.method() != Method::GET
+    if matches!(request.uri().path(), USERS_IMPORT_PATH | USERS_PREVIEW_PATH | "/api/v1/dynsec")
+        && request.method() != Method::GET
     {
         return next.run(request).await;
     }

@@ -2,7 +2,7 @@
 
 use crate::http::token::{Token, random};
 use crate::model::Role;
-use crate::state::records::Stored;
+use crate::state::records::StoredRecord;
 use nightjar_broker::inspect::Time;
 use serde::{Deserialize, Serialize};
 
@@ -15,13 +15,13 @@ pub(crate) struct Account {
     pub(crate) role: Role,
     pub(crate) password_hash: String,
     pub(crate) disabled: bool,
-    /// A random value that the account's logins depend on. Replacing it ends them all.
+    /// A random value on which all of the account's logins depend. Replacing the value ends those logins.
     pub(crate) login_epoch: String,
     pub(crate) created_at: Time,
     pub(crate) created_by: String,
 }
 
-impl Stored for Account {
+impl StoredRecord for Account {
     const PREFIX: &'static str = "account/";
     const KIND: &'static str = "account";
     const LIMIT: usize = 1_000;
@@ -38,7 +38,7 @@ pub(crate) struct ApiKey {
     pub(crate) created_by: String,
 }
 
-impl Stored for ApiKey {
+impl StoredRecord for ApiKey {
     const PREFIX: &'static str = "api-key/";
     const KIND: &'static str = "API key";
     const LIMIT: usize = 1_000;
@@ -50,8 +50,8 @@ impl ApiKey {
         format!("{KEY_PREFIX}{}.{name}", random())
     }
 
-    /// The name in the text of a key.
-    pub(crate) fn name_in(text: &str) -> Option<&str> {
+    /// Extracts the key's name from the text of an API key.
+    pub(crate) fn parse_name(text: &str) -> Option<&str> {
         Some(text.strip_prefix(KEY_PREFIX)?.split_once('.')?.1)
     }
 

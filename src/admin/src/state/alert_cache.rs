@@ -19,6 +19,6 @@ pub(crate) struct AlertCache {
     pub(super) trends: Trends,
     pub(super) own: Option<(Tick, Report)>,
     pub(super) peers: watch::Sender<Option<PeerReports>>,
-    /// Concurrent requests share one query to the other nodes.
+    /// Whether a query for the other nodes' reports is running. Concurrent requests share that query.
     pub(super) is_querying: bool,
 }

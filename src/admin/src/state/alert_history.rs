@@ -42,7 +42,7 @@ impl AlertHistory {
             self.active.push(AlertOccurrence { began_at, cleared_at: None, alert: alert.clone() });
         }
         for occurrence in previous {
-            // The problems of an unresponsive node are unknown, not solved.
+            // Do not clear the alerts of an unresponsive node, because its problems may still exist.
             if missing.iter().any(|silent| occurrence.alert.node.as_ref() == Some(&silent.node)) {
                 self.active.push(occurrence);
             } else {

@@ -18,10 +18,10 @@ use std::time::Duration;
 const REPORT_CACHE_MS: u64 = 1_000;
 /// For this many milliseconds, a node's previous report is used if its response is late.
 const MAX_REPORT_AGE_MS: u64 = 30_000;
-/// A timeout that lets every query to another node complete or time out.
-pub(crate) const FULL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the alerts are checked for their history, in milliseconds.
-const HISTORY_INTERVAL_MS: u64 = 10_000;
+/// A wait for other nodes that is long enough for every query to get its response or reach its own timeout.
+pub(crate) const PEER_QUERY_WAIT: Duration = Duration::from_secs(5);
+/// How often the alerts are sampled for the alert history, in milliseconds.
+const ALERT_HISTORY_INTERVAL_MS: u64 = 10_000;
 /// How often a node with `sys.presence` disabled checks whether other nodes still have it enabled.
 const PRESENCE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -55,7 +55,7 @@ impl AdminState {
             return report.clone();
         }
         self.sample_counters();
-        let facts = self.facts();
+        let facts = self.collect_alert_facts();
         let mut troubled: Vec<_> = self.handle.troubled_clients_with_causes().into_iter().map(Troubled::new).collect();
         let counters = [(Trouble::QueueFull, facts.trends.queue_full), (Trouble::Dropped, facts.trends.dropped)];
         for (trouble, counter) in counters {
@@ -71,12 +71,12 @@ impl AdminState {
             config: self.node.config_report(),
             node: facts.node,
         };
-        let report = report.bounded();
+        let report = report.truncated();
         self.alerts.lock().own = Some((self.handle.totals().0, report.clone()));
         report
     }
 
-    fn facts(&self) -> Facts {
+    fn collect_alert_facts(&self) -> Facts {
         let (snapshot, cluster) = (self.handle.snapshot(), self.node.cluster());
         let backup = self.node.backup_status();
         Facts {
@@ -84,21 +84,21 @@ impl AdminState {
             now: snapshot.now,
             durability: self.handle.durability(),
             health: snapshot.health.clone(),
-            holds_publishers_back: self.handle.holds_publishers_back(),
-            loops_run: self.node.loops_run(),
+            has_backpressure: self.handle.holds_publishers_back(),
+            event_loops_running: self.node.loops_run(),
             is_stopping: self.handle.is_stopping(),
             disk_free: snapshot.disk_free,
             disk: self.handle.disk_usage(),
-            checkpoint_held: snapshot.store.checkpoint_held,
+            checkpoint_waits_for_space: snapshot.store.checkpoint_held,
             queued_bytes: snapshot.queued.bytes,
-            full_in_hours: self.history.lock().full_in_hours(),
+            hours_until_disk_full: self.history.lock().hours_until_disk_full(),
             memory: snapshot.memory,
             full_limits: self.handle.full_limits(),
             listeners: self.node.listeners(),
             bridges: self.node.bridges(),
             cluster,
-            node_certificate: self.node.node_certificate_expires(),
-            validities: self.node.certificate_validities(),
+            node_certificate_expires: self.node.node_certificate_expires(),
+            certificate_validities: self.node.certificate_validities(),
             concerns: self.node.concerns(),
             credential_errors: self.node.credential_errors(),
             secret_mismatches: self.node.secret_mismatches(),
@@ -171,7 +171,7 @@ impl AdminState {
     /// Collects the alerts of the whole cluster and adds them to the history. Uses the full timeout, so that a slow
     /// node's alerts are not missed.
     pub(crate) async fn observe_alerts(self: &Arc<Self>) -> Attention {
-        let attention = self.attention(FULL_TIMEOUT).await;
+        let attention = self.attention(PEER_QUERY_WAIT).await;
         self.alert_history.lock().observe(&attention.alerts, &attention.missing, self.handle.now());
         attention
     }
@@ -180,10 +180,11 @@ impl AdminState {
 /// Keeps the alert history current while no dashboard is open.
 pub(crate) async fn record_history(state: Arc<AdminState>) {
     loop {
-        // All nodes ask at the same time, so each computes its report once.
-        let elapsed = state.handle.now().0.0 % HISTORY_INTERVAL_MS;
-        task::sleep(Duration::from_millis(HISTORY_INTERVAL_MS - elapsed)).await;
-        if state.handle.totals().0.since(state.started_tick) >= HISTORY_INTERVAL_MS {
+        // Align the checks to the wall clock. All nodes then query at the same time, so each node computes its report
+        // only once.
+        let elapsed = state.handle.now().0.0 % ALERT_HISTORY_INTERVAL_MS;
+        task::sleep(Duration::from_millis(ALERT_HISTORY_INTERVAL_MS - elapsed)).await;
+        if state.handle.totals().0.since(state.started_tick) >= ALERT_HISTORY_INTERVAL_MS {
             state.observe_alerts().await;
         }
     }

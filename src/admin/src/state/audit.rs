@@ -1,4 +1,4 @@
-//! Writes the audit log: to the broker's log at once, and through the outbox to the replicated log.
+//! Writes audit entries: immediately to the broker's log output, and through the outbox to the replicated audit log.
 
 use crate::http::caller::{Caller, CallerAddress};
 use crate::state::AdminState;
@@ -14,8 +14,8 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl AdminState {
-    /// A successful entry for a caller, without a target.
-    pub(crate) fn audit_entry(&self, caller: &Caller, action: &str) -> AuditEntry {
+    /// Creates an audit entry for a caller's action, with a successful result and no target.
+    pub(crate) fn new_audit_entry(&self, caller: &Caller, action: &str) -> AuditEntry {
         let principal = &caller.principal;
         let entry = self.handle.new_audit_entry(&principal.name, principal.method, &caller.from.to_string(), action);
         AuditEntry { role: Some(principal.role.name().to_owned()), ..entry }
@@ -59,8 +59,8 @@ impl AdminState {
 
     /// Like [`Self::audit_failed_login`], for failures that anyone can cause at any rate. Records at most one per
     /// second, with a count of the omitted ones.
-    pub(crate) fn audit_rejection(&self, account: &str, method: &str, from: CallerAddress, why: &str) {
-        match self.rejections.admit(self.handle.totals().0) {
+    pub(crate) fn audit_failed_login_throttled(&self, account: &str, method: &str, from: CallerAddress, why: &str) {
+        match self.rejection_throttle.admit(self.handle.totals().0) {
             Some(0) => self.audit_failed_login(account, method, from, why.to_owned()),
             Some(omitted) => {
                 self.audit_failed_login(account, method, from, format!("{why} ({omitted} earlier rejections omitted)"));
@@ -72,7 +72,7 @@ impl AdminState {
     /// Waits until everything in the outbox is durable: replicated if possible, and otherwise in the file.
     pub(crate) async fn flush_outbox(&self) {
         let version = self.outbox.version();
-        let mut stored = self.outbox.stored.subscribe();
+        let mut stored = self.outbox.replicated_version.subscribe();
         let replicated = async { stored.wait_for(|stored| *stored >= version).await.is_ok() };
         if !self.handle.can_store_admin_data() || task::timeout(REPLICATION_TIMEOUT, replicated).await.is_err() {
             // The disk may be stalled, which must not keep an operator from logging in.
@@ -87,14 +87,15 @@ pub(crate) async fn replicate_outbox(state: Arc<AdminState>) {
     loop {
         let pending = state.outbox.contents();
         if pending.is_empty() {
-            state.outbox.stored.send_replace(pending.version);
+            state.outbox.replicated_version.send_replace(pending.version);
             state.outbox.added.notified().await;
             continue;
         }
         let store = async {
             let logins: Vec<_> =
                 pending.logins.iter().map(|(key, login)| state.changes_for_login(key, login)).collect();
-            // The logins come first, because repeating them after a failure creates no duplicates.
+            // Store the logins before the audit entries: if the second step fails, repeating the first creates no
+            // duplicates.
             state.handle.change_records(logins).await?;
             state.handle.append_audit(&pending.audit).await
         };

@@ -4,20 +4,19 @@ use crate::state::AdminState;
 use crate::state::public_paths::is_public;
 
 /// The largest body on a path that needs no token.
-const MAX_PUBLIC_BODY: usize = 8 << 10;
-/// The path that imports mosquitto's `dynamic-security.json`, and its minimum body limit, which fits half a million
-/// users.
-pub(crate) const USERS_FILE: &str = "/api/v1/dynsec/file";
-const MAX_USERS_FILE: usize = 128 << 20;
-/// The preview of an import takes the same body.
-pub(crate) const USERS_PREVIEW: &str = "/api/v1/dynsec/preview";
+const MAX_PUBLIC_BODY_BYTES: usize = 8 << 10;
+/// The path that imports mosquitto's `dynamic-security.json`. Its body limit always fits half a million users.
+pub(crate) const USERS_IMPORT_PATH: &str = "/api/v1/dynsec/file";
+const MAX_USERS_IMPORT_BYTES: usize = 128 << 20;
+/// The path that previews such an import. It has the same body limit.
+pub(crate) const USERS_PREVIEW_PATH: &str = "/api/v1/dynsec/preview";
 
 /// The largest body of a request to `path`.
 pub(crate) fn max_body(state: &AdminState, path: &str) -> usize {
     let configured = state.settings.load().max_body;
     match path {
-        USERS_FILE | USERS_PREVIEW => configured.max(MAX_USERS_FILE),
-        _ if is_public(state, path) => configured.min(MAX_PUBLIC_BODY),
+        USERS_IMPORT_PATH | USERS_PREVIEW_PATH => configured.max(MAX_USERS_IMPORT_BYTES),
+        _ if is_public(state, path) => configured.min(MAX_PUBLIC_BODY_BYTES),
         _ => configured,
     }
 }

@@ -9,7 +9,8 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often an open stream checks its credential. Credentials also expire, so a notification would not be enough.
+/// How often a streamed response rechecks its caller's credential. Polling is needed because credentials can also
+/// expire without any event.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a cluster node that has just started waits for the revocations that it has missed.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +21,7 @@ fn unauthorized(why: impl Into<String>) -> ApiError {
 
 impl AdminState {
     /// Waits until this node's accounts are current after its start, or the node has found that it has no quorum.
-    pub(crate) async fn accounts_ready(&self) {
+    pub(crate) async fn wait_for_accounts(&self) {
         let _ = self.has_caught_up.subscribe().wait_for(|has_caught_up| *has_caught_up).await;
     }
 
@@ -28,8 +29,8 @@ impl AdminState {
         if let Some(principal) = self.tokens.load().principal(text) {
             return Ok(principal);
         }
-        let name = ApiKey::name_in(text).ok_or_else(|| unauthorized("wrong token"))?;
-        self.accounts_ready().await;
+        let name = ApiKey::parse_name(text).ok_or_else(|| unauthorized("wrong token"))?;
+        self.wait_for_accounts().await;
         let key = self.get::<ApiKey>(name).filter(|key| key.matches(text));
         let key = key.ok_or_else(|| unauthorized("this API key is wrong, or has been removed"))?;
         match key.expires_at.filter(|at| *at <= self.handle.now()) {
@@ -54,7 +55,7 @@ impl AdminState {
     }
 
     /// Completes when the caller's credential is no longer valid, or has a lower role.
-    pub(crate) async fn revoked(self: Arc<Self>, caller: Caller) {
+    pub(crate) async fn wait_until_revoked(self: Arc<Self>, caller: Caller) {
         loop {
             task::sleep(RECHECK_INTERVAL).await;
             let current = match &caller.credential {

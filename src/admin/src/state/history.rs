@@ -12,22 +12,23 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The sampling intervals in seconds, for the last hour and for the last day.
-pub(crate) const FINE_INTERVAL: u64 = 10;
-pub(crate) const COARSE_INTERVAL: u64 = 60;
-/// The retention periods of the two resolutions, in seconds.
+/// The interval between the samples of the last hour, in seconds.
+pub(crate) const FINE_INTERVAL_SECONDS: u64 = 10;
+pub(crate) const COARSE_INTERVAL_SECONDS: u64 = 60;
+/// The retention period of the fine-grained samples, in seconds.
 pub(crate) const HOUR: u64 = 3_600;
 pub(crate) const DAY: u64 = 86_400;
 /// Every node takes a sample within this many seconds after it is due.
-pub(crate) const MAX_SAMPLE_DELAY: u64 = 2;
+pub(crate) const MAX_SAMPLE_DELAY_SECONDS: u64 = 2;
 /// The maximum number of other nodes whose history is kept.
-const MAX_NODES: usize = 24;
-/// The maximum number of marks kept per node.
+const MAX_PEER_HISTORIES: usize = 24;
+/// The maximum number of chart events ([`Mark`]s) that are kept per node.
 const MAX_MARKS: usize = 64;
-/// The longest and shortest window for estimating how fast the disk fills, in seconds.
-const MAX_GROWTH_WINDOW: u64 = 6 * 3_600;
-const MIN_GROWTH_WINDOW: u64 = 1_800;
-/// The minimum loss of free space in that window. Smaller changes may only be journal segments being recycled.
+/// The longest window for estimating how fast the disk fills, in seconds.
+const MAX_GROWTH_WINDOW_SECONDS: u64 = 6 * 3_600;
+const MIN_GROWTH_WINDOW_SECONDS: u64 = 1_800;
+/// The minimum loss of free disk space that counts as growth. Smaller changes may only be journal segments being
+/// recycled.
 const MIN_GROWTH_BYTES: f32 = 512.0 * 1_048_576.0;
 
 /// How the values of several nodes are aggregated.
@@ -39,7 +40,7 @@ enum Aggregation {
     Min,
 }
 
-/// The series, in the order of [`Sample`].
+/// The name and aggregation of each chart series, in the order of the values in a [`Sample`].
 const SERIES: [(&str, Aggregation); 11] = [
     ("publish_received", Aggregation::Sum),
     ("publish_sent", Aggregation::Sum),
@@ -60,7 +61,7 @@ const CPU_INDEX: usize = 9;
 type Sample = [f32; SERIES.len()];
 
 /// Samples by Unix time in seconds, aligned across nodes. Each sample covers the preceding interval.
-type Points = BTreeMap<u64, Sample>;
+type SamplesByTime = BTreeMap<u64, Sample>;
 
 /// The counter values at the start of a sampling interval.
 #[derive(Clone, Copy)]
@@ -86,8 +87,8 @@ pub(crate) struct Mark {
 /// The history of one node.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct NodeHistory {
-    fine: Points,
-    coarse: Points,
+    fine: SamplesByTime,
+    coarse: SamplesByTime,
     marks: BTreeSet<Mark>,
 }
 
@@ -108,12 +109,12 @@ pub(crate) struct History {
     pub(crate) last_received: BTreeMap<String, u64>,
 }
 
-fn seconds(at: Wall) -> u64 {
+fn unix_seconds(at: Wall) -> u64 {
     at.0 / 1_000
 }
 
 fn is_due(begin: Option<&CounterSnapshot>, interval: u64, now: Wall) -> bool {
-    begin.is_none_or(|begin| seconds(begin.at) / interval != seconds(now) / interval)
+    begin.is_none_or(|begin| unix_seconds(begin.at) / interval != unix_seconds(now) / interval)
 }
 
 /// Computes the sample for the interval since `before`. Returns `None` if the system clock jumped in that interval.
@@ -148,12 +149,12 @@ fn compute_sample(
 
 impl NodeHistory {
     fn since(&self, since: u64) -> Self {
-        let later = |points: &Points| points.range(since..).map(|(at, sample)| (*at, *sample)).collect();
-        let marks = self.marks.iter().filter(|mark| seconds(mark.at.0) >= since).cloned().collect();
+        let later = |points: &SamplesByTime| points.range(since..).map(|(at, sample)| (*at, *sample)).collect();
+        let marks = self.marks.iter().filter(|mark| unix_seconds(mark.at.0) >= since).cloned().collect();
         Self { fine: later(&self.fine), coarse: later(&self.coarse), marks }
     }
 
-    fn add(&mut self, more: Self) {
+    fn merge(&mut self, more: Self) {
         self.fine.extend(more.fine);
         self.coarse.extend(more.coarse);
         self.marks.extend(more.marks);
@@ -163,7 +164,7 @@ impl NodeHistory {
     fn prune(&mut self, now: u64) {
         self.fine.retain(|at, _| (now.saturating_sub(HOUR)..now + HOUR).contains(at));
         self.coarse.retain(|at, _| (now.saturating_sub(DAY)..now + HOUR).contains(at));
-        self.marks.retain(|mark| seconds(mark.at.0) + DAY >= now);
+        self.marks.retain(|mark| unix_seconds(mark.at.0) + DAY >= now);
         while self.marks.len() > MAX_MARKS {
             self.marks.pop_first();
         }
@@ -173,25 +174,25 @@ impl NodeHistory {
 impl History {
     /// Whether the next sample is due.
     pub(crate) fn is_due(&self, now: Wall) -> bool {
-        is_due(self.fine_start.as_ref(), FINE_INTERVAL, now)
+        is_due(self.fine_start.as_ref(), FINE_INTERVAL_SECONDS, now)
     }
 
     /// Records a sample. `stored_drops` is the number of drops from replicated queues, which every node counts.
-    pub(crate) fn add(&mut self, snapshot: &Snapshot, stored_drops: u64, cpu_time: Duration) {
+    pub(crate) fn record_sample(&mut self, snapshot: &Snapshot, stored_drops: u64, cpu_time: Duration) {
         let now = CounterSnapshot { at: snapshot.now, totals: snapshot.totals, stored_drops, cpu_time };
         let Histories { own, others } = &mut self.known;
         for (begin, points, interval) in [
-            (&mut self.fine_start, &mut own.fine, FINE_INTERVAL),
-            (&mut self.coarse_start, &mut own.coarse, COARSE_INTERVAL),
+            (&mut self.fine_start, &mut own.fine, FINE_INTERVAL_SECONDS),
+            (&mut self.coarse_start, &mut own.coarse, COARSE_INTERVAL_SECONDS),
         ] {
             if is_due(begin.as_ref(), interval, now.at)
                 && let Some(before) = begin.replace(now)
                 && let Some(sample) = compute_sample(snapshot, (&before, &now), interval)
             {
-                points.insert(seconds(now.at) / interval * interval, sample);
+                points.insert(unix_seconds(now.at) / interval * interval, sample);
             }
         }
-        others.values_mut().chain([own]).for_each(|node_history| node_history.prune(seconds(now.at)));
+        others.values_mut().chain([own]).for_each(|node_history| node_history.prune(unix_seconds(now.at)));
         others.retain(|_, node_history| {
             !(node_history.fine.is_empty() && node_history.coarse.is_empty() && node_history.marks.is_empty())
         });
@@ -200,17 +201,17 @@ impl History {
     /// Records an event.
     pub(crate) fn mark(&mut self, at: Time, what: String, node: Option<String>) {
         self.known.own.marks.insert(Mark { at, what, node });
-        self.known.own.prune(seconds(at.0));
+        self.known.own.prune(unix_seconds(at.0));
     }
 
     /// Merges the histories received from the node `from`. `own` is this node's name.
     pub(crate) fn merge_from_peer(&mut self, own: &str, from: String, known: Histories, now: Wall) {
-        self.last_received.insert(from.clone(), seconds(now));
+        self.last_received.insert(from.clone(), unix_seconds(now));
         for (node, node_history) in [(from, known.own)].into_iter().chain(known.others) {
             if node == own {
-                self.known.own.add(node_history);
-            } else if self.known.others.len() < MAX_NODES || self.known.others.contains_key(&node) {
-                self.known.others.entry(node).or_default().add(node_history);
+                self.known.own.merge(node_history);
+            } else if self.known.others.len() < MAX_PEER_HISTORIES || self.known.others.contains_key(&node) {
+                self.known.others.entry(node).or_default().merge(node_history);
             }
         }
     }
@@ -235,20 +236,20 @@ impl History {
     }
 
     /// The CPU usage of this process in the latest sample, in cores.
-    pub(crate) fn processors(&self) -> f32 {
+    pub(crate) fn cpu_cores_used(&self) -> f32 {
         self.known.own.fine.last_key_value().map_or(0.0, |(_, sample)| sample[CPU_INDEX])
     }
 
     /// Hours until the disk is full at the recent growth rate, or `None` if usage is not growing.
-    pub(crate) fn full_in_hours(&self) -> Option<f64> {
+    pub(crate) fn hours_until_disk_full(&self) -> Option<f64> {
         let points = &self.known.own.coarse;
         let (end, now) = points.last_key_value().map(|(at, sample)| (*at, sample[DISK_INDEX]))?;
         let (begin, then) = points
-            .range(end.saturating_sub(MAX_GROWTH_WINDOW)..)
+            .range(end.saturating_sub(MAX_GROWTH_WINDOW_SECONDS)..)
             .next()
             .map(|(at, sample)| (*at, sample[DISK_INDEX]))?;
         let seconds = end - begin;
-        if seconds < MIN_GROWTH_WINDOW || then - now < MIN_GROWTH_BYTES {
+        if seconds < MIN_GROWTH_WINDOW_SECONDS || then - now < MIN_GROWTH_BYTES {
             return None;
         }
         #[allow(clippy::cast_precision_loss, reason = "a few hours")]
@@ -293,18 +294,21 @@ struct Gap {
 
 /// Aggregates the histories of several nodes, sample by sample, for the last `span` seconds.
 fn aggregate(histories: &[(&str, &NodeHistory)], span: u64, now: Wall, missing: Vec<Missing>) -> Charts {
-    let (step, begin) = (if span <= HOUR { FINE_INTERVAL } else { COARSE_INTERVAL }, seconds(now).saturating_sub(span));
-    let points = |node_history: &'_ NodeHistory| -> Points {
-        let all = if step == FINE_INTERVAL { &node_history.fine } else { &node_history.coarse };
-        all.range(begin..=seconds(now).saturating_sub(MAX_SAMPLE_DELAY).max(begin))
+    let (step, begin) = (
+        if span <= HOUR { FINE_INTERVAL_SECONDS } else { COARSE_INTERVAL_SECONDS },
+        unix_seconds(now).saturating_sub(span),
+    );
+    let points = |node_history: &'_ NodeHistory| -> SamplesByTime {
+        let all = if step == FINE_INTERVAL_SECONDS { &node_history.fine } else { &node_history.coarse };
+        all.range(begin..=unix_seconds(now).saturating_sub(MAX_SAMPLE_DELAY_SECONDS).max(begin))
             .map(|(at, sample)| (*at, *sample))
             .collect()
     };
-    let points_by_node: Vec<(&str, Points)> =
+    let points_by_node: Vec<(&str, SamplesByTime)> =
         histories.iter().map(|(node, node_history)| (*node, points(node_history))).collect();
-    let mut all = Points::new();
+    let mut all = SamplesByTime::new();
     for (at, more) in points_by_node.iter().flat_map(|(_, points)| points) {
-        all.entry(*at).and_modify(|known| add(known, more)).or_insert(*more);
+        all.entry(*at).and_modify(|known| aggregate_into(known, more)).or_insert(*more);
     }
     let (first, last) = (all.keys().next().copied(), all.keys().next_back().copied());
     let times = || first.into_iter().flat_map(|first| (first..=last.unwrap_or(first)).step_by(step as usize));
@@ -316,14 +320,16 @@ fn aggregate(histories: &[(&str, &NodeHistory)], span: u64, now: Wall, missing: 
     let series = SERIES
         .iter()
         .map(|(name, _)| (*name, times().map(|at| all.get(&at).map(|sample| value(name, sample))).collect()));
-    let marks =
-        histories.iter().flat_map(|(_, node_history)| &node_history.marks).filter(|mark| seconds(mark.at.0) >= begin);
+    let marks = histories
+        .iter()
+        .flat_map(|(_, node_history)| &node_history.marks)
+        .filter(|mark| unix_seconds(mark.at.0) >= begin);
     Charts {
         step_seconds: step,
         since: first.map(time_from_seconds),
         series: series.collect(),
         marks: marks.cloned().collect::<BTreeSet<_>>().into_iter().collect(),
-        gaps: points_by_node.iter().flat_map(|(node, points)| gaps(node, points, &all)).collect(),
+        gaps: points_by_node.iter().flat_map(|(node, points)| find_gaps(node, points, &all)).collect(),
         missing,
     }
 }
@@ -332,7 +338,7 @@ fn time_from_seconds(seconds: u64) -> Time {
     Time(Wall(seconds * 1_000))
 }
 
-fn add(known: &mut Sample, more: &Sample) {
+fn aggregate_into(known: &mut Sample, more: &Sample) {
     for ((known, more), (_, how)) in known.iter_mut().zip(more).zip(SERIES) {
         *known = match how {
             Aggregation::Sum => *known + more,
@@ -343,7 +349,7 @@ fn add(known: &mut Sample, more: &Sample) {
 }
 
 /// Finds the periods in which `all` has samples but `own` does not.
-fn gaps(node: &str, own: &Points, all: &Points) -> Vec<Gap> {
+fn find_gaps(node: &str, own: &SamplesByTime, all: &SamplesByTime) -> Vec<Gap> {
     let times: Vec<u64> = all.keys().copied().collect();
     let spans = times.chunk_by(|one, next| own.contains_key(one) == own.contains_key(next));
     let gap = |span: &[u64]| Gap {
@@ -404,7 +410,7 @@ mod tests {
                 sample[DISK_INDEX] = 10e9 - lost * f32::from(minute) / 60.0;
                 history.known.own.coarse.insert(u64::from(minute) * 60, sample);
             }
-            history.full_in_hours()
+            history.hours_until_disk_full()
         };
         assert_eq!(disk(0.0), None);
         assert_eq!(disk(1e6), None);

@@ -14,7 +14,7 @@ pub(crate) struct LocalFile {
     path: Option<PathBuf>,
     exists: AtomicBool,
     has_failed: AtomicBool,
-    /// Has one permit, so that an older state cannot overwrite a newer one.
+    /// Serializes writes with its single permit, so that an older state cannot overwrite a newer one.
     writer: Semaphore,
 }
 

@@ -23,19 +23,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a login is valid, in seconds.
-pub(crate) const LOGIN_SECONDS: u64 = 12 * 3_600;
+pub(crate) const LOGIN_LIFETIME_SECONDS: u64 = 12 * 3_600;
 /// The number of logins that are kept for one account or token. A further login ends the oldest.
-pub(crate) const MAX_LOGINS: usize = 64;
-/// How long a request waits for the other nodes.
-const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const MAX_LOGINS_PER_OWNER: usize = 64;
+/// How long a request waits for the other nodes to answer a query about a login.
+const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-const PREFIX: &str = "login/";
-const ENDED: &str = "ended";
+const LOGIN_KEY_PREFIX: &str = "login/";
+const ENDED_STATE: &str = "ended";
 
 /// The state of one login. Nodes exchange it, so the field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Login {
-    /// `ended`, or the owner's `login_epoch`, which is empty for a token.
+    /// `ended` after a logout. Otherwise the account's `login_epoch`, or an empty string for a login with a shared
+    /// token.
     state: String,
     pub(crate) expires: Wall,
 }
@@ -49,10 +50,10 @@ pub(crate) struct LoginQuery {
 
 impl Login {
     pub(crate) fn has_ended(&self) -> bool {
-        self.state == ENDED
+        self.state == ENDED_STATE
     }
 
-    fn of(record: Record) -> Option<Self> {
+    fn from_record(record: Record) -> Option<Self> {
         Some(Self { state: record.value.to_string(), expires: record.expires? })
     }
 }
@@ -63,10 +64,11 @@ pub(crate) fn owner_prefix(key: &str) -> &str {
 }
 
 impl AdminState {
-    /// The key of a cookie's record, its principal and the owner's epoch. `None` if the owner cannot log in.
+    /// Returns the record key, the principal and the owner's `login_epoch` for a cookie. Returns `None` if the cookie's
+    /// owner cannot log in.
     fn locate_login(&self, cookie: &str) -> Option<(String, Principal, String)> {
         let (secret, owner) = cookie.split_once('.')?;
-        let (credential, principal, epoch) = match self.tokens.load().named(owner) {
+        let (credential, principal, epoch) = match self.tokens.load().find_by_name(owner) {
             Some((token, principal)) => (token.to_hex(), principal, String::new()),
             None => {
                 let account = self.get::<Account>(owner).filter(|account| !account.disabled)?;
@@ -75,14 +77,14 @@ impl AdminState {
             }
         };
         let digest = Token::new(&format!("{secret}.{credential}")).to_hex();
-        Some((format!("{PREFIX}{owner}/{digest}"), principal, epoch))
+        Some((format!("{LOGIN_KEY_PREFIX}{owner}/{digest}"), principal, epoch))
     }
 
     /// This node's state of a login, from its outbox or the replicated record.
     pub(crate) fn local_login(&self, key: &str) -> Option<Login> {
         // Read the outbox first, because a login leaves the outbox only after it is stored.
         let pending = self.outbox.login(key).filter(|login| login.expires > self.handle.now().0);
-        let stored = self.handle.record(key).filter(|_| key.starts_with(PREFIX)).and_then(Login::of);
+        let stored = self.handle.record(key).filter(|_| key.starts_with(LOGIN_KEY_PREFIX)).and_then(Login::from_record);
         pending.into_iter().chain(stored).max_by_key(Login::has_ended)
     }
 
@@ -90,7 +92,7 @@ impl AdminState {
         let query = json!(query);
         let responses =
             self.query_each(|node| (!node.this && !node.name.is_empty()).then(|| "/peer/login".into()), Some(&query));
-        let (answers, _) = parse_responses::<Option<Login>>(task::timeout(PEER_TIMEOUT, responses).await.ok()?);
+        let (answers, _) = parse_responses::<Option<Login>>(task::timeout(PEER_QUERY_TIMEOUT, responses).await.ok()?);
         answers.into_iter().filter_map(|(_, login)| login).max_by_key(Login::has_ended)
     }
 
@@ -98,19 +100,21 @@ impl AdminState {
     pub(crate) async fn principal_of_cookie(self: &Arc<Self>, cookie: &str) -> Option<Principal> {
         let (key, principal, _) = self.locate_login(cookie)?;
         if self.local_login(&key).is_none() {
-            // Anyone can send an unknown cookie, so these queries must not crowd out others.
-            let _permit = self.login_lookups.acquire().await;
+            // Limit concurrent lookups: anyone can send an unknown cookie, and these queries must not starve other peer
+            // queries.
+            let _permit = self.login_lookup_permits.acquire().await;
             let login = self.query_peers_for_login(LoginQuery { key: key.clone(), ended: None }).await?;
             self.outbox.add_login(key.clone(), login);
         }
         self.local_login(&key).filter(|login| !login.has_ended()).map(|_| principal)
     }
 
-    /// Begins a login, and returns its cookie. `epoch` is that of the account whose password was verified.
+    /// Creates a login and returns its cookie. Returns `None` if the owner's `login_epoch` has changed from `epoch`,
+    /// its value when the password was verified.
     pub(crate) fn begin_login(&self, owner: &str, epoch: &str) -> Option<String> {
         let cookie = format!("{}.{owner}", random());
         let (key, _, state) = self.locate_login(&cookie).filter(|(_, _, current)| current == epoch)?;
-        let expires = Wall(self.handle.now().0.0 + LOGIN_SECONDS * 1000);
+        let expires = Wall(self.handle.now().0.0 + LOGIN_LIFETIME_SECONDS * 1000);
         self.outbox.add_login(key, Login { state, expires });
         Some(cookie)
     }
@@ -119,23 +123,24 @@ impl AdminState {
     pub(crate) async fn end_login(self: &Arc<Self>, cookie: &str) {
         let Some((key, ..)) = self.locate_login(cookie) else { return };
         let Some(login) = self.local_login(&key) else { return };
-        let ended = Login { state: ENDED.to_owned(), ..login };
+        let ended = Login { state: ENDED_STATE.to_owned(), ..login };
         self.outbox.add_login(key.clone(), ended.clone());
         self.query_peers_for_login(LoginQuery { key, ended: Some(ended) }).await;
     }
 
     /// The number of an account's active logins.
     pub(crate) fn count_logins(&self, name: &str, account: &Account) -> usize {
-        let logins = self.handle.records(&format!("{PREFIX}{name}/"));
+        let logins = self.handle.records(&format!("{LOGIN_KEY_PREFIX}{name}/"));
         logins.iter().filter(|(_, record)| *record.value == account.login_epoch).count()
     }
 
-    /// The changes that store a login, and remove its owner's oldest ones beyond the limit.
+    /// Returns the record changes that store a login, and that remove the owner's oldest logins beyond
+    /// [`MAX_LOGINS_PER_OWNER`].
     pub(crate) fn changes_for_login(&self, key: &str, login: &Login) -> Vec<RecordChange> {
         let mut others = self.handle.records(owner_prefix(key));
         others.retain(|(other, _)| **other != *key);
         others.sort_by_key(|(_, record)| Reverse(record.expires));
-        let surplus = others.into_iter().skip(MAX_LOGINS - 1);
+        let surplus = others.into_iter().skip(MAX_LOGINS_PER_OWNER - 1);
         let removals = surplus.map(|(key, _)| RecordChange { key, expected: Expected::Any, record: None });
         let record = Some(Record { value: login.state.as_str().into(), expires: Some(login.expires) });
         let expected = if login.has_ended() { Expected::Any } else { Expected::Absent };

@@ -4,11 +4,11 @@
 //! report a lost quorum and a full disk.
 
 use crate::diagnostics::alerts::Alert;
-use crate::diagnostics::notices::{Debounce, Notice, Notices, Observation};
+use crate::diagnostics::notices::{Notice, Notices, Observation, PendingAlertChanges};
 use crate::diagnostics::webhook::Webhook;
 use crate::state::AdminState;
 use crate::state::peers::parse_responses;
-use crate::state::records::Stored;
+use crate::state::records::StoredRecord;
 use futures_util::future::join_all;
 use nightjar_base::Tick;
 use nightjar_broker::inspect::Time;
@@ -22,15 +22,16 @@ use std::time::Duration;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(5);
 /// A failing webhook is retried after a time that doubles up to this many milliseconds.
-const MAX_RETRY_MS: u64 = 60_000;
+const MAX_RETRY_DELAY_MS: u64 = 60_000;
 /// One check sends at most this many notices to a webhook, because chat services limit the rate.
-const MAX_BURST: usize = 5;
-/// For this many milliseconds after a start, an absent alert may simply not have been detected again.
-const STARTUP_MS: u64 = 60_000;
+const MAX_NOTICES_PER_CHECK: usize = 5;
+/// For this many milliseconds after startup, no alert is announced as cleared, because it may not have been detected
+/// again yet.
+const STARTUP_GRACE_MS: u64 = 60_000;
 /// The destination name of the MQTT message. No webhook can have this name.
 const MQTT_DESTINATION: &str = "$mqtt";
 
-impl Stored for Webhook {
+impl StoredRecord for Webhook {
     const PREFIX: &'static str = "alert-webhook/";
     const KIND: &'static str = "webhook";
     const LIMIT: usize = 16;
@@ -54,14 +55,16 @@ pub(crate) struct Notifications {
 /// A node's notification state, as it is sent to other nodes.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NotifierReport {
-    /// The node with the lowest rank sends the notifications. Nodes with a quorum come first, because only they can publish.
+    /// Whether the node lacks a quorum, and its ID. The node with the lowest rank sends the notifications. Nodes with a
+    /// quorum come first, because only they can publish MQTT messages.
     rank: (bool, String),
     /// `None` if the requesting node's digest shows that it has the same notices.
     notices: Option<Notices>,
     pub(crate) attempts: BTreeMap<String, Attempt>,
 }
 
-/// A failing webhook, its current delay, and when to try it again. A corrected definition is tried at once.
+/// By name: each failing webhook's definition, its retry delay in milliseconds, and the time of its next attempt. A
+/// webhook whose definition changes is retried at once.
 type Backoffs = BTreeMap<String, (Webhook, u64, Tick)>;
 
 impl AdminState {
@@ -73,19 +76,19 @@ impl AdminState {
     }
 
     /// The reports of the other nodes that respond and send notifications.
-    pub(crate) async fn other_notifiers(self: &Arc<Self>) -> Vec<NotifierReport> {
+    pub(crate) async fn query_peer_notifiers(self: &Arc<Self>) -> Vec<NotifierReport> {
         let path = format!("/peer/notifier?digest={}", self.notifications.lock().notices.digest());
         let (reports, _) = parse_responses(self.query_each(|node| (!node.this).then(|| path.clone()), None).await);
         reports.into_iter().map(|(_, report)| report).collect()
     }
 
-    fn sender(&self) -> String {
+    fn sender_name(&self) -> String {
         self.handle.own_node().unwrap_or_else(net::hostname)
     }
 
     /// Sends one notice to a webhook, and records the result.
     pub(crate) async fn call_webhook(&self, name: &str, webhook: &Webhook, notice: &Notice) -> Result<(), String> {
-        let (headers, body) = webhook.request(notice, &self.sender());
+        let (headers, body) = webhook.request(notice, &self.sender_name());
         let url = webhook.url.clone();
         let post = move || nightjar_auth::internal::post(&url, &headers, &body, WEBHOOK_TIMEOUT);
         let result = match task::blocking("webhook", post).await.unwrap_or_else(|error| Err(error.to_string())) {
@@ -114,9 +117,9 @@ impl AdminState {
     }
 
     /// Sends a webhook its notices in order. Returns false if that failed.
-    async fn deliver(&self, name: &str, webhook: &Webhook) -> bool {
-        for _ in 0..MAX_BURST {
-            let Some(notice) = self.notifications.lock().notices.next_for(name) else { break };
+    async fn deliver_to_webhook(&self, name: &str, webhook: &Webhook) -> bool {
+        for _ in 0..MAX_NOTICES_PER_CHECK {
+            let Some(notice) = self.notifications.lock().notices.next_undelivered(name) else { break };
             if self.call_webhook(name, webhook, &notice).await.is_err() {
                 return false;
             }
@@ -126,9 +129,9 @@ impl AdminState {
     }
 
     async fn deliver_all(&self, webhooks: &[(String, Webhook)], backoffs: &mut Backoffs) {
-        let sender = self.sender();
+        let sender = self.sender_name();
         loop {
-            let Some(notice) = self.notifications.lock().notices.next_for(MQTT_DESTINATION) else { break };
+            let Some(notice) = self.notifications.lock().notices.next_undelivered(MQTT_DESTINATION) else { break };
             if !self.handle.publish_alert(&notice.alert.kind, &notice.to_event(&sender).to_string()) {
                 break;
             }
@@ -139,9 +142,9 @@ impl AdminState {
             .retain(|name, (failed, ..)| webhooks.iter().any(|(other, webhook)| other == name && webhook == failed));
         let due: Vec<_> =
             webhooks.iter().filter(|(name, _)| backoffs.get(name).is_none_or(|(.., at)| *at <= now)).collect();
-        let results = join_all(due.iter().map(|(name, webhook)| self.deliver(name, webhook))).await;
+        let results = join_all(due.iter().map(|(name, webhook)| self.deliver_to_webhook(name, webhook))).await;
         for ((name, webhook), has_succeeded) in due.into_iter().zip(results) {
-            let delay = backoffs.remove(name).map_or(4_000, |(_, delay, _)| (2 * delay).min(MAX_RETRY_MS));
+            let delay = backoffs.remove(name).map_or(4_000, |(_, delay, _)| (2 * delay).min(MAX_RETRY_DELAY_MS));
             if !has_succeeded {
                 backoffs.insert(name.clone(), (webhook.clone(), delay, now.plus_millis(delay)));
             }
@@ -149,10 +152,10 @@ impl AdminState {
     }
 
     /// Compares the alerts with the last notices, and logs the new ones.
-    async fn add_notices(self: &Arc<Self>, webhooks: &[(String, Webhook)], debounce: &mut Debounce) {
+    async fn add_notices(self: &Arc<Self>, webhooks: &[(String, Webhook)], debounce: &mut PendingAlertChanges) {
         let attention = self.observe_alerts().await;
         let tick = self.handle.totals().0;
-        let may_clear = tick.since(self.started_tick) >= STARTUP_MS || !self.has_earlier_notices;
+        let may_clear = tick.since(self.started_tick) >= STARTUP_GRACE_MS || !self.has_earlier_notices;
         let observation = Observation {
             alerts: &attention.alerts,
             missing: &attention.missing,
@@ -179,12 +182,12 @@ impl AdminState {
 }
 
 pub(crate) async fn run(state: Arc<AdminState>) {
-    let mut debounce = Debounce::default();
+    let mut debounce = PendingAlertChanges::default();
     let mut backoffs = Backoffs::new();
     let mut saved = state.notifications.lock().notices.digest();
     loop {
         task::sleep(CHECK_INTERVAL).await;
-        let others = state.other_notifiers().await;
+        let others = state.query_peer_notifiers().await;
         let own_rank = state.notifier_report(saved).rank;
         let is_notifier = others.iter().all(|other| own_rank < other.rank);
         others
@@ -197,12 +200,12 @@ pub(crate) async fn run(state: Arc<AdminState>) {
             state.add_notices(&webhooks, &mut debounce).await;
             state.deliver_all(&webhooks, &mut backoffs).await;
         } else {
-            debounce = Debounce::default();
+            debounce = PendingAlertChanges::default();
         }
         let digest = {
             let Notifications { notices, attempts } = &mut *state.notifications.lock();
             attempts.retain(|name, _| exists(name));
-            // Without a quorum, this node may not know of a new webhook.
+            // Forget removed webhooks only with a quorum. Without one, this node may not know of a newly added webhook.
             if is_notifier && state.handle.can_store_admin_data() {
                 notices.retain_destinations(exists);
             }

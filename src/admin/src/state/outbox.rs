@@ -4,47 +4,47 @@
 //! and act at such a time, and often restart the node afterwards.
 
 use crate::state::local_file::LocalFile;
-use crate::state::logins::{Login, MAX_LOGINS, owner_prefix};
+use crate::state::logins::{Login, MAX_LOGINS_PER_OWNER, owner_prefix};
 use nightjar_broker::internal::{AuditEntry, AuditLog};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tokio::sync::{Notify, watch};
 
-/// The number of audit entries that may wait.
-const MAX_ENTRIES: usize = 2_000;
+/// The maximum number of audit entries that wait for replication.
+const MAX_PENDING_AUDIT_ENTRIES: usize = 2_000;
 
 /// The contents of the outbox. This is the format of its file.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Pending {
+pub(crate) struct OutboxContents {
     pub(crate) audit: Vec<(AuditLog, AuditEntry)>,
     pub(crate) logins: BTreeMap<String, Login>,
-    /// Incremented by each addition.
+    /// A counter that is incremented whenever an audit entry or a login is added.
     #[serde(skip)]
     pub(crate) version: u64,
 }
 
-impl Pending {
+impl OutboxContents {
     pub(crate) fn is_empty(&self) -> bool {
         self.audit.is_empty() && self.logins.is_empty()
     }
 }
 
 pub(crate) struct Outbox {
-    pending: Mutex<Pending>,
+    pending: Mutex<OutboxContents>,
     pub(crate) added: Notify,
-    /// The last version that is completely replicated.
-    pub(crate) stored: watch::Sender<u64>,
+    /// The highest [`OutboxContents::version`] whose contents are completely replicated.
+    pub(crate) replicated_version: watch::Sender<u64>,
     file: LocalFile,
 }
 
 impl Outbox {
     pub(crate) fn open(file: LocalFile) -> Self {
         let pending = Mutex::new(file.read().unwrap_or_default());
-        Self { pending, added: Notify::new(), stored: watch::Sender::new(0), file }
+        Self { pending, added: Notify::new(), replicated_version: watch::Sender::new(0), file }
     }
 
-    pub(crate) fn contents(&self) -> Pending {
+    pub(crate) fn contents(&self) -> OutboxContents {
         self.pending.lock().clone()
     }
 
@@ -56,7 +56,7 @@ impl Outbox {
         self.pending.lock().logins.get(key).cloned()
     }
 
-    fn add(&self, change: impl FnOnce(&mut Pending)) {
+    fn add(&self, change: impl FnOnce(&mut OutboxContents)) {
         let mut pending = self.pending.lock();
         change(&mut pending);
         pending.version += 1;
@@ -64,9 +64,9 @@ impl Outbox {
     }
 
     pub(crate) fn add_entry(&self, log: AuditLog, entry: AuditEntry) {
-        self.add(|Pending { audit, .. }| {
+        self.add(|OutboxContents { audit, .. }| {
             audit.push((log, entry));
-            if audit.len() > MAX_ENTRIES {
+            if audit.len() > MAX_PENDING_AUDIT_ENTRIES {
                 let position = audit.iter().position(|(log, _)| *log != AuditLog::Changes).unwrap_or(0);
                 let id = audit.remove(position).1.id;
                 tracing::warn!(id, "discarded an audit entry: too many are waiting for a quorum or for disk space");
@@ -75,17 +75,18 @@ impl Outbox {
     }
 
     pub(crate) fn add_login(&self, key: String, login: Login) {
-        self.add(|Pending { logins, .. }| {
+        self.add(|OutboxContents { logins, .. }| {
             if logins.get(&key).is_some_and(Login::has_ended) {
                 return;
             }
             let prefix = owner_prefix(&key).to_owned();
-            // A logout is never discarded for a login, because the replicated record may still be active.
+            // Active and ended logins have separate limits. A new login must not evict a logout, because the replicated
+            // record may still show that login as active.
             let has_ended = login.has_ended();
             logins.insert(key, login);
             let alike =
                 || logins.iter().filter(|(key, other)| key.starts_with(&prefix) && other.has_ended() == has_ended);
-            if alike().count() > MAX_LOGINS
+            if alike().count() > MAX_LOGINS_PER_OWNER
                 && let Some(oldest) = alike().min_by_key(|(_, login)| login.expires).map(|(key, _)| key.clone())
             {
                 logins.remove(&oldest);
@@ -94,12 +95,12 @@ impl Outbox {
     }
 
     /// Removes the entries and logins that have been replicated.
-    pub(crate) fn remove(&self, stored: &Pending) {
-        let Pending { audit, logins, .. } = &mut *self.pending.lock();
+    pub(crate) fn remove(&self, stored: &OutboxContents) {
+        let OutboxContents { audit, logins, .. } = &mut *self.pending.lock();
         let ids: std::collections::HashSet<&str> = stored.audit.iter().map(|(_, entry)| entry.id.as_str()).collect();
         audit.retain(|(_, entry)| !ids.contains(entry.id.as_str()));
         logins.retain(|key, login| stored.logins.get(key) != Some(login));
-        self.stored.send_replace(stored.version);
+        self.replicated_version.send_replace(stored.version);
     }
 
     /// Writes the file, or deletes it if the outbox is empty.

@@ -31,9 +31,9 @@ const MAX_CONCURRENT_QUERIES: usize = 8;
 /// The maximum size of a response to another node, in bytes.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// The error for a larger response. The protocol between nodes has no error codes, so this text must not change.
-const TOO_LARGE: &str = "the answer is too large: ask for less at a time";
+const TOO_LARGE_ERROR: &str = "the answer is too large: ask for less at a time";
 
-const NODE_DOWN: &str = "does not answer";
+const NODE_DOWN_REASON: &str = "does not answer";
 
 /// A node that can be queried.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +66,7 @@ pub(crate) struct NodeResponse {
 impl NodeResponse {
     /// Whether the response exceeded the size limit, so that a smaller page might succeed.
     pub(crate) fn is_too_large(&self) -> bool {
-        self.answer.as_ref().is_err_and(|error| error.ends_with(TOO_LARGE))
+        self.answer.as_ref().is_err_and(|error| error.ends_with(TOO_LARGE_ERROR))
     }
 }
 
@@ -99,7 +99,7 @@ pub(crate) async fn serve_queries(state: Arc<AdminState>, mut pending: mpsc::Rec
                 Ok(query) => handle_query(&state, query, MAX_RESPONSE_BYTES).await,
                 Err(error) => Err(format!("invalid request: {error}")),
             };
-            // The querying node may have timed out.
+            // Ignore a send error, because the querying node may have timed out.
             let _ = reply.send(answer.map(|(status, body)| {
                 let mut bytes = status.as_u16().to_le_bytes().to_vec();
                 bytes.extend_from_slice(&body);
@@ -110,8 +110,8 @@ pub(crate) async fn serve_queries(state: Arc<AdminState>, mut pending: mpsc::Rec
     }
 }
 
-/// Whether a request can be forwarded to another node. The others are local or streamed. The OpenAPI document depends
-/// on this.
+/// Whether a request can be forwarded to another node. Node-local and streamed requests cannot. The OpenAPI document
+/// depends on this.
 pub(crate) fn is_forwardable(method: &Method, path: &str) -> bool {
     let path = path.split('?').next().unwrap_or_default();
     if *method == Method::GET {
@@ -146,7 +146,7 @@ async fn handle_query(
     let response = service.call(request).await.unwrap_or_else(|never| match never {});
     let status = response.status();
     let body = to_bytes(response.into_body(), max_bytes).await;
-    body.map(|body| (status, body)).map_err(|_| TOO_LARGE.to_owned())
+    body.map(|body| (status, body)).map_err(|_| TOO_LARGE_ERROR.to_owned())
 }
 
 impl AdminState {
@@ -216,7 +216,7 @@ impl AdminState {
             pending.push(async move {
                 let answer = match node.up || node.this {
                     true => parse_response(self.query_node(node, query).await),
-                    false => Err(NODE_DOWN.to_owned()),
+                    false => Err(NODE_DOWN_REASON.to_owned()),
                 };
                 NodeResponse { name: Some(node.name.clone()), answer }
             });
@@ -230,7 +230,7 @@ impl AdminState {
         nodes
             .into_iter()
             .filter(|node| !node.up && !node.this)
-            .map(|node| Missing { node: node.name, why: NODE_DOWN.into() })
+            .map(|node| Missing { node: node.name, why: NODE_DOWN_REASON.into() })
             .collect()
     }
 

@@ -5,8 +5,8 @@ use nightjar_broker::Totals;
 use serde::Serialize;
 use std::collections::VecDeque;
 
-/// Seconds to average over.
-const RATE_SECONDS: usize = 10;
+/// The number of seconds over which rates are averaged.
+const RATE_WINDOW_SECONDS: usize = 10;
 
 /// Recent samples of the counters, one per second.
 #[derive(Default)]
@@ -31,7 +31,7 @@ pub(crate) struct Rates {
 impl Samples {
     pub(crate) fn add(&mut self, now: Tick, totals: Totals) {
         self.0.push_back((now, totals));
-        if self.0.len() > RATE_SECONDS + 1 {
+        if self.0.len() > RATE_WINDOW_SECONDS + 1 {
             self.0.pop_front();
         }
     }

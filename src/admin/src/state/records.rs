@@ -16,7 +16,7 @@ const UNAVAILABLE: &str = "nothing was changed: this node has no quorum, its dis
     older release; see `nightjar ctl status`";
 
 /// A kind of record. It is stored as JSON, so a later release can add optional fields.
-pub(crate) trait Stored: Serialize + DeserializeOwned {
+pub(crate) trait StoredRecord: Serialize + DeserializeOwned {
     /// The key prefix of this kind of record.
     const PREFIX: &'static str;
     /// The name of the kind in messages.
@@ -25,7 +25,8 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     const LIMIT: usize;
 }
 
-/// Names appear in cookies, URLs and logs, so they are restricted to characters that need no escaping.
+/// Validates a record's name. Names appear in cookies, URLs and logs, so only characters that need no escaping are
+/// allowed.
 pub(crate) fn check_name(name: &str) -> Result<(), ApiError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._@-".contains(&byte);
     let starts_well = name.bytes().next().is_some_and(|first| first.is_ascii_alphanumeric());
@@ -43,12 +44,12 @@ fn unavailable(why: impl Into<String>) -> ApiError {
 
 impl AdminState {
     /// This node's copy of a record. A record that this release cannot parse counts as absent, and so grants no access.
-    pub(crate) fn get<T: Stored>(&self, name: &str) -> Option<T> {
+    pub(crate) fn get<T: StoredRecord>(&self, name: &str) -> Option<T> {
         serde_json::from_str(&self.handle.record(&format!("{}{name}", T::PREFIX))?.value).ok()
     }
 
     /// All records of a kind, by name.
-    pub(crate) fn list<T: Stored>(&self) -> Vec<(String, T)> {
+    pub(crate) fn list<T: StoredRecord>(&self) -> Vec<(String, T)> {
         let parse = |(key, record): (Arc<str>, Record)| {
             Some((key.strip_prefix(T::PREFIX)?.to_owned(), serde_json::from_str(&record.value).ok()?))
         };
@@ -56,7 +57,7 @@ impl AdminState {
     }
 
     /// Creates, changes or removes a record. Returns when every node with a quorum has the result.
-    pub(crate) async fn update<T: Stored>(
+    pub(crate) async fn update<T: StoredRecord>(
         &self,
         name: &str,
         change: impl FnOnce(Option<T>) -> Result<Option<T>, ApiError>,
@@ -88,7 +89,7 @@ impl AdminState {
     }
 
     /// Stores a record that must not exist yet.
-    pub(crate) async fn create<T: Stored>(&self, name: &str, value: T) -> Result<(), ApiError> {
+    pub(crate) async fn create<T: StoredRecord>(&self, name: &str, value: T) -> Result<(), ApiError> {
         // Names that differ only in case would be confused in the audit log.
         let create = |_| match self.list::<T>().into_iter().find(|(other, _)| other.eq_ignore_ascii_case(name)) {
             Some((other, _)) => {
@@ -100,7 +101,7 @@ impl AdminState {
     }
 
     /// Removes a record that must exist.
-    pub(crate) async fn remove<T: Stored>(&self, name: &str) -> Result<(), ApiError> {
+    pub(crate) async fn remove<T: StoredRecord>(&self, name: &str) -> Result<(), ApiError> {
         self.update(name, |old: Option<T>| old.map(|_| None).ok_or_else(|| ApiError::not_found(T::KIND)))
             .await
             .map(drop)

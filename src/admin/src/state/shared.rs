@@ -42,14 +42,14 @@ pub(crate) struct AdminState {
     /// Whether the node has received the account changes that it missed while offline, or has timed out waiting for
     /// them.
     pub(crate) has_caught_up: watch::Sender<bool>,
-    pub(crate) login_lookups: Semaphore,
+    pub(crate) login_lookup_permits: Semaphore,
     /// The single sign-on tokens that this node has recorded as logins, newest first.
-    pub(crate) sign_ons: Mutex<VecDeque<Token>>,
-    /// Limits the audit entries for wrong tokens.
-    pub(crate) rejections: LogThrottle,
+    pub(crate) audited_sign_ons: Mutex<VecDeque<Token>>,
+    /// Rate-limits the audit entries for rejected credentials.
+    pub(crate) rejection_throttle: LogThrottle,
     pub(crate) notifications: Mutex<Notifications>,
     pub(crate) notices_file: LocalFile,
-    /// Whether this node had saved notices before it started.
+    /// Whether alert notifications from an earlier run were found on disk at startup.
     pub(crate) has_earlier_notices: bool,
     pub(crate) samples: Mutex<Samples>,
     pub(crate) history: Mutex<History>,
@@ -88,9 +88,9 @@ impl AdminState {
             access: ArcSwap::from_pointee(access),
             outbox: Outbox::open(LocalFile::new(directory, "audit-outbox.json")),
             has_caught_up: watch::Sender::new(false),
-            login_lookups: Semaphore::new(MAX_LOGIN_LOOKUPS),
-            sign_ons: Mutex::default(),
-            rejections: LogThrottle::new(Duration::from_secs(1)),
+            login_lookup_permits: Semaphore::new(MAX_LOGIN_LOOKUPS),
+            audited_sign_ons: Mutex::default(),
+            rejection_throttle: LogThrottle::new(Duration::from_secs(1)),
             notifications: Mutex::new(Notifications { notices, ..Notifications::default() }),
             has_earlier_notices: notices_file.exists(),
             notices_file,
@@ -107,13 +107,14 @@ impl AdminState {
         }
     }
 
-    /// Marks the charts with an event that can explain a change.
+    /// Adds an event to the dashboard's charts, to explain a change in the statistics.
     pub(crate) fn mark(&self, what: String) {
         let node = self.node.cluster().map(|cluster| cluster.name);
         self.history.lock().mark(self.handle.now(), what, node);
     }
 
-    /// Applies settings that a reload can change. The logins and streams of a changed token end.
+    /// Applies the settings that a reload can change. Changing a token ends the logins and streamed responses that use
+    /// it.
     pub(crate) fn update_settings(&self, settings: ReloadableSettings) {
         self.tokens.store(Arc::new(parse_tokens(&settings)));
         self.settings.store(Arc::new(settings));

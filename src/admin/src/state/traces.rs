@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::task::{Context, Poll};
 
-/// Each trace adds work to every packet, so their number is limited.
+/// The maximum number of concurrent traces. Each trace adds work to every packet.
 const MAX_TRACES: usize = 48;
 /// A trace that is not polled for this long is dropped: the polling node may have died.
-const IDLE_MS: u64 = 10_000;
-/// A batch ends with the event that exceeds this size, well below the limit for an answer between nodes.
-const BATCH_BYTES: usize = 1 << 20;
+const IDLE_TIMEOUT_MS: u64 = 10_000;
+/// A batch of events ends once it exceeds this size, which is well below the size limit of a response between nodes.
+const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// The events since the previous poll.
 #[derive(Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub(crate) struct PolledTraces(BTreeMap<u64, (TraceStream, Tick)>);
 impl PolledTraces {
     /// Drops abandoned traces.
     pub(crate) fn expire(&mut self, now: Tick) {
-        self.0.retain(|_, (_, polled)| now.since(*polled) < IDLE_MS);
+        self.0.retain(|_, (_, polled)| now.since(*polled) < IDLE_TIMEOUT_MS);
     }
 
     /// Takes the buffered events, starting the trace if necessary. Returns `None` if there are too many traces.
@@ -47,7 +47,7 @@ impl PolledTraces {
         let mut batch = Batch { started: running.is_none(), events: Vec::new() };
         let mut stream = running.map_or_else(|| subscribe(filter.clone()), |(stream, _)| stream);
         let mut bytes = 0;
-        while bytes < BATCH_BYTES
+        while bytes < MAX_BATCH_BYTES
             && let Poll::Ready(Some(event)) = stream.poll_next(context)
         {
             bytes += serde_json::to_vec(&event).map_or(0, |line| line.len());
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
     use std::task::Waker;
 
-    fn started(traces: &mut PolledTraces, id: u64, last: bool) -> Option<bool> {
+    fn poll_starts_trace(traces: &mut PolledTraces, id: u64, last: bool) -> Option<bool> {
         let context = &mut Context::from_waker(Waker::noop());
         traces.take(&PollQuery { id, last }, &TraceFilter::default(), Tick(0), context).map(|batch| batch.started)
     }
@@ -81,12 +81,12 @@ mod tests {
     #[test]
     fn traces_are_limited_and_end_with_the_last_poll_or_when_abandoned() {
         let (mut traces, limit) = (PolledTraces::default(), MAX_TRACES as u64);
-        assert!((0..limit).all(|id| started(&mut traces, id, false) == Some(true)));
-        traces.expire(Tick(IDLE_MS - 1));
-        assert_eq!(started(&mut traces, limit, false), None);
-        assert_eq!(started(&mut traces, 0, true), Some(false));
-        assert_eq!(started(&mut traces, limit, false), Some(true));
-        traces.expire(Tick(IDLE_MS));
+        assert!((0..limit).all(|id| poll_starts_trace(&mut traces, id, false) == Some(true)));
+        traces.expire(Tick(IDLE_TIMEOUT_MS - 1));
+        assert_eq!(poll_starts_trace(&mut traces, limit, false), None);
+        assert_eq!(poll_starts_trace(&mut traces, 0, true), Some(false));
+        assert_eq!(poll_starts_trace(&mut traces, limit, false), Some(true));
+        traces.expire(Tick(IDLE_TIMEOUT_MS));
         assert!(traces.0.is_empty());
     }
 }

@@ -1,6 +1,6 @@
 //! `nightjar ctl user init`, `on` and `import`: the commands that enable dynamic security and can cut off existing clients.
 
-use super::{AdminSession, labelled, print_note};
+use super::{AdminSession, labelled_lines, print_note};
 use crate::cli::Failure;
 use crate::cli::ctl::client::NOT_FOUND;
 use crate::cli::ctl::prompt;
@@ -14,11 +14,11 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use std::path::Path;
 
-const PREVIEW: &str = "/api/v1/dynsec/preview";
+const PREVIEW_PATH: &str = "/api/v1/dynsec/preview";
 /// Every broker accepts a file of this size. `admin.max_body` can raise the limit.
 const MAX_FILE_BYTES: u64 = 128 << 20;
-/// Further notes about a file are only counted.
-const MAX_NOTES: usize = 20;
+/// The maximum number of notes about an imported file that are printed. Further notes are only counted.
+const MAX_PRINTED_NOTES: usize = 20;
 
 #[derive(Debug, Args)]
 pub(in crate::cli::ctl) struct EnableOptions {
@@ -35,7 +35,7 @@ pub(in crate::cli::ctl) struct EnableOptions {
 }
 
 impl EnableOptions {
-    fn url(&self, path: &str) -> String {
+    fn with_keep_parameter(&self, path: &str) -> String {
         let separator = if path.contains('?') { '&' } else { '?' };
         if self.keep.is_empty() { path.to_owned() } else { format!("{path}{separator}keep={}", self.keep.join(",")) }
     }
@@ -43,21 +43,27 @@ impl EnableOptions {
 
 impl AdminSession {
     pub(super) fn init_users(&self, name: &str, from: &PasswordSource, options: &EnableOptions) -> Result<(), Failure> {
-        let preview = options.url(&format!("{PREVIEW}?username={}", percent_encode(name)));
+        let preview = options.with_keep_parameter(&format!("{PREVIEW_PATH}?username={}", percent_encode(name)));
         let enable = || {
             let first = json!({"username": name, "password": from.read(true)?});
-            self.client.call(Method::POST, &options.url("/api/v1/dynsec/init"), Some(&first))
+            self.client.call(Method::POST, &options.with_keep_parameter("/api/v1/dynsec/init"), Some(&first))
         };
         let done = "on: dynamic-security users may do only what a role, default access or an access rule allows";
-        self.enable(options, || self.client.call(Method::GET, &preview, None), enable, done)
+        self.confirm_and_enable(options, || self.client.call(Method::GET, &preview, None), enable, done)
     }
 
     pub(super) fn switch_users_on(&self, options: &EnableOptions) -> Result<(), Failure> {
         let is_unchanged = options.keep.is_empty() && self.is_dynsec_enabled()?;
-        self.enable(
+        self.confirm_and_enable(
             options,
-            || self.client.call(Method::GET, &options.url(PREVIEW), None),
-            || self.client.call(Method::PATCH, &options.url("/api/v1/dynsec"), Some(&json!({"on": true}))),
+            || self.client.call(Method::GET, &options.with_keep_parameter(PREVIEW_PATH), None),
+            || {
+                self.client.call(
+                    Method::PATCH,
+                    &options.with_keep_parameter("/api/v1/dynsec"),
+                    Some(&json!({"on": true})),
+                )
+            },
             if is_unchanged { "no effect: dynamic security is already on" } else { "on" },
         )
     }
@@ -65,14 +71,20 @@ impl AdminSession {
     pub(super) fn import_users(&self, file: &Path, options: &EnableOptions) -> Result<(), Failure> {
         let body =
             self.read_users_file(file).map_err(|why| Failure::Other(format!("{}: {why}", file.display()).into()))?;
-        let send = |method, path| match self.client.call_raw(method, &options.url(path), Some(body.clone())) {
-            Err(Failure::Answered { code: 1, text }) => {
-                let lines: Vec<_> = text.lines().map(|line| format!("{}: {line}", file.display())).collect();
-                Err(Failure::Answered { code: 1, text: lines.join("\n") })
-            }
-            other => other,
-        };
-        self.enable(options, || send(Method::POST, PREVIEW), || send(Method::PUT, "/api/v1/dynsec/file"), "imported")
+        let send =
+            |method, path| match self.client.call_raw(method, &options.with_keep_parameter(path), Some(body.clone())) {
+                Err(Failure::Answered { code: 1, text }) => {
+                    let lines: Vec<_> = text.lines().map(|line| format!("{}: {line}", file.display())).collect();
+                    Err(Failure::Answered { code: 1, text: lines.join("\n") })
+                }
+                other => other,
+            };
+        self.confirm_and_enable(
+            options,
+            || send(Method::POST, PREVIEW_PATH),
+            || send(Method::PUT, "/api/v1/dynsec/file"),
+            "imported",
+        )
     }
 
     /// Reads the file and checks its syntax. It builds no JSON tree, which would take many times the file's size.
@@ -86,7 +98,7 @@ impl AdminSession {
     }
 
     /// Runs `enable`, after confirmation if a person is at the terminal and clients would lose access.
-    fn enable(
+    fn confirm_and_enable(
         &self,
         options: &EnableOptions,
         preview: impl FnOnce() -> Result<Value, Failure>,
@@ -95,14 +107,14 @@ impl AdminSession {
     ) -> Result<(), Failure> {
         if options.dry_run {
             return self.print(&preview()?, |response| {
-                file_notes(response) + &impact(response) + "dry run: nothing changed\n"
+                format_file_notes(response) + &format_access_changes(response) + "dry run: nothing changed\n"
             });
         }
         let mut shown = String::new();
         if !options.yes && !self.json && prompt::is_interactive() {
             match preview() {
                 Ok(response) if response["loses_access"].is_array() => {
-                    shown = impact(&response);
+                    shown = format_access_changes(&response);
                     prompt::confirm(&shown)?;
                 }
                 // An older broker has no preview.
@@ -111,21 +123,23 @@ impl AdminSession {
             }
         }
         let response = enable()?;
-        if impact(&response) != shown {
-            eprint!("{}", impact(&response));
+        if format_access_changes(&response) != shown {
+            eprint!("{}", format_access_changes(&response));
         }
         print_note(&response);
-        self.print(&response, |response| format!("{}{done}\n", file_notes(response)))
+        self.print(&response, |response| format!("{}{done}\n", format_file_notes(response)))
     }
 }
 
-fn impact(response: &Value) -> String {
-    labelled("note", &response["keeps_access"]).chain(labelled("warning", &response["loses_access"])).collect()
+fn format_access_changes(response: &Value) -> String {
+    labelled_lines("note", &response["keeps_access"])
+        .chain(labelled_lines("warning", &response["loses_access"]))
+        .collect()
 }
 
-fn file_notes(response: &Value) -> String {
-    let mut notes = labelled("note", &response["notes"]);
-    let first: String = notes.by_ref().take(MAX_NOTES).collect();
+fn format_file_notes(response: &Value) -> String {
+    let mut notes = labelled_lines("note", &response["notes"]);
+    let first: String = notes.by_ref().take(MAX_PRINTED_NOTES).collect();
     match notes.count() {
         0 => first,
         more => format!("{first}and {more} more notes; --dry-run --json lists them\n"),

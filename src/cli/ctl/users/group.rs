@@ -75,7 +75,7 @@ pub(in crate::cli::ctl) enum Group {
 }
 
 impl AdminSession {
-    pub(in crate::cli::ctl) fn group(&self, command: Group) -> Result<(), Failure> {
+    pub(in crate::cli::ctl) fn run_group_command(&self, command: Group) -> Result<(), Failure> {
         match command {
             Group::List => {
                 let columns = [("GROUP", "/groupname"), ("ROLES", "/roles"), ("MEMBERS", "/clients")];

@@ -45,7 +45,7 @@ impl AdminSession {
         for (command, entry) in commands.iter().zip(response["responses"].as_array_mut().into_iter().flatten()) {
             // `--json` prints mosquitto's response format, so the explanation goes to standard error.
             let effect = entry.as_object_mut().and_then(|entry| entry.remove("effect")).unwrap_or_default();
-            warnings.extend(labelled("warning", &effect["warnings"]));
+            warnings.extend(labelled_lines("warning", &effect["warnings"]));
             let no_effect = effect["no_effect"].as_str().map(|why| format!("no effect: {}", printable(why)));
             let problem = explain_error(entry).or(no_effect);
             has_failed |= !entry["error"].is_null();
@@ -65,7 +65,7 @@ impl AdminSession {
             eprintln!("{outcome}");
         }
         eprint!("{warnings}");
-        // The change is committed, even if this request fails.
+        // Ignore an error from this status request, because the change is already committed.
         print_note(&self.client.call(Method::GET, "/api/v1/dynsec", None).unwrap_or_default());
         Ok(())
     }
@@ -76,7 +76,7 @@ impl AdminSession {
 
     /// Prints all users, groups or roles.
     fn list_objects(&self, path: &str, columns: &[(&str, &str)]) -> Result<(), Failure> {
-        self.print(&self.all_pages(path)?["items"], |items| {
+        self.print(&self.fetch_all_pages(path)?["items"], |items| {
             let mut items = items.as_array().cloned().unwrap_or_default();
             items.iter_mut().for_each(summarize_for_table);
             table::table(columns, &items)
@@ -125,14 +125,14 @@ fn printable(sentence: &str) -> String {
     quoted[1..quoted.len() - 1].replace("\\\"", "\"")
 }
 
-/// One line for each sentence in a JSON list.
-fn labelled(label: &str, sentences: &Value) -> impl Iterator<Item = String> {
+/// Formats each sentence of a JSON list as a line `LABEL: SENTENCE`.
+fn labelled_lines(label: &str, sentences: &Value) -> impl Iterator<Item = String> {
     let sentences = sentences.as_array().into_iter().flatten().filter_map(Value::as_str);
     sentences.map(move |sentence| format!("{label}: {}\n", printable(sentence)))
 }
 
-/// The error of one command's response. The broker keeps mosquitto's error texts for compatibility, so the misleading
-/// one is replaced here.
+/// The error message in one command's response. The broker keeps mosquitto's error texts for compatibility, so the
+/// misleading "Internal error" for a duplicate role is replaced here.
 fn explain_error(entry: &Value) -> Option<String> {
     let error = entry["error"].as_str()?;
     let is_duplicate_role = error == "Internal error" && entry["command"] == "addClientRole";

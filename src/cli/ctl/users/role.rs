@@ -37,7 +37,7 @@ impl Action {
         }
     }
 
-    fn default_type(self) -> &'static str {
+    fn default_access_type(self) -> &'static str {
         match self {
             Self::Publish => "publishClientSend",
             Self::Receive => "publishClientReceive",
@@ -129,7 +129,7 @@ pub(in crate::cli::ctl) enum Role {
 }
 
 impl AdminSession {
-    pub(in crate::cli::ctl) fn role(&self, command: Role) -> Result<(), Failure> {
+    pub(in crate::cli::ctl) fn run_role_command(&self, command: Role) -> Result<(), Failure> {
         let add = |acl: Acl, allow: bool, priority: Option<i32>, done| {
             if acl.literal && acl.action.iter().all(|action| matches!(action, Action::Publish | Action::Receive)) {
                 eprintln!("warning: --literal has no effect: it applies only to subscribe and unsubscribe");
@@ -162,7 +162,7 @@ impl AdminSession {
             Role::Forget { acl } => self.run_dynsec_commands(acl.commands("removeRoleACL"), "removed"),
             Role::Default { action: Some(action), access } => {
                 let allow = access.as_deref() == Some("allow");
-                let acls = json!([{"acltype": action.default_type(), "allow": allow}]);
+                let acls = json!([{"acltype": action.default_access_type(), "allow": allow}]);
                 self.run_dynsec_command("setDefaultACLAccess", json!({"acls": acls}), "set")
             }
             Role::Default { .. } => {

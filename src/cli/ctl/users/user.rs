@@ -1,7 +1,9 @@
 //! `nightjar ctl user`: manages dynamic security users.
 
 use super::enable::EnableOptions;
-use super::{AdminSession, Assignment, assignments_to_json, labelled, object_path, parse_assignment, with_priority};
+use super::{
+    AdminSession, Assignment, assignments_to_json, labelled_lines, object_path, parse_assignment, with_priority,
+};
 use crate::cli::passwd::PasswordSource;
 use crate::cli::{Failure, input_path};
 use clap::{Args, Subcommand};
@@ -154,7 +156,7 @@ impl UserDetails {
 }
 
 impl AdminSession {
-    pub(in crate::cli::ctl) fn user(&self, command: User) -> Result<(), Failure> {
+    pub(in crate::cli::ctl) fn run_user_command(&self, command: User) -> Result<(), Failure> {
         match command {
             User::List => self.list_objects(
                 "/api/v1/users",
@@ -214,7 +216,7 @@ impl AdminSession {
                 let response =
                     self.client.call(Method::GET, &format!("/api/v1/dynsec/file?mosquitto={mosquitto}"), None)?;
                 // Standard output gets only the file, so that it can be redirected.
-                eprint!("{}", labelled("note", &response["notes"]).collect::<String>());
+                eprint!("{}", labelled_lines("note", &response["notes"]).collect::<String>());
                 crate::cli::print(&format!("{:#}\n", response["file"]))
             }
         }

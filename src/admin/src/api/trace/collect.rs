@@ -1,6 +1,6 @@
 //! Collects a trace from several nodes. Each node is polled by its own task, so an unresponsive node delays no other.
 
-use super::line;
+use super::to_json_line;
 use crate::state::AdminState;
 use crate::state::traces::Batch;
 use axum::body::Bytes;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Short enough for the output to appear live.
+/// How often each node is polled for events. The interval is short enough for the output to appear live.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of lines buffered for the reader. Further events wait on their nodes, which count any that they
 /// drop.
@@ -90,6 +90,6 @@ impl Collector {
         let Value::Object(mut event) = event else { return };
         event.insert("node".to_owned(), self.node.name.as_str().into());
         // If the reader has disconnected, the next poll ends the trace.
-        let _ = self.lines.send(line(&event)).await;
+        let _ = self.lines.send(to_json_line(&event)).await;
     }
 }

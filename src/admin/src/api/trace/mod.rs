@@ -22,9 +22,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Maximum and default duration of a trace.
-const MAX_SECONDS: u64 = 86_400;
-const DEFAULT_SECONDS: u64 = 60;
+/// The maximum duration of a trace.
+const MAX_DURATION_SECONDS: u64 = 86_400;
+const DEFAULT_DURATION_SECONDS: u64 = 60;
 /// An empty line is sent after this long without an event, so that both sides detect a lost connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -74,7 +74,7 @@ pub(crate) async fn trace(
         None if all_nodes => state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default(),
         None => Vec::new(),
     };
-    let seconds = query.seconds.unwrap_or(DEFAULT_SECONDS).clamp(1, MAX_SECONDS);
+    let seconds = query.seconds.unwrap_or(DEFAULT_DURATION_SECONDS).clamp(1, MAX_DURATION_SECONDS);
     // The first line tells the reader that the trace has started: an empty line, or a node's `tracing` event.
     let (source, first_keep_alive) = if nodes.is_empty() {
         let end = Box::pin(task::sleep(Duration::from_secs(seconds)));
@@ -100,7 +100,7 @@ impl Source {
         match self {
             Self::Local { events, end } => match end.as_mut().poll(context) {
                 Poll::Ready(()) => Poll::Ready(None),
-                Poll::Pending => events.poll_next(context).map(|event| event.as_ref().map(line)),
+                Poll::Pending => events.poll_next(context).map(|event| event.as_ref().map(to_json_line)),
             },
             Self::Nodes(lines) => lines.poll_recv(context),
         }
@@ -134,7 +134,7 @@ impl hyper::body::Body for TraceBody {
     }
 }
 
-fn line(event: &impl Serialize) -> Bytes {
+fn to_json_line(event: &impl Serialize) -> Bytes {
     let mut line = serde_json::to_vec(event).unwrap_or_default();
     line.push(b'\n');
     line.into()

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::task::Poll;
 use tokio::task::unconstrained;
 
-/// Answers a poll without waiting for events, because a node answers only a few queries at a time.
+/// Returns the buffered trace events. It does not wait for new ones, because a node handles only a few peer queries at
+/// a time.
 pub(crate) async fn poll(
     State(state): State<Arc<AdminState>>,
     Query(poll): Query<PollQuery>,

@@ -37,7 +37,7 @@ operations! {
     }
     "/api/v1/accounts" in accounts {
         /// Lists the personal accounts of the dashboard.
-        get accounts = accounts::accounts {
+        get accounts = accounts::list_accounts {
             role = Administrator;
             200 => "All accounts, sorted by name.",
         }
@@ -78,7 +78,7 @@ operations! {
     }
     "/api/v1/api-keys" in accounts {
         /// Lists the API keys, without their secrets.
-        get api_keys = accounts::api_keys {
+        get api_keys = accounts::list_api_keys {
             role = Administrator;
             200 => "All API keys, sorted by name.",
         }
@@ -102,7 +102,7 @@ operations! {
     }
     "/api/v1/audit" in accounts {
         /// Lists the audit log of the whole cluster.
-        get audit = audit::entries {
+        get audit = audit::list_entries {
             role = Viewer;
             200 => "A page of entries, newest first. A short or empty page can still have a `next`.",
             422 => "`cursor` is not from a previous response.",

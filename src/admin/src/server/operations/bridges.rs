@@ -10,7 +10,7 @@ operations! {
         get bridges = bridges::bridges {
             role = Viewer;
             200: Vec<AtNode<BridgeStatus>> => "The status of each bridge, sorted by name.",
-            422 => BAD_NODES,
+            422 => INVALID_NODES_PARAMETER,
         }
     }
     "/api/v1/bridges/{bridge}" in bridges {
@@ -26,17 +26,17 @@ operations! {
             200 => "The bridge was added. It may not be connected yet.",
             409 => "The name belongs to an existing bridge or to a removed bridge in the configuration file, or \
                  the cluster rejected the change.",
-            422 => BAD_BRIDGE,
-            503 => NOT_AGREED,
+            422 => INVALID_BRIDGE_CONFIG,
+            503 => COMMIT_TIMED_OUT,
         }
         /// Changes the given settings of a bridge. `null` restores the value from the configuration file.
-        patch set = bridges::set {
+        patch set = bridges::update_settings {
             role = Administrator, audit = "change bridge";
             200 => "The settings were stored and applied. `changed` lists all settings that were changed at run time.",
             404 => NO_BRIDGE,
             409 => CHANGE_REFUSED,
-            422 => BAD_BRIDGE,
-            503 => NOT_AGREED,
+            422 => INVALID_BRIDGE_CONFIG,
+            503 => COMMIT_TIMED_OUT,
         }
         /// Removes a bridge. A bridge from the configuration file stays removed until its settings are reset.
         delete remove = bridges::remove {
@@ -44,8 +44,8 @@ operations! {
             204 => "The bridge was removed. Its queued messages are dead letters.",
             404 => NO_BRIDGE,
             409 => CHANGE_REFUSED,
-            422 => BAD_BRIDGE,
-            503 => NOT_AGREED,
+            422 => INVALID_BRIDGE_CONFIG,
+            503 => COMMIT_TIMED_OUT,
         }
     }
     "/api/v1/bridges/{bridge}/settings" in bridges {
@@ -61,8 +61,8 @@ operations! {
             200 => "The bridge was reset to its settings in the configuration file.",
             404 => NO_BRIDGE,
             409 => "The configuration file has no bridge with this name, or the cluster rejected the change.",
-            422 => BAD_BRIDGE,
-            503 => NOT_AGREED,
+            422 => INVALID_BRIDGE_CONFIG,
+            503 => COMMIT_TIMED_OUT,
         }
     }
     "/api/v1/bridges/{bridge}/settings/{setting}" in bridges {
@@ -73,8 +73,8 @@ operations! {
                  has none.",
             404 => NO_BRIDGE,
             409 => CHANGE_REFUSED,
-            422 => BAD_BRIDGE,
-            503 => NOT_AGREED,
+            422 => INVALID_BRIDGE_CONFIG,
+            503 => COMMIT_TIMED_OUT,
         }
     }
     "/api/v1/bridges/{bridge}/pause" in bridges {
@@ -84,8 +84,8 @@ operations! {
             200 => "The bridge's `mode` is `paused`.",
             404 => NO_BRIDGE,
             409 => CHANGE_REFUSED,
-            422 => BAD_BRIDGE,
-            503 => NOT_AGREED,
+            422 => INVALID_BRIDGE_CONFIG,
+            503 => COMMIT_TIMED_OUT,
         }
     }
     "/api/v1/bridges/{bridge}/resume" in bridges {
@@ -95,8 +95,8 @@ operations! {
             200 => "The bridge's `mode` is `running`; `state` indicates whether it is connected.",
             404 => NO_BRIDGE,
             409 => CHANGE_REFUSED,
-            422 => BAD_BRIDGE,
-            503 => NOT_AGREED,
+            422 => INVALID_BRIDGE_CONFIG,
+            503 => COMMIT_TIMED_OUT,
         }
     }
     "/api/v1/bridges/{bridge}/drain" in bridges {
@@ -106,8 +106,8 @@ operations! {
             200 => "The bridge's `mode` is `draining`; its `state` becomes `drained` when the queue is empty.",
             404 => NO_BRIDGE,
             409 => CHANGE_REFUSED,
-            422 => BAD_BRIDGE,
-            503 => NOT_AGREED,
+            422 => INVALID_BRIDGE_CONFIG,
+            503 => COMMIT_TIMED_OUT,
         }
     }
     "/api/v1/bridges/{bridge}/rename" in bridges {
@@ -117,12 +117,12 @@ operations! {
             200 => "The number of moved messages, and of those that remain in the old queue.",
             404 => "No bridge with this name has a queue.",
             409 => "The new name cannot be used, or the nodes differ.",
-            503 => LOST_TOUCH,
+            503 => LOST_CLUSTER_CONTACT,
         }
     }
     "/api/v1/bridges/{bridge}/test" in bridges {
         /// Checks a bridge's connection from this node, and shows what it would write for a message.
-        post test_bridge = bridge_test::test {
+        post test_bridge = bridge_test::test_bridge {
             role = Operator, audit = "test bridge";
             200 => "The result, also if the connection failed. The bridge and its queue are unchanged.",
             403 => "Only an administrator may pass `settings`.",

@@ -36,7 +36,7 @@ operations! {
     "/api/v1/disconnected-clients" in clients {
         /// Lists the clients that have disconnected from any node and not returned. Each node keeps its last 16,384
         /// disconnections in memory.
-        get disconnected_clients = clients::disconnected {
+        get disconnected_clients = clients::list_disconnected {
             role = Viewer;
             sort = Handle::DISCONNECTED_COLUMNS;
             200: Listed<DisconnectedClient> => "A page of matching clients, most recent first unless `sort` is given.",

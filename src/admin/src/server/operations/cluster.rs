@@ -40,18 +40,18 @@ operations! {
             200 => "The cluster was formed, and other nodes can join.",
             404 => STANDALONE,
             409 => "This node already belongs to a cluster or is configured for one.",
-            503 => NOT_AGREED,
+            503 => COMMIT_TIMED_OUT,
         }
     }
     "/api/v1/cluster/replicas" in cluster {
         /// Sets how many nodes vote on each shard.
-        post replicas = cluster::replicas {
+        post replicas = cluster::set_replicas {
             role = Administrator, audit = "set replicas";
             200 => "The replica count was committed. Voters are reassigned in the background.",
             404 => STANDALONE,
             409 => "This node does not belong to a cluster yet, or a concurrent change was committed first.",
             422 => "`replicas` is not between 1 and 7.",
-            503 => NOT_AGREED,
+            503 => COMMIT_TIMED_OUT,
         }
     }
     "/api/v1/cluster/nodes/{node}/drain" in cluster {
@@ -62,7 +62,7 @@ operations! {
             404 => NO_NODE,
             409 => "The node cannot be drained, for example because it is still joining or is the last active \
                  node online.",
-            503 => NOT_AGREED,
+            503 => COMMIT_TIMED_OUT,
         }
     }
     "/api/v1/cluster/nodes/{node}/resume" in cluster {
@@ -72,7 +72,7 @@ operations! {
             200 => "The node's `stage` is `active`.",
             404 => NO_NODE,
             409 => "The node cannot become active, for example because it is down or still joining.",
-            503 => NOT_AGREED,
+            503 => COMMIT_TIMED_OUT,
         }
     }
     "/api/v1/cluster/nodes/{node}/leave" in cluster {
@@ -83,7 +83,7 @@ operations! {
             404 => NO_NODE,
             409 => "The node cannot leave, for example because it is online and not drained, or the cluster \
                  would lose quorum.",
-            503 => NOT_AGREED,
+            503 => COMMIT_TIMED_OUT,
         }
     }
     "/api/v1/cluster/nodes/{node}/replace" in cluster {
@@ -95,7 +95,7 @@ operations! {
             404 => NO_NODE,
             409 => "The node cannot be replaced, for example because it is online, or the node named in `by` is \
                  down or draining.",
-            503 => NOT_AGREED,
+            503 => COMMIT_TIMED_OUT,
         }
     }
 }

@@ -39,14 +39,15 @@ pub(crate) const NO_USER: &str = "There is no such user.";
 pub(crate) const NO_GROUP: &str = "There is no such group.";
 pub(crate) const NO_ROLE: &str = "There is no such role.";
 pub(crate) const STANDALONE: &str = "This is a standalone node: `cluster.listen` is not set.";
-pub(crate) const BAD_NODES: &str = "`nodes` is not `all`.";
-pub(crate) const BAD_BRIDGE: &str =
+pub(crate) const INVALID_NODES_PARAMETER: &str = "`nodes` is not `all`.";
+pub(crate) const INVALID_BRIDGE_CONFIG: &str =
     "The resulting configuration is invalid, so nothing was changed. `mistakes` lists the errors.";
-pub(crate) const BAD_FIELDS: &str = "A field is unknown, is invalid or refers to an object that does not exist, or the change \
+pub(crate) const INVALID_FIELDS: &str = "A field is unknown, is invalid or refers to an object that does not exist, or the change \
      cannot be committed now.";
 pub(crate) const CHANGE_REFUSED: &str =
     "The cluster rejected the change, for example because this node has not joined yet.";
 pub(crate) const NOT_COMMITTED: &str = "The change cannot be committed now.";
-pub(crate) const NOT_AGREED: &str = "The cluster did not commit the change in time. The change may still be applied.";
-pub(crate) const LOST_TOUCH: &str =
+pub(crate) const COMMIT_TIMED_OUT: &str =
+    "The cluster did not commit the change in time. The change may still be applied.";
+pub(crate) const LOST_CLUSTER_CONTACT: &str =
     "The node lost contact with the cluster during the request. The change may not have been applied.";

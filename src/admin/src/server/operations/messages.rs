@@ -20,7 +20,7 @@ operations! {
             200 => "The number of deleted messages. If `more` is true, repeat the request to delete the rest.",
             409 => "A limit prevented the deletion of a message. Other messages may have been deleted.",
             422 => "`filter` is missing, is invalid, or names reserved topics.",
-            503 => LOST_TOUCH,
+            503 => LOST_CLUSTER_CONTACT,
         }
     }
     "/api/v1/retained/{topic}" in retained {
@@ -37,7 +37,7 @@ operations! {
             404 => NO_RETAINED,
             409 => "A limit was reached. The message is unchanged.",
             422 => "The payload is empty, given twice or not valid base64, or the topic is reserved.",
-            503 => LOST_TOUCH,
+            503 => LOST_CLUSTER_CONTACT,
         }
         /// Deletes the retained message of a topic. Subscribers are notified only with `notify=true`.
         delete forget = retained::delete {
@@ -46,7 +46,7 @@ operations! {
             404 => NO_RETAINED,
             409 => "A limit prevented the deletion. The message is unchanged.",
             422 => "The topic is a presence topic, or `notify` is set for a reserved topic.",
-            503 => LOST_TOUCH,
+            503 => LOST_CLUSTER_CONTACT,
         }
     }
     "/api/v1/delayed" in publish {
@@ -62,7 +62,7 @@ operations! {
             role = Operator, audit = "cancel delayed messages";
             200 => "The number of cancelled messages. If `next` is set, repeat the request with that value as `after`.",
             422 => "`filter` is missing or invalid.",
-            503 => LOST_TOUCH,
+            503 => LOST_CLUSTER_CONTACT,
         }
     }
     "/api/v1/delayed/{id}" in publish {
@@ -71,7 +71,7 @@ operations! {
             role = Operator, audit = "cancel delayed message";
             204 => "The message was cancelled.",
             404 => "No pending message has this ID.",
-            503 => LOST_TOUCH,
+            503 => LOST_CLUSTER_CONTACT,
         }
     }
     "/api/v1/publish" in publish {

@@ -56,7 +56,7 @@ const TABLES: &[Table] = &[
 ];
 
 /// The path of the console's WebSocket, which is in no table.
-pub(crate) const CONSOLE: &str = "/mqtt";
+pub(crate) const CONSOLE_PATH: &str = "/mqtt";
 
 /// Who may call an operation, and how it is recorded.
 #[derive(Clone, Copy, Debug)]
@@ -68,14 +68,15 @@ pub(crate) struct Requirement {
 }
 
 impl Requirement {
-    /// The requirement for a method and the pattern of a route. It fails closed for a change that no table lists.
+    /// The requirement for a method and a route pattern. A route that no table lists needs an administrator, except for
+    /// GET requests and the console.
     pub(crate) fn of(method: &Method, route: &str) -> Self {
         let method = if method == Method::HEAD { &Method::GET } else { method };
         let matches =
             |(name, path, _): &&(&str, &str, Self)| *path == route && method.as_str().eq_ignore_ascii_case(name);
         match requirements().find(matches) {
             Some((.., requirement)) => *requirement,
-            None if route == CONSOLE => Self { role: Some(Role::Operator), action: Some("console") },
+            None if route == CONSOLE_PATH => Self { role: Some(Role::Operator), action: Some("console") },
             None if method == Method::GET => Self { role: Some(Role::Viewer), action: None },
             None => Self { role: Some(Role::Administrator), action: None },
         }

@@ -45,14 +45,14 @@ operations! {
     }
     "/api/v1/alerts" in broker {
         /// Lists the active alerts of the whole cluster.
-        get attention = alerts::attention {
+        get attention = alerts::active_alerts {
             role = Viewer;
             200 => "The active alerts, most severe first, each with a recommended action.",
         }
     }
     "/api/v1/alerts/history" in broker {
         /// Lists when the alerts of the whole cluster began and cleared. The history is lost when this node restarts.
-        get alert_history = alerts::history {
+        get alert_history = alerts::alert_history {
             role = Viewer;
             200 => "The active alerts, followed by up to 200 cleared alerts with the most recent first.",
         }
@@ -83,7 +83,7 @@ operations! {
     }
     "/api/v1/alert-webhooks/{webhook}/test" in broker {
         /// Sends a test notification from this node.
-        post test_webhook = webhooks::test {
+        post test_webhook = webhooks::send_test_notification {
             role = Operator, audit = "test webhook";
             200 => "The result, also if the webhook rejected the request.",
             404 => NO_WEBHOOK,
@@ -98,7 +98,7 @@ operations! {
     }
     "/api/v1/history" in broker {
         /// Returns cluster-wide statistics for the last few hours.
-        get history = history::history {
+        get history = history::charts {
             role = Viewer;
             200 => "A time series for each statistic, oldest value first.",
         }

@@ -14,7 +14,7 @@ operations! {
         get listeners = status::listeners {
             role = Viewer;
             200: Vec<AtNode<ListenerStatus>> => "The listeners of this node, or of every reachable node with `nodes=all`.",
-            422 => BAD_NODES,
+            422 => INVALID_NODES_PARAMETER,
         }
     }
     "/api/v1/store" in operate {
@@ -62,7 +62,7 @@ operations! {
     }
     "/api/v1/reload/preview" in operate {
         /// Reports what a reload would do, without changing anything.
-        post preview_reload = config::preview {
+        post preview_reload = config::preview_reload {
             role = Operator;
             200 => "The changes or errors of each node.",
         }
@@ -84,7 +84,7 @@ operations! {
             200 => "The current log level of this node.",
         }
         /// Sets the log level until the next reload or restart.
-        put set_level = node::set_level {
+        put set_level = node::set_log_level {
             role = Operator, audit = "set log level";
             200 => "The new log level was applied.",
             422 => "The log level is unknown.",

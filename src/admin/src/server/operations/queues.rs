@@ -7,7 +7,7 @@ use crate::api::{dead_letters, queues};
 operations! {
     "/api/v1/queues/{queue}" in sessions {
         /// Returns what has become of the messages of a session, a bridge or a shared subscription.
-        get queue = queues::account {
+        get queue = queues::message_counts {
             role = Viewer;
             200 => "The counts of accepted, delivered, queued, dead and discarded messages.",
             404 => "No stored queue has this name.",
@@ -15,7 +15,7 @@ operations! {
     }
     "/api/v1/queues/{queue}/messages" in sessions {
         /// Lists the queued messages of a session, a bridge or a shared subscription, without consuming them.
-        get queue_messages = queues::messages {
+        get queue_messages = queues::list_messages {
             role = Viewer;
             200 => "A page of queued and in-flight messages, oldest first.",
             404 => "No stored queue has this name.",
@@ -35,12 +35,12 @@ operations! {
             role = Operator, audit = "discard dead letters";
             200 => "The number of deleted messages.",
             422 => "A condition is invalid, or there is none.",
-            503 => LOST_TOUCH,
+            503 => LOST_CLUSTER_CONTACT,
         }
     }
     "/api/v1/dead-letters/messages" in sessions {
         /// Lists the selected dead letters.
-        get dead_letter_messages = dead_letters::messages {
+        get dead_letter_messages = dead_letters::list_messages {
             role = Viewer;
             200 => "A page of messages. A short or empty page can still have a `next`.",
             422 => "A condition is invalid.",
@@ -53,7 +53,7 @@ operations! {
             role = Operator, audit = "replay dead letters";
             200 => "The number of queued messages, and of those that remain dead letters.",
             422 => "A condition is invalid, or there is none.",
-            503 => LOST_TOUCH,
+            503 => LOST_CLUSTER_CONTACT,
         }
     }
 }

@@ -57,7 +57,7 @@ operations! {
     }
     "/api/v1/stream-messages" in streams {
         /// Lists recorded messages by topic filter and arrival time.
-        get stream_messages = stream_messages::messages {
+        get stream_messages = stream_messages::list_messages {
             role = Viewer;
             200: MessagePage => "A page of messages, oldest first. A short or empty page can still have a `next`.",
             404 => NOT_RECORDED,

@@ -15,12 +15,12 @@ operations! {
             200 => "Whether dynamic security is enabled, and the number of users, groups and roles.",
         }
         /// Runs `$CONTROL/dynamic-security/v1` commands.
-        post dynsec_request = users::request {
+        post dynsec_request = users::run_commands {
             role = Administrator, audit = "change users";
             200 => "One entry per command, in order. The entry of a failed command contains `error`.",
         }
         /// Enables or disables dynamic security. Existing users, groups and roles are kept.
-        patch dynsec_switch = users::switch {
+        patch dynsec_switch = users::set_enabled {
             role = Administrator, audit = "switch dynamic security";
             200 => "The setting was applied on all nodes.",
             422 => "No user exists yet, or the change cannot be committed now.",
@@ -53,7 +53,7 @@ operations! {
     }
     "/api/v1/dynsec/limits" in users {
         /// Returns the size limit for imports.
-        get dynsec_limits = users::limits {
+        get dynsec_limits = users::import_limits {
             role = Viewer;
             200 => "The limit on this node.",
         }
@@ -90,7 +90,7 @@ operations! {
         put put_user = users::put_user {
             role = Administrator, audit = "change user";
             200: UserView => "The created or updated user.",
-            422 => BAD_FIELDS,
+            422 => INVALID_FIELDS,
         }
         /// Removes a user.
         delete delete_user = users::delete_user {
@@ -118,7 +118,7 @@ operations! {
         put put_group = users::put_group {
             role = Administrator, audit = "change group";
             200: GroupView => "The created or updated group.",
-            422 => BAD_FIELDS,
+            422 => INVALID_FIELDS,
         }
         /// Removes a group.
         delete delete_group = users::delete_group {
@@ -146,7 +146,7 @@ operations! {
         put put_role = users::put_role {
             role = Administrator, audit = "change role";
             200: RoleView => "The created or updated role.",
-            422 => BAD_FIELDS,
+            422 => INVALID_FIELDS,
         }
         /// Removes a role.
         delete delete_role = users::delete_role {
