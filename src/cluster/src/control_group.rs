@@ -39,8 +39,8 @@ impl ControlClient {
     /// Commits `op`, and waits until it is applied on this node. Returns false if every attempt within `COMMIT_TIMEOUT`
     /// failed.
     ///
-    /// An entry in this node's own log is awaited without a timeout, because a retry would only append a duplicate behind it. A
-    /// caller with a deadline applies its own timeout.
+    /// If this node is the leader, the entry is awaited without a timeout, because a retry would only append a
+    /// duplicate. A caller with a deadline applies its own timeout.
     pub(crate) async fn commit(&self, op: &ControlOp) -> bool {
         let Ok(bytes) = op.encode().map(Bytes::from) else { return false };
         let begin = self.node.clock.tick();
@@ -58,8 +58,8 @@ impl ControlClient {
         false
     }
 
-    /// Makes one attempt, and returns the index of the committed entry. If the leader does not answer in time, `timeout` is
-    /// doubled: on a slow link, the next attempt queues behind this one and all other traffic.
+    /// Proposes an encoded operation once, and returns the index of the committed entry. If the leader does not answer
+    /// in time, `timeout` is doubled: on a slow link, the next attempt queues behind this one and all other traffic.
     async fn propose(&self, bytes: &Bytes, timeout: &mut Duration) -> Option<u64> {
         let control = self.groups.control();
         let leadership = control.leadership();

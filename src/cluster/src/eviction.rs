@@ -1,7 +1,7 @@
 //! Closes a client's connection at another node when the client connects to this one.
 
 use crate::failure_detector::monitor::HealthMonitor;
-use crate::health::timeouts::{COMMIT_TIMEOUT, OPERATION_TIMEOUT, REQUEST_TIMEOUT, RETRY_INTERVAL, UNREADY_MS};
+use crate::health::timeouts::{COMMIT_TIMEOUT, OPERATION_TIMEOUT, REQUEST_TIMEOUT, RETRY_INTERVAL, UNREADY_AFTER_MS};
 use crate::local_node::LocalNode;
 use crate::node_down::Fencer;
 use crate::replication::barrier::Barriers;
@@ -15,7 +15,7 @@ use nightjar_control::Node;
 use nightjar_platform::task;
 use std::sync::Arc;
 
-/// Asks other nodes to close connections, and has them fenced if they do not respond.
+/// Asks other nodes to close client connections. A node that does not respond is marked as down instead.
 pub(crate) struct Evictor {
     pub(crate) node: Arc<LocalNode>,
     pub(crate) rpc_client: Arc<dyn RpcClient>,
@@ -35,8 +35,9 @@ impl Evictor {
         payload.put_u64_le(epoch);
         payload.extend_from_slice(client_id.as_bytes());
         let payload = payload.freeze();
-        // A node that is denied its lease may never reach the connection's node, although other nodes do.
-        let is_excluded = || self.barriers.denial().is_some() && !self.barriers.had_quorum(UNREADY_MS);
+        // Give up if this node is denied its lease: it may never reach the node with the connection, although other
+        // nodes can.
+        let is_excluded = || self.barriers.denial().is_some() && !self.barriers.had_quorum(UNREADY_AFTER_MS);
         while self.node.clock.tick().since(begin) < millis(OPERATION_TIMEOUT)
             && !self.health.has_lost_quorum()
             && !is_excluded()
@@ -51,7 +52,7 @@ impl Evictor {
             };
             let request = ClusterRequest::Evict.to_node(payload.clone());
             let mut answer = self.rpc_client.call(owner, ConnectionClass::Bulk, request, REQUEST_TIMEOUT);
-            // A healthy node answers promptly, which saves the request to fence it.
+            // Wait briefly before asking the leader to mark the node as down, because a healthy node answers promptly.
             let early = task::timeout(2 * RETRY_INTERVAL, &mut answer).await;
             if let Ok(Ok(_)) = early {
                 return self.barriers.read_barrier(self.node.store.shard_of(&client_id)).await;
@@ -71,8 +72,8 @@ impl Evictor {
         false
     }
 
-    /// Returns when this node has applied the end of a client's connection `epoch`. On slow disks, that takes longer
-    /// than the timeout of the request.
+    /// Waits until this node has applied the end of the client's connection with this `epoch`. On slow disks, that
+    /// takes longer than the timeout of the eviction request.
     async fn wait_until_detached(&self, client_id: &ClientId, epoch: u64) {
         let mut applied = self.replicator_state.applied_signal();
         let shard = self.node.store.shard_of(client_id);
@@ -88,7 +89,7 @@ impl Evictor {
     }
 }
 
-/// Closes a connection of this process at the request of another node.
+/// Closes a client connection on this node at the request of another node.
 pub(crate) async fn handle(node: &LocalNode, broker: &Broker, mut payload: Bytes) -> Result<Bytes, RemoteError> {
     let malformed = |why| RemoteError::new(error_code::MALFORMED, why);
     let truncated = |_| malformed("malformed request");

@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-const FIRST_LINE: &str = "nightjar cluster 1";
+const FILE_HEADER: &str = "nightjar cluster 1";
 
 /// A cluster's ID and nodes, as stored in a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(crate) struct ClusterIdentity {
     pub cluster: u128,
     /// Whether this node has formed the cluster.
     pub founder: bool,
-    /// This node and its number of shards. Older files lack it.
+    /// This node's ID and shard count. `None` in files written by older releases.
     pub own: Option<(NodeId, u16)>,
     /// The addresses (`host:port`) of the nodes.
     pub nodes: BTreeMap<NodeId, String>,
@@ -31,8 +31,8 @@ impl ClusterIdentity {
         folder.join(CLUSTER_NOTE)
     }
 
-    /// Generates a cluster ID. Its lower half is the broker ID, which keeps the [`LASTING`] bits of the `previous`
-    /// broker ID. All other bits are random.
+    /// Generates a cluster ID, whose lower half is the broker ID. The bits in the mask [`LASTING`] are copied from the
+    /// `previous` broker ID, so that the remote ends of bridges still recognize this broker. All other bits are random.
     #[must_use]
     pub(crate) fn new_cluster_id(previous: u64) -> u128 {
         u128::from(entropy::u64()) << 64 | u128::from(previous & LASTING | entropy::u64() & !LASTING)
@@ -65,7 +65,7 @@ impl ClusterIdentity {
     /// # Errors
     /// Fails if the file cannot be written.
     pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
-        atomic_file::write_atomic(&Self::path(folder), self.text().as_bytes())
+        atomic_file::write_atomic(&Self::path(folder), self.to_file_text().as_bytes())
     }
 
     /// The addresses of the other nodes.
@@ -80,16 +80,16 @@ impl ClusterIdentity {
         format!("{:032x}", self.cluster)
     }
 
-    fn text(&self) -> String {
+    fn to_file_text(&self) -> String {
         let founder = if self.founder { "founder\n" } else { "" };
         let own = self.own.map_or_else(String::new, |(node, shards)| format!("own {node} {shards}\n"));
         let nodes = self.nodes.iter().map(|(node, address)| format!("node {node} {address}\n"));
-        format!("{FIRST_LINE}\ncluster {}\n{founder}{own}{}", self.name(), nodes.collect::<String>())
+        format!("{FILE_HEADER}\ncluster {}\n{founder}{own}{}", self.name(), nodes.collect::<String>())
     }
 
     fn parse(text: &str) -> Option<Self> {
         let mut lines = text.lines();
-        if lines.next()? != FIRST_LINE {
+        if lines.next()? != FILE_HEADER {
             return None;
         }
         let node = |id: &str| u64::from_str_radix(id, 16).ok().map(NodeId);

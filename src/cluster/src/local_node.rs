@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// This node's IDs, settings, clock and replicated state. The state of a task belongs in that task's own part, not here.
+/// This node's IDs, settings, clock and replicated state. State that only one task uses belongs in that task's own
+/// struct.
 pub(crate) struct LocalNode {
     pub(crate) id: NodeId,
     pub(crate) settings: ClusterSettings,
@@ -20,12 +21,13 @@ pub(crate) struct LocalNode {
     pub(crate) store: Store,
     /// The state of the control group, as far as this node has applied its log.
     pub(crate) control: Arc<Mutex<Control>>,
-    /// Shared with the replicator, which replaces the incarnation when the cluster fences this process.
+    /// The random ID of this process. It is shared with the replicator, which replaces it when the cluster declares
+    /// this process dead.
     incarnation: Arc<AtomicU64>,
 }
 
 impl LocalNode {
-    /// Creates the node with a random incarnation.
+    /// Creates the node with a random incarnation, the ID of this process.
     pub(crate) fn new(settings: ClusterSettings, clock: Clock, store: Store, control: Control) -> Self {
         Self {
             id: NodeId(store.node()),
@@ -50,7 +52,7 @@ impl LocalNode {
         self.control.lock().protocol()
     }
 
-    /// The name of the node on which `incarnation` ran, if that process has ended.
+    /// The name of the node on which the process `incarnation` ran, if that process has ended.
     pub(crate) fn former_node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
         let control = self.control.lock();
         control.nodes().find(|node| node.past_incarnations().contains(&incarnation)).map(|node| Arc::clone(node.name()))
@@ -74,7 +76,8 @@ impl LocalNode {
         Peer { node, incarnation, name, address, version: self.settings.protocol }
     }
 
-    /// Fences the dead process `incarnation` in `shards`: its sessions are detached, and its late batches are ignored.
+    /// Submits operations to `shards` that detach the sessions of the dead process `incarnation` and make the shards
+    /// ignore its late batches.
     pub(crate) fn fence(&self, incarnation: IncarnationId, shards: impl Iterator<Item = ShardId>) -> Position {
         let now = self.clock.now();
         let mut ops = shards.map(|shard| (shard, Op::DetachIncarnation { incarnation: incarnation.0, now })).collect();

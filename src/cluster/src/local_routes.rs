@@ -12,17 +12,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// How long the removal of a route waits to share an entry with another change. A stale route only costs traffic.
+/// How long the removal of a route is delayed, so that it can share a log entry with another change. A stale route only
+/// costs traffic.
 const REMOVAL_DELAY: Duration = Duration::from_millis(250);
 
-/// The filters of this node, and how many of their changes are committed.
+/// The topic filters of this node's transient subscribers, and the progress of committing their changes to the control
+/// group.
 #[derive(Default)]
 pub(super) struct RoutePublisher {
     filters: Mutex<LocalRoutes>,
     changed: Notify,
     removed: Notify,
     /// The version of `filters` up to which everything is committed.
-    published: watch::Sender<u64>,
+    committed_version: watch::Sender<u64>,
 }
 
 impl RoutePublisher {
@@ -39,13 +41,13 @@ impl RoutePublisher {
         }
     }
 
-    /// Publishes all filters again, because this process has a new incarnation.
+    /// Schedules all filters to be published again, because this process continues under a new incarnation ID.
     pub(super) fn reset(&self) {
         self.filters.lock().reset_published();
         self.changed.notify_one();
     }
 
-    async fn change_is_due(&self) {
+    async fn wait_for_change(&self) {
         let removal_is_due = async {
             self.removed.notified().await;
             task::sleep(REMOVAL_DELAY).await;
@@ -57,8 +59,8 @@ impl RoutePublisher {
     }
 
     /// Completes when all changes made so far are committed.
-    pub(super) fn committed(&self) -> impl Future<Output = ()> + use<> {
-        let mut published = self.published.subscribe();
+    pub(super) fn wait_until_committed(&self) -> impl Future<Output = ()> + use<> {
+        let mut published = self.committed_version.subscribe();
         let version = self.filters.lock().version();
         if *published.borrow() < version {
             self.changed.notify_one();
@@ -80,19 +82,20 @@ pub(super) async fn publish(routes: Arc<RoutePublisher>, node: Arc<LocalNode>, c
             (local.next_op(incarnation), local.version())
         };
         let Some((op, version)) = op else {
-            routes.published.send_replace(now);
-            routes.change_is_due().await;
+            routes.committed_version.send_replace(now);
+            routes.wait_for_change().await;
             continue;
         };
-        // The control group refuses the routes of a process that it does not know. A fenced process registers its
-        // new incarnation first.
+        // Wait until this process is registered, because the control group refuses the routes of an unknown process.
+        // After being fenced, a process must register its new incarnation.
         if control.state().node_of(incarnation).is_none() {
             task::sleep(RETRY_INTERVAL).await;
             continue;
         }
         let is_current = || node.incarnation() == incarnation && control.state().node_of(incarnation).is_some();
         let mut is_committed = control.commit(&op).await;
-        // An operation that timed out may still be committed, and the next operation would not undo it.
+        // Retry until the operation is known to be committed. One that timed out may still be committed later, and the
+        // next operation would not undo it.
         while !is_committed && is_current() && Safeguard::RepeatRoutes.is_on() {
             task::sleep(RETRY_INTERVAL).await;
             is_committed = control.commit(&op).await;
@@ -100,7 +103,7 @@ pub(super) async fn publish(routes: Arc<RoutePublisher>, node: Arc<LocalNode>, c
         if is_committed && is_current() {
             routes.filters.lock().committed(&op);
             if let Some(version) = version {
-                routes.published.send_replace(version);
+                routes.committed_version.send_replace(version);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Marks nodes as down, which fences them and publishes the wills of their clients.
+//! Marks nodes as down. The cluster then ignores their later writes (fencing) and publishes the wills of their clients.
 //!
 //! ```text
 //! silent for the grace period ────────────────────────────┐
@@ -32,8 +32,8 @@ pub(crate) struct Fencer {
     barriers: Arc<Barriers>,
     control: Arc<ControlClient>,
     health: Arc<HealthMonitor>,
-    /// This node's pending requests to the leader. All waiters for one process share a request, which ends with the last
-    /// waiter.
+    /// This node's pending requests that the leader mark a process as down. All waiters for one process share a
+    /// request, which is cancelled when the last waiter is dropped.
     requests: Mutex<HashMap<IncarnationId, WeakShared<BoxFuture<'static, ()>>>>,
 }
 
@@ -49,8 +49,9 @@ impl Fencer {
         Self { local, network, groups, barriers, control, health, requests: Mutex::default() }
     }
 
-    /// As the leader of the control group: marks a node as down if it has been silent for long, keeps clients that it cannot
-    /// serve, or had its lease revoked by a request that ended before `NodeDown` was committed.
+    /// Marks every node as down that has not responded for long, still has clients although it is denied a lease, or
+    /// had its lease revoked by a request that ended before `NodeDown` was committed. Runs on the control group's
+    /// leader.
     pub(crate) async fn mark_silent_nodes(&self) {
         let nodes: Vec<Node> = {
             let view = self.health.view();
@@ -63,7 +64,7 @@ impl Fencer {
         };
         let timeouts = self.health.timeouts();
         for node in nodes {
-            self.mark_down(&node, timeouts.fence(self.network.has_exited(node.id()))).await;
+            self.mark_down(&node, timeouts.fence_after_ms(self.network.has_exited(node.id()))).await;
         }
     }
 
@@ -89,8 +90,8 @@ impl Fencer {
         }
     }
 
-    /// As the leader of the control group: marks a process as down as soon as that is safe. Answers with a log index at which
-    /// the process is down.
+    /// Handles another node's request to mark a process as down, as soon as that is safe. Runs on the control group's
+    /// leader, and answers with a log index at which the process is down.
     pub(crate) async fn handle_request(&self, mut payload: Bytes) -> Result<Bytes, RemoteError> {
         let malformed = |_| RemoteError::new(error_code::MALFORMED, "malformed request");
         let incarnation = IncarnationId(payload.try_get_u64_le().map_err(malformed)?);
@@ -108,7 +109,7 @@ impl Fencer {
                     None => return Ok(Bytes::copy_from_slice(&control.applied().to_le_bytes())),
                 }
             };
-            let silence_ms = Timeouts::takeover(self.health.view().node(node.id()).is_disconnected);
+            let silence_ms = Timeouts::takeover_after_ms(self.health.view().node(node.id()).is_disconnected);
             self.mark_down(&node, silence_ms).await;
             if self.control.state().node_of(incarnation).is_some() {
                 task::sleep(POLL_INTERVAL).await;
@@ -117,8 +118,8 @@ impl Fencer {
         Err(RemoteError::new(error_code::NOT_DOWN, "the node still responds, or its lease has not expired yet"))
     }
 
-    /// Whether this node can tell if a process is down. An unknown process may have started a moment ago, so this node first
-    /// applies all committed entries. A leader that has just started must do so too.
+    /// Whether this node's control state is current enough to tell if the process `incarnation` is down. If the process
+    /// is unknown, it may have started a moment ago, so this first applies all committed entries, even on the leader.
     pub(crate) async fn can_determine_liveness(&self, incarnation: IncarnationId) -> bool {
         let is_known = self.control.state().node_of(incarnation).is_some();
         is_known || self.control.read_barrier().await

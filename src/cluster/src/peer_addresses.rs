@@ -13,14 +13,14 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The time for which a removed node stays connected, in milliseconds, so that it learns of its removal. It gets no
-/// new lease, and its last one ends within this time.
-const SHUTDOWN_GRACE_MS: u64 = 3_000;
+/// How long connections to a removed node are kept, in milliseconds, so that the node learns of its removal. Its last
+/// lease ends within this time.
+const REMOVED_NODE_GRACE_MS: u64 = 3_000;
 
-/// Whether `node` was removed within the last `SHUTDOWN_GRACE_MS`. The removal time may come from a clock that is ahead
+/// Whether `node` was removed within the last `REMOVED_NODE_GRACE_MS`. The removal time may come from a clock that is ahead
 /// or behind.
 pub(crate) fn is_shutting_down(node: &Node, now: Wall) -> bool {
-    node.stage() == Stage::Gone && now.0.abs_diff(node.since().0) < SHUTDOWN_GRACE_MS
+    node.stage() == Stage::Gone && now.0.abs_diff(node.since().0) < REMOVED_NODE_GRACE_MS
 }
 
 /// The addresses at which this node reaches the others.
@@ -44,7 +44,7 @@ impl PeerAddresses {
             let reachable = control.nodes().filter(|node| node.stage() != Stage::Gone || is_shutting_down(node, now));
             let mut addresses: BTreeMap<NodeId, String> =
                 reachable.map(|node| (node.id(), node.address().to_string())).collect();
-            self.moved.lock().correct(&mut addresses);
+            self.moved.lock().apply_to(&mut addresses);
             addresses
         };
         if !addresses.contains_key(&self.local.id) {
@@ -79,31 +79,33 @@ impl PeerAddresses {
     }
 }
 
-/// The addresses of nodes that have moved. An entry applies as long as the control state has the old address.
+/// The new addresses that nodes have announced. Each applies as long as the control state still has the old address.
 #[derive(Debug, Default)]
-struct MovedNodes(BTreeMap<NodeId, Move>);
+struct MovedNodes(BTreeMap<NodeId, AddressChange>);
 
 #[derive(Debug, PartialEq, Eq)]
-struct Move {
+struct AddressChange {
     from: String,
     to: String,
 }
 
 impl MovedNodes {
-    /// Records that a node with the address `registered` is at `address`. Returns whether that changed anything.
+    /// Records that `node`, whose address in the control state is `registered`, is now at `address`. Returns whether
+    /// that changed anything.
     fn record(&mut self, node: NodeId, registered: &str, address: &str) -> bool {
         if registered == address {
             return self.0.remove(&node).is_some();
         }
-        let movement = Move { from: registered.to_owned(), to: address.to_owned() };
+        let movement = AddressChange { from: registered.to_owned(), to: address.to_owned() };
         self.0.get(&node) != Some(&movement) && {
             self.0.insert(node, movement);
             true
         }
     }
 
-    /// Replaces outdated addresses from the control state.
-    fn correct(&mut self, addresses: &mut BTreeMap<NodeId, String>) {
+    /// Replaces the outdated entries in `addresses` with the announced ones, and drops announcements that no longer
+    /// apply.
+    fn apply_to(&mut self, addresses: &mut BTreeMap<NodeId, String>) {
         self.0.retain(|node, movement| {
             let registered = addresses.get_mut(node).filter(|registered| **registered == movement.from);
             registered.map(|registered| registered.clone_from(&movement.to)).is_some()
@@ -121,7 +123,7 @@ mod tests {
         let mut moved = MovedNodes::default();
         let correct = |moved: &mut MovedNodes, registered: &str| {
             let mut addresses = BTreeMap::from([(NODE, registered.to_owned()), (NodeId(2), "b:1".to_owned())]);
-            moved.correct(&mut addresses);
+            moved.apply_to(&mut addresses);
             addresses.remove(&NODE).unwrap_or_default()
         };
         assert!(

@@ -85,7 +85,7 @@ impl ClusterRequest {
         Self::UserConnections,
     ];
 
-    /// The number on the wire.
+    /// The number that identifies this kind of request on the wire.
     pub(crate) fn number(self) -> u8 {
         match self {
             Self::Raft(rpc) => rpc as u8,
@@ -136,7 +136,8 @@ pub(crate) mod error_code {
     pub(crate) const LEASE_MALFORMED: u32 = 80;
     pub(crate) const LEASE_NOT_LEADER: u32 = 81;
     pub(crate) const LEASE_FENCED: u32 = 82;
-    /// The caller lacks entries that were committed a second ago, or cannot reach another node.
+    /// The caller gets no lease, because it lacks entries that were committed a second ago or cannot reach another
+    /// node.
     pub(crate) const LEASE_DENIED: u32 = 84;
     pub(crate) const STARTING: u32 = 96;
     pub(crate) const OTHER_INCARNATION: u32 = 97;
@@ -149,7 +150,7 @@ pub(crate) mod error_code {
     pub(crate) const JOIN_REFUSED: u32 = 112;
     pub(crate) const JOIN_MALFORMED: u32 = 113;
     pub(crate) const HEARTBEAT_MALFORMED: u32 = 128;
-    /// The process responds, or may still acknowledge.
+    /// The process was not marked as down, because it still responds or its lease has not expired.
     pub(crate) const NOT_DOWN: u32 = 144;
     /// The new configuration is invalid, so the node keeps its current one.
     pub(crate) const NOT_RELOADED: u32 = 160;

@@ -7,11 +7,12 @@ pub(crate) enum Safeguard {
     LeaseForFollowers,
     /// If two nodes cannot reach each other, one of them is denied its lease.
     SetAside,
-    /// Nothing is forwarded from a process that was fenced.
+    /// No live message is accepted from a process that the cluster has declared dead.
     FenceForwarded,
-    /// A lagging node learns of a fence before it receives newer messages.
+    /// A lagging node learns that a process was declared dead before it receives newer messages from that process's
+    /// clients.
     AnnounceFences,
-    /// A client keeps its session until its live messages have reached the other nodes.
+    /// A client's session does not move to another node until its forwarded messages have arrived.
     WaitForForwarded,
     /// A route change that timed out is retried before the next change.
     RepeatRoutes,
@@ -61,7 +62,7 @@ pub(crate) enum Safeguard {
 
 #[cfg(test)]
 thread_local! {
-    /// A simulated cluster runs on one thread.
+    /// The disabled safeguards. A thread-local is enough, because a simulated cluster runs on one thread.
     pub(crate) static SWITCHED_OFF: std::cell::RefCell<Vec<Safeguard>> = const { std::cell::RefCell::new(Vec::new()) };
 }
 

@@ -29,7 +29,7 @@ pub struct ClusterSettings {
     pub security: Security,
     /// The timing of heartbeats and elections.
     pub timing: RaftTiming,
-    /// The bytes of log entries that are held in memory: [`MAX_CACHED_LOG_BYTES`], except in tests.
+    /// The size limit of the in-memory log cache: [`MAX_CACHED_LOG_BYTES`], except in tests.
     pub max_cached_log_bytes: usize,
     /// The data directory.
     pub folder: PathBuf,
@@ -53,11 +53,11 @@ pub enum InitialMembers {
     ByOperator,
 }
 
-/// Further settings of a member, which have defaults.
+/// The optional settings of a cluster member.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct MemberOptions {
-    /// How long clients stay at a node that has no lease.
+    /// How long clients stay connected to a node that has lost its lease.
     pub grace_period: Duration,
     /// How long a draining node keeps its clients.
     pub drain_delay: Duration,

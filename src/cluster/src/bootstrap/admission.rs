@@ -13,14 +13,14 @@ use bytes::Bytes;
 use nightjar_control::ControlOp;
 use std::time::Duration;
 
-/// The context for answering a request to join.
+/// The state and settings that this node needs to answer another node's request to join.
 pub(crate) struct Admission<'a> {
     pub(crate) local: &'a LocalNode,
     pub(crate) identity: &'a IdentityFile,
     pub(crate) requests: &'a OperatorRequests,
-    /// `cluster.replace_after`.
+    /// How long a member must be down before a new node at its address replaces it (`cluster.replace_after`).
     pub(crate) replace_after: Option<Duration>,
-    /// `None` until the Raft groups run.
+    /// The client of the control group. `None` until the Raft groups have started.
     pub(crate) control: Option<&'a ControlClient>,
 }
 
@@ -35,7 +35,7 @@ impl Admission<'_> {
         let identity = self.identity.lock().clone().ok_or("this node is not in a cluster yet")?;
         let lost = match self.control.zip(self.replace_after) {
             Some((control, delay)) => {
-                replacement::lost_member(&self.local.clock, control, delay, &registration.address).await
+                replacement::find_lost_member(&self.local.clock, control, delay, &registration.address).await
             }
             None => None,
         };

@@ -27,7 +27,8 @@ pub(crate) struct Discovery {
     requests: Arc<OperatorRequests>,
     /// Whether the data directory has the data of a standalone node.
     has_state: bool,
-    /// The initial members that this node has found, for the other nodes to compare.
+    /// The initial members that this node has found. Other nodes compare them with their own list before forming a
+    /// cluster.
     visible_members: Mutex<Vec<NodeId>>,
 }
 
@@ -81,7 +82,7 @@ impl Discovery {
                 self.requests.record_refused(&why);
                 report(why);
             } else if others.len() + 1 >= expected && expected > 0 {
-                if let Some(identity) = self.try_bootstrap(&others)? {
+                if let Some(identity) = self.try_form_cluster(&others)? {
                     return self.identity.create(identity);
                 }
             } else {
@@ -95,7 +96,7 @@ impl Discovery {
         }
     }
 
-    /// The addresses of the initial members, and their expected number.
+    /// Returns the addresses to probe, and how many nodes are expected to form the cluster (0 if this node only joins).
     pub(super) async fn initial_members_to_probe(&self) -> (Vec<String>, usize) {
         match &self.node.settings.initial_members {
             InitialMembers::Listed(nodes) => {
@@ -125,7 +126,7 @@ impl Discovery {
     }
 
     /// Forms the cluster if all initial members see each other and this node is the founder.
-    fn try_bootstrap(&self, others: &[(&String, ProbeReply)]) -> io::Result<Option<ClusterIdentity>> {
+    fn try_form_cluster(&self, others: &[(&String, ProbeReply)]) -> io::Result<Option<ClusterIdentity>> {
         let mut all: Vec<u64> = others.iter().map(|(_, reply)| reply.node).chain([self.node.id.0]).collect();
         all.sort_unstable();
         all.dedup();
@@ -172,8 +173,8 @@ impl Discovery {
         let mut request = JoinRequest { registration, shards: self.node.store.shard_count(), former };
         let mut answer = rpc_client.probe(address, JOIN, encode(&request), OPERATION_TIMEOUT).await;
         if let Err(CallError::Refused(_)) = answer {
-            // An older release does not negotiate the version. If it refuses for another reason, the first answer is
-            // reported.
+            // An older release does not negotiate the protocol version, so retry with a version that it accepts. If the
+            // retry fails too, the first refusal is reported.
             request.registration.version = legacy_version(self.node.settings.protocol);
             let older = rpc_client.probe(address, JOIN, encode(&request), OPERATION_TIMEOUT).await;
             answer = older.or(answer);

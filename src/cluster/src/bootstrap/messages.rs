@@ -8,9 +8,9 @@ use nightjar_base::NodeId;
 use nightjar_control::NodeRegistration;
 use serde::{Deserialize, Serialize};
 
-/// Asks for the state of a node and the nodes that it sees.
+/// The kind of a request that asks for a node's state and the initial members that it has found.
 pub(super) const PROBE: u8 = 1;
-/// Asks a member to admit this node to its cluster.
+/// The kind of a request that asks a cluster member to admit the caller.
 pub(super) const JOIN: u8 = 2;
 
 /// The size limit for probe and join messages.
@@ -22,7 +22,7 @@ pub(super) struct ProbeReply {
     pub(super) node: u64,
     pub(super) has_state: bool,
     pub(super) cluster: Option<u128>,
-    /// The initial members, or empty until the node sees all of them.
+    /// The IDs of the initial members. Empty until the replying node has found all of them.
     pub(super) visible_members: Vec<u64>,
 }
 
@@ -42,14 +42,16 @@ pub(super) struct JoinResponse {
     pub(super) nodes: Vec<(u64, String)>,
 }
 
-fn options() -> impl Options {
+fn bincode_options() -> impl Options {
     bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_MESSAGE_BYTES)
 }
 
 pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
-    options().serialize(value).expect("a few names of bounded length are below the limit").into()
+    bincode_options().serialize(value).expect("a few names of bounded length are below the limit").into()
 }
 
 pub(super) fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, RemoteError> {
-    options().deserialize(bytes).map_err(|error| RemoteError::new(error_code::JOIN_MALFORMED, error.to_string()))
+    bincode_options()
+        .deserialize(bytes)
+        .map_err(|error| RemoteError::new(error_code::JOIN_MALFORMED, error.to_string()))
 }

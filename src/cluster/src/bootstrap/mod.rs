@@ -24,10 +24,10 @@ use crate::rpc::RemoteError;
 use bytes::Bytes;
 
 /// The error with which a removed node stops.
-const REMOVED: &str =
+const REMOVED_MESSAGE: &str =
     "this node has left the cluster or was replaced: use an empty data directory to join as a new node";
 
-/// Answers a node that may not belong to the cluster yet.
+/// Answers a probe or a join request from a node that may not belong to the cluster yet.
 pub(crate) async fn handle_probe(
     discovery: &Discovery,
     admission: &Admission<'_>,

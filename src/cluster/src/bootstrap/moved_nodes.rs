@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The delay before the first search, which lets nodes connect at their old addresses, and between searches.
+/// The interval between searches. The first search waits as long, so that nodes can connect at their old addresses.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The search for moved nodes while this node starts.
@@ -29,7 +29,8 @@ pub(crate) struct MovedNodeSearch {
 }
 
 impl MovedNodeSearch {
-    /// Probes the configured addresses for silent nodes of `cluster`, until this node is `ready`.
+    /// Until this node is `ready`, probes the configured addresses to find members of `cluster` that do not respond at
+    /// their known address.
     pub(crate) async fn run(self, cluster: u128, ready: watch::Receiver<bool>) {
         loop {
             task::sleep(SEARCH_INTERVAL).await;

@@ -11,12 +11,12 @@ use std::sync::{Arc, Weak};
 /// The number of connections from other nodes that may wait to be accepted.
 const BACKLOG: i32 = 128;
 
-/// The port for other nodes. Its certificates can change before and after it opens.
+/// The TCP port on which other nodes connect. Its certificates can be replaced before and after it is opened.
 pub(crate) struct ClusterPort(Mutex<PortState>);
 
 struct PortState {
     security: Security,
-    /// Set once the port is open.
+    /// The network that serves the port. `None` until the port is open.
     network: Option<Weak<dyn Network>>,
 }
 
@@ -52,7 +52,7 @@ impl ClusterPort {
     }
 
     /// Replaces the certificates. A switch between TLS and plain connections is ignored.
-    pub(crate) fn secure(&self, security: Security) {
+    pub(crate) fn replace_certificates(&self, security: Security) {
         // A node that has not found its cluster yet may need the new certificate to join it.
         let mut state = self.0.lock();
         if let (Security::Tls(_), Security::Tls(_)) = (&state.security, &security) {

@@ -1,6 +1,6 @@
 //! Tells the broker whether this node can serve clients. This last stage of startup runs until the node stops.
 
-use crate::bootstrap::REMOVED;
+use crate::bootstrap::REMOVED_MESSAGE;
 use crate::cluster_time::ClusterTime;
 use crate::failure_detector::monitor::HealthMonitor;
 use crate::health::stall::Stall;
@@ -13,7 +13,7 @@ use nightjar_platform::task;
 use std::io;
 use tokio::sync::watch;
 
-/// The context of the readiness loop.
+/// The components that the loop in [`Self::run`] reads to decide whether this node is ready for clients.
 pub(crate) struct Readiness<'a> {
     pub(crate) node: &'a LocalNode,
     pub(crate) is_witness: bool,
@@ -31,14 +31,14 @@ impl Readiness<'_> {
         loop {
             let stage = self.stage();
             let has_joined = stage.is_some_and(|stage| stage != Stage::Joining);
-            // Operations carry the cluster time, so it must be known first.
+            // Serving clients requires the cluster time, because replicated operations carry timestamps.
             let has_quorum = has_joined
                 && self.time.is_known()
                 && if had_quorum { self.health.has_quorum() } else { self.barriers.may_acknowledge() };
             if has_quorum && !had_quorum {
                 let activity = if self.is_witness { "acting as a witness" } else { "serving clients" };
                 tracing::info!("gained quorum: {activity}");
-                // A standalone node may have left sessions attached.
+                // Sessions may still be marked as connected from when this node last ran standalone.
                 self.broker.recover_after_restart().await;
             }
             if had_quorum && !has_quorum {
@@ -58,7 +58,7 @@ impl Readiness<'_> {
                 self.broker.send_elsewhere(others_serve);
             }
             if self.stage() == Some(Stage::Gone) {
-                return Err(io::Error::other(REMOVED));
+                return Err(io::Error::other(REMOVED_MESSAGE));
             }
             task::sleep(if has_served { CHECK_INTERVAL } else { POLL_INTERVAL }).await;
         }

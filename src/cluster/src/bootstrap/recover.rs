@@ -21,7 +21,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 /// The size limit of the in-memory log cache, in bytes.
-const MAX_CACHED_LOG: usize = 64 << 20;
+const MAX_CACHED_LOG_BYTES: usize = 64 << 20;
 /// The timeout for one journal write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -31,10 +31,10 @@ pub enum RecoverError {
     /// The data directory does not belong to a cluster node.
     #[error("{0} is not the data directory of a cluster node")]
     Alone(String),
-    /// The node never was a member, or has only a part of the state.
+    /// The node never received the state of the Raft group with this number.
     #[error("this node never received the state of group {0}: use another node's data directory")]
     NoState(u16),
-    /// The cluster has continued without this node.
+    /// This node has left the cluster or was replaced.
     #[error("this node has left the cluster or was replaced: use another node's data directory")]
     Gone,
     /// An entry of the control group cannot be decoded.
@@ -46,17 +46,17 @@ pub enum RecoverError {
     /// The data directory cannot be read or written.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The store does not start.
+    /// The store failed to start.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// The cluster that a recovery created.
+/// A description of the single-node cluster that [`recover`] has created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
     /// The id of the new cluster.
     pub cluster: String,
-    /// The name of its only node.
+    /// The name of the new cluster's only node.
     pub node: String,
     /// The names of the nodes that were removed.
     pub removed: Vec<String>,
@@ -75,7 +75,7 @@ pub fn recover(opened: RecoveredStore, folder: &Path, clock: &Clock) -> Result<R
     let replication = Replication {
         control: Arc::new(Mutex::new(control)),
         submitted: Box::new(|| {}),
-        most_held: MAX_CACHED_LOG,
+        most_held: MAX_CACHED_LOG_BYTES,
         founding: None,
     };
     // Nothing is applied here, so the applier is not used.
@@ -112,7 +112,8 @@ fn write_recovery(
     let own = NodeId(store.node());
     let (ops, removed) = remove_others(plan, own, now)?;
     let address = plan.node(own).map(|node| node.address().to_string()).unwrap_or_default();
-    // Written first: a node that is only half converted must not count as a member of the old cluster.
+    // Write the new cluster ID before changing the logs, so that a half-recovered node cannot act as a member of the
+    // old cluster.
     identity.cluster = ClusterIdentity::new_cluster_id(identity.broker_id());
     identity.nodes = BTreeMap::from([(own, address)]);
     identity.write(folder)?;
@@ -206,12 +207,12 @@ fn apply_or_fail(plan: &mut Control, op: &ControlOp) -> Result<(), RecoverError>
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::tests::fixtures::{apply, formed};
+    use crate::tests::fixtures::{apply, formed_control};
 
     #[test]
     fn recovery_removes_all_other_nodes() {
         for (stage, down) in [(Stage::Active, false), (Stage::Active, true), (Stage::Draining, true)] {
-            let mut control = formed(3);
+            let mut control = formed_control(3);
             let own = NodeId(2);
             if stage == Stage::Draining {
                 apply(&mut control, ControlOp::NodeDraining { id: own, now: Wall(0) });
@@ -229,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_removed_node_cannot_recover_a_cluster() {
-        let mut control = formed(2);
+        let mut control = formed_control(2);
         apply(&mut control, ControlOp::NodeLeft { id: NodeId(2), now: Wall(0) });
         assert!(matches!(remove_others(&mut control, NodeId(2), Wall(1)), Err(RecoverError::Gone)));
         assert!(matches!(remove_others(&mut control, NodeId(7), Wall(1)), Err(RecoverError::Gone)));

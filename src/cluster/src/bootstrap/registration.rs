@@ -1,6 +1,6 @@
 //! Registers this process with the control group after a start.
 
-use crate::bootstrap::REMOVED;
+use crate::bootstrap::REMOVED_MESSAGE;
 use crate::cluster_time::ClusterTime;
 use crate::control_group::ControlClient;
 use crate::health::timeouts::{CHECK_INTERVAL, REQUEST_TIMEOUT};
@@ -15,7 +15,7 @@ use nightjar_control::{ControlOp, Settings, Stage};
 use nightjar_platform::task;
 use std::io;
 
-/// The context for registering this process.
+/// The components needed to register this process with the control group.
 pub(crate) struct Registration<'a> {
     pub(crate) node: &'a LocalNode,
     pub(crate) identity: &'a ClusterIdentity,
@@ -48,18 +48,19 @@ impl Registration<'_> {
                     control.admits(registered_version(version, control.protocol())),
                 )
             };
-            // The operations below carry the cluster time. No node reports that time to a removed node.
+            // The operations below need the cluster time. A removed node must not wait for that time, because no node
+            // reports it to a non-member.
             let is_member = registered.is_some_and(|(stage, _)| stage != Stage::Gone) && admitted.is_ok();
             if (is_member || !is_formed && self.identity.founder) && !self.time.wait_until_known().await {
                 if self.was_removed().await {
-                    return Err(io::Error::other(REMOVED));
+                    return Err(io::Error::other(REMOVED_MESSAGE));
                 }
                 continue;
             }
             let registration = self.node.registration();
             let now = self.node.clock.now();
             let op = match registered {
-                Some((Stage::Gone, _)) => return Err(io::Error::other(REMOVED)),
+                Some((Stage::Gone, _)) => return Err(io::Error::other(REMOVED_MESSAGE)),
                 Some((_, incarnation)) if incarnation == Some(registration.incarnation) => return Ok(()),
                 Some(_) => match admitted {
                     Ok(()) => ControlOp::NodeStarted { start: registration, now },
@@ -80,7 +81,7 @@ impl Registration<'_> {
                         tracing::info!("waiting for the cluster's state");
                     }
                     if self.was_removed().await {
-                        return Err(io::Error::other(REMOVED));
+                        return Err(io::Error::other(REMOVED_MESSAGE));
                     }
                     task::sleep(CHECK_INTERVAL / 2).await;
                     continue;
@@ -96,7 +97,7 @@ impl Registration<'_> {
             };
             // This node's replica may not know yet that it was removed.
             if !self.control.commit(&op).await && self.was_removed().await {
-                return Err(io::Error::other(REMOVED));
+                return Err(io::Error::other(REMOVED_MESSAGE));
             }
         }
     }

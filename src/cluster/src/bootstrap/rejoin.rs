@@ -55,8 +55,8 @@ pub(crate) fn log_quarantined_data(folder: &Path) {
     }
 }
 
-/// The nodes that a joining node replaces: its own former ID, and the previous owner of its address if `is_replaceable`
-/// allows it.
+/// Returns the nodes that a joining node replaces: its own former ID, and the member that has the same address if
+/// `is_replaceable` allows that.
 ///
 /// # Errors
 /// Returns the reason why the replacement is not possible, or not yet.
@@ -68,7 +68,7 @@ pub(crate) fn nodes_to_replace(
     is_automatic: bool,
 ) -> Result<Vec<NodeId>, String> {
     let is_gone = |id| control.node(id).is_none_or(|node| node.stage() == Stage::Gone);
-    // The replacement may have succeeded already, with only the response lost.
+    // If the new ID is already a member, an earlier join succeeded and only its response was lost.
     if former.is_some_and(is_gone) && control.node(registration.id).is_none() {
         return Err("the node has left the cluster or was replaced: use an empty data directory to join as a new node"
             .to_owned());
@@ -97,13 +97,13 @@ pub(crate) fn nodes_to_replace(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::tests::fixtures::{apply, formed};
+    use crate::tests::fixtures::{apply, formed_control};
     use nightjar_base::{IncarnationId, Wall};
     use nightjar_control::ControlOp;
     use std::fs;
     use std::path::PathBuf;
 
-    fn damage() -> StoreError {
+    fn damage_error() -> StoreError {
         StoreError::Corrupt { file: PathBuf::from("journal"), offset: 7, what: "spoilt".to_owned() }
     }
 
@@ -113,7 +113,7 @@ mod tests {
     }
 
     /// Creates a data directory with this identity and one file of every other kind.
-    fn folder(stored_identity: Option<&ClusterIdentity>) -> (tempfile::TempDir, StoreConfig) {
+    fn create_data_directory(stored_identity: Option<&ClusterIdentity>) -> (tempfile::TempDir, StoreConfig) {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         for file in ["lock", "journal-0000000000000001", "snapshot-0001", "spare-1", "admin.token"] {
@@ -125,7 +125,7 @@ mod tests {
         (folder, config)
     }
 
-    fn names(folder: &Path) -> Vec<String> {
+    fn file_names(folder: &Path) -> Vec<String> {
         let mut names: Vec<String> =
             fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
@@ -135,55 +135,58 @@ mod tests {
     #[test]
     fn damaged_data_is_quarantined_with_the_node_identity() {
         let identity = identity(&[1, 2, 3]);
-        let (folder, config) = folder(Some(&identity));
+        let (folder, config) = create_data_directory(Some(&identity));
         let path = folder.path();
         assert_eq!(former_identity(path).unwrap(), None);
-        prepare_rejoin(&config, damage()).unwrap();
-        assert_eq!(names(path), ["admin.token", "damaged", "lock", "spare-1"]);
+        prepare_rejoin(&config, damage_error()).unwrap();
+        assert_eq!(file_names(path), ["admin.token", "damaged", "lock", "spare-1"]);
         let aside = path.join("damaged");
-        assert_eq!(names(&aside), ["cluster", "journal-0000000000000001", "lock", "sled", "snapshot-0001"]);
+        assert_eq!(file_names(&aside), ["cluster", "journal-0000000000000001", "lock", "sled", "snapshot-0001"]);
         assert_eq!(former_identity(path).unwrap().as_ref(), Some(&identity));
         assert_eq!(shards_before(path).unwrap(), Some(16));
-        // The node has joined again, and its data is damaged once more.
+        // Simulate that the node has rejoined, and that its data is then damaged a second time.
         identity.write(path).unwrap();
         assert_eq!(former_identity(path).unwrap(), None);
-        assert!(prepare_rejoin(&config, damage()).is_err_and(|error| error.is_damage()));
-        assert_eq!(names(path), ["admin.token", "cluster", "damaged", "lock", "spare-1"]);
+        assert!(prepare_rejoin(&config, damage_error()).is_err_and(|error| error.is_damage()));
+        assert_eq!(file_names(path), ["admin.token", "cluster", "damaged", "lock", "spare-1"]);
     }
 
     #[test]
     fn quarantining_resumes_after_a_crash() {
         let identity = identity(&[1, 2]);
         for moved in [&[][..], &["cluster"], &["journal-0000000000000001", "sled"]] {
-            let (folder, _) = folder(Some(&identity));
+            let (folder, _) = create_data_directory(Some(&identity));
             let path = folder.path();
             fs::create_dir(path.join("damaged.new")).unwrap();
             for name in moved {
                 fs::rename(path.join(name), path.join("damaged.new").join(name)).unwrap();
             }
             assert_eq!(former_identity(path).unwrap().as_ref(), Some(&identity), "{moved:?}");
-            assert_eq!(names(path), ["admin.token", "damaged", "lock", "spare-1"], "{moved:?}");
+            assert_eq!(file_names(path), ["admin.token", "damaged", "lock", "spare-1"], "{moved:?}");
         }
     }
 
     #[test]
     fn damaged_data_stays_without_other_nodes_or_without_space() {
         for stored_identity in [None, Some(identity(&[1])), Some(ClusterIdentity { own: None, ..identity(&[1, 2]) })] {
-            let (folder, config) = folder(stored_identity.as_ref());
-            let files_before = names(folder.path());
-            assert!(prepare_rejoin(&config, damage()).is_err_and(|error| error.is_damage()), "{stored_identity:?}");
-            assert_eq!(names(folder.path()), files_before, "{stored_identity:?}");
+            let (folder, config) = create_data_directory(stored_identity.as_ref());
+            let files_before = file_names(folder.path());
+            assert!(
+                prepare_rejoin(&config, damage_error()).is_err_and(|error| error.is_damage()),
+                "{stored_identity:?}"
+            );
+            assert_eq!(file_names(folder.path()), files_before, "{stored_identity:?}");
         }
-        let (folder, config) = folder(Some(&identity(&[1, 2])));
-        let files_before = names(folder.path());
+        let (folder, config) = create_data_directory(Some(&identity(&[1, 2])));
+        let files_before = file_names(folder.path());
         let config = StoreConfig { free_space_floor: u64::MAX, ..config };
-        assert!(prepare_rejoin(&config, damage()).is_err());
-        assert_eq!(names(folder.path()), files_before);
+        assert!(prepare_rejoin(&config, damage_error()).is_err());
+        assert_eq!(file_names(folder.path()), files_before);
     }
 
     #[test]
     fn a_node_that_rejoins_replaces_its_former_id() {
-        let mut control = formed(3);
+        let mut control = formed_control(3);
         let registration = |id: u64, address: &str| NodeRegistration {
             id: NodeId(id),
             incarnation: IncarnationId(id),
@@ -200,7 +203,7 @@ mod tests {
         apply(&mut control, ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(0) });
         assert_eq!(nodes_to_replace(&control, &fresh, former_id), Ok(vec![NodeId(1)]));
         assert_eq!(nodes_to_replace(&control, &registration(9, "elsewhere:1"), former_id), Ok(vec![NodeId(1)]));
-        // A joining node may not take the address of a node other than its former self.
+        // A joining node may reuse only the address that it had under its former ID.
         assert!(
             nodes_to_replace(&control, &registration(9, "n2:1"), former_id).unwrap_err().contains("cluster replace")
         );

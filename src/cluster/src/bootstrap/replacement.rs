@@ -1,4 +1,4 @@
-//! Decides whether a node with an empty data directory replaces the member at its address without an operator.
+//! Decides whether a new node automatically replaces the lost member that had the same address.
 
 use crate::control_group::ControlClient;
 use crate::health::timeouts::REQUEST_TIMEOUT;
@@ -8,8 +8,8 @@ use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
 use std::time::Duration;
 
-/// The member at `address`, if it has been down for `delay` and the cluster works without it.
-pub(super) async fn lost_member(
+/// Returns the member at `address` if it has been down for `delay` and every group has a majority without it.
+pub(super) async fn find_lost_member(
     clock: &Clock,
     control: &ControlClient,
     delay: Duration,
@@ -17,32 +17,34 @@ pub(super) async fn lost_member(
 ) -> Option<NodeId> {
     let now = clock.now();
     let uptime = clock.tick();
-    let is_lost = |node: &&Node| **node.address() == *address && has_been_down(node, delay, now, uptime);
+    let is_lost = |node: &&Node| **node.address() == *address && has_been_down_for(node, delay, now, uptime);
     let id = control.state().members().find(is_lost)?.id();
-    // The old disk may only be unmounted, and is rejected after a replacement. So every shard must have a majority without it.
+    // The member's disk may only be unmounted, but its data is unusable after a replacement. So require that every
+    // shard has a majority without that member.
     let has_majorities = task::timeout(REQUEST_TIMEOUT, control.barriers.read_barrier_all()).await == Ok(true);
     has_majorities.then_some(id)
 }
 
-/// Time during which this process did not run does not count. After a shutdown of all nodes, the delay starts again.
-fn has_been_down(node: &Node, delay: Duration, now: Wall, uptime: Tick) -> bool {
+/// Whether `node` has been down for at least `delay`. Only the `uptime` of this process counts, so the delay starts
+/// again after all nodes were shut down.
+fn has_been_down_for(node: &Node, delay: Duration, now: Wall, uptime: Tick) -> bool {
     node.incarnation().is_none() && now.0.saturating_sub(node.since().0).min(uptime.0) >= millis(delay)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::fixtures::{apply, formed};
+    use crate::tests::fixtures::{apply, formed_control};
     use nightjar_base::IncarnationId;
     use nightjar_control::ControlOp;
 
     #[test]
     fn only_downtime_that_this_process_has_seen_counts() {
-        let mut control = formed(2);
+        let mut control = formed_control(2);
         apply(&mut control, ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(5_000) });
         let is_lost = |id, now, uptime| {
             let node = control.node(NodeId(id)).expect("it is a member");
-            has_been_down(node, Duration::from_secs(10), Wall(now), Tick(uptime))
+            has_been_down_for(node, Duration::from_secs(10), Wall(now), Tick(uptime))
         };
         assert!(is_lost(1, 15_000, 10_000));
         assert!(!is_lost(1, 14_999, 99_000) && !is_lost(1, 99_000, 9_999) && !is_lost(1, 0, 99_000));

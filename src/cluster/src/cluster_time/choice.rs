@@ -3,10 +3,12 @@
 use crate::health::peer_clock::PeerClock;
 use nightjar_base::Wall;
 
-/// Clocks that differ by at most this many milliseconds count as equal, because a report may be this late.
+/// Clocks that differ by at most this many milliseconds count as equal, because a health report may take this long to
+/// arrive.
 const TOLERANCE_MS: u64 = 1_000;
 
-/// The clock readings that this node has. Each is the time at which this process started, according to that clock.
+/// The clock readings from which the cluster time is chosen. To make them comparable, each is expressed as the start
+/// time of this process according to that clock.
 #[derive(Debug)]
 pub(super) struct Clocks<'a> {
     /// The clock of this machine.
@@ -16,7 +18,7 @@ pub(super) struct Clocks<'a> {
     pub(super) peers: &'a [PeerClock],
     /// The number of nodes in the cluster.
     pub(super) nodes: usize,
-    /// The latest time recorded in the control state, which is a lower bound for the current time.
+    /// The latest timestamp in the control state, which is a lower bound for the current time.
     pub(super) recorded: Wall,
 }
 
@@ -32,9 +34,10 @@ impl Clocks<'_> {
         (agree * 2 > self.nodes).then_some(median)
     }
 
-    /// The time up to which expiry is safe if `chosen` becomes the cluster time. This may be the earlier of two clocks,
-    /// because the later clock may itself have produced the recorded time.
-    pub(super) fn earliest(&self, chosen: Wall) -> Wall {
+    /// Returns the time up to which sessions and messages may safely expire if `chosen` becomes the cluster time. If
+    /// two clocks disagree, this may be the earlier one, because the later clock may itself have produced the recorded
+    /// time.
+    pub(super) fn safe_expiry_time(&self, chosen: Wall) -> Wall {
         let is_reported = self.peers.iter().any(|peer| peer.shared.is_some());
         let earlier = lower_median(self.system_clocks()).filter(|earlier| !is_reported && !are_close(*earlier, chosen));
         earlier.map_or(chosen, |earlier| earlier.min(chosen))
@@ -65,8 +68,9 @@ fn lower_median(mut times: Vec<Wall>) -> Option<Wall> {
     times.get(times.len().checked_sub(1)? / 2).copied()
 }
 
-/// The median. Of two middle values it returns the one nearer to `recorded`. That is the earlier value, unless it
-/// precedes `recorded` and is therefore wrong. Deadlines set by a slow clock would expire early once it is corrected.
+/// Returns the median. Of two middle values, it picks the one nearer to `recorded`. That is normally the earlier value,
+/// unless that value precedes `recorded` and so comes from a slow clock. Deadlines set by a slow clock would expire
+/// early once the clock is corrected.
 fn median_nearest_to(mut times: Vec<Wall>, recorded: Wall) -> Option<Wall> {
     times.sort_unstable();
     let median = times.get(times.len().checked_sub(1)? / 2..=times.len() / 2)?;
@@ -79,10 +83,10 @@ mod tests {
     use crate::health::report::SharedTime;
     use nightjar_base::NodeId;
 
-    const HOUR: u64 = 3_600_000;
-    const RIGHT: Wall = Wall(1_000 * HOUR);
-    const AHEAD: Wall = Wall(1_024 * HOUR);
-    const BEHIND: Wall = Wall(976 * HOUR);
+    const HOUR_MS: u64 = 3_600_000;
+    const CORRECT_TIME: Wall = Wall(1_000 * HOUR_MS);
+    const DAY_AHEAD: Wall = Wall(1_024 * HOUR_MS);
+    const DAY_BEHIND: Wall = Wall(976 * HOUR_MS);
 
     /// Builds peer clocks from pairs of system clock and, if the peer knows it, cluster time.
     fn peers(clocks: &[(Wall, Option<Wall>)]) -> Vec<PeerClock> {
@@ -100,55 +104,88 @@ mod tests {
 
     #[test]
     fn a_starting_process_adopts_cluster_time() {
-        for machine in [AHEAD, BEHIND, RIGHT] {
-            for other in [AHEAD, BEHIND, RIGHT] {
+        for machine in [DAY_AHEAD, DAY_BEHIND, CORRECT_TIME] {
+            for other in [DAY_AHEAD, DAY_BEHIND, CORRECT_TIME] {
                 // The reported cluster time wins over the system clocks of all nodes.
-                assert_eq!(choose(machine, None, &[(other, Some(RIGHT))], false), Some(RIGHT));
-                assert_eq!(choose(machine, None, &[(other, Some(RIGHT)), (other, None)], true), Some(RIGHT));
+                assert_eq!(choose(machine, None, &[(other, Some(CORRECT_TIME))], false), Some(CORRECT_TIME));
+                assert_eq!(
+                    choose(machine, None, &[(other, Some(CORRECT_TIME)), (other, None)], true),
+                    Some(CORRECT_TIME)
+                );
             }
-            assert_eq!(choose(machine, None, &[(RIGHT, None)], false), None, "another node may know it");
+            assert_eq!(choose(machine, None, &[(CORRECT_TIME, None)], false), None, "another node may know it");
         }
     }
 
     #[test]
     fn without_cluster_time_the_earlier_of_two_clocks_is_chosen() {
-        assert_eq!(choose(AHEAD, None, &[(RIGHT, None)], true), Some(RIGHT));
-        assert_eq!(choose(RIGHT, None, &[(AHEAD, None)], true), Some(RIGHT));
-        assert_eq!(choose(RIGHT, None, &[(BEHIND, None)], true), Some(BEHIND));
-        assert_eq!(choose(BEHIND, None, &[(RIGHT, None), (RIGHT, None)], true), Some(RIGHT));
-        assert_eq!(choose(AHEAD, None, &[(BEHIND, None), (RIGHT, None)], true), Some(RIGHT));
-        assert_eq!(choose(AHEAD, None, &[], true), Some(AHEAD), "there is no other");
+        assert_eq!(choose(DAY_AHEAD, None, &[(CORRECT_TIME, None)], true), Some(CORRECT_TIME));
+        assert_eq!(choose(CORRECT_TIME, None, &[(DAY_AHEAD, None)], true), Some(CORRECT_TIME));
+        assert_eq!(choose(CORRECT_TIME, None, &[(DAY_BEHIND, None)], true), Some(DAY_BEHIND));
+        assert_eq!(choose(DAY_BEHIND, None, &[(CORRECT_TIME, None), (CORRECT_TIME, None)], true), Some(CORRECT_TIME));
+        assert_eq!(choose(DAY_AHEAD, None, &[(DAY_BEHIND, None), (CORRECT_TIME, None)], true), Some(CORRECT_TIME));
+        assert_eq!(choose(DAY_AHEAD, None, &[], true), Some(DAY_AHEAD), "there is no other");
     }
 
     #[test]
     fn a_clock_far_behind_the_recorded_time_is_ignored() {
-        let hours_ago = |hours: u64| Wall(RIGHT.0 - hours * HOUR);
-        assert_eq!(median_nearest_to(vec![BEHIND, RIGHT], hours_ago(11)), Some(RIGHT));
+        let hours_ago = |hours: u64| Wall(CORRECT_TIME.0 - hours * HOUR_MS);
+        assert_eq!(median_nearest_to(vec![DAY_BEHIND, CORRECT_TIME], hours_ago(11)), Some(CORRECT_TIME));
         assert_eq!(
-            median_nearest_to(vec![BEHIND, RIGHT], hours_ago(25)),
-            Some(BEHIND),
+            median_nearest_to(vec![DAY_BEHIND, CORRECT_TIME], hours_ago(25)),
+            Some(DAY_BEHIND),
             "the earlier clock is plausible"
         );
-        assert_eq!(median_nearest_to(vec![Wall(0), RIGHT], hours_ago(400)), Some(RIGHT));
-        assert_eq!(median_nearest_to(vec![AHEAD, RIGHT], RIGHT), Some(RIGHT));
-        assert_eq!(median_nearest_to(vec![AHEAD, hours_ago(1)], RIGHT), Some(hours_ago(1)), "the other is further off");
-        assert_eq!(median_nearest_to(vec![AHEAD, RIGHT, BEHIND], AHEAD), Some(RIGHT), "of three the one in the middle");
+        assert_eq!(median_nearest_to(vec![Wall(0), CORRECT_TIME], hours_ago(400)), Some(CORRECT_TIME));
+        assert_eq!(median_nearest_to(vec![DAY_AHEAD, CORRECT_TIME], CORRECT_TIME), Some(CORRECT_TIME));
+        assert_eq!(
+            median_nearest_to(vec![DAY_AHEAD, hours_ago(1)], CORRECT_TIME),
+            Some(hours_ago(1)),
+            "the other is further off"
+        );
+        assert_eq!(
+            median_nearest_to(vec![DAY_AHEAD, CORRECT_TIME, DAY_BEHIND], DAY_AHEAD),
+            Some(CORRECT_TIME),
+            "of three the one in the middle"
+        );
     }
 
     #[test]
     fn only_a_majority_of_clocks_changes_cluster_time() {
-        for other in [AHEAD, BEHIND] {
-            assert_eq!(choose(RIGHT, Some(RIGHT), &[(other, Some(RIGHT))], true), Some(RIGHT));
-            assert_eq!(choose(other, Some(RIGHT), &[(RIGHT, Some(RIGHT))], true), Some(RIGHT));
-            assert_eq!(choose(other, Some(RIGHT), &[], true), Some(RIGHT), "an isolated node keeps its time");
-            assert_eq!(choose(other, Some(other), &[(RIGHT, Some(other)), (RIGHT, Some(other))], true), Some(RIGHT));
+        for other in [DAY_AHEAD, DAY_BEHIND] {
+            assert_eq!(
+                choose(CORRECT_TIME, Some(CORRECT_TIME), &[(other, Some(CORRECT_TIME))], true),
+                Some(CORRECT_TIME)
+            );
+            assert_eq!(
+                choose(other, Some(CORRECT_TIME), &[(CORRECT_TIME, Some(CORRECT_TIME))], true),
+                Some(CORRECT_TIME)
+            );
+            assert_eq!(
+                choose(other, Some(CORRECT_TIME), &[], true),
+                Some(CORRECT_TIME),
+                "an isolated node keeps its time"
+            );
+            assert_eq!(
+                choose(other, Some(other), &[(CORRECT_TIME, Some(other)), (CORRECT_TIME, Some(other))], true),
+                Some(CORRECT_TIME)
+            );
             // After a partition, the nodes converge on one time.
             assert_eq!(
-                choose(other, Some(other), &[(Wall(HOUR), Some(RIGHT)), (Wall(2 * HOUR), Some(RIGHT))], true),
-                Some(RIGHT)
+                choose(
+                    other,
+                    Some(other),
+                    &[(Wall(HOUR_MS), Some(CORRECT_TIME)), (Wall(2 * HOUR_MS), Some(CORRECT_TIME))],
+                    true
+                ),
+                Some(CORRECT_TIME)
             );
         }
-        let (late, own) = (Wall(RIGHT.0 + TOLERANCE_MS), Some(RIGHT));
-        assert_eq!(choose(late, own, &[(RIGHT, own), (RIGHT, own)], true), Some(late), "reports arrive late");
+        let (late, own) = (Wall(CORRECT_TIME.0 + TOLERANCE_MS), Some(CORRECT_TIME));
+        assert_eq!(
+            choose(late, own, &[(CORRECT_TIME, own), (CORRECT_TIME, own)], true),
+            Some(late),
+            "reports arrive late"
+        );
     }
 }

@@ -29,17 +29,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The time after which nodes that refuse connections count as down.
+/// How long to wait after the first attempt to synchronize before nodes that refuse connections count as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The latest time at which a node started, ended or changed its stage.
+/// The latest timestamp that the control state has recorded for any node's start, shutdown or change of stage.
 ///
-/// It is kept outside the control state, where the node's next start or end overwrites it.
+/// The maximum is kept here because the control state overwrites a node's timestamp at its next change.
 #[derive(Debug, Default)]
 pub(crate) struct RecordedTime(AtomicU64);
 
 impl RecordedTime {
-    /// Advances to the latest time in `control`, and returns the result.
+    /// Raises the stored time to the latest timestamp in `control`, and returns the result.
     pub(crate) fn update(&self, control: &Control) -> Wall {
         let latest = control.nodes().map(Node::since).max();
         let latest = latest.filter(|_| Safeguard::RecordedTime.is_on()).unwrap_or_default();
@@ -58,12 +58,14 @@ pub(crate) struct ClusterTime {
     /// When this process first tried to synchronize.
     first_attempt: Mutex<Option<Tick>>,
     is_known: AtomicBool,
-    /// Whether this process has served clients by the cluster time. Only then does it report that time to other nodes.
+    /// Whether this process has used the cluster time to serve clients. Only then does it report that time to other
+    /// nodes.
     has_served: AtomicBool,
-    /// The chosen start time, if it came from a clock that may be ahead, until a majority of the clocks agree.
-    unconfirmed: Mutex<Option<Wall>>,
+    /// The start time that this process chose from a clock that may be ahead. Cleared once a majority of the clocks
+    /// agree.
+    unconfirmed_start_time: Mutex<Option<Wall>>,
     /// Whether the system clock differs from the cluster time.
-    differs: AtomicBool,
+    system_clock_differs: AtomicBool,
 }
 
 impl ClusterTime {
@@ -85,8 +87,8 @@ impl ClusterTime {
             first_attempt: Mutex::default(),
             is_known: AtomicBool::default(),
             has_served: AtomicBool::default(),
-            unconfirmed: Mutex::default(),
-            differs: AtomicBool::default(),
+            unconfirmed_start_time: Mutex::default(),
+            system_clock_differs: AtomicBool::default(),
         }
     }
 
@@ -95,7 +97,7 @@ impl ClusterTime {
         self.is_known.load(Ordering::Relaxed)
     }
 
-    /// Records that this process serves clients by the cluster time.
+    /// Records that this process is using the cluster time to serve clients.
     pub(crate) fn record_served(&self) {
         self.has_served.store(true, Ordering::Relaxed);
     }
@@ -119,7 +121,7 @@ impl ClusterTime {
         let nodes = self.node.control.lock().members().count();
         let recorded = Wall(self.recorded.update(&self.node.control.lock()).0.saturating_sub(now.0));
         let clocks = Clocks { machine, shared: has_served.then(in_use), peers: &peers, nodes, recorded };
-        // A node that can commit has heard from a majority of the voters.
+        // Require the clocks of only a majority of the voters: any node that can commit has heard from that many.
         let voters = self.control_group.members().voters;
         let known: BTreeSet<u64> = peers.iter().map(|peer| peer.node.0).chain([self.node.id.0]).collect();
         let is_majority = voters.is_empty() || voters.intersection(&known).count() * 2 > voters.len();
@@ -127,16 +129,17 @@ impl ClusterTime {
         let Some(start_time) = clocks.choose(is_majority && all_answered) else { return };
         clock.set_start_time(start_time);
         if !has_served {
-            // The control state is empty until the log is applied, and a sole voter has its lease at once. So the identity
-            // file also counts as evidence of other nodes.
+            // A sole voter gets its lease before the control state is loaded from the log. So also check the identity
+            // file to learn whether the cluster has other nodes.
             let saved_nodes = self.identity.lock().as_ref().map_or(0, |identity| identity.nodes.len());
             let is_alone = peers.is_empty() && nodes.max(saved_nodes) > 1 && Safeguard::DistrustLoneClock.is_on();
-            let earliest = if is_alone { Wall(0) } else { clocks.earliest(start_time) };
-            *self.unconfirmed.lock() = (earliest < start_time).then_some(start_time);
+            let earliest = if is_alone { Wall(0) } else { clocks.safe_expiry_time(start_time) };
+            *self.unconfirmed_start_time.lock() = (earliest < start_time).then_some(start_time);
             let untrusted = peers.iter().filter_map(|peer| peer.shared).map(|time| time.untrusted_ms).max();
             self.broker.adopt_time(untrusted.unwrap_or(start_time.0 - earliest.0));
-        } else if let Some(before) = clocks.majority_time().and_then(|_| self.unconfirmed.lock().take()) {
-            // Deadlines that were set by a slow clock get the usual hour of grace.
+        } else if let Some(before) = clocks.majority_time().and_then(|_| self.unconfirmed_start_time.lock().take()) {
+            // Report a forward correction to the broker as a clock jump, so that deadlines set by the slow clock get
+            // the usual extra hour.
             let jump_ms = if are_close(start_time, before) { 0 } else { start_time.0.saturating_sub(before.0) };
             self.broker.adopt_time(jump_ms);
         }
@@ -146,7 +149,7 @@ impl ClusterTime {
 
     fn log_difference(&self, machine: Wall, start_time: Wall) {
         let differs = machine != start_time;
-        if self.differs.swap(differs, Ordering::Relaxed) != differs {
+        if self.system_clock_differs.swap(differs, Ordering::Relaxed) != differs {
             let seconds = machine.0.abs_diff(start_time.0) / 1000;
             match differs {
                 true => {
@@ -157,7 +160,8 @@ impl ClusterTime {
         }
     }
 
-    /// Discards the time that this process chose before serving clients, and waits a while for a new choice.
+    /// Discards the cluster time that this process chose provisionally at startup, and waits up to a timeout until it
+    /// is chosen again.
     pub(crate) async fn choose_again(&self) {
         self.is_known.store(false, Ordering::Relaxed);
         self.synchronize();

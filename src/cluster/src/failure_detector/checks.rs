@@ -4,7 +4,7 @@ use crate::failure_detector::FailureDetector;
 use crate::failure_detector::monitor::{HealthMonitor, group_health};
 use crate::health::leadership::GroupHealth;
 use crate::health::report::{FULL_REPORT_MIN_PROTOCOL, Slowness};
-use crate::health::slow_leader::{self, LedLog};
+use crate::health::slow_leader::{self, LeaderLogProgress};
 use crate::health::stall::{self, Stall};
 use crate::health::view::View;
 use crate::raft::Group;
@@ -16,7 +16,8 @@ use nightjar_platform::task;
 use std::sync::Arc;
 
 impl FailureDetector {
-    /// Updates this node's assessment of itself from the reports of all nodes.
+    /// Uses the health reports of all nodes to detect whether this node is stalled or is a slow leader, and whether a
+    /// shard lacks a leader.
     pub(super) fn check_own_health(&self) {
         let HealthMonitor { node, groups, barriers, .. } = &*self.health;
         let view = self.health.view();
@@ -51,13 +52,13 @@ impl FailureDetector {
         if lags && is_reported && another_keeps_up() && Safeguard::GiveUpWhenCheckpointsLag.is_on() {
             return Some(Stall::Checkpoints);
         }
-        let timeout_ms = self.health.timeouts().stalled();
-        let mut awaited = replicator_state.awaited_shards();
+        let timeout_ms = self.health.timeouts().stalled_after_ms();
+        let mut awaited = replicator_state.shards_with_pending_batches();
         // Large batches get extra time to reach the leader.
         awaited.retain(|(_, waited_ms, bytes)| *waited_ms >= timeout_ms + millis(transfer_time(*bytes)));
         let mut late_groups = awaited.into_iter().filter_map(|(shard, ..)| groups.get(shard));
         late_groups
-            .any(|group| stall::is_stuck(view, group.leader(), &group.members(), is_reported))
+            .any(|group| stall::should_stop_renewing_lease(view, group.leader(), &group.members(), is_reported))
             .then_some(Stall::Submissions)
     }
 
@@ -68,17 +69,22 @@ impl FailureDetector {
         let now = node.clock.tick();
         let led =
             groups.all().filter(|group| group.leads() && slow_leader::is_replaceable(view, &group.members(), timeouts));
-        let logs: Vec<LedLog> = led
+        let logs: Vec<LeaderLogProgress> = led
             .map(|group| {
                 let (_, last, applied) = group.progress();
-                LedLog { group: group.id(), last, applied, is_awaited: slow_leader::is_awaited(view, group.id()) }
+                LeaderLogProgress {
+                    group: group.id(),
+                    last,
+                    applied,
+                    has_late_proposers: slow_leader::has_late_proposers(view, group.id()),
+                }
             })
             .collect();
         let mut slow_leader = self.health.slow_leader.lock();
         let before = slow_leader.slowness(now);
-        slow_leader.observe(&logs, timeouts.slow_commit(), now);
+        slow_leader.observe(&logs, timeouts.slow_commit_ms(), now);
         if view.node(node.id).report.slowness == Some(Slowness::Distant) {
-            slow_leader.record_distant(now);
+            slow_leader.record_high_latency(now);
         }
         if slow_leader.slowness(now) > before {
             tracing::warn!("replication is slow at this node: other nodes are preferred as leaders");
@@ -86,8 +92,9 @@ impl FailureDetector {
         }
     }
 
-    /// Campaigns in every group that needs an election, if it is this node's turn. A needless election is harmless.
-    pub(super) fn check_leaders(&self) {
+    /// Starts an election in every group that needs one, if it is this node's turn to be the candidate. A needless
+    /// election is harmless.
+    pub(super) fn start_due_elections(&self) {
         let HealthMonitor { node, groups, .. } = &*self.health;
         let view = self.health.view();
         let timeouts = self.health.timeouts();
@@ -97,11 +104,18 @@ impl FailureDetector {
             let health = group_health(&view, &control, group);
             let GroupHealth { id, leadership, .. } = health;
             let mut elections = self.elections.lock();
-            let Some(delay_ms) = health.election_delay(timeouts).filter(|_| !group.leads()) else {
-                elections.leader_found(id);
+            let Some(delay_ms) = health.election_delay_ms(timeouts).filter(|_| !group.leads()) else {
+                elections.record_leader_found(id);
                 continue;
             };
-            if elections.is_due(id, leadership, (delay_ms, timeouts.election), &health.candidates(), node.id, now) {
+            if elections.try_claim_turn(
+                id,
+                leadership,
+                (delay_ms, timeouts.election),
+                &health.candidates(),
+                node.id,
+                now,
+            ) {
                 let leader = leadership.leader.and_then(|leader| control.node(leader)).map(|leader| &**leader.name());
                 tracing::info!(
                     group = id.0,

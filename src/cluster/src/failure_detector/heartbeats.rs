@@ -29,7 +29,7 @@ impl FailureDetector {
         loop {
             let is_due = tokio::select! {
                 _ = heartbeat.tick() => true,
-                () = self.check.notified() => true,
+                () = self.heartbeat_requested.notified() => true,
                 () = task::sleep(CHECK_INTERVAL), if interval > CHECK_INTERVAL => false,
             };
             let (nodes, marked_down) = self.watched_nodes();
@@ -38,24 +38,27 @@ impl FailureDetector {
                 peers.set_nodes(&nodes, &marked_down);
                 peers.nodes().collect()
             };
-            // Suspected nodes are tried at every check, so that a restored link is noticed before the next heartbeat.
+            // Send to suspected nodes at every check, so that a restored link is noticed before the next regular
+            // heartbeat.
             for peer in others.into_iter().filter(|peer| is_due || suspected.contains(peer)) {
-                drop(task::spawn(Arc::clone(&self).send(peer)));
+                drop(task::spawn(Arc::clone(&self).send_heartbeat(peer)));
             }
             self.time.synchronize();
             self.check_own_health();
             let current = self.health.suspected();
             if current != suspected {
-                // The other nodes may suspect the same nodes, so they get this report at once.
+                // The set of suspected nodes has changed. Report that at once, because an election needs a majority to
+                // suspect the leader.
                 self.check_now();
                 suspected = current;
                 self.invalidate_routes();
             }
-            self.check_leaders();
+            self.start_due_elections();
         }
     }
 
-    /// Invalidates the cached routes, in which shared subscriptions avoid the suspected nodes.
+    /// Invalidates the broker's cached routes, because routes to shared subscriptions avoid the nodes that are
+    /// suspected to be down.
     ///
     /// A suspicion can begin and end between two periodic checks, so the heartbeat that ends it must call this too.
     fn invalidate_routes(&self) {
@@ -72,7 +75,7 @@ impl FailureDetector {
         (control.members().map(Node::id).chain(only_in_log).collect(), control.down_members().map(Node::id).collect())
     }
 
-    async fn send(self: Arc<Self>, peer: NodeId) {
+    async fn send_heartbeat(self: Arc<Self>, peer: NodeId) {
         let HealthMonitor { node, peers, replicator_state, .. } = &*self.health;
         let report = encode(&self.own_report());
         let sent_at = node.clock.tick();
@@ -80,7 +83,7 @@ impl FailureDetector {
             && Safeguard::PadHeartbeats.is_on()
             && peers.lock().needs_padding(peer, sent_at);
         let request = ClusterRequest::Heartbeat.to_node(if is_padded { pad(report) } else { report });
-        let timeout = Duration::from_millis(self.health.timeouts().suspect());
+        let timeout = Duration::from_millis(self.health.timeouts().suspect_after_ms());
         let answer = self.rpc_client.call(peer, ConnectionClass::Heartbeat, request, timeout).await;
         let has_changed = {
             let mut peers = peers.lock();
@@ -106,7 +109,7 @@ impl FailureDetector {
             self.invalidate_routes();
         }
         self.time.synchronize();
-        self.check_leaders();
+        self.start_due_elections();
     }
 
     /// Handles the health report of another node, and returns this node's report.
@@ -124,7 +127,7 @@ impl FailureDetector {
             self.invalidate_routes();
         }
         self.time.synchronize();
-        self.check_leaders();
+        self.start_due_elections();
         Ok(encode(&self.own_report()))
     }
 
@@ -134,8 +137,8 @@ impl FailureDetector {
         let mut own = std::mem::take(&mut self.health.view().node_mut(node.id).report);
         let now = node.clock.tick();
         if node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL {
-            let late_ms = self.health.timeouts().late();
-            let awaited = replicator_state.awaited_shards();
+            let late_ms = self.health.timeouts().late_after_ms();
+            let awaited = replicator_state.shards_with_pending_batches();
             own.condition.late_shards = awaited
                 .into_iter()
                 .filter(|(_, waited_ms, _)| *waited_ms >= late_ms)
@@ -144,14 +147,14 @@ impl FailureDetector {
             own.time = self.time.shared_time();
             own.condition.blocks_publishers =
                 node.cluster_protocol() >= BACKPRESSURE_REPORT_MIN_PROTOCOL && broker.blocks_publishers();
-            own.large_entry_ms = replicator_state.large_entries.own_ms(now);
+            own.large_entry_ms = replicator_state.large_entries.own_allowance_ms(now);
         } else {
             own = HealthReport { unreachable: own.unreachable, is_witness: own.is_witness, ..HealthReport::default() };
         }
         HealthReport {
             led_groups: groups.all().filter(|group| group.leads()).map(|group| group.id()).collect(),
             clock: Wall(node.clock.machine_start_time().0.saturating_add(now.0)),
-            is_emptied: broker.is_emptied(),
+            has_no_clients_left: broker.is_emptied(),
             ..own
         }
     }

@@ -20,22 +20,22 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// The heartbeat task. It is the only writer of the [`HealthMonitor`].
+/// The task that exchanges heartbeats with the other nodes. It is the only writer of the [`HealthMonitor`].
 pub(crate) struct FailureDetector {
     health: Arc<HealthMonitor>,
     time: Arc<ClusterTime>,
     rpc_client: Arc<dyn RpcClient>,
     elections: Mutex<ElectionSchedule>,
-    check: Notify,
+    heartbeat_requested: Notify,
 }
 
 impl FailureDetector {
     pub(crate) fn new(health: Arc<HealthMonitor>, time: Arc<ClusterTime>, rpc_client: Arc<dyn RpcClient>) -> Self {
-        Self { health, time, rpc_client, elections: Mutex::default(), check: Notify::new() }
+        Self { health, time, rpc_client, elections: Mutex::default(), heartbeat_requested: Notify::new() }
     }
 
     /// Starts a round of heartbeats at once.
     pub(crate) fn check_now(&self) {
-        self.check.notify_one();
+        self.heartbeat_requested.notify_one();
     }
 }

@@ -1,4 +1,4 @@
-//! Gathers the inputs of the health model.
+//! Collects heartbeats, lease state and disk timings as inputs for the decisions in [`crate::health`].
 
 use crate::health::leadership::GroupHealth;
 use crate::health::peers::Peers;
@@ -6,7 +6,7 @@ use crate::health::report::{Condition, HealthReport, Slowness};
 use crate::health::serving::{LeaseLoss, ServingState};
 use crate::health::slow_leader::{self, SlowLeader};
 use crate::health::stall::CheckpointLag;
-use crate::health::timeouts::{Timeouts, UNREADY_MS};
+use crate::health::timeouts::{Timeouts, UNREADY_AFTER_MS};
 use crate::health::view::View;
 use crate::local_node::LocalNode;
 use crate::raft::{Group, Groups};
@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Provides snapshots of the health of all nodes, and the timeouts that follow from it.
+/// Provides snapshots of the health of all nodes, and timeouts that are scaled to the current disk speed and load.
 pub(crate) struct HealthMonitor {
     pub(super) node: Arc<LocalNode>,
     options: MemberOptions,
@@ -45,7 +45,7 @@ impl HealthMonitor {
         replicator_state: Arc<ReplicatorState>,
     ) -> Self {
         Self {
-            peers: Arc::new(Mutex::new(no_peers(&node))),
+            peers: Arc::new(Mutex::new(empty_peers(&node))),
             node,
             options,
             broker,
@@ -58,7 +58,7 @@ impl HealthMonitor {
         }
     }
 
-    /// The record of heartbeats, which includes the clocks of the other nodes.
+    /// The shared record of the heartbeats received from other nodes, which includes their clocks.
     pub(crate) fn shared_peers(&self) -> Arc<Mutex<Peers>> {
         Arc::clone(&self.peers)
     }
@@ -101,10 +101,10 @@ impl HealthMonitor {
     /// Whether some shard has had no working leader for a while.
     pub(crate) fn has_leaderless_shard(&self) -> bool {
         let now = self.node.clock.tick();
-        self.leaderless_since.lock().is_some_and(|since| now.since(since) >= UNREADY_MS)
+        self.leaderless_since.lock().is_some_and(|since| now.since(since) >= UNREADY_AFTER_MS)
     }
 
-    /// The nodes that do not answer this node.
+    /// The nodes that do not answer this node's heartbeats.
     pub(crate) fn suspected(&self) -> BTreeSet<NodeId> {
         self.peers.lock().suspected(self.node.clock.tick())
     }
@@ -121,7 +121,7 @@ impl HealthMonitor {
         own.slowness = self.slow_leader.lock().slowness(now);
         own.condition.checkpoints_lag = self.checkpoint_lag.lock().is_recent(now);
         let mut view = self.peers.lock().view(own, now);
-        if slow_leader::is_distant(&view, &self.groups.control().members()) {
+        if slow_leader::has_high_latency_to_majority(&view, &self.groups.control().members()) {
             view.node_mut(self.node.id).report.slowness = Some(Slowness::Distant);
         }
         view
@@ -130,19 +130,19 @@ impl HealthMonitor {
 
 /// The view of a node whose Raft groups do not run yet: it has no lease, and has heard from no other node.
 pub(crate) fn initial_view(node: &LocalNode, options: MemberOptions, broker: Option<&Broker>) -> View {
-    no_peers(node).view(local_report(node, options, broker, ServingState::Redirecting), node.clock.tick())
+    empty_peers(node).view(local_report(node, options, broker, ServingState::Redirecting), node.clock.tick())
 }
 
 pub(crate) fn group_health<'a>(view: &'a View, control: &'a Control, group: &Group) -> GroupHealth<'a> {
     GroupHealth { view, control, id: group.id(), leadership: group.leadership(), members: group.members() }
 }
 
-fn no_peers(node: &LocalNode) -> Peers {
+fn empty_peers(node: &LocalNode) -> Peers {
     let timeouts = Timeouts { heartbeat: millis(node.settings.timing.heartbeat), ..Timeouts::default() };
-    Peers::new(node.id, timeouts.suspect())
+    Peers::new(node.id, timeouts.suspect_after_ms())
 }
 
-/// The fields of this node's report that do not depend on earlier checks.
+/// Builds the part of this node's health report that does not depend on the periodic checks.
 fn local_report(
     node: &LocalNode,
     options: MemberOptions,

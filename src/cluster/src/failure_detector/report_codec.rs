@@ -5,37 +5,38 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
 
-// Optional fields are tags in the list of led groups. No group has such a number, so older releases ignore a tag without a value.
-/// The node is draining and has no clients left.
-const EMPTIED: u16 = u16::MAX;
-/// Followed by the cluster time.
-const TIME: u16 = u16::MAX - 1;
-/// Followed by the duration of the last sync.
-const SYNC: u16 = u16::MAX - 2;
+// Optional fields are encoded as tags in the list of groups that the node leads. No group has such a number, so older
+// releases ignore a tag that has no value after it.
+/// Marks a node that is draining and has no clients left.
+const TAG_NO_CLIENTS_LEFT: u16 = u16::MAX;
+/// Precedes the cluster time.
+const TAG_CLUSTER_TIME: u16 = u16::MAX - 1;
+/// Precedes the duration of the node's last disk sync.
+const TAG_SYNC_MS: u16 = u16::MAX - 2;
 /// The node has no lease at the moment.
-const LACKS_LEASE: u16 = u16::MAX - 3;
+const TAG_LACKS_LEASE: u16 = u16::MAX - 3;
 /// The node has had no lease for a while.
-const LACKS_QUORUM: u16 = u16::MAX - 4;
-/// Followed by a shard in which the node's batches are late.
-const LATE_SHARD: u16 = u16::MAX - 5;
-/// Followed by an index into [`SHORTAGES`].
-const SHORTAGE: u16 = u16::MAX - 6;
-/// Followed by the additional time for a large entry.
-const LARGE_ENTRY: u16 = u16::MAX - 7;
+const TAG_LACKS_QUORUM: u16 = u16::MAX - 4;
+/// Precedes the ID of a shard in which the node's proposed batches are overdue.
+const TAG_LATE_SHARD: u16 = u16::MAX - 5;
+/// Precedes the node's shortage of memory or disk space, as an index into [`SHORTAGES`].
+const TAG_SHORTAGE: u16 = u16::MAX - 6;
+/// Precedes the milliseconds by which timeouts are extended while a large log entry is replicated.
+const TAG_LARGE_ENTRY_MS: u16 = u16::MAX - 7;
 /// The rest of the report is padding.
-const PADDING: u16 = u16::MAX - 8;
+const TAG_PADDING: u16 = u16::MAX - 8;
 /// The node has recently committed slowly as a leader.
-const SLOW_LEADER: u16 = u16::MAX - 9;
+const TAG_SLOW_LEADER: u16 = u16::MAX - 9;
 /// The node's checkpoints have recently caused backpressure.
-const CHECKPOINTS_LAG: u16 = u16::MAX - 10;
-/// Other nodes have recently waited for the node as their leader.
-const AWAITED_LEADER: u16 = u16::MAX - 11;
+const TAG_CHECKPOINTS_LAG: u16 = u16::MAX - 10;
+/// The node has recently led a group to which the other nodes' proposals were overdue.
+const TAG_AWAITED_LEADER: u16 = u16::MAX - 11;
 /// The node has high latency to most voters.
-const DISTANT: u16 = u16::MAX - 12;
+const TAG_HIGH_LATENCY: u16 = u16::MAX - 12;
 /// The node is a witness.
-const WITNESS: u16 = u16::MAX - 13;
+const TAG_WITNESS: u16 = u16::MAX - 13;
 /// The node's publishers are blocked.
-const BLOCKS_PUBLISHERS: u16 = u16::MAX - 14;
+const TAG_BLOCKS_PUBLISHERS: u16 = u16::MAX - 14;
 
 const SHORTAGES: [Shortage; 4] =
     [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
@@ -45,7 +46,7 @@ const PADDING_BYTES: usize = 1_500;
 /// Pads an encoded report, so that it crosses only links that carry full-size packets.
 pub(super) fn pad(report: Bytes) -> Bytes {
     let mut out = BytesMut::from(report);
-    out.put_u16_le(PADDING);
+    out.put_u16_le(TAG_PADDING);
     out.put_bytes(0, PADDING_BYTES);
     out.freeze()
 }
@@ -56,49 +57,49 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
     out.put_u16_le(u16::try_from(report.unreachable.len()).unwrap_or(u16::MAX));
     report.unreachable.iter().take(usize::from(u16::MAX)).for_each(|node| out.put_u64_le(node.0));
     report.led_groups.iter().for_each(|group| out.put_u16_le(group.0));
-    if report.is_emptied {
-        out.put_u16_le(EMPTIED);
+    if report.has_no_clients_left {
+        out.put_u16_le(TAG_NO_CLIENTS_LEFT);
     }
     if report.is_witness {
-        out.put_u16_le(WITNESS);
+        out.put_u16_le(TAG_WITNESS);
     }
     if let Some(SharedTime { now, untrusted_ms }) = report.time {
-        out.put_u16_le(TIME);
+        out.put_u16_le(TAG_CLUSTER_TIME);
         out.put_u64_le(now.0);
         out.put_u64_le(untrusted_ms);
     }
     if report.lacks_lease {
-        out.put_u16_le(LACKS_LEASE);
+        out.put_u16_le(TAG_LACKS_LEASE);
     }
     match report.slowness {
-        Some(Slowness::Commits) => out.put_u16_le(SLOW_LEADER),
-        Some(Slowness::Awaited) => out.put_u16_le(AWAITED_LEADER),
-        Some(Slowness::Distant) => out.put_u16_le(DISTANT),
+        Some(Slowness::Commits) => out.put_u16_le(TAG_SLOW_LEADER),
+        Some(Slowness::Awaited) => out.put_u16_le(TAG_AWAITED_LEADER),
+        Some(Slowness::Distant) => out.put_u16_le(TAG_HIGH_LATENCY),
         None => {}
     }
     if report.sync_ms > 0 {
-        out.put_u16_le(SYNC);
+        out.put_u16_le(TAG_SYNC_MS);
         out.put_u32_le(report.sync_ms);
     }
     if report.condition.lacks_quorum {
-        out.put_u16_le(LACKS_QUORUM);
+        out.put_u16_le(TAG_LACKS_QUORUM);
     }
     for shard in &report.condition.late_shards {
-        out.put_u16_le(LATE_SHARD);
+        out.put_u16_le(TAG_LATE_SHARD);
         out.put_u16_le(shard.0);
     }
     if report.condition.blocks_publishers {
-        out.put_u16_le(BLOCKS_PUBLISHERS);
+        out.put_u16_le(TAG_BLOCKS_PUBLISHERS);
     }
     if report.condition.checkpoints_lag {
-        out.put_u16_le(CHECKPOINTS_LAG);
+        out.put_u16_le(TAG_CHECKPOINTS_LAG);
     }
     if let Some((index, _)) = (0..).zip(SHORTAGES).find(|(_, shortage)| *shortage == report.condition.shortage) {
-        out.put_u16_le(SHORTAGE);
+        out.put_u16_le(TAG_SHORTAGE);
         out.put_u8(index);
     }
     if report.large_entry_ms > 0 {
-        out.put_u16_le(LARGE_ENTRY);
+        out.put_u16_le(TAG_LARGE_ENTRY_MS);
         out.put_u16_le(report.large_entry_ms);
     }
     out.freeze()
@@ -111,24 +112,24 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
     }
     while !bytes.is_empty() {
         match bytes.try_get_u16_le().ok()? {
-            EMPTIED => report.is_emptied = true,
-            WITNESS => report.is_witness = true,
-            TIME => {
+            TAG_NO_CLIENTS_LEFT => report.has_no_clients_left = true,
+            TAG_WITNESS => report.is_witness = true,
+            TAG_CLUSTER_TIME => {
                 let now = Wall(bytes.try_get_u64_le().ok()?);
                 report.time = Some(SharedTime { now, untrusted_ms: bytes.try_get_u64_le().ok()? });
             }
-            LACKS_LEASE => report.lacks_lease = true,
-            SLOW_LEADER => report.slowness = Some(Slowness::Commits),
-            AWAITED_LEADER => report.slowness = Some(Slowness::Awaited),
-            DISTANT => report.slowness = Some(Slowness::Distant),
-            SYNC => report.sync_ms = bytes.try_get_u32_le().ok()?,
-            LACKS_QUORUM => report.condition.lacks_quorum = true,
-            LATE_SHARD => drop(report.condition.late_shards.insert(ShardId(bytes.try_get_u16_le().ok()?))),
-            BLOCKS_PUBLISHERS => report.condition.blocks_publishers = true,
-            CHECKPOINTS_LAG => report.condition.checkpoints_lag = true,
-            SHORTAGE => report.condition.shortage = *SHORTAGES.get(usize::from(bytes.try_get_u8().ok()?))?,
-            LARGE_ENTRY => report.large_entry_ms = bytes.try_get_u16_le().ok()?,
-            PADDING => break,
+            TAG_LACKS_LEASE => report.lacks_lease = true,
+            TAG_SLOW_LEADER => report.slowness = Some(Slowness::Commits),
+            TAG_AWAITED_LEADER => report.slowness = Some(Slowness::Awaited),
+            TAG_HIGH_LATENCY => report.slowness = Some(Slowness::Distant),
+            TAG_SYNC_MS => report.sync_ms = bytes.try_get_u32_le().ok()?,
+            TAG_LACKS_QUORUM => report.condition.lacks_quorum = true,
+            TAG_LATE_SHARD => drop(report.condition.late_shards.insert(ShardId(bytes.try_get_u16_le().ok()?))),
+            TAG_BLOCKS_PUBLISHERS => report.condition.blocks_publishers = true,
+            TAG_CHECKPOINTS_LAG => report.condition.checkpoints_lag = true,
+            TAG_SHORTAGE => report.condition.shortage = *SHORTAGES.get(usize::from(bytes.try_get_u8().ok()?))?,
+            TAG_LARGE_ENTRY_MS => report.large_entry_ms = bytes.try_get_u16_le().ok()?,
+            TAG_PADDING => break,
             group => drop(report.led_groups.insert(ShardId(group))),
         }
     }
@@ -152,7 +153,7 @@ mod tests {
         let with_time = HealthReport { time, ..basic.clone() };
         let slow =
             HealthReport { sync_ms: 1_500, lacks_lease: true, slowness: Some(Slowness::Commits), ..with_time.clone() };
-        let emptied = HealthReport { is_emptied: true, is_witness: true, ..basic.clone() };
+        let emptied = HealthReport { has_no_clients_left: true, is_witness: true, ..basic.clone() };
         let large = HealthReport { large_entry_ms: 700, slowness: Some(Slowness::Awaited), ..slow.clone() };
         let unhealthy = SHORTAGES.map(|shortage| HealthReport {
             condition: Condition {

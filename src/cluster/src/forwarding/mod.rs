@@ -1,12 +1,13 @@
-//! Forwards live messages to the clients of other nodes: one outgoing queue for each remote process, and the handler for incoming
-//! batches.
+//! Forwards live messages, which are delivered without being stored, to the clients of other nodes. Each remote process
+//! has one outgoing queue, and incoming batches are handled here.
 //!
-//! No message goes to or from a fenced process. Its clients have republished their messages at another node, followed by newer
-//! ones. A receiver may learn of the fence late, so the fence is announced ahead of those newer messages.
+//! No message goes to or from a fenced process, which is one that the cluster has declared dead. Its clients have
+//! republished their messages at another node, followed by newer ones. A receiver may learn of the fence late, so the
+//! fence is announced ahead of those newer messages.
 //!
-//! For the same reason, a client keeps its session here until its messages have arrived. If the link is cut, one of the two
-//! nodes loses its lease, and is fenced if it has clients. Otherwise both nodes drop their queued messages, which either have no
-//! recipient left or would arrive after newer messages.
+//! To preserve that order, a publisher's session cannot move to another node until its forwarded messages have arrived.
+//! If the link is cut, one of the two nodes loses its lease, and is fenced if it has clients. Otherwise both nodes drop
+//! their queued messages, which either have no recipient left or would arrive after newer messages.
 
 pub(crate) mod sender;
 
@@ -33,7 +34,7 @@ pub(super) struct Forwarding {
 }
 
 impl Forwarding {
-    /// Queues a message for the process `to`, or counts it as dropped.
+    /// Queues a message for the remote process `to`. If that fails, counts the message as dropped.
     pub(super) fn push(&self, to: IncarnationId, message: &Forwarded) {
         let peer = self.peers.lock().get(&to).map(|(peer, _)| Arc::clone(peer));
         let queued = peer.is_some_and(|peer| {
@@ -46,7 +47,7 @@ impl Forwarding {
         }
     }
 
-    /// Whether a queue is so long that publishers must wait.
+    /// Whether any forward queue is so long that publishers must wait.
     pub(super) fn is_behind(&self) -> bool {
         self.peers.lock().values().any(|(peer, _)| peer.queue.lock().is_behind())
     }
@@ -56,18 +57,18 @@ impl Forwarding {
         self.peers.lock().clear();
     }
 
-    /// Forgets a process that has ended.
+    /// Deletes the record by which duplicate batches from an ended process were detected.
     pub(super) fn forget(&self, incarnation: IncarnationId) {
         self.dedup.lock().forget(incarnation);
     }
 
     /// Returns a future that completes when all currently queued messages are delivered or dropped. `None` if there are
     /// none.
-    pub(super) fn settled(&self) -> Option<BoxFuture<()>> {
+    pub(super) fn wait_until_queues_drain(&self) -> Option<BoxFuture<()>> {
         let waiting = |(peer, _): &(Arc<ForwardPeer>, _)| {
             let pushed = peer.queue.lock().pushed();
-            let waits = *peer.settled.borrow() < pushed;
-            waits.then(|| (peer.settled.subscribe(), pushed))
+            let waits = *peer.finished_count.borrow() < pushed;
+            waits.then(|| (peer.finished_count.subscribe(), pushed))
         };
         let waiting: Vec<_> = self.peers.lock().values().filter_map(waiting).collect();
         if waiting.is_empty() || !Safeguard::WaitForForwarded.is_on() {
@@ -103,8 +104,8 @@ impl Forwarding {
             }
         }
         if !nodes.contains(&(local.id, local.incarnation())) {
-            // Other nodes reject messages from an unregistered process. After a fence, this also withholds the messages
-            // that connections of the old incarnation publish while they close.
+            // Create no queues while this process is unregistered, because other nodes would reject its messages. If it
+            // was just fenced, this also withholds the messages that its old connections publish while they close.
             return;
         }
         for &(node, incarnation) in nodes.iter().filter(|(node, _)| *node != local.id) {
@@ -125,12 +126,14 @@ impl Forwarding {
         payload: Bytes,
     ) -> Result<Bytes, RemoteError> {
         if is_resuming {
-            // This process may have been fenced during its pause, and its clients may be connected elsewhere.
+            // Reject the batch for now: the cluster may have declared this process dead during its pause, and its
+            // clients may be connected elsewhere.
             return Err(RemoteError::new(error_code::STARTING, "this process was paused: retry the request"));
         }
         let unknown = ForwardDedup::sender(&payload).filter(|sender| local.control.lock().node_of(*sender).is_none());
         if let Some(sender) = unknown.filter(|_| Safeguard::FenceForwarded.is_on()) {
-            // After an error, an older release would resend the batch forever, ahead of the batches of its next incarnation.
+            // Discard a batch from an ended process without an error. After an error, an older release would resend it
+            // forever, blocking all later batches from that node.
             let has_ended = ForwardDedup::is_end(&payload) || local.former_node_name(sender).is_some();
             let not_known = || RemoteError::new(error_code::OTHER_INCARNATION, "the sending process is not known yet");
             return has_ended.then(Bytes::new).ok_or_else(not_known);

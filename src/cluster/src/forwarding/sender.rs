@@ -20,34 +20,36 @@ use tokio::sync::{Notify, watch};
 
 /// The time without an answer after which a batch is resent, in milliseconds.
 const RESEND_AFTER_MS: u64 = 1_000;
-/// The resend interval grows by a millisecond for this many bytes already sent, so that copies do not pile up on a slow link.
-const BYTES_PER_MS: u64 = 16;
-/// The number of resend intervals within which an answer still counts. A slow link must not be mistaken for a broken one.
-const ANSWER_WITHIN_RESENDS: u32 = 60;
+/// The assumed throughput of a slow link. The resend interval grows with the bytes already sent at this rate, so that
+/// copies do not pile up.
+const SLOW_LINK_BYTES_PER_MS: u64 = 16;
+/// The timeout for an answer to one copy of a batch, in resend intervals. It is long so that a slow link is not
+/// mistaken for a broken one.
+const ANSWER_TIMEOUT_IN_RESEND_INTERVALS: u32 = 60;
 
 /// The forward queue for one process of another node.
 pub(super) struct ForwardPeer {
     node: NodeId,
     pub(super) queue: Mutex<ForwardQueue>,
     pub(super) wake: Notify,
-    /// The number of messages that the process has confirmed, or that were dropped.
-    pub(super) settled: watch::Sender<u64>,
+    /// The number of messages that the remote process has confirmed, or that were dropped.
+    pub(super) finished_count: watch::Sender<u64>,
 }
 
 impl ForwardPeer {
     pub(super) fn new(node: NodeId) -> Self {
-        Self { node, queue: Mutex::default(), wake: Notify::new(), settled: watch::Sender::default() }
+        Self { node, queue: Mutex::default(), wake: Notify::new(), finished_count: watch::Sender::default() }
     }
 }
 
 impl Drop for ForwardPeer {
-    /// Counts the unconfirmed messages of a process that has ended or was fenced.
+    /// Counts all unconfirmed messages as dropped, because the remote process has ended or was declared dead.
     fn drop(&mut self) {
-        (*self.settled.borrow()..self.queue.get_mut().pushed()).for_each(|_| nightjar_broker::count_dropped());
+        (*self.finished_count.borrow()..self.queue.get_mut().pushed()).for_each(|_| nightjar_broker::count_dropped());
     }
 }
 
-/// The context that all sending tasks share.
+/// The components shared by the tasks that forward messages to other nodes.
 pub(crate) struct ForwardSender {
     pub(crate) node: Arc<LocalNode>,
     pub(crate) rpc_client: Arc<dyn RpcClient>,
@@ -75,9 +77,9 @@ impl ForwardSender {
                 queue.acknowledge();
             } else {
                 queue.clear();
-                (*peer.settled.borrow()..queue.sent()).for_each(|_| nightjar_broker::count_dropped());
+                (*peer.finished_count.borrow()..queue.sent()).for_each(|_| nightjar_broker::count_dropped());
             }
-            peer.settled.send_replace(queue.sent());
+            peer.finished_count.send_replace(queue.sent());
         }
     }
 
@@ -86,17 +88,18 @@ impl ForwardSender {
         let (mut calls, mut sent_bytes) = (FuturesUnordered::new(), 0);
         loop {
             while self.replicator_state.is_resuming() {
-                // If this process was fenced, its clients have published newer messages elsewhere.
+                // Send nothing right after a pause: if this process was declared dead, its clients have published newer
+                // messages elsewhere.
                 task::sleep(RETRY_INTERVAL).await;
             }
             sent_bytes += batch.len() as u64;
-            let resend_after = Duration::from_millis(RESEND_AFTER_MS + sent_bytes / BYTES_PER_MS);
+            let resend_after = Duration::from_millis(RESEND_AFTER_MS + sent_bytes / SLOW_LINK_BYTES_PER_MS);
             let request = ClusterRequest::Forward.to_node(batch.clone());
             calls.push(self.rpc_client.call(
                 node,
                 ConnectionClass::Bulk,
                 request,
-                resend_after * ANSWER_WITHIN_RESENDS,
+                resend_after * ANSWER_TIMEOUT_IN_RESEND_INTERVALS,
             ));
             match task::timeout(resend_after, calls.next()).await {
                 Ok(Some(Ok(_))) => return,
@@ -112,14 +115,15 @@ impl ForwardSender {
     /// Returns when `peer` has been unreachable for so long that one of the two nodes has disconnected its clients.
     async fn wait_until_partitioned(&self, peer: NodeId) {
         let remaining = || {
-            let timeout_ms = self.health.timeouts().partitioned();
+            let timeout_ms = self.health.timeouts().partitioned_after_ms();
             Duration::from_millis(timeout_ms.saturating_sub(self.health.silent_ms(peer)))
         };
         loop {
             // Sleep for at least the retry interval: a timer that is due before all others would cost each batch a
             // system call.
             task::sleep(remaining().max(RETRY_INTERVAL)).await;
-            // A node that gets no answer to its lease requests is fenced instead. Older releases keep their clients.
+            // Keep the queue if the leader does not answer this node's lease requests, because this node will be fenced
+            // instead. Also keep it in clusters with older releases, whose nodes do not disconnect their clients.
             let is_decided = || self.barriers.may_acknowledge() || self.barriers.denial().is_some();
             if remaining().is_zero()
                 && self.node.cluster_protocol() >= FULL_REPORT_MIN_PROTOCOL

@@ -1,6 +1,6 @@
 //! Finds the nodes that should be replaced as voters. Every node stores all data, so any node can become a voter.
 
-use crate::health::timeouts::STABLE_MS;
+use crate::health::timeouts::STABLE_AFTER_MS;
 use nightjar_base::{NodeId, Tick};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct AbsentNodes(BTreeMap<NodeId, Tick>);
 
 impl AbsentNodes {
-    /// Records the currently absent nodes. Returns the nodes that have been absent for at least `STABLE_MS`.
+    /// Records the currently absent nodes. Returns the nodes that have been absent for at least `STABLE_AFTER_MS`.
     pub(crate) fn observe(&mut self, down: &BTreeSet<NodeId>, now: Tick) -> BTreeSet<NodeId> {
         self.0.retain(|node, _| down.contains(node));
         for node in down {
             self.0.entry(*node).or_insert(now);
         }
-        let stays_absent = |(_, since): &(&NodeId, &Tick)| now.since(**since) >= STABLE_MS;
+        let stays_absent = |(_, since): &(&NodeId, &Tick)| now.since(**since) >= STABLE_AFTER_MS;
         self.0.iter().filter(stays_absent).map(|(node, _)| *node).collect()
     }
 }
@@ -30,11 +30,11 @@ mod tests {
         let (one, two, none) = (NodeId(1), NodeId(2), BTreeSet::new());
         let mut absent = AbsentNodes::default();
         assert_eq!(absent.observe(&[one].into(), Tick(5)), none);
-        assert_eq!(absent.observe(&[one, two].into(), Tick(4 + STABLE_MS)), none);
-        assert_eq!(absent.observe(&[one, two].into(), Tick(5 + STABLE_MS)), [one].into());
-        assert_eq!(absent.observe(&[two].into(), Tick(6 + STABLE_MS)), none);
+        assert_eq!(absent.observe(&[one, two].into(), Tick(4 + STABLE_AFTER_MS)), none);
+        assert_eq!(absent.observe(&[one, two].into(), Tick(5 + STABLE_AFTER_MS)), [one].into());
+        assert_eq!(absent.observe(&[two].into(), Tick(6 + STABLE_AFTER_MS)), none);
         assert_eq!(
-            absent.observe(&[one, two].into(), Tick(4 + 2 * STABLE_MS)),
+            absent.observe(&[one, two].into(), Tick(4 + 2 * STABLE_AFTER_MS)),
             [two].into(),
             "node 1 recovered in between"
         );

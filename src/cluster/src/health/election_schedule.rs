@@ -16,8 +16,8 @@ struct LeaderlessGroup {
     /// The number of elections without a winner.
     failed_elections: u32,
     since: Tick,
-    /// The slot in which this node has campaigned.
-    campaigned_in: Option<u64>,
+    /// The number of the time slot in which this node last started an election.
+    last_campaign_slot: Option<u64>,
 }
 
 /// The groups without a leader.
@@ -25,17 +25,18 @@ struct LeaderlessGroup {
 pub(crate) struct ElectionSchedule(BTreeMap<ShardId, LeaderlessGroup>);
 
 impl ElectionSchedule {
-    /// Forgets `group`, which has a leader.
-    pub(crate) fn leader_found(&mut self, group: ShardId) {
+    /// Removes `group` from the schedule, because it has a leader again.
+    pub(crate) fn record_leader_found(&mut self, group: ShardId) {
         self.0.remove(&group);
     }
 
-    /// Whether `own` should campaign now in `group`, whose leader does not respond.
+    /// Returns whether the node `own` should start an election now in `group`, whose leader does not respond. If so,
+    /// the current time slot is marked as used.
     ///
     /// The `candidates` take turns in slots of `election_ms`, the duration of an election, and campaign once per slot. The
     /// first slot begins `grace_ms` after the first call with this `leadership`. A running election gets more time
     /// after each failed one.
-    pub(crate) fn is_due(
+    pub(crate) fn try_claim_turn(
         &mut self,
         group: ShardId,
         leadership: Leadership,
@@ -44,7 +45,8 @@ impl ElectionSchedule {
         own: NodeId,
         now: Tick,
     ) -> bool {
-        let new = |failed| LeaderlessGroup { leadership, failed_elections: failed, since: now, campaigned_in: None };
+        let new =
+            |failed| LeaderlessGroup { leadership, failed_elections: failed, since: now, last_campaign_slot: None };
         let election = self.0.entry(group).or_insert_with(|| new(0));
         if election.leadership != leadership {
             *election = new(election.failed_elections + u32::from(election.leadership.leader.is_none()));
@@ -60,9 +62,9 @@ impl ElectionSchedule {
         let Some(position) = slot.checked_rem(count).and_then(|position| usize::try_from(position).ok()) else {
             return false;
         };
-        let is_due = candidates.get(position) == Some(&own) && election.campaigned_in != Some(slot);
+        let is_due = candidates.get(position) == Some(&own) && election.last_campaign_slot != Some(slot);
         if is_due {
-            election.campaigned_in = Some(slot);
+            election.last_campaign_slot = Some(slot);
         }
         is_due
     }
@@ -89,31 +91,31 @@ mod tests {
         for round in 0..3 {
             let begin = round * 2 * ELECTION_MS;
             for now in (begin..begin + 2 * ELECTION_MS).step_by(50) {
-                let b = b_schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &order, B, Tick(now));
-                let c = c_schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &order, C, Tick(now));
+                let b = b_schedule.try_claim_turn(GROUP, leadership(1), (0, ELECTION_MS), &order, B, Tick(now));
+                let c = c_schedule.try_claim_turn(GROUP, leadership(1), (0, ELECTION_MS), &order, C, Tick(now));
                 assert_eq!(b, now == begin, "{now}");
                 assert_eq!(c, now == begin + ELECTION_MS, "{now}");
             }
         }
         assert!(
-            !b_schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &[], B, Tick(9_000)),
+            !b_schedule.try_claim_turn(GROUP, leadership(1), (0, ELECTION_MS), &[], B, Tick(9_000)),
             "there are no candidates"
         );
         // The schedule restarts at the first slot when the leadership changes, or after the group had a leader.
-        assert!(b_schedule.is_due(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_000)));
-        assert!(!b_schedule.is_due(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_010)));
-        b_schedule.leader_found(GROUP);
-        assert!(b_schedule.is_due(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_020)));
+        assert!(b_schedule.try_claim_turn(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_000)));
+        assert!(!b_schedule.try_claim_turn(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_010)));
+        b_schedule.record_leader_found(GROUP);
+        assert!(b_schedule.try_claim_turn(GROUP, leadership(2), (0, ELECTION_MS), &order, B, Tick(9_020)));
     }
 
     #[test]
     fn an_uncertain_leader_has_a_grace_period() {
         let mut schedule = ElectionSchedule::default();
-        assert!(!schedule.is_due(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_000)));
-        assert!(!schedule.is_due(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_599)));
-        assert!(schedule.is_due(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_600)));
+        assert!(!schedule.try_claim_turn(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_000)));
+        assert!(!schedule.try_claim_turn(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_599)));
+        assert!(schedule.try_claim_turn(GROUP, leadership(1), (600, ELECTION_MS), &[B], B, Tick(1_600)));
         assert!(
-            !schedule.is_due(GROUP, leadership(2), (600, ELECTION_MS), &[B], B, Tick(1_700)),
+            !schedule.try_claim_turn(GROUP, leadership(2), (600, ELECTION_MS), &[B], B, Tick(1_700)),
             "another leadership has only begun"
         );
     }
@@ -122,18 +124,25 @@ mod tests {
     fn running_elections_get_more_time_after_each_failure() {
         let mut schedule = ElectionSchedule::default();
         let election = |term| Leadership { term, leader: None };
-        assert!(schedule.is_due(GROUP, leadership(1), (0, ELECTION_MS), &[B], B, Tick(0)));
+        assert!(schedule.try_claim_turn(GROUP, leadership(1), (0, ELECTION_MS), &[B], B, Tick(0)));
         let mut begin = 10;
         for (term, slot_ms) in
             [(2, ELECTION_MS), (3, 2 * ELECTION_MS), (4, 4 * ELECTION_MS), (5, 8 * ELECTION_MS), (6, 8 * ELECTION_MS)]
         {
-            assert!(!schedule.is_due(GROUP, election(term), (0, ELECTION_MS), &[B], B, Tick(begin)));
-            assert!(!schedule.is_due(GROUP, election(term), (0, ELECTION_MS), &[B], B, Tick(begin + slot_ms - 1)));
-            assert!(schedule.is_due(GROUP, election(term), (0, ELECTION_MS), &[B], B, Tick(begin + slot_ms)));
+            assert!(!schedule.try_claim_turn(GROUP, election(term), (0, ELECTION_MS), &[B], B, Tick(begin)));
+            assert!(!schedule.try_claim_turn(
+                GROUP,
+                election(term),
+                (0, ELECTION_MS),
+                &[B],
+                B,
+                Tick(begin + slot_ms - 1)
+            ));
+            assert!(schedule.try_claim_turn(GROUP, election(term), (0, ELECTION_MS), &[B], B, Tick(begin + slot_ms)));
             begin += slot_ms + 10;
         }
-        schedule.leader_found(GROUP);
-        assert!(!schedule.is_due(GROUP, election(7), (0, ELECTION_MS), &[B], B, Tick(begin)));
-        assert!(schedule.is_due(GROUP, election(7), (0, ELECTION_MS), &[B], B, Tick(begin + ELECTION_MS)));
+        schedule.record_leader_found(GROUP);
+        assert!(!schedule.try_claim_turn(GROUP, election(7), (0, ELECTION_MS), &[B], B, Tick(begin)));
+        assert!(schedule.try_claim_turn(GROUP, election(7), (0, ELECTION_MS), &[B], B, Tick(begin + ELECTION_MS)));
     }
 }

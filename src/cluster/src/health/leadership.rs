@@ -1,7 +1,7 @@
 //! Chooses the leader of a group. The same ranking orders election candidates and selects the target of a transfer.
 
 use crate::health::report::{FULL_REPORT_MIN_PROTOCOL, Slowness};
-use crate::health::timeouts::{STABLE_MS, Timeouts, UNREADY_MS};
+use crate::health::timeouts::{STABLE_AFTER_MS, Timeouts, UNREADY_AFTER_MS};
 use crate::health::view::View;
 use crate::raft::{Leadership, Members};
 use nightjar_base::{NodeId, ShardId};
@@ -12,12 +12,14 @@ use nightjar_control::{Control, Node, Stage};
 struct Rank {
     is_draining: bool,
     is_unready: bool,
-    /// The number of nodes that a majority reaches but this candidate does not. They would receive no entries.
+    /// The number of nodes that a majority reaches but this candidate does not. Those nodes would receive no entries
+    /// from it.
     unreachable_nodes: usize,
-    /// A witness may be a weak machine. It must still be electable, because it may have the only copy of the newest entries.
+    /// A witness ranks worse because it may be a weak machine. It must still be electable, because it may have the only
+    /// copy of the newest entries.
     is_witness: bool,
     slowness: Option<Slowness>,
-    /// The candidate's position in the placement, which spreads leaders over the nodes.
+    /// The candidate's position in the group's list of preferred voters. These lists spread the leaders over the nodes.
     position: usize,
 }
 
@@ -25,15 +27,15 @@ struct Rank {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Transfer {
     pub(crate) to: NodeId,
-    /// Whether the target is healthier. Otherwise only the placement prefers it.
+    /// Whether the target is healthier than the leader. If not, the transfer only balances leaders across nodes.
     pub(crate) is_urgent: bool,
 }
 
 impl Transfer {
-    /// How long the reason must persist before the transfer starts. On slow disks, an election itself briefly costs the
-    /// winner its lease.
-    pub(crate) fn delay(self, timeouts: Timeouts) -> u64 {
-        if self.is_urgent { timeouts.transfer } else { STABLE_MS }
+    /// How many milliseconds the target must remain the better leader before the transfer starts. The delay is needed
+    /// because, on slow disks, an election briefly costs the winner its lease.
+    pub(crate) fn delay_ms(self, timeouts: Timeouts) -> u64 {
+        if self.is_urgent { timeouts.transfer } else { STABLE_AFTER_MS }
     }
 }
 
@@ -49,7 +51,8 @@ pub(crate) struct GroupHealth<'a> {
 impl GroupHealth<'_> {
     fn rank(&self, id: NodeId) -> Rank {
         let (view, node) = (self.view, self.view.node(id));
-        // If older nodes do not report their health, using this node's own would rank it unfairly.
+        // Ignore reported health while the cluster has older nodes, which report none. Otherwise those nodes would
+        // always look healthier than this one.
         let is_reported = self.control.protocol() >= FULL_REPORT_MIN_PROTOCOL;
         Rank {
             is_draining: self.control.node(id).is_some_and(|node| node.stage() == Stage::Draining),
@@ -74,7 +77,8 @@ impl GroupHealth<'_> {
         voters
     }
 
-    /// As the leader: the best other voter that can take over at once. A voter without a lease may lack entries.
+    /// Returns the best other voter that can take over from this node, the leader, at once. Voters without a lease are
+    /// skipped, because they may lack entries.
     pub(crate) fn successor(&self) -> Option<NodeId> {
         let can_take_over = |id: &NodeId| {
             let is_active = self.control.node(*id).is_some_and(Node::is_serving);
@@ -83,18 +87,18 @@ impl GroupHealth<'_> {
         self.candidates().into_iter().find(can_take_over).filter(|_| !self.members.is_joint)
     }
 
-    /// As the leader: the transfer to a better voter, if there is one.
-    pub(crate) fn transfer(&self, timeouts: Timeouts) -> Option<Transfer> {
+    /// Returns the transfer that this node, the leader, should make if another voter would be a better leader.
+    pub(crate) fn wanted_transfer(&self, timeouts: Timeouts) -> Option<Transfer> {
         let to = self.successor()?;
         let (own, other) = (self.rank(self.view.own), self.rank(to));
         let is_urgent = Rank { position: own.position, ..other } < own;
-        // Balance is not worth an interruption that clients would notice.
-        let is_preferred = other.position == 0 && other.slowness.is_none() && timeouts.election < UNREADY_MS;
+        // Do not transfer merely to balance leaders if the election would take so long that clients notice it.
+        let is_preferred = other.position == 0 && other.slowness.is_none() && timeouts.election < UNREADY_AFTER_MS;
         (is_urgent || other < own && is_preferred).then_some(Transfer { to, is_urgent })
     }
 
-    /// As a follower: the time after which the group needs an election, if it needs one.
-    pub(crate) fn election_delay(&self, timeouts: Timeouts) -> Option<u64> {
+    /// Returns the milliseconds after which this follower should start an election, or `None` if the group needs none.
+    pub(crate) fn election_delay_ms(&self, timeouts: Timeouts) -> Option<u64> {
         let (view, members, own) = (self.view, &self.members, self.view.own);
         if members.voters.len() < 2 || !members.voters.contains(&own.0) {
             return None;
@@ -105,21 +109,24 @@ impl GroupHealth<'_> {
         let claims_group = leader != own && view.node(leader).report.led_groups.contains(&self.id);
         let lacks_majority = !view.can_lead(leader, members) && view.can_lead(own, members);
         if view.node(leader).is_reached && (!claims_group || lacks_majority) {
-            // A new leader does not report its group yet, and a resumed one suspects all nodes for a moment.
-            return Some(timeouts.suspect());
+            // Wait before replacing a reachable leader: a newly elected one does not report its group yet, and one that
+            // was paused briefly reports all nodes as unreachable.
+            return Some(timeouts.suspect_after_ms());
         }
-        // A slow leader may be unable to transfer its group, and may be why this node is not ready.
+        // Challenge a slow leader, which may be unable to transfer its leadership. Ignore readiness in the comparison,
+        // because that leader may be why this node is not ready.
         let (challenger, incumbent) = (self.rank(own), self.rank(leader));
         let is_better = challenger.slowness < incumbent.slowness
             && Rank { is_unready: incumbent.is_unready, ..challenger } < incumbent;
-        self.challenge_delay(leader, timeouts).filter(|_| is_better && view.can_commit(members, Some(leader)))
+        self.challenge_delay_ms(leader, timeouts).filter(|_| is_better && view.can_commit(members, Some(leader)))
     }
 
-    /// The time after which this node campaigns against a slower leader.
+    /// Returns the milliseconds after which this node starts an election against a slower leader, or `None` if it
+    /// should not.
     ///
-    /// Without a lease, this node would lose because of its shorter log, or transfer the group back at once. However,
-    /// the slow leader may be the reason why it has no lease.
-    fn challenge_delay(&self, leader: NodeId, timeouts: Timeouts) -> Option<u64> {
+    /// A node without a lease normally does not try: it would lose because of its shorter log, or transfer the group
+    /// back at once. The exception is when the slow leader is the likely reason why it has no lease.
+    fn challenge_delay_ms(&self, leader: NodeId, timeouts: Timeouts) -> Option<u64> {
         let view = self.view;
         let slowness = self.view.node(leader).report.slowness;
         if !view.node(view.own).report.lacks_lease || slowness == Some(Slowness::Distant) {
@@ -127,9 +134,10 @@ impl GroupHealth<'_> {
         }
         let no_voter_has_lease =
             view.reports().all(|(id, report)| report.lacks_lease || !self.members.voters.contains(&id.0));
-        // Otherwise each election might only choose another slow leader.
+        // Require that most voters are faster than the leader. Otherwise each election might only choose another slow
+        // one.
         let are_most_faster = view.is_majority(&self.members, |_, node| node.report.slowness < slowness);
-        (no_voter_has_lease && are_most_faster).then(|| timeouts.suspect() + timeouts.transfer)
+        (no_voter_has_lease && are_most_faster).then(|| timeouts.suspect_after_ms() + timeouts.transfer)
     }
 }
 
@@ -137,14 +145,15 @@ impl GroupHealth<'_> {
 mod tests {
     use super::*;
     use crate::health::view::NodeHealth;
-    use crate::tests::fixtures::{apply, formed};
+    use crate::tests::fixtures::{apply, formed_control};
     use nightjar_control::ControlOp;
 
     const SHARD: ShardId = ShardId(0);
 
-    /// Calls `check` with three healthy nodes in the order of the placement, after `change`. The node at `own` leads.
+    /// Creates a group of three healthy nodes, applies `change` to their health, and calls `check`. The nodes are in
+    /// the order of preference, and the one at index `own` leads.
     fn with_group(own: usize, change: impl Fn(&mut View, [NodeId; 3]), check: impl Fn(GroupHealth<'_>, [NodeId; 3])) {
-        let mut control = formed(3);
+        let mut control = formed_control(3);
         let placement = control.plan_with_witnesses(&[].into(), &[].into());
         let ids: [NodeId; 3] = placement.of(SHARD).try_into().expect("three nodes vote");
         apply(&mut control, ControlOp::PlacementSet { placement });
@@ -157,7 +166,7 @@ mod tests {
     }
 
     fn transfer(group: &GroupHealth<'_>) -> Option<(NodeId, bool)> {
-        group.transfer(Timeouts::default()).map(|transfer| (transfer.to, transfer.is_urgent))
+        group.wanted_transfer(Timeouts::default()).map(|transfer| (transfer.to, transfer.is_urgent))
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Detects that this process was paused, for example by a VM suspension or SIGSTOP. Other nodes may have taken over its
 //! clients, so it does no client I/O until it regains its lease or learns that it was fenced.
 
-use crate::health::timeouts::{HUNG_MS, TAKEOVER_MS};
+use crate::health::timeouts::{HUNG_AFTER_MS, TAKEOVER_AFTER_MS};
 use nightjar_base::Tick;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -33,12 +33,14 @@ impl PauseDetector {
     }
 
     fn is_paused(&self, now: Tick) -> bool {
-        now.0.saturating_sub(self.last_run.load(Ordering::SeqCst)) >= TAKEOVER_MS
+        now.0.saturating_sub(self.last_run.load(Ordering::SeqCst)) >= TAKEOVER_AFTER_MS
     }
 
-    /// The milliseconds since the last pause; `u64::MAX` if this node has had contact since.
+    /// The milliseconds since the last pause ended. `u64::MAX` if this node has regained contact with the cluster since
+    /// then.
     pub(crate) fn running_ms(&self, now: Tick) -> u64 {
-        // In the reverse order of `record_run`, so that a concurrent call cannot hide the pause.
+        // Read the two fields in the opposite order to that in which `record_run` writes them, so that a concurrent
+        // call cannot hide the pause.
         if self.is_paused(now) {
             return 0;
         }
@@ -48,9 +50,10 @@ impl PauseDetector {
         }
     }
 
-    /// Whether the process has just resumed from a pause. This state times out, because the node may be isolated.
+    /// Whether the process has just resumed from a pause and has not reached the cluster since. This ends after a
+    /// timeout, because the node may be isolated.
     pub(crate) fn is_resuming(&self, now: Tick) -> bool {
-        self.running_ms(now) < HUNG_MS
+        self.running_ms(now) < HUNG_AFTER_MS
     }
 }
 
@@ -74,6 +77,6 @@ mod tests {
         detector.record_run(Tick(20_000));
         assert!(detector.is_resuming(Tick(20_000)));
         (20_000..26_000).step_by(400).for_each(|now| detector.record_run(Tick(now)));
-        assert!(!detector.is_resuming(Tick(20_000 + HUNG_MS)), "it may be cut off");
+        assert!(!detector.is_resuming(Tick(20_000 + HUNG_AFTER_MS)), "it may be cut off");
     }
 }

@@ -3,7 +3,8 @@
 use crate::health::report::{HealthReport, SharedTime};
 use nightjar_base::{NodeId, Tick, Wall};
 
-/// The clocks of another node. Each value is the time at which this process started, according to that clock.
+/// The clock readings of another node. To make them comparable, each is expressed as the start time of the local
+/// process according to that clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerClock {
     pub(crate) node: NodeId,
@@ -14,7 +15,7 @@ pub(crate) struct PeerClock {
 }
 
 impl PeerClock {
-    /// The clocks in a report that arrived at `now`.
+    /// Extracts the clock readings from a health report that arrived at `now`.
     pub(crate) fn new(node: NodeId, report: &HealthReport, now: Tick) -> Self {
         let start_time = |wall: Wall| Wall(wall.0.saturating_sub(now.0));
         let shared = report.time.map(|time| SharedTime { now: start_time(time.now), ..time });

@@ -2,7 +2,7 @@
 
 use crate::health::peer_clock::PeerClock;
 use crate::health::report::HealthReport;
-use crate::health::timeouts::{LONG_ROUND_TRIP_MS, SUSTAINED_MS};
+use crate::health::timeouts::{FAULT_AFTER_MS, LONG_ROUND_TRIP_MS};
 use crate::health::view::{NodeHealth, View};
 use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, Tick};
@@ -11,16 +11,16 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The state of another node.
 #[derive(Debug, Default)]
 struct PeerState {
-    /// The time of the first request or response from the peer, or of the first request that it left unanswered. From
-    /// then on, traffic is expected in both directions.
+    /// The time of the first heartbeat exchanged with the peer, or of the first one that it left unanswered. From then
+    /// on, heartbeats are expected in both directions.
     first_contact: Option<Tick>,
     /// The time of the peer's last response.
     last_reply: Option<Tick>,
     /// The time of the peer's last request. The two directions can fail independently.
     last_request: Option<Tick>,
-    /// The time of the peer's last response to a padded heartbeat.
+    /// When the peer last answered a heartbeat that was padded to a full-size packet.
     last_padded_reply: Option<Tick>,
-    /// The time since which every round trip has been too long for leases.
+    /// The time since which every round trip to the peer has been too long to keep a lease alive.
     high_latency_since: Option<Tick>,
     /// Whether this node's connection to the peer is down.
     is_disconnected: bool,
@@ -33,7 +33,7 @@ struct PeerState {
 
 impl PeerState {
     fn has_high_latency(&self) -> bool {
-        self.high_latency_since.zip(self.last_reply).is_some_and(|(since, last)| last.since(since) >= SUSTAINED_MS)
+        self.high_latency_since.zip(self.last_reply).is_some_and(|(since, last)| last.since(since) >= FAULT_AFTER_MS)
     }
 
     fn silent_ms(&self, now: Tick) -> u64 {
@@ -46,13 +46,14 @@ impl PeerState {
 #[derive(Debug)]
 pub(crate) struct Peers {
     own: NodeId,
-    /// The silence after which a node is suspected, in milliseconds.
+    /// The milliseconds without a heartbeat after which a node is suspected to be down.
     timeout_ms: u64,
     peers: BTreeMap<NodeId, PeerState>,
 }
 
 impl Peers {
-    /// The other nodes as seen by `own`, which suspects them after `timeout_ms` of silence.
+    /// Creates an empty record for the node `own`, which suspects a peer to be down after `timeout_ms` without a
+    /// heartbeat.
     pub(crate) fn new(own: NodeId, timeout_ms: u64) -> Self {
         Self { own, timeout_ms, peers: BTreeMap::new() }
     }
@@ -65,8 +66,8 @@ impl Peers {
             let peer = self.peers.entry(*node).or_default();
             let is_marked_down = marked_down.contains(node);
             if peer.is_marked_down && !is_marked_down {
-                // Keep the witness role: it rarely changes, and resetting it would flip the placement until the next
-                // heartbeat.
+                // Keep the witness flag: it rarely changes, and resetting it would change the placement of shards until
+                // the next heartbeat.
                 let report = HealthReport { is_witness: peer.report.is_witness, ..HealthReport::default() };
                 *peer = PeerState { report, ..PeerState::default() };
             }
@@ -79,7 +80,7 @@ impl Peers {
         self.peers.keys().copied()
     }
 
-    /// Records an answer of `node`.
+    /// Records that `node` has answered a heartbeat with this health report.
     pub(crate) fn on_reply(&mut self, node: NodeId, report: HealthReport, now: Tick) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.first_contact.get_or_insert(now);
@@ -97,20 +98,21 @@ impl Peers {
         }
     }
 
-    /// Records that `node` has answered a padded heartbeat.
+    /// Records that `node` has answered a heartbeat that was padded to a full-size packet.
     pub(crate) fn on_padded_reply(&mut self, node: NodeId, now: Tick) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.last_padded_reply = Some(now);
         }
     }
 
-    /// Whether heartbeats to `node` need padding. This stays true until it answers a padded one.
+    /// Whether the next heartbeat to `node` must be padded to a full-size packet. This stays true until the node
+    /// answers a padded heartbeat.
     pub(crate) fn needs_padding(&self, node: NodeId, now: Tick) -> bool {
         let last = self.peers.get(&node).and_then(|peer| peer.last_padded_reply);
-        last.is_none_or(|last| now.since(last) >= SUSTAINED_MS / 2)
+        last.is_none_or(|last| now.since(last) >= FAULT_AFTER_MS / 2)
     }
 
-    /// Records a request from `node`. This does not prove that `node` is reachable.
+    /// Records a heartbeat request from `node`. This does not prove that this node's own requests reach `node`.
     ///
     /// On a slow link, responses overtake queued requests, whose reports are then stale.
     pub(crate) fn on_request(&mut self, node: NodeId, report: HealthReport, now: Tick) {
@@ -141,8 +143,9 @@ impl Peers {
         }
     }
 
-    /// Returns the clocks of the responding nodes, and the number of nodes that have responded. With `count_unreachable`, that
-    /// number includes unreachable nodes. Callers wait before setting it, because the first attempt always fails.
+    /// Returns the clock readings of the responding nodes, and the number of nodes that have responded. With
+    /// `count_unreachable`, that number includes disconnected nodes. Callers pass `true` only after a delay, because
+    /// the first connection attempt always fails.
     pub(crate) fn clocks(&self, count_unreachable: bool, now: Tick) -> (Vec<PeerClock>, usize) {
         let responding = self.peers.values().filter(|peer| !self.is_suspected(peer, now));
         let has_answered = |peer: &&PeerState| peer.clock.is_some() || count_unreachable && peer.is_disconnected;
@@ -159,12 +162,13 @@ impl Peers {
         self.peers.get(&node).map_or(0, |peer| peer.silent_ms(now))
     }
 
-    /// The nodes that do not answer this one.
+    /// The nodes that do not answer this node's heartbeats.
     pub(crate) fn suspected(&self, now: Tick) -> BTreeSet<NodeId> {
         self.peers.iter().filter(|(_, peer)| self.is_suspected(peer, now)).map(|(node, _)| *node).collect()
     }
 
-    /// A snapshot of all nodes. `own` is the report of this node, without the nodes that it suspects.
+    /// Takes a snapshot of the health of all nodes. `own` is this node's report, to which the suspected nodes are
+    /// added.
     pub(crate) fn view(&self, own: HealthReport, now: Tick) -> View {
         let health = |peer: &PeerState| {
             let silence_ms = peer.last_reply.max(peer.last_request).map(|last| now.since(last));
@@ -187,8 +191,8 @@ impl Peers {
 mod tests {
     use super::*;
     use crate::health::report::Condition;
-    use crate::health::slow_leader::is_awaited as is_shard_awaited;
-    use crate::health::timeouts::HUNG_MS;
+    use crate::health::slow_leader::has_late_proposers as is_shard_awaited;
+    use crate::health::timeouts::HUNG_AFTER_MS;
     use crate::raft::Members;
     use nightjar_base::{ShardId, Wall};
 
@@ -197,19 +201,19 @@ mod tests {
     const B: NodeId = NodeId(2);
     const C: NodeId = NodeId(3);
 
-    fn three() -> BTreeSet<NodeId> {
+    fn all_nodes() -> BTreeSet<NodeId> {
         [A, B, C].into()
     }
 
-    fn two_peers() -> Peers {
+    fn peers_of_node_a() -> Peers {
         let mut peers = Peers::new(A, TIMEOUT);
-        peers.set_nodes(&three(), &[].into());
+        peers.set_nodes(&all_nodes(), &[].into());
         peers
     }
 
     #[test]
     fn a_leader_is_awaited_by_most_of_the_nodes_that_have_a_quorum() {
-        let is_awaited = |others: [(bool, bool); 4]| {
+        let has_late_proposers = |others: [(bool, bool); 4]| {
             let mut peers = Peers::new(A, TIMEOUT);
             peers.set_nodes(&(1..=5).map(NodeId).collect(), &[].into());
             for (node, (is_late, lacks_quorum)) in (2..).zip(others) {
@@ -222,8 +226,11 @@ mod tests {
         let healthy = (false, false);
         let late = (true, false);
         let stalled = (true, true);
-        assert!(is_awaited([late, late, late, healthy]) && is_awaited([stalled, stalled, late, late]));
-        assert!(!is_awaited([late, late, healthy, healthy]) && !is_awaited([stalled, stalled, late, healthy]));
+        assert!(has_late_proposers([late, late, late, healthy]) && has_late_proposers([stalled, stalled, late, late]));
+        assert!(
+            !has_late_proposers([late, late, healthy, healthy])
+                && !has_late_proposers([stalled, stalled, late, healthy])
+        );
     }
 
     fn view(peers: &Peers, now: Tick) -> View {
@@ -253,7 +260,8 @@ mod tests {
 
     #[test]
     fn a_stale_request_does_not_replace_a_newer_report() {
-        let (mut peers, with_clock) = (two_peers(), |clock, report| HealthReport { clock: Wall(clock), ..report });
+        let (mut peers, with_clock) =
+            (peers_of_node_a(), |clock, report| HealthReport { clock: Wall(clock), ..report });
         peers.on_reply(B, with_clock(900, report_suspecting(&[C])), Tick(0));
         peers.on_request(B, with_clock(100, report_suspecting(&[])), Tick(1));
         assert!(view(&peers, Tick(1)).suspects(B, C));
@@ -263,7 +271,7 @@ mod tests {
 
     #[test]
     fn a_node_is_suspected_when_either_direction_is_silent() {
-        let mut peers = two_peers();
+        let mut peers = peers_of_node_a();
         assert_eq!(peers.suspected(Tick(9 * TIMEOUT)), [].into(), "nothing was heard of them yet");
         exchange_heartbeat(&mut peers, B, &HealthReport::default(), Tick(0));
         peers.on_request(C, HealthReport::default(), Tick(0));
@@ -286,7 +294,7 @@ mod tests {
 
     #[test]
     fn a_leader_is_replaced_when_most_voters_suspect_it() {
-        let mut peers = two_peers();
+        let mut peers = peers_of_node_a();
         let now = Tick(100);
         peers.connection_lost(C);
         assert!(!view(&peers, now).majority_suspects(C, &Members::of_voters([1, 2, 3])), "this node alone");
@@ -308,19 +316,19 @@ mod tests {
 
     #[test]
     fn two_nodes_are_separated_if_either_suspects_the_other() {
-        let (mut peers, now) = (two_peers(), Tick(0));
+        let (mut peers, now) = (peers_of_node_a(), Tick(0));
         exchange_heartbeat(&mut peers, B, &HealthReport::default(), now);
         exchange_heartbeat(&mut peers, C, &report_suspecting(&[B]), now);
         assert_eq!(view(&peers, now).separated_pairs(), [(B, C)].into());
         peers.connection_lost(C);
         assert_eq!(view(&peers, now).separated_pairs(), [(A, C)].into(), "nothing is known of what C reaches now");
-        peers.set_nodes(&three(), &[C].into());
+        peers.set_nodes(&all_nodes(), &[C].into());
         assert_eq!(view(&peers, now).separated_pairs(), [].into(), "it is down");
     }
 
     #[test]
     fn clocks_of_nodes_that_respond_are_known() {
-        let (mut peers, now) = (two_peers(), Tick(1_000));
+        let (mut peers, now) = (peers_of_node_a(), Tick(1_000));
         let report = HealthReport { clock: Wall(7_000), ..HealthReport::default() };
         let clock = |node| PeerClock::new(node, &report, now);
         assert_eq!(peers.clocks(true, now), (vec![], 0));
@@ -336,7 +344,7 @@ mod tests {
 
     #[test]
     fn a_node_that_responds_but_sends_no_requests_is_suspected() {
-        let mut peers = two_peers();
+        let mut peers = peers_of_node_a();
         for now in [0, TIMEOUT / 2, TIMEOUT - 1] {
             peers.on_reply(C, HealthReport::default(), Tick(now));
             assert_eq!(peers.suspected(Tick(now)), [].into());
@@ -346,11 +354,11 @@ mod tests {
 
     #[test]
     fn slowest_sync_ignores_unreachable_nodes_and_hung_disks() {
-        let (mut peers, now) = (two_peers(), Tick(0));
+        let (mut peers, now) = (peers_of_node_a(), Tick(0));
         exchange_heartbeat(&mut peers, B, &HealthReport { sync_ms: 3, ..HealthReport::default() }, now);
         exchange_heartbeat(&mut peers, C, &HealthReport { sync_ms: 900, ..HealthReport::default() }, now);
         assert_eq!(
-            [5, 950, HUNG_MS as u32]
+            [5, 950, HUNG_AFTER_MS as u32]
                 .map(|sync_ms| peers.view(HealthReport { sync_ms, ..HealthReport::default() }, now).slowest_sync_ms()),
             [900, 950, 900]
         );
@@ -360,11 +368,11 @@ mod tests {
 
     #[test]
     fn membership_changes_keep_the_state_of_remaining_peers() {
-        let mut peers = two_peers();
+        let mut peers = peers_of_node_a();
         peers.connection_lost(B);
         peers.set_nodes(&[A, B].into(), &[].into());
         assert!(peers.nodes().eq([B]));
-        peers.set_nodes(&three(), &[].into());
+        peers.set_nodes(&all_nodes(), &[].into());
         assert_eq!(
             peers.suspected(Tick(TIMEOUT)),
             [B].into(),
@@ -374,10 +382,10 @@ mod tests {
 
     #[test]
     fn a_node_that_is_marked_down_still_votes_and_leads_until_others_do() {
-        let (mut peers, now) = (two_peers(), Tick(0));
+        let (mut peers, now) = (peers_of_node_a(), Tick(0));
         exchange_heartbeat(&mut peers, B, &report_suspecting(&[C]), now);
         peers.connection_lost(C);
-        peers.set_nodes(&three(), &[C].into());
+        peers.set_nodes(&all_nodes(), &[C].into());
         assert!(
             view(&peers, now).majority_suspects(C, &Members::of_voters([1, 2, 3])),
             "the groups that it led need a leader"
@@ -388,7 +396,7 @@ mod tests {
         peers.connection_lost(B);
         assert!(view(&peers, now).majority_suspects(B, &Members::of_voters([1, 2, 3])));
         peers.connection_lost(C);
-        peers.set_nodes(&three(), &[].into());
+        peers.set_nodes(&all_nodes(), &[].into());
         assert_eq!(peers.suspected(now), [B].into(), "C has started and has time");
     }
 }

@@ -4,7 +4,7 @@ use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
 use std::collections::BTreeSet;
 
-/// The first protocol version whose reports have more than the clock, unreachable nodes, led groups, `is_emptied` and
+/// The first protocol version whose reports have more than the clock, unreachable nodes, led groups, `has_no_clients_left` and
 /// `is_witness`.
 pub(crate) const FULL_REPORT_MIN_PROTOCOL: u16 = 3;
 /// The first protocol version that reports [`Condition::blocks_publishers`].
@@ -13,13 +13,13 @@ pub(crate) const BACKPRESSURE_REPORT_MIN_PROTOCOL: u16 = 5;
 /// A node's report of its own health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HealthReport {
-    /// The nodes that the sender suspects.
+    /// The nodes that do not answer the sender's heartbeats.
     pub(crate) unreachable: BTreeSet<NodeId>,
     pub(crate) led_groups: BTreeSet<ShardId>,
     /// The sender's system clock.
     pub(crate) clock: Wall,
     /// Whether the sender is draining and has no clients left.
-    pub(crate) is_emptied: bool,
+    pub(crate) has_no_clients_left: bool,
     /// Whether the sender is a witness, which only votes and stores data.
     pub(crate) is_witness: bool,
     /// The cluster time, if the sender knows it.
@@ -38,16 +38,17 @@ pub(crate) struct HealthReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SharedTime {
     pub(crate) now: Wall,
-    /// The size of a recent forward jump, in milliseconds. Deadlines that the jump skipped have not expired yet.
+    /// The size of a recent forward jump of the time, in milliseconds. Deadlines that the jump skipped are not treated
+    /// as expired yet.
     pub(crate) untrusted_ms: u64,
 }
 
-/// The problems that keep a node from serving clients. Unlike the lease, they change slowly.
+/// The problems that keep a node from serving clients. They change more slowly than the state of its lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     /// Whether the node has had no lease for a while, or is denied one.
     pub(crate) lacks_quorum: bool,
-    /// The shards in which the node's batches are late.
+    /// The shards in which batches that the node has proposed are overdue.
     pub(crate) late_shards: BTreeSet<ShardId>,
     /// Whether the node's checkpoints have recently caused backpressure.
     pub(crate) checkpoints_lag: bool,
@@ -58,12 +59,12 @@ pub(crate) struct Condition {
 }
 
 impl Condition {
-    /// Whether the node's batches are late in any shard.
+    /// Whether batches that the node has proposed are overdue in any shard.
     pub(crate) fn is_late(&self) -> bool {
         !self.late_shards.is_empty()
     }
 
-    /// Whether the node acknowledges without delay.
+    /// Whether the node can acknowledge its clients' messages without delay.
     pub(crate) fn is_healthy(&self) -> bool {
         !self.lacks_quorum && !self.is_late() && !self.checkpoints_lag
     }
@@ -72,11 +73,12 @@ impl Condition {
 /// The ways in which a leader can be slow, from mildest to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Slowness {
-    /// Other nodes' proposals to the leader are late. Their own links may be the cause, which shows once they lead.
+    /// Other nodes' proposals to the leader are overdue. The cause may also be those nodes' own links, which becomes
+    /// apparent once one of them leads.
     Awaited,
     /// The leader commits its entries slowly.
     Commits,
-    /// Round trips to most voters are too long for leases. Followers can measure this too, so it applies only while it
-    /// lasts.
+    /// The leader's round trips to most voters are too long to keep leases alive. Followers can measure round trips
+    /// too, so a node has this slowness only while the latency lasts.
     Distant,
 }

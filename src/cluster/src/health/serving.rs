@@ -1,6 +1,7 @@
-//! The serving state of this node, which the broker, the status and `/readyz` all follow.
+//! Decides whether this node serves, delays or redirects its clients. The broker, the cluster status and `/readyz` all
+//! use the result.
 
-use crate::health::timeouts::{Timeouts, UNREADY_MS};
+use crate::health::timeouts::{Timeouts, UNREADY_AFTER_MS};
 use crate::health::view::View;
 use crate::safeguard::Safeguard;
 use nightjar_base::NodeId;
@@ -12,7 +13,7 @@ use nightjar_control::Control;
 pub(crate) enum ServingState {
     /// The node has its lease.
     Serving,
-    /// Acknowledgements and new connections wait.
+    /// The node has just lost its lease, and delays acknowledgements and new connections.
     Waiting,
     /// Like `Waiting`, and `/readyz` fails.
     Unready,
@@ -20,22 +21,23 @@ pub(crate) enum ServingState {
     Redirecting,
 }
 
-/// The circumstances of a lost lease.
+/// The facts about a lost lease that determine the [`ServingState`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaseLoss {
     /// The time since the lease ended; `None` if this process never had one.
     pub(crate) elapsed_ms: Option<u64>,
-    /// Whether the control leader has denied the last request.
+    /// Whether the control group's leader has denied the last lease request.
     pub(crate) is_denied: bool,
-    /// The time since this process last resumed from a pause, during which it could not request a lease.
+    /// The milliseconds since this process last resumed from a pause. The pause does not use up the grace period,
+    /// because the process could not request a lease.
     pub(crate) running_ms: u64,
 }
 
 impl LeaseLoss {
     pub(crate) fn state(self, timeouts: Timeouts) -> ServingState {
         match self.elapsed_ms {
-            Some(..UNREADY_MS) if !self.is_denied => ServingState::Waiting,
-            Some(elapsed) if elapsed.min(self.running_ms) < timeouts.grace() => ServingState::Unready,
+            Some(..UNREADY_AFTER_MS) if !self.is_denied => ServingState::Waiting,
+            Some(elapsed) if elapsed.min(self.running_ms) < timeouts.redirect_after_ms() => ServingState::Unready,
             _ => ServingState::Redirecting,
         }
     }
@@ -50,7 +52,7 @@ pub(crate) fn nodes_with_more_capacity(view: &View, control: &Control) -> Vec<No
     roomier.map(|(id, _)| id).filter(|id| serves(id) && Safeguard::LeaveToRoomier.is_on()).collect()
 }
 
-/// Whether another node accepts messages without delay, and does not send its own clients here for lack of room.
+/// Whether another node accepts messages without delay, and is no shorter of memory or disk space than this node.
 pub(crate) fn another_accepts_publishers(view: &View, control: &Control) -> bool {
     let own = view.node(view.own).report.condition.shortage;
     view.reports().any(|(id, report)| {

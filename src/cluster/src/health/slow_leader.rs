@@ -5,15 +5,15 @@
 //! voter is tried and the last one remains leader.
 
 use crate::health::report::Slowness;
-use crate::health::timeouts::{DEMOTION_MS, Timeouts};
+use crate::health::timeouts::{SLOW_LEADER_DEMOTION_MS, Timeouts};
 use crate::health::view::View;
 use crate::raft::Members;
 use crate::safeguard::Safeguard;
 use nightjar_base::{ShardId, Tick};
 use std::collections::BTreeMap;
 
-/// Whether so many nodes are late in `shard` that its leader, this node, is the likely cause.
-pub(crate) fn is_awaited(view: &View, shard: ShardId) -> bool {
+/// Whether so many nodes report overdue proposals to `shard` that its leader, this node, is the likely cause.
+pub(crate) fn has_late_proposers(view: &View, shard: ShardId) -> bool {
     let followers = || view.reports().map(|(_, report)| &report.condition).filter(|condition| !condition.lacks_quorum);
     is_majority_late(
         followers().filter(|condition| condition.late_shards.contains(&shard)).count(),
@@ -21,22 +21,23 @@ pub(crate) fn is_awaited(view: &View, shard: ShardId) -> bool {
     )
 }
 
-/// Whether the `late` nodes are a majority of the `followers`. A minority or a single node may just have a slow uplink.
+/// Whether the `late` nodes, whose proposals are overdue, are a majority of the `followers`. A minority or a single
+/// node may just have a slow uplink.
 pub(crate) fn is_majority_late(late: usize, followers: usize) -> bool {
     late > 1 && late * 2 > followers
 }
 
-/// Whether the other voters could commit without this node. Receiving from them is enough, because this node's own
-/// requests may be too slow.
+/// Whether the other voters could commit without this node. A voter counts as available if this node receives anything
+/// from it, because this node's own requests may be too slow to get an answer.
 pub(crate) fn is_replaceable(view: &View, members: &Members, timeouts: Timeouts) -> bool {
     view.is_majority(members, |_, node| {
-        let is_heard = node.silence_ms.is_some_and(|silence| silence < timeouts.suspect());
+        let is_heard = node.silence_ms.is_some_and(|silence| silence < timeouts.suspect_after_ms());
         is_heard && !node.is_disconnected && !node.has_hung_disk()
     })
 }
 
 /// Whether this node reaches a majority only over links with high latency.
-pub(crate) fn is_distant(view: &View, members: &Members) -> bool {
+pub(crate) fn has_high_latency_to_majority(view: &View, members: &Members) -> bool {
     view.can_commit(members, None)
         && !view.is_majority(members, |_, node| node.is_reached && !node.has_high_latency)
         && Safeguard::ReplaceDistantLeader.is_on()
@@ -44,12 +45,12 @@ pub(crate) fn is_distant(view: &View, members: &Members) -> bool {
 
 /// The log of a group that this node leads.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LedLog {
+pub(crate) struct LeaderLogProgress {
     pub(crate) group: ShardId,
     pub(crate) last: u64,
     pub(crate) applied: u64,
     /// Whether most other nodes report that their proposals to this group are late.
-    pub(crate) is_awaited: bool,
+    pub(crate) has_late_proposers: bool,
 }
 
 /// An entry that is not committed yet.
@@ -57,13 +58,14 @@ pub(crate) struct LedLog {
 struct PendingEntry {
     index: u64,
     since: Tick,
-    /// The longest timeout seen while waiting. It is kept because the allowance for a large entry expires.
+    /// The longest commit timeout that applied while the entry was pending. The current timeout can shrink when the
+    /// extension for a large entry expires.
     timeout_ms: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct SlowLeader {
-    awaited: BTreeMap<ShardId, PendingEntry>,
+    pending_entries: BTreeMap<ShardId, PendingEntry>,
     /// For each group, the time since which other nodes have reported late proposals.
     late_since: BTreeMap<ShardId, Tick>,
     detected_at: BTreeMap<Slowness, Tick>,
@@ -72,19 +74,20 @@ pub(crate) struct SlowLeader {
 impl SlowLeader {
     /// Checks the logs of the groups that this node leads and another node could lead. Call it several times a second.
     ///
-    /// An entry must commit within `timeout_ms`. Other nodes may be late for half as long, because they may have been
-    /// waiting for an election.
-    pub(crate) fn observe(&mut self, logs: &[LedLog], timeout_ms: u64, now: Tick) {
-        let late = logs.iter().filter(|log| log.is_awaited && Safeguard::ReplaceAwaitedLeader.is_on());
+    /// This node counts as slow if an entry does not commit within `timeout_ms`, or if other nodes report overdue
+    /// proposals for half as long. Shorter delays are tolerated, because those nodes may have been waiting for an
+    /// election.
+    pub(crate) fn observe(&mut self, logs: &[LeaderLogProgress], timeout_ms: u64, now: Tick) {
+        let late = logs.iter().filter(|log| log.has_late_proposers && Safeguard::ReplaceAwaitedLeader.is_on());
         self.late_since =
             late.map(|log| (log.group, self.late_since.get(&log.group).copied().unwrap_or(now))).collect();
-        let awaited = |log: &LedLog| {
-            let known = self.awaited.get(&log.group).filter(|entry| log.applied < entry.index);
+        let awaited = |log: &LeaderLogProgress| {
+            let known = self.pending_entries.get(&log.group).filter(|entry| log.applied < entry.index);
             let entry = known.copied().unwrap_or(PendingEntry { index: log.last, since: now, timeout_ms });
             (log.group, PendingEntry { timeout_ms: entry.timeout_ms.max(timeout_ms), ..entry })
         };
-        self.awaited = logs.iter().filter(|log| log.applied < log.last).map(awaited).collect();
-        if self.awaited.values().any(|entry| now.since(entry.since) >= entry.timeout_ms) {
+        self.pending_entries = logs.iter().filter(|log| log.applied < log.last).map(awaited).collect();
+        if self.pending_entries.values().any(|entry| now.since(entry.since) >= entry.timeout_ms) {
             self.detected_at.insert(Slowness::Commits, now);
         }
         if self.late_since.values().any(|since| now.since(*since) >= timeout_ms / 2) {
@@ -92,15 +95,19 @@ impl SlowLeader {
         }
     }
 
-    /// Records that this node is distant. Its round trips may hover around the limit, so it stays marked with the
-    /// mildest slowness.
-    pub(crate) fn record_distant(&mut self, now: Tick) {
+    /// Records that this node has high latency to most voters. The latency may hover around the limit, so the node
+    /// keeps the mildest [`Slowness`] for a while afterwards.
+    pub(crate) fn record_high_latency(&mut self, now: Tick) {
         self.detected_at.insert(Slowness::Awaited, now);
     }
 
     /// This node's worst recent slowness as a leader.
     pub(crate) fn slowness(&self, now: Tick) -> Option<Slowness> {
-        self.detected_at.iter().filter(|(_, at)| now.since(**at) < DEMOTION_MS).map(|(slowness, _)| *slowness).max()
+        self.detected_at
+            .iter()
+            .filter(|(_, at)| now.since(**at) < SLOW_LEADER_DEMOTION_MS)
+            .map(|(slowness, _)| *slowness)
+            .max()
     }
 }
 
@@ -109,7 +116,11 @@ mod tests {
     use super::*;
 
     fn is_slow(leader: &mut SlowLeader, (applied, last): (u64, u64), added_ms: u64, now: u64) -> bool {
-        leader.observe(&[LedLog { group: ShardId(0), last, applied, is_awaited: false }], 2_000 + added_ms, Tick(now));
+        leader.observe(
+            &[LeaderLogProgress { group: ShardId(0), last, applied, has_late_proposers: false }],
+            2_000 + added_ms,
+            Tick(now),
+        );
         leader.slowness(Tick(now)) == Some(Slowness::Commits)
     }
 
@@ -125,8 +136,8 @@ mod tests {
         let mut leader = SlowLeader::default();
         assert!(!is_slow(&mut leader, (3, 9), 0, 100) && !is_slow(&mut leader, (8, 12), 0, 2_099));
         assert!(is_slow(&mut leader, (8, 12), 0, 2_100), "those before it do not count");
-        assert!(is_slow(&mut leader, (12, 12), 0, 2_099 + DEMOTION_MS));
-        assert!(!is_slow(&mut leader, (12, 12), 0, 2_100 + DEMOTION_MS));
+        assert!(is_slow(&mut leader, (12, 12), 0, 2_099 + SLOW_LEADER_DEMOTION_MS));
+        assert!(!is_slow(&mut leader, (12, 12), 0, 2_100 + SLOW_LEADER_DEMOTION_MS));
     }
 
     #[test]
@@ -140,8 +151,12 @@ mod tests {
     fn a_leader_is_slow_when_others_stay_late() {
         let mut leader = SlowLeader::default();
         let samples = [(false, 0), (true, 5_400), (false, 6_000), (true, 6_400), (true, 7_399), (true, 7_400)];
-        let is_slow = samples.map(|(is_awaited, now)| {
-            leader.observe(&[LedLog { group: ShardId(0), last: 1, applied: 1, is_awaited }], 2_000, Tick(now));
+        let is_slow = samples.map(|(has_late_proposers, now)| {
+            leader.observe(
+                &[LeaderLogProgress { group: ShardId(0), last: 1, applied: 1, has_late_proposers }],
+                2_000,
+                Tick(now),
+            );
             leader.slowness(Tick(now)) == Some(Slowness::Awaited)
         });
         assert_eq!(is_slow, [false, false, false, false, false, true]);

@@ -14,7 +14,7 @@
 //! help. The slow leader is replaced instead.
 
 use crate::health::slow_leader::is_majority_late;
-use crate::health::timeouts::{STABLE_MS, SUSTAINED_MS};
+use crate::health::timeouts::{FAULT_AFTER_MS, STABLE_AFTER_MS};
 use crate::health::view::View;
 use crate::raft::Members;
 use crate::safeguard::Safeguard;
@@ -30,21 +30,21 @@ pub(crate) enum Stall {
 /// Tracks when this node's checkpoints caused backpressure.
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointLag {
-    since: Option<Tick>,
-    last: Option<Tick>,
+    lagging_since: Option<Tick>,
+    last_lagged_at: Option<Tick>,
 }
 
 impl CheckpointLag {
-    /// Records whether checkpoints currently lag. Returns whether they have lagged for `SUSTAINED_MS` without a break.
+    /// Records whether checkpoints currently lag. Returns whether they have lagged for `FAULT_AFTER_MS` without a break.
     pub(crate) fn observe(&mut self, lags: bool, now: Tick) -> bool {
-        self.since = lags.then(|| self.since.unwrap_or(now));
-        self.last = if lags { Some(now) } else { self.last };
-        self.since.is_some_and(|since| now.since(since) >= SUSTAINED_MS)
+        self.lagging_since = lags.then(|| self.lagging_since.unwrap_or(now));
+        self.last_lagged_at = if lags { Some(now) } else { self.last_lagged_at };
+        self.lagging_since.is_some_and(|since| now.since(since) >= FAULT_AFTER_MS)
     }
 
     /// Whether checkpoints have lagged recently. If all nodes are overloaded, they lag at different times.
     pub(crate) fn is_recent(&self, now: Tick) -> bool {
-        self.last.is_some_and(|last| now.since(last) < 3 * STABLE_MS)
+        self.last_lagged_at.is_some_and(|last| now.since(last) < 3 * STABLE_AFTER_MS)
     }
 }
 
@@ -55,8 +55,14 @@ pub(crate) fn is_blocked_by_disks(view: &View, members: &Members) -> bool {
         && Safeguard::NoticeHangingMajority.is_on()
 }
 
-/// Whether an overdue batch for a group stalls this node. Older nodes do not report whether they are late.
-pub(crate) fn is_stuck(view: &View, leader: Option<NodeId>, members: &Members, is_lateness_reported: bool) -> bool {
+/// Whether an overdue batch for a group means that this node should stop renewing its lease. `is_lateness_reported` is
+/// false if the cluster has older nodes, which do not report overdue batches.
+pub(crate) fn should_stop_renewing_lease(
+    view: &View,
+    leader: Option<NodeId>,
+    members: &Members,
+    is_lateness_reported: bool,
+) -> bool {
     match leader.filter(|leader| view.can_lead(*leader, members) && !is_blocked_by_disks(view, members)) {
         None => true,
         Some(leader) if leader == view.own => !view.is_majority(members, |id, node| {
@@ -81,6 +87,6 @@ mod tests {
         assert!(!lag.is_recent(Tick(0)));
         let samples = [(true, 0), (false, 1_900), (true, 2_000), (true, 3_999), (true, 4_000), (false, 4_400)];
         assert_eq!(samples.map(|(lags, now)| lag.observe(lags, Tick(now))), [false, false, false, false, true, false]);
-        assert!(lag.is_recent(Tick(3_999 + 3 * STABLE_MS)) && !lag.is_recent(Tick(4_000 + 3 * STABLE_MS)));
+        assert!(lag.is_recent(Tick(3_999 + 3 * STABLE_AFTER_MS)) && !lag.is_recent(Tick(4_000 + 3 * STABLE_AFTER_MS)));
     }
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The pause before a failed request is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(25);
-/// The interval of all periodic checks, however rare heartbeats are.
+/// The interval of all periodic checks. It is independent of the heartbeat interval.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 /// The timeout for a request that needs no disk access.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// The timeout for any other request.
+/// The default timeout for a request to another node.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for one attempt to commit or to catch up.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,84 +21,93 @@ pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node is not ready when it has had no lease, or a shard no leader, for this long. An election takes less.
-pub(crate) const UNREADY_MS: u64 = 1_500;
-/// A symptom that lasts this long is a fault: a late commit, long round trips, lagging checkpoints, a closed port.
-pub(crate) const SUSTAINED_MS: u64 = 2_000;
+pub(crate) const UNREADY_AFTER_MS: u64 = 1_500;
+/// The duration after which a symptom counts as a fault. Symptoms are a late commit, long round trips, lagging
+/// checkpoints and a closed port.
+pub(crate) const FAULT_AFTER_MS: u64 = 2_000;
 /// How long a node must be silent before another node can take over its sessions. A process that has not run for this
 /// long therefore counts as paused.
-pub(crate) const TAKEOVER_MS: u64 = 1_000;
-/// A sync that takes this long counts as hung, and so does catching up after a pause.
-pub(crate) const HUNG_MS: u64 = 5_000;
-/// A change that lasts this long is stable, so voters and preferred leaders are adjusted to it. A restart takes less.
-pub(crate) const STABLE_MS: u64 = 10_000;
-/// How long a slow leader stays the last choice.
-pub(crate) const DEMOTION_MS: u64 = 600_000;
-/// The round trip at which a leader can hardly keep leases alive: a renewal takes two.
+pub(crate) const TAKEOVER_AFTER_MS: u64 = 1_000;
+/// The duration after which a disk sync, or catching up after a pause, counts as hung.
+pub(crate) const HUNG_AFTER_MS: u64 = 5_000;
+/// How long a change in a node's health must last before voters and preferred leaders are adjusted to it. A restart
+/// takes less.
+pub(crate) const STABLE_AFTER_MS: u64 = 10_000;
+/// How long a node that was a slow leader stays the last choice in elections.
+pub(crate) const SLOW_LEADER_DEMOTION_MS: u64 = 600_000;
+/// The round-trip time at which a leader can hardly keep leases alive, because a renewal takes two round trips.
 pub(crate) const LONG_ROUND_TRIP_MS: u64 = LEASE_MS / 3;
 
-/// The deadlines that depend on settings and on load.
+/// The timeouts, in milliseconds, that depend on the settings and on the current load.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Timeouts {
-    /// `cluster.heartbeat`.
+    /// The interval between heartbeats (`cluster.heartbeat`).
     pub(crate) heartbeat: u64,
-    /// `cluster.grace_period`.
+    /// How long clients stay connected to a node without a lease (`cluster.grace_period`).
     pub(crate) grace_period: u64,
-    /// The longest time for a replicated write, an election and a leadership transfer, given the slowest disk.
+    /// The time allowed for a replicated write, given the slowest disk. The next two fields are the same for an
+    /// election and a leadership transfer.
     pub(crate) write: u64,
     pub(crate) election: u64,
     pub(crate) transfer: u64,
-    /// The additional time for the large entries in transit.
+    /// The extra time allowed while large log entries are being replicated.
     pub(crate) large_entry: u64,
 }
 
 impl Timeouts {
-    /// The silence after which a node is suspected, and loses its leaderships.
-    pub(crate) fn suspect(self) -> u64 {
+    /// The time without a heartbeat after which a node is suspected to be down, and other nodes take over the groups
+    /// that it leads.
+    pub(crate) fn suspect_after_ms(self) -> u64 {
         3 * self.heartbeat
     }
 
-    /// The commit time that makes a leader slow. Silent followers must be suspected first.
-    pub(crate) fn slow_commit(self) -> u64 {
-        SUSTAINED_MS.max(self.suspect() + 2 * self.heartbeat) + self.load()
+    /// The commit time at which a leader counts as slow. It exceeds the time to detect a dead follower, so that the
+    /// leader is not blamed for one.
+    pub(crate) fn slow_commit_ms(self) -> u64 {
+        FAULT_AFTER_MS.max(self.suspect_after_ms() + 2 * self.heartbeat) + self.load_allowance_ms()
     }
 
     /// How long a batch may be pending before its node stops renewing its lease.
-    pub(crate) fn stalled(self) -> u64 {
-        2 * UNREADY_MS + self.load()
+    pub(crate) fn stalled_after_ms(self) -> u64 {
+        2 * UNREADY_AFTER_MS + self.load_allowance_ms()
     }
 
-    /// How long a batch may be pending before its node reports it as late. Nodes with the same problem thus learn of
-    /// each other before they stall.
-    pub(crate) fn late(self) -> u64 {
-        self.stalled() / 2
+    /// How long a batch may be pending before its node reports it as overdue. Nodes with the same problem thus learn of
+    /// each other before they stop renewing their leases.
+    pub(crate) fn late_after_ms(self) -> u64 {
+        self.stalled_after_ms() / 2
     }
 
     /// The time without a lease after which a node disconnects its clients. Elections on slow disks take longer.
-    pub(crate) fn grace(self) -> u64 {
+    pub(crate) fn redirect_after_ms(self) -> u64 {
         self.grace_period + 2 * self.write
     }
 
-    /// The time without a lease after which the others fence a node, and publish the wills of its clients.
-    pub(crate) fn fence(self, has_exited: bool) -> u64 {
-        if has_exited { SUSTAINED_MS } else { self.grace() }
+    /// The time without a lease after which the cluster declares a node's process dead, and publishes the wills of its
+    /// clients.
+    pub(crate) fn fence_after_ms(self, has_exited: bool) -> u64 {
+        if has_exited { FAULT_AFTER_MS } else { self.redirect_after_ms() }
     }
 
-    /// The time without a lease after which a node is fenced if one of its clients has connected to another node.
-    pub(crate) fn takeover(is_disconnected: bool) -> u64 {
-        if is_disconnected { 2 * RENEWAL_INTERVAL_MS } else { TAKEOVER_MS }
+    /// The time without a lease after which a node's process is declared dead if one of its clients has connected to
+    /// another node.
+    pub(crate) fn takeover_after_ms(is_disconnected: bool) -> u64 {
+        if is_disconnected { 2 * RENEWAL_INTERVAL_MS } else { TAKEOVER_AFTER_MS }
     }
 
-    /// The silence between two nodes after which one of them has disconnected its clients.
-    pub(crate) fn partitioned(self) -> u64 {
-        self.suspect() + UNREADY_MS + LEASE_MS + self.grace()
+    /// How long two nodes must be unable to reach each other before one of them is certain to have disconnected its
+    /// clients.
+    pub(crate) fn partitioned_after_ms(self) -> u64 {
+        self.suspect_after_ms() + UNREADY_AFTER_MS + LEASE_MS + self.redirect_after_ms()
     }
 
-    /// The longest time that a session waits for its live messages to reach other nodes. It only runs out on a very slow link.
-    pub(crate) fn forwarded(self) -> u64 {
-        self.partitioned() + HUNG_MS
+    /// The longest time that a session waits for its forwarded messages to reach other nodes. This timeout expires only
+    /// on a very slow link.
+    pub(crate) fn max_forward_wait_ms(self) -> u64 {
+        self.partitioned_after_ms() + HUNG_AFTER_MS
     }
 
-    fn load(self) -> u64 {
+    fn load_allowance_ms(self) -> u64 {
         2 * self.write + self.large_entry
     }
 }
@@ -113,18 +122,21 @@ mod tests {
             let timeouts = Timeouts { heartbeat: 400, grace_period, write, ..Timeouts::default() };
             let order = [
                 LEASE_MS,
-                Timeouts::takeover(false),
-                timeouts.suspect(),
-                timeouts.late(),
-                timeouts.slow_commit(),
-                timeouts.stalled(),
-                timeouts.grace(),
-                timeouts.suspect() + timeouts.fence(false),
-                timeouts.partitioned(),
-                timeouts.forwarded(),
+                Timeouts::takeover_after_ms(false),
+                timeouts.suspect_after_ms(),
+                timeouts.late_after_ms(),
+                timeouts.slow_commit_ms(),
+                timeouts.stalled_after_ms(),
+                timeouts.redirect_after_ms(),
+                timeouts.suspect_after_ms() + timeouts.fence_after_ms(false),
+                timeouts.partitioned_after_ms(),
+                timeouts.max_forward_wait_ms(),
             ];
             assert!(order.is_sorted_by(|earlier, later| earlier < later), "{order:?}");
-            assert!(Timeouts::takeover(true) < LEASE_MS && timeouts.fence(true) < timeouts.grace());
+            assert!(
+                Timeouts::takeover_after_ms(true) < LEASE_MS
+                    && timeouts.fence_after_ms(true) < timeouts.redirect_after_ms()
+            );
         }
     }
 }

@@ -1,13 +1,13 @@
 //! A snapshot of the health of all nodes, as seen by this node.
 
 use crate::health::report::{Condition, HealthReport};
-use crate::health::timeouts::HUNG_MS;
+use crate::health::timeouts::HUNG_AFTER_MS;
 use crate::raft::Members;
 use nightjar_base::NodeId;
 use nightjar_control::Node;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One node in a [`View`].
+/// The health of one node in a [`View`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeHealth {
     /// Whether heartbeats have recently passed in both directions.
@@ -15,7 +15,7 @@ pub(crate) struct NodeHealth {
     /// Whether the local connection to the node is down.
     pub(crate) is_disconnected: bool,
     pub(crate) is_marked_down: bool,
-    /// Whether round trips to the node are too long for leases.
+    /// Whether round trips to the node are too long to keep a lease alive.
     pub(crate) has_high_latency: bool,
     /// The time since the node last sent anything. `None` if it never did, or if it is the local node.
     pub(crate) silence_ms: Option<u64>,
@@ -25,43 +25,43 @@ pub(crate) struct NodeHealth {
 
 impl NodeHealth {
     pub(crate) fn has_hung_disk(&self) -> bool {
-        u64::from(self.report.sync_ms) >= HUNG_MS
+        u64::from(self.report.sync_ms) >= HUNG_AFTER_MS
     }
 
-    /// The node's condition, if it is reachable.
+    /// The problems that the node last reported. `None` if it is unreachable.
     pub(crate) fn condition(&self) -> Option<&Condition> {
         self.is_reached.then_some(&self.report.condition)
     }
 }
 
-/// All nodes, including this one.
+/// A snapshot of the health of all nodes, including this one.
 #[derive(Debug)]
 pub(crate) struct View {
     pub(crate) own: NodeId,
     nodes: BTreeMap<NodeId, NodeHealth>,
-    unknown: NodeHealth,
+    unknown_node_health: NodeHealth,
 }
 
 impl View {
     pub(crate) fn new(own: NodeId, nodes: BTreeMap<NodeId, NodeHealth>) -> Self {
-        Self { own, nodes, unknown: NodeHealth::default() }
+        Self { own, nodes, unknown_node_health: NodeHealth::default() }
     }
 
     pub(crate) fn node(&self, id: NodeId) -> &NodeHealth {
-        self.nodes.get(&id).unwrap_or(&self.unknown)
+        self.nodes.get(&id).unwrap_or(&self.unknown_node_health)
     }
 
     pub(crate) fn node_mut(&mut self, id: NodeId) -> &mut NodeHealth {
         self.nodes.entry(id).or_default()
     }
 
-    fn reached(&self) -> impl Iterator<Item = (NodeId, &NodeHealth)> {
+    fn reachable_nodes(&self) -> impl Iterator<Item = (NodeId, &NodeHealth)> {
         self.nodes.iter().filter(|(_, node)| node.is_reached).map(|(id, node)| (*id, node))
     }
 
     /// The reports of the other reachable nodes.
     pub(crate) fn reports(&self) -> impl Iterator<Item = (NodeId, &HealthReport)> {
-        self.reached().filter(|(id, _)| *id != self.own).map(|(id, node)| (id, &node.report))
+        self.reachable_nodes().filter(|(id, _)| *id != self.own).map(|(id, node)| (id, &node.report))
     }
 
     /// The nodes whose last report said that they are witnesses.
@@ -74,12 +74,12 @@ impl View {
         node.is_serving() && !self.node(node.id()).report.is_witness
     }
 
-    /// Whether `observer` suspects `node`, according to its last report.
+    /// Whether `observer` suspects `node` to be down, according to the observer's last health report.
     pub(crate) fn suspects(&self, observer: NodeId, node: NodeId) -> bool {
         self.node(observer).report.unreachable.contains(&node)
     }
 
-    /// The nodes that `observer` suspects and that are not marked as down.
+    /// The nodes that `observer` cannot reach, except those that the cluster has already marked as down.
     pub(crate) fn unreachable_from(&self, observer: NodeId) -> impl Iterator<Item = NodeId> {
         self.node(observer).report.unreachable.iter().copied().filter(|node| !self.node(*node).is_marked_down)
     }
@@ -89,7 +89,7 @@ impl View {
         members.is_majority(|voter| predicate(NodeId(voter), self.node(NodeId(voter))))
     }
 
-    /// Whether most voters suspect `node`.
+    /// Whether most voters suspect `node` to be down.
     pub(crate) fn majority_suspects(&self, node: NodeId, members: &Members) -> bool {
         let suspects = |voter: &NodeId| self.node(*voter).is_reached && self.suspects(*voter, node);
         members.voters.iter().copied().map(NodeId).filter(suspects).count() * 2 > members.voters.len()
@@ -101,25 +101,29 @@ impl View {
         self.node(node).is_reached && self.is_majority(members, |voter, _| !self.suspects(node, voter))
     }
 
-    /// Whether a majority is reached and has working disks, not counting `without`.
+    /// Whether a majority of the voters are reachable and have working disks, not counting the node `without`.
     pub(crate) fn can_commit(&self, members: &Members, without: Option<NodeId>) -> bool {
         self.is_majority(members, |id, node| Some(id) != without && node.is_reached && !node.has_hung_disk())
     }
 
     /// The reachable nodes whose disks hang.
     pub(crate) fn hung_nodes(&self) -> BTreeSet<NodeId> {
-        self.reached().filter(|(_, node)| node.has_hung_disk()).map(|(id, _)| id).collect()
+        self.reachable_nodes().filter(|(_, node)| node.has_hung_disk()).map(|(id, _)| id).collect()
     }
 
     /// The longest sync time of any reachable node, in milliseconds. Hung disks are ignored, because no commit waits
     /// for them.
     pub(crate) fn slowest_sync_ms(&self) -> u32 {
-        self.reached().filter(|(_, node)| !node.has_hung_disk()).map(|(_, node)| node.report.sync_ms).max().unwrap_or(0)
+        self.reachable_nodes()
+            .filter(|(_, node)| !node.has_hung_disk())
+            .map(|(_, node)| node.report.sync_ms)
+            .max()
+            .unwrap_or(0)
     }
 
-    /// All pairs of running nodes in which one suspects the other.
+    /// All pairs of running nodes in which at least one cannot reach the other.
     pub(crate) fn separated_pairs(&self) -> BTreeSet<(NodeId, NodeId)> {
-        self.reached()
+        self.reachable_nodes()
             .flat_map(|(id, _)| self.unreachable_from(id).map(move |other| (id.min(other), id.max(other))))
             .collect()
     }

@@ -17,11 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 impl Member {
-    /// Waits until the routes of this node are committed, and then for the barrier.
-    fn barrier(&self, scope: BarrierScope) -> BoxFuture<()> {
+    /// Waits until this node's routes are committed, and then until every node with a lease has applied the
+    /// subscriptions in `scope`.
+    fn wait_for_subscription_barrier(&self, scope: BarrierScope) -> BoxFuture<()> {
         let Some(running) = self.running.get() else { return Box::pin(std::future::pending()) };
         let barriers = Arc::clone(&running.barriers);
-        let routes_committed = self.routes.committed();
+        let routes_committed = self.routes.wait_until_committed();
         Box::pin(async move {
             routes_committed.await;
             while barriers.subscription_barrier_for(scope.clone()).await.is_err() {
@@ -63,7 +64,8 @@ impl ClusterHandle for Member {
     }
 
     fn others_accept_publishers(&self) -> bool {
-        // Before this protocol, nodes do not report backpressure. All of them could become unready at once.
+        // Older protocol versions do not report backpressure, so all nodes could wrongly rely on each other and become
+        // unready at once.
         self.protocol() >= BACKPRESSURE_REPORT_MIN_PROTOCOL
             && serving::another_accepts_publishers(&self.view(), &self.node.control.lock())
     }
@@ -89,17 +91,17 @@ impl ClusterHandle for Member {
     }
 
     fn subscription_barrier(&self) -> BoxFuture<()> {
-        self.barrier(BarrierScope::everything(self.node.store.shard_count()))
+        self.wait_for_subscription_barrier(BarrierScope::everything(self.node.store.shard_count()))
     }
 
     fn subscription_barrier_for(&self, scope: SubscriptionScope) -> BoxFuture<()> {
-        self.barrier(BarrierScope::of(scope, self.node.store.shard_count()))
+        self.wait_for_subscription_barrier(BarrierScope::of(scope, self.node.store.shard_count()))
     }
 
     fn read_barrier(&self, shard: ShardId) -> BoxFuture<bool> {
         let Some(running) = self.running.get() else { return Box::pin(std::future::ready(false)) };
-        // A process that the control group does not know would never be fenced, so its sessions would stay attached for
-        // ever.
+        // Attach no sessions before this process is registered with the control group. Nothing would detach them if the
+        // process died.
         if self.node.control.lock().node(self.node.id).and_then(Node::incarnation) != Some(self.incarnation()) {
             return Box::pin(std::future::ready(false));
         }
@@ -115,7 +117,7 @@ impl ClusterHandle for Member {
         };
         let mut groups = Vec::new();
         control.groups_for(topic, &mut groups);
-        // A node's weight is 1 at the first two levels, and doubles with each further level.
+        // Repeat each node according to its weight, which is 1 at levels 0 and 1 and doubles with each further level.
         let members = |(level, nodes): (usize, NodeSet)| incarnations(nodes).repeat(((1 << level) / 2).max(1));
         let groups = groups.into_iter().map(|group| {
             let incarnations: Vec<IncarnationId> = group.levels.into_iter().enumerate().flat_map(members).collect();
@@ -137,8 +139,8 @@ impl ClusterHandle for Member {
     }
 
     fn forwarded(&self) -> Option<BoxFuture<()>> {
-        let forwarded = self.forwarding.settled()?;
-        let timeout = Duration::from_millis(self.running.get()?.health.timeouts().forwarded());
+        let forwarded = self.forwarding.wait_until_queues_drain()?;
+        let timeout = Duration::from_millis(self.running.get()?.health.timeouts().max_forward_wait_ms());
         Some(Box::pin(async move { task::timeout(timeout, forwarded).await.unwrap_or_default() }))
     }
 
@@ -176,7 +178,7 @@ impl ClusterHandle for Member {
     }
 
     fn connected_users(&self) -> BoxFuture<Vec<String>> {
-        let Some(member) = self.myself.upgrade() else { return Box::pin(std::future::ready(Vec::new())) };
+        let Some(member) = self.weak_self.upgrade() else { return Box::pin(std::future::ready(Vec::new())) };
         Box::pin(async move { user_connections::users_elsewhere(&member.node, || member.rpc_client()).await })
     }
 

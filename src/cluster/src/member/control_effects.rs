@@ -1,4 +1,4 @@
-//! Passes the effects of committed control operations to the parts that they concern.
+//! Passes the effects of committed control operations to the components of this node that they affect.
 
 use crate::cluster_time::RecordedTime;
 use crate::member::Member;
@@ -9,7 +9,8 @@ use nightjar_broker::Broker;
 use nightjar_control::ControlEffect;
 use std::sync::{Arc, Weak};
 
-/// The listener of the control group. It may be called while the groups start, before the member's `running` is set.
+/// Receives the effects of committed control operations. It may be called while the Raft groups start, before
+/// `Member::running` is set.
 pub(super) struct ControlEffects {
     /// Weak, because the member owns the replicator, which owns this listener.
     pub(super) member: Weak<Member>,
@@ -29,7 +30,8 @@ impl ControlListener for ControlEffects {
                     let name = member.node.control.lock().node(node).map(|node| Arc::clone(node.name()));
                     tracing::info!(%node, name = name.as_deref(), home = %incarnation, %incarnation, "node process ended");
                     member.forwarding.forget(incarnation);
-                    // A stopping process has ended its own incarnation, and needs no new one.
+                    // A process that is shutting down has marked itself as down, and need not continue under a new
+                    // incarnation ID.
                     if let Some(running) = running_unless_stopping() {
                         running.replicator_state.replace_incarnation(incarnation);
                     }
@@ -41,12 +43,14 @@ impl ControlListener for ControlEffects {
                         member.forwarding.update_peers(&member.node, &running.forward_sender);
                     }
                     self.recorded_time.update(&member.node.control.lock());
-                    self.drain.follow_stage(&member.view());
+                    self.drain.update_broker_drain_state(&member.view());
                     member.wake_reconciler.notify_one();
                 }
                 ControlEffect::PlacementChanged => member.wake_reconciler.notify_one(),
                 ControlEffect::Refused(refusal) => tracing::debug!(%refusal, "the control group rejected an operation"),
-                ControlEffect::BridgesChanged { .. } | ControlEffect::OverlayChanged => member.bridges.apply(),
+                ControlEffect::BridgesChanged { .. } | ControlEffect::OverlayChanged => {
+                    member.bridges.notify_watchers()
+                }
                 ControlEffect::SettingsChanged => {}
             }
         }

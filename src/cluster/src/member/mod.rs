@@ -55,22 +55,22 @@ pub struct Member {
     operator_requests: Arc<OperatorRequests>,
     reloader: Reloader,
     queries: Queries,
-    /// Starts a pass of the reconcile loop, after a change of the nodes, the placement or the bridges.
+    /// Wakes the reconcile loop after a change of the nodes, the placement of shards or the bridges.
     wake_reconciler: Arc<Notify>,
     /// Whether this node serves clients.
     ready: watch::Sender<bool>,
     pub(crate) stopping: watch::Sender<bool>,
-    /// Set after construction, by the released method [`Self::set_options`].
+    /// Set after construction by [`Self::set_options`], which is public API.
     options: OnceLock<MemberOptions>,
     /// Set after construction, because the broker is created with this member as its cluster handle.
     broker: OnceLock<Arc<Broker>>,
-    /// Set when the node knows its cluster.
+    /// The components that need the Raft groups. Set once the node has found its cluster.
     pub(crate) running: OnceLock<RunningCluster>,
-    myself: Weak<Self>,
+    weak_self: Weak<Self>,
 }
 
 impl Member {
-    /// Creates the member for the node that owns this store.
+    /// Creates the cluster member for the node that owns the store `opened`.
     ///
     /// # Errors
     /// Fails if the control state or the cluster identity file cannot be read.
@@ -87,7 +87,7 @@ impl Member {
             Arc::clone(&operator_requests),
             opened.has_state(),
         );
-        Ok(Arc::new_cyclic(|myself| Self {
+        Ok(Arc::new_cyclic(|weak_self| Self {
             port: ClusterPort::new(node.settings.security.clone()),
             discovery: Arc::new(discovery),
             routes: Arc::default(),
@@ -104,11 +104,11 @@ impl Member {
             options: OnceLock::new(),
             broker: OnceLock::new(),
             running: OnceLock::new(),
-            myself: Weak::clone(myself),
+            weak_self: Weak::clone(weak_self),
         }))
     }
 
-    /// Sets the options. Call it once, before [`Self::run`].
+    /// Sets the optional settings of this member. Call it once, before [`Self::run`].
     pub fn set_options(&self, options: MemberOptions) {
         self.options.get_or_init(|| options);
     }
@@ -133,7 +133,7 @@ impl Member {
 
     /// Sets the broker whose clients this node serves.
     pub(crate) fn set_broker(&self, broker: &Arc<Broker>) {
-        // Only the caller sets it, and only once.
+        // This cannot fail, because the method is called only once.
         let _ = self.broker.set(Arc::clone(broker));
     }
 
@@ -154,7 +154,8 @@ impl Member {
     /// Stops the member. Pending submissions are committed first, if the cluster responds in time.
     pub fn stop(&self) {
         if self.running.get().is_some() && self.may_acknowledge() {
-            // Submissions that are still pending after the timeout were not acknowledged.
+            // It is safe to stop with submissions still pending after the timeout, because no client got an
+            // acknowledgement for them.
             self.node.store.wait_idle_blocking(REQUEST_TIMEOUT);
         }
         self.stopping.send_replace(true);
@@ -164,7 +165,7 @@ impl Member {
         self.ready.send_replace(false);
         self.forwarding.clear();
         if let Some(running) = self.running.get() {
-            // This fails without a quorum. The other nodes then detect the exit themselves.
+            // The announcement fails without a quorum. The other nodes then detect the exit themselves.
             let _ = task::timeout(REQUEST_TIMEOUT, running.reconciler.announce_shutdown()).await;
             running.groups.stop().await;
             running.network.stop();

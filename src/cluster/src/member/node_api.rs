@@ -1,4 +1,4 @@
-//! The methods of [`Member`] that the program and its admin API call.
+//! The methods of [`Member`] that the `nightjar` binary and its admin API call.
 
 use crate::control_group::ControlClient;
 use crate::identity::ClusterIdentity;
@@ -22,7 +22,7 @@ impl Member {
     /// Sets new certificates for the connections between nodes. Whether connections are encrypted does not change while
     /// a node runs.
     pub fn secure(&self, security: Security) {
-        self.port.secure(security);
+        self.port.replace_certificates(security);
     }
 
     /// The addresses of the members that cannot be reached because of the cluster secret, each with the cause and the fix.
@@ -85,7 +85,8 @@ impl Member {
         queries::query(&self.node, self.rpc_client(), &node, question).await
     }
 
-    /// Sets how this node reloads when another node requests it. The handler returns warnings for the requesting node.
+    /// Sets the handler that reloads this node's configuration when another node requests it. The handler returns
+    /// warnings for the requesting node.
     pub fn on_reload_with_warnings(
         &self,
         handler: impl Fn() -> BoxFuture<Result<Vec<String>, String>> + Send + Sync + 'static,
@@ -93,7 +94,8 @@ impl Member {
         self.reloader.set_handler(Box::new(handler));
     }
 
-    /// Lists the other nodes of the cluster. With `ask`, each node reloads and reports its result and warnings.
+    /// Lists the other nodes of the cluster. If `ask` is true, each node reloads its configuration and reports its
+    /// result and warnings.
     pub async fn reload_others_with_warnings(self: Arc<Self>, ask: bool) -> Vec<(NodeReload, Vec<String>)> {
         reload::reload_others(&self.node, self.rpc_client(), ask).await
     }
@@ -124,7 +126,7 @@ impl Member {
 
     /// Sets the bridges that this node has in its configuration and can run.
     pub fn want_bridges(&self, names: BTreeSet<String>) {
-        // The control group assigns a bridge only to nodes that ask for it.
+        // A witness offers no bridges, so the control group assigns none to it.
         if !self.options().is_witness {
             self.bridges.set_configured(names);
         }
@@ -161,17 +163,18 @@ impl Member {
         self.node.control.lock().overlay().clone()
     }
 
-    /// Watches the version number of the bridge overrides.
+    /// Watches the version number of the bridge settings that were changed at run time.
     #[must_use]
     pub fn bridge_override_changes(&self) -> watch::Receiver<u64> {
         self.bridges.watch_overrides()
     }
 
-    /// Replaces the overrides on all nodes with `text`, which is based on version `after`. Returns false and changes
-    /// nothing if the overrides have changed since that version.
+    /// Replaces the run-time bridge settings on all nodes with `text`, which is based on their version `after`. Returns
+    /// false and changes nothing if they have changed since that version.
     ///
     /// # Errors
-    /// [`CommandError::NoAgreement`], or [`CommandError::Overtaken`] if later overrides hide whether this succeeded.
+    /// [`CommandError::NoAgreement`], or [`CommandError::Overtaken`] if a later change makes it impossible to tell
+    /// whether this one succeeded.
     pub async fn set_bridge_overrides(&self, after: u64, text: Arc<str>) -> Result<bool, CommandError> {
         commands::set_bridge_overrides(self.control_client()?, after, text).await
     }

@@ -1,4 +1,4 @@
-//! Passes each request of another node to the part that answers it.
+//! Dispatches each request from another node to the component that answers it.
 
 use crate::bootstrap::admission::Admission;
 use crate::health::report::FULL_REPORT_MIN_PROTOCOL;
@@ -17,8 +17,8 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The time after which a request that waits for something is answered with "not yet".
-const MAX_WAIT: Duration = Duration::from_secs(1);
+/// The time after which a request that is still being handled is answered with `NOT_YET`, so that the caller retries.
+const NOT_YET_AFTER: Duration = Duration::from_secs(1);
 
 /// The adapter through which the RPC layer calls the [`Member`].
 pub(crate) struct RequestHandler(pub(crate) Arc<Member>);
@@ -64,19 +64,22 @@ impl Member {
         let unknown = || RemoteError::new(RemoteError::NOT_UNDERSTOOD, format!("unknown request type {kind}"));
         let group = ShardId(group);
         let request = ClusterRequest::from_number(kind).ok_or_else(unknown)?;
-        // A connection limits its concurrent requests. All but Raft's have a timeout, so that they cannot block Raft's.
+        // A connection limits its concurrent requests. All requests except Raft's therefore get a timeout, so that they
+        // cannot use up that limit and block Raft.
         if let ClusterRequest::Raft(rpc) = request {
             return answer_raft(running, &from, rpc, group, payload).await;
         }
-        // This future takes several kilobytes. It is boxed so that Raft's requests need not allocate them.
+        // This future takes several kilobytes. It is boxed so that Raft requests, which return above, do not allocate
+        // that space.
         let answer = Box::pin(self.dispatch(running, &from, request, group, payload));
         let not_yet = |_| RemoteError::new(error_code::NOT_YET, "the request has not completed yet: retry");
         let limit = match request {
             ClusterRequest::Propose | ClusterRequest::ProposeControl => ATTEMPT_TIMEOUT,
             ClusterRequest::Reload | ClusterRequest::Query => ATTEMPT_TIMEOUT,
-            // An older release does not detect by itself that the connection has ended.
+            // Allow more time for a caller with an older release, which does not detect by itself that the evicted
+            // connection has ended.
             ClusterRequest::Evict if self.node.cluster_protocol() < FULL_REPORT_MIN_PROTOCOL => ATTEMPT_TIMEOUT,
-            _ => MAX_WAIT,
+            _ => NOT_YET_AFTER,
         };
         task::timeout(limit, answer).await.map_err(not_yet)?
     }

@@ -31,7 +31,8 @@ use std::io;
 use std::sync::{Arc, Weak};
 use tokio::sync::Notify;
 
-/// The parts that exist once the node knows its cluster. Only `member` uses this struct; tasks get single parts.
+/// The components that exist once the node has found its cluster. Only the `member` module uses this struct; each task
+/// gets just the components that it needs.
 pub(crate) struct RunningCluster {
     pub(super) broker: Arc<Broker>,
     pub(super) network: Arc<dyn Network>,
@@ -64,7 +65,7 @@ impl Member {
         let drain = Arc::new(Drain::new(Arc::clone(&self.node), Arc::clone(broker), self.options().drain_delay));
         let recorded_time = Arc::default();
         let listener = Arc::new(ControlEffects {
-            member: Weak::clone(&self.myself),
+            member: Weak::clone(&self.weak_self),
             broker: Arc::clone(broker),
             drain: Arc::clone(&drain),
             recorded_time: Arc::clone(&recorded_time),
@@ -94,7 +95,7 @@ impl Member {
         self.serve(running, drain).await
     }
 
-    /// Builds the parts above the Raft groups. Starts no task.
+    /// Builds the components that depend on the Raft groups, without starting any task.
     fn assemble(
         &self,
         broker: &Arc<Broker>,
@@ -201,7 +202,8 @@ impl Member {
     /// Starts the tasks that need a registered process, and serves clients while this node holds its lease.
     async fn serve(&self, running: &RunningCluster, drain: Arc<Drain>) -> io::Result<()> {
         let RunningCluster { broker, barriers, control, time, health, reconciler, .. } = running;
-        // Only after its registration has this node applied all nodes and times that the cluster has recorded.
+        // Choose the cluster time again: only after registering has this node applied all members and timestamps that
+        // the cluster has recorded.
         time.choose_again().await;
         let _tasks = [
             task::spawn_owned(local_routes::publish(

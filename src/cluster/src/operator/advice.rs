@@ -17,7 +17,7 @@ pub(super) enum Impairment {
     /// The node cannot reach a third node that the local node reaches.
     PartlyConnected,
     DiskHangs,
-    /// The node has no quorum, but the local node has.
+    /// The node has no quorum although the local node has one, so it probably lags behind.
     Lags,
     /// Like `Lags`, and the node reports that its submissions or checkpoints are late.
     IsStalled,
@@ -30,7 +30,7 @@ pub(super) fn advice(
     cannot_acknowledge: Option<&str>,
     shards_missing_replicas: usize,
 ) -> Vec<String> {
-    // Commands accept a name only if it is unique.
+    // Suggest a node's name as a command argument only if the name is unique, because commands reject ambiguous names.
     let argument = |node: &NodeStatus| {
         let is_unique = nodes.iter().filter(|other| other.name == node.name).count() == 1;
         if is_unique && !node.name.contains(' ') { node.name.clone() } else { node.id.clone() }
@@ -96,7 +96,7 @@ pub(super) fn single_voter_advice(control: &Control) -> Option<String> {
     })
 }
 
-/// A warning if the running nodes are witnesses and at most one server.
+/// A warning if some running nodes are witnesses, and at most one can serve clients.
 pub(super) fn witness_advice(up: &BTreeSet<NodeId>, witnesses: &BTreeSet<NodeId>) -> Option<String> {
     let advice = match (up.difference(witnesses).count(), up.len()) {
         (0, 1..) => "no server is up, and a witness accepts no clients: start a server",
@@ -127,14 +127,14 @@ pub(super) fn impaired_nodes(view: &View, control: &Control, has_quorum: bool) -
 mod tests {
     use super::*;
     use crate::operator::status::tests::node_statuses;
-    use crate::tests::fixtures::{apply, formed};
+    use crate::tests::fixtures::{apply, formed_control};
     use nightjar_base::Wall;
     use nightjar_control::ControlOp;
 
     #[test]
     fn a_drain_that_leaves_one_voter_causes_a_warning() {
         for (nodes, expects_advice) in [(2, false), (3, true), (4, false)] {
-            let mut control = formed(nodes);
+            let mut control = formed_control(nodes);
             assert_eq!(single_voter_advice(&control), None);
             let voters = control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len();
             apply(&mut control, ControlOp::NodeDraining { id: NodeId(1), now: Wall(0) });

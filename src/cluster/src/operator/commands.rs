@@ -14,7 +14,7 @@ use crate::health::view::View;
 use crate::node_down::Fencer;
 use crate::operator::error::CommandError;
 use crate::operator::pending::OperatorRequests;
-use crate::operator::status::{GroupView, is_drained, is_emptied, is_up, stage};
+use crate::operator::status::{GroupView, has_no_clients_left, is_drained, is_up, stage_name};
 use crate::raft::Groups;
 use nightjar_base::NodeId;
 use nightjar_broker::Broker;
@@ -30,21 +30,21 @@ const VALID_REPLICAS: RangeInclusive<u8> = 1..=7;
 /// A command of an operator. Nodes are given by id, name or address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterCommand {
-    /// Joins the cluster of the node at `host:port`. For a node that waits for an operator.
+    /// Joins the cluster of the node at `host:port`. Valid only on a node without configured members.
     Join(String),
-    /// Forms a cluster with this node alone. For a node that waits for an operator.
+    /// Forms a cluster with this node alone. Valid only on a node without configured members.
     Form,
-    /// Moves the clients, votes and leaderships of a node to the others.
+    /// Moves a node's clients, and its roles as voter and leader, to the other nodes.
     Drain(String),
     /// Ends the draining of a node.
     Resume(String),
     /// Removes a node that is drained or down.
     Leave(String),
-    /// Removes a node that is down, and gives its votes to another one.
+    /// Removes a node that is down, and makes another node a voter in its place.
     Replace {
         /// The node that is down.
         old: String,
-        /// The node that replaces it. Without one, it is a new node that joins with the same address.
+        /// The replacement node. If `None`, the next new node that joins with the old node's address replaces it.
         new: Option<String>,
     },
     /// Sets how many nodes vote on each shard.
@@ -52,7 +52,7 @@ pub enum ClusterCommand {
 }
 
 /// Finds a node by ID, name, address, or the host part of its address.
-fn find<'a>(control: &'a Control, text: &str) -> Result<&'a Node, CommandError> {
+fn find_node<'a>(control: &'a Control, text: &str) -> Result<&'a Node, CommandError> {
     let by_id = control.nodes().find(|node| node.id().to_string() == text);
     if let Some(node) = by_id {
         return if node.stage() == Stage::Gone { Err(CommandError::Gone(node.id())) } else { Ok(node) };
@@ -68,23 +68,23 @@ fn find<'a>(control: &'a Control, text: &str) -> Result<&'a Node, CommandError> 
 }
 
 /// Checks that a node other than `id` accepts clients.
-fn check_not_last(control: &Control, view: &View, id: NodeId) -> Result<(), CommandError> {
+fn check_not_last_server(control: &Control, view: &View, id: NodeId) -> Result<(), CommandError> {
     let has_other = control.members().any(|other| other.id() != id && view.accepts_clients(other));
     if has_other { Ok(()) } else { Err(CommandError::Last(id)) }
 }
 
 /// Checks whether `node` can be drained.
-fn may_drain(control: &Control, view: &View, node: &Node) -> Result<(), CommandError> {
+fn check_can_drain(control: &Control, view: &View, node: &Node) -> Result<(), CommandError> {
     if node.stage() == Stage::Joining {
-        return Err(CommandError::Stage(node.id(), stage(node.stage())));
+        return Err(CommandError::Stage(node.id(), stage_name(node.stage())));
     }
-    check_not_last(control, view, node.id())
+    check_not_last_server(control, view, node.id())
 }
 
 /// Checks whether `node` can be removed.
-fn may_leave(control: &Control, view: &View, node: &Node, groups: &[GroupView]) -> Result<(), CommandError> {
+fn check_can_leave(control: &Control, view: &View, node: &Node, groups: &[GroupView]) -> Result<(), CommandError> {
     let id = node.id();
-    check_not_last(control, view, id)?;
+    check_not_last_server(control, view, id)?;
     if node.incarnation().is_some() && !is_drained(node, groups) {
         let needing = groups.iter().filter(|group| group.needs(id)).count();
         let why = match node.stage() {
@@ -108,19 +108,19 @@ fn may_leave(control: &Control, view: &View, node: &Node, groups: &[GroupView]) 
 }
 
 /// Checks whether `old` can be replaced, by `new` if that is given.
-fn may_replace(old: &Node, new: Option<&Node>) -> Result<(), CommandError> {
+fn check_can_replace(old: &Node, new: Option<&Node>) -> Result<(), CommandError> {
     if old.incarnation().is_some() {
         return Err(CommandError::Up(old.id()));
     }
     match new {
         Some(new) if new.id() == old.id() => Err(CommandError::Itself(old.id())),
         Some(new) if new.incarnation().is_none() => Err(CommandError::Down(new.id())),
-        Some(new) if new.stage() == Stage::Draining => Err(CommandError::Stage(new.id(), stage(new.stage()))),
+        Some(new) if new.stage() == Stage::Draining => Err(CommandError::Stage(new.id(), stage_name(new.stage()))),
         _ => Ok(()),
     }
 }
 
-/// The context of the commands that change the role of a node.
+/// The components needed by the commands that drain, resume, remove or replace a node.
 pub(crate) struct NodeCommands<'a> {
     pub(crate) clock: &'a Clock,
     pub(crate) broker: &'a Broker,
@@ -137,28 +137,32 @@ impl NodeCommands<'_> {
         let view = self.health.view();
         let id = {
             let control = self.control.state();
-            let node = find(&control, node)?;
-            may_drain(&control, &view, node)?;
+            let node = find_node(&control, node)?;
+            check_can_drain(&control, &view, node)?;
             node.id()
         };
         let op = ControlOp::NodeDraining { id, now: self.clock.now() };
-        commit_until(self.control, &op, |control| control.node(id).is_some_and(|node| node.stage() == Stage::Draining))
-            .await
+        commit_and_verify(self.control, &op, |control| {
+            control.node(id).is_some_and(|node| node.stage() == Stage::Draining)
+        })
+        .await
     }
 
     pub(crate) async fn resume(&self, node: &str) -> Result<(), CommandError> {
         check_formed(self.control)?;
         let (id, incarnation) = {
             let control = self.control.state();
-            let node = find(&control, node)?;
+            let node = find_node(&control, node)?;
             if node.stage() == Stage::Joining {
-                return Err(CommandError::Stage(node.id(), stage(node.stage())));
+                return Err(CommandError::Stage(node.id(), stage_name(node.stage())));
             }
             (node.id(), node.incarnation().ok_or(CommandError::Down(node.id()))?)
         };
         let op = ControlOp::NodeResumed { id, incarnation, now: self.clock.now() };
-        commit_until(self.control, &op, |control| control.node(id).is_some_and(|node| node.stage() == Stage::Active))
-            .await
+        commit_and_verify(self.control, &op, |control| {
+            control.node(id).is_some_and(|node| node.stage() == Stage::Active)
+        })
+        .await
     }
 
     pub(crate) async fn leave(&self, node: &str) -> Result<(), CommandError> {
@@ -168,16 +172,16 @@ impl NodeCommands<'_> {
         let view = self.health.view();
         let id = {
             let control = self.control.state();
-            let node = find(&control, node)?;
-            may_leave(&control, &view, node, &groups)?;
-            let is_drained = is_drained(node, &groups) && is_emptied(Some(self.broker), &view, node);
+            let node = find_node(&control, node)?;
+            check_can_leave(&control, &view, node, &groups)?;
+            let is_drained = is_drained(node, &groups) && has_no_clients_left(Some(self.broker), &view, node);
             if is_up(&view, node) && !is_drained {
                 return Err(CommandError::NotDrained(node.id(), "it still has clients".to_owned()));
             }
             node.id()
         };
         let op = ControlOp::NodeLeft { id, now: self.clock.now() };
-        commit_until(self.control, &op, |control| control.node(id).is_some_and(|node| node.stage() == Stage::Gone))
+        commit_and_verify(self.control, &op, |control| control.node(id).is_some_and(|node| node.stage() == Stage::Gone))
             .await
     }
 
@@ -186,9 +190,9 @@ impl NodeCommands<'_> {
         self.mark_down_if_silent(old).await?;
         let (old, new) = {
             let control = self.control.state();
-            let old = find(&control, old)?;
-            let new = new.map(|new| find(&control, new)).transpose()?;
-            may_replace(old, new)?;
+            let old = find_node(&control, old)?;
+            let new = new.map(|new| find_node(&control, new)).transpose()?;
+            check_can_replace(old, new)?;
             (old.id(), new.map(Node::id))
         };
         match new {
@@ -200,9 +204,10 @@ impl NodeCommands<'_> {
         }
     }
 
-    /// Asks the leader to mark a silent `node` as down without the grace period. The status already shows it as down.
+    /// Asks the leader to mark an unresponsive `node` as down without waiting for the grace period, because the status
+    /// already shows it as down.
     async fn mark_down_if_silent(&self, node: &str) -> Result<(), CommandError> {
-        let (id, incarnation) = find(&self.control.state(), node).map(|node| (node.id(), node.incarnation()))?;
+        let (id, incarnation) = find_node(&self.control.state(), node).map(|node| (node.id(), node.incarnation()))?;
         if let Some(incarnation) = incarnation.filter(|_| !self.health.view().node(id).is_reached) {
             // If other nodes still reach the node, this fails and the caller sees that it is up.
             let _ = task::timeout(ATTEMPT_TIMEOUT, self.fencer.wait_until_down(incarnation)).await;
@@ -220,7 +225,7 @@ pub(crate) async fn replace_node(
     new: NodeId,
 ) -> Result<(), CommandError> {
     let op = ControlOp::NodeReplaced { old, new, now: clock.now() };
-    commit_until(control, &op, |state| state.node(old).is_some_and(|node| node.stage() == Stage::Gone)).await?;
+    commit_and_verify(control, &op, |state| state.node(old).is_some_and(|node| node.stage() == Stage::Gone)).await?;
     requests.record_replaced(old);
     Ok(())
 }
@@ -232,10 +237,11 @@ pub(crate) async fn set_replicas(control: &ControlClient, replicas: u8) -> Resul
         return Err(CommandError::Replicas(replicas));
     }
     let is_set = |state: &Control| state.settings().is_some_and(|settings| settings.replicas == replicas);
-    commit_until(control, &ControlOp::ReplicasSet { replicas }, is_set).await
+    commit_and_verify(control, &ControlOp::ReplicasSet { replicas }, is_set).await
 }
 
-/// Replaces the bridge overrides with `text` if their version number is still `after`. Returns whether they equal `text`.
+/// Replaces the run-time bridge settings with `text` if their version number is still `after`. Returns whether the
+/// settings then equal `text`.
 pub(crate) async fn set_bridge_overrides(
     control: &ControlClient,
     after: u64,
@@ -253,7 +259,8 @@ fn check_formed(control: &ControlClient) -> Result<(), CommandError> {
 /// Commits an operator's change within a timeout.
 async fn commit(control: &ControlClient, op: &ControlOp) -> Result<(), CommandError> {
     check_formed(control)?;
-    // A leader without a majority would keep the change in its log, and apply it whenever the other nodes return.
+    // Check for a majority first. A leader without one would keep the change in its log, and apply it whenever the
+    // other nodes return.
     let majority_answers = async { while !control.read_barrier().await {} };
     let is_committed =
         async { task::timeout(COMMIT_TIMEOUT, majority_answers).await.is_ok() && control.commit(op).await };
@@ -264,8 +271,8 @@ async fn commit(control: &ControlClient, op: &ControlOp) -> Result<(), CommandEr
     }
 }
 
-/// Commits `op`. `done` checks in the control state whether it had the intended effect.
-async fn commit_until(
+/// Commits `op`, and fails unless `done` then finds its intended effect in the control state.
+async fn commit_and_verify(
     control: &ControlClient,
     op: &ControlOp,
     done: impl Fn(&Control) -> bool,
@@ -278,43 +285,43 @@ async fn commit_until(
 mod tests {
     use super::*;
     use crate::operator::status::tests::group;
-    use crate::tests::fixtures::{apply, formed};
+    use crate::tests::fixtures::{apply, formed_control};
     use nightjar_base::{IncarnationId, Wall};
 
-    fn down(control: &mut Control, id: u64) {
+    fn mark_down(control: &mut Control, id: u64) {
         apply(control, ControlOp::NodeDown { id: NodeId(id), incarnation: IncarnationId(id), now: Wall(0) });
     }
 
     fn node<'a>(control: &'a Control, name: &str) -> &'a Node {
-        find(control, name).expect("the node exists")
+        find_node(control, name).expect("the node exists")
     }
 
-    fn may_leave(control: &Control, node: &Node, groups: &[GroupView]) -> Result<(), CommandError> {
-        super::may_leave(control, &View::new(NodeId(1), [].into()), node, groups)
+    fn check_can_leave(control: &Control, node: &Node, groups: &[GroupView]) -> Result<(), CommandError> {
+        super::check_can_leave(control, &View::new(NodeId(1), [].into()), node, groups)
     }
 
-    fn may_drain(control: &Control, node: &Node) -> Result<(), CommandError> {
-        super::may_drain(control, &View::new(NodeId(1), [].into()), node)
+    fn check_can_drain(control: &Control, node: &Node) -> Result<(), CommandError> {
+        super::check_can_drain(control, &View::new(NodeId(1), [].into()), node)
     }
 
     #[test]
     fn a_witness_cannot_take_over_from_the_last_server() {
-        let (control, mut view) = (formed(2), View::new(NodeId(1), [].into()));
+        let (control, mut view) = (formed_control(2), View::new(NodeId(1), [].into()));
         view.node_mut(NodeId(2)).report.is_witness = true;
-        assert_eq!(super::may_drain(&control, &view, node(&control, "n1")), Err(CommandError::Last(NodeId(1))));
-        assert_eq!(super::may_drain(&control, &view, node(&control, "n2")), Ok(()));
+        assert_eq!(super::check_can_drain(&control, &view, node(&control, "n1")), Err(CommandError::Last(NodeId(1))));
+        assert_eq!(super::check_can_drain(&control, &view, node(&control, "n2")), Ok(()));
     }
 
     #[test]
     fn nodes_are_found_by_id_name_or_address() {
-        let mut control = formed(3);
+        let mut control = formed_control(3);
         for text in ["n2", "n2:1", &NodeId(2).to_string()] {
             assert_eq!(node(&control, text).id(), NodeId(2));
         }
-        assert_eq!(find(&control, "n9"), Err(CommandError::Unknown("n9".to_owned())));
+        assert_eq!(find_node(&control, "n9"), Err(CommandError::Unknown("n9".to_owned())));
         apply(&mut control, ControlOp::NodeLeft { id: NodeId(2), now: Wall(0) });
-        assert_eq!(find(&control, "n2"), Err(CommandError::Unknown("n2".to_owned())));
-        assert_eq!(find(&control, &NodeId(2).to_string()), Err(CommandError::Gone(NodeId(2))));
+        assert_eq!(find_node(&control, "n2"), Err(CommandError::Unknown("n2".to_owned())));
+        assert_eq!(find_node(&control, &NodeId(2).to_string()), Err(CommandError::Gone(NodeId(2))));
     }
 
     #[test]
@@ -332,49 +339,49 @@ mod tests {
         let members = vec![start(1), start(2), start(12)];
         apply(&mut control, ControlOp::Form { settings, protocol: 1, members, now: Wall(0) });
         assert_eq!(node(&control, "node2").id(), NodeId(2));
-        assert_eq!(find(&control, "node"), Err(CommandError::Unknown("node".to_owned())));
+        assert_eq!(find_node(&control, "node"), Err(CommandError::Unknown("node".to_owned())));
     }
 
     #[test]
     fn the_last_serving_node_cannot_be_drained() {
-        let mut control = formed(2);
-        assert_eq!(may_drain(&control, node(&control, "n1")), Ok(()));
-        down(&mut control, 2);
-        assert_eq!(may_drain(&control, node(&control, "n1")), Err(CommandError::Last(NodeId(1))));
-        assert_eq!(may_leave(&control, node(&control, "n1"), &[]), Err(CommandError::Last(NodeId(1))));
+        let mut control = formed_control(2);
+        assert_eq!(check_can_drain(&control, node(&control, "n1")), Ok(()));
+        mark_down(&mut control, 2);
+        assert_eq!(check_can_drain(&control, node(&control, "n1")), Err(CommandError::Last(NodeId(1))));
+        assert_eq!(check_can_leave(&control, node(&control, "n1"), &[]), Err(CommandError::Last(NodeId(1))));
     }
 
     #[test]
     fn a_node_can_leave_if_a_majority_stays() {
-        let mut control = formed(3);
+        let mut control = formed_control(3);
         let groups = [group(0, &[1, 2, 3]), group(1, &[1]), group(2, &[1])];
-        let refused = may_leave(&control, node(&control, "n3"), &groups);
+        let refused = check_can_leave(&control, node(&control, "n3"), &groups);
         assert!(matches!(refused, Err(CommandError::NotDrained(..))), "{refused:?}");
         apply(&mut control, ControlOp::NodeDraining { id: NodeId(3), now: Wall(0) });
-        let refused = may_leave(&control, node(&control, "n3"), &groups);
+        let refused = check_can_leave(&control, node(&control, "n3"), &groups);
         assert!(refused.is_err_and(|refused| refused.to_string().ends_with("voter in 1 of the Raft groups")));
-        assert_eq!(may_leave(&control, node(&control, "n3"), &groups[1..]), Ok(()));
-        down(&mut control, 3);
-        assert_eq!(may_leave(&control, node(&control, "n3"), &groups), Ok(()));
-        down(&mut control, 2);
+        assert_eq!(check_can_leave(&control, node(&control, "n3"), &groups[1..]), Ok(()));
+        mark_down(&mut control, 3);
+        assert_eq!(check_can_leave(&control, node(&control, "n3"), &groups), Ok(()));
+        mark_down(&mut control, 2);
         let lost = [group(0, &[1, 2, 3])];
-        let mut four = formed(4);
-        [2, 3].into_iter().for_each(|id| down(&mut four, id));
-        assert_eq!(may_leave(&four, node(&four, "n3"), &lost), Err(CommandError::Majority(NodeId(3), 0)));
+        let mut four = formed_control(4);
+        [2, 3].into_iter().for_each(|id| mark_down(&mut four, id));
+        assert_eq!(check_can_leave(&four, node(&four, "n3"), &lost), Err(CommandError::Majority(NodeId(3), 0)));
     }
 
     #[test]
     fn only_a_node_that_is_down_is_replaced_by_one_that_is_up() {
-        let mut control = formed(3);
+        let mut control = formed_control(3);
         let replace = |control: &Control, old: &str, new: Option<&str>| {
-            may_replace(node(control, old), new.map(|new| node(control, new)))
+            check_can_replace(node(control, old), new.map(|new| node(control, new)))
         };
         assert_eq!(replace(&control, "n1", None), Err(CommandError::Up(NodeId(1))));
-        down(&mut control, 1);
+        mark_down(&mut control, 1);
         assert_eq!(replace(&control, "n1", None), Ok(()));
         assert_eq!(replace(&control, "n1", Some("n1")), Err(CommandError::Itself(NodeId(1))));
         assert_eq!(replace(&control, "n1", Some("n2")), Ok(()));
-        down(&mut control, 2);
+        mark_down(&mut control, 2);
         assert_eq!(replace(&control, "n1", Some("n2")), Err(CommandError::Down(NodeId(2))));
     }
 }

@@ -11,10 +11,10 @@ pub enum CommandError {
     /// The node belongs to a cluster already.
     #[error("this node already belongs to cluster {0}")]
     Belongs(String),
-    /// The initial members are set in the configuration.
+    /// The command is not allowed, because the configuration lists the cluster's initial members.
     #[error("this node finds its cluster through its configuration (cluster.nodes or cluster.dns)")]
     Configured,
-    /// The text is not an address.
+    /// The argument is not of the form `host:port`.
     #[error("{0:?}: expected a host and a port, such as 10.0.0.1:7883")]
     Address(String),
     /// The cluster rejected this node, which keeps retrying.
@@ -32,25 +32,25 @@ pub enum CommandError {
     /// The node was removed before.
     #[error("node {0} has left the cluster or was replaced")]
     Gone(NodeId),
-    /// The node is at the wrong stage.
+    /// The command is not valid at the node's membership stage, such as joining or draining.
     #[error("node {0} is {1}")]
     Stage(NodeId, &'static str),
-    /// The node must be up.
+    /// The node is down, and the command needs it to be up.
     #[error("node {0} is down: start it first")]
     Down(NodeId),
-    /// The node must be down.
+    /// The node is up, and only a node that is down can be replaced.
     #[error("node {0} is up and cannot be replaced: use `drain` and `leave` to remove a running node")]
     Up(NodeId),
-    /// No other node can take over.
+    /// The node is the last one that accepts clients.
     #[error("node {0} is the last active node that is up and accepts clients")]
     Last(NodeId),
-    /// The node still has votes or leaderships.
+    /// The node is still a voter or leader, so it cannot be removed yet.
     #[error("node {0} is not drained: {1}")]
     NotDrained(NodeId, String),
-    /// Too many other nodes are down.
+    /// Without the node, the Raft group with this number would have no majority.
     #[error("without node {0}, group {1} would have no majority: start the other nodes first")]
     Majority(NodeId, u16),
-    /// Both nodes are the same.
+    /// A node cannot replace itself.
     #[error("node {0} cannot replace itself")]
     Itself(NodeId),
     /// The number of voters is out of range.

@@ -1,4 +1,4 @@
-//! Operator requests that discovery carries out later, and the progress that it reports back.
+//! Stores the operator commands that the discovery task carries out later, and the progress that the task reports back.
 
 use nightjar_base::{NodeId, Tick};
 use parking_lot::Mutex;
@@ -12,8 +12,8 @@ pub(crate) struct OperatorRequests(Mutex<PendingRequests>);
 struct PendingRequests {
     bootstrap: Option<BootstrapRequest>,
     waiting_for: Option<String>,
-    /// The reason of the last refusal.
-    refused: Option<String>,
+    /// The reason why the cluster last refused to admit this node.
+    last_refusal: Option<String>,
     /// The nodes that a new node with the same address may replace.
     replaceable: BTreeSet<NodeId>,
     /// The time, address and shard count of the last join request that had the wrong shard count.
@@ -44,15 +44,15 @@ impl OperatorRequests {
         }
     }
 
-    /// Sets how this node finds its cluster, and forgets the refusal of an earlier attempt.
+    /// Sets whether this node joins or forms a cluster, and clears the reason why an earlier join was refused.
     pub(super) fn set_bootstrap(&self, request: BootstrapRequest) {
         let mut requests = self.0.lock();
         requests.bootstrap = Some(request);
-        requests.refused = None;
+        requests.last_refusal = None;
     }
 
     pub(super) fn last_refusal(&self) -> Option<String> {
-        self.0.lock().refused.clone()
+        self.0.lock().last_refusal.clone()
     }
 
     pub(crate) fn record_waiting(&self, what: &str) {
@@ -60,19 +60,19 @@ impl OperatorRequests {
     }
 
     pub(crate) fn record_refused(&self, why: &str) {
-        self.0.lock().refused = Some(why.to_owned());
+        self.0.lock().last_refusal = Some(why.to_owned());
     }
 
     pub(crate) fn record_shard_mismatch(&self, now: Tick, address: String, shards: u16) {
         self.0.lock().shard_mismatch = Some((now, address, shards));
     }
 
-    /// The address and the shard count of a node that was recently refused because of that count.
+    /// The address and shard count of a node whose join was recently refused because its shard count differs.
     pub(crate) fn refused_for_shards(&self, now: Tick) -> Option<(String, u16)> {
-        /// Far longer than the pause between the node's attempts.
-        const REMEMBERED_MS: u64 = 15_000;
+        /// How long a refusal is reported. This is far longer than the pause between the refused node's attempts.
+        const REPORT_REFUSAL_FOR_MS: u64 = 15_000;
         let (refused_at, address, shards) = self.0.lock().shard_mismatch.clone()?;
-        (now.since(refused_at) < REMEMBERED_MS).then_some((address, shards))
+        (now.since(refused_at) < REPORT_REFUSAL_FOR_MS).then_some((address, shards))
     }
 
     pub(super) fn allow_replacement(&self, node: NodeId) {

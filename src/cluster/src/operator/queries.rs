@@ -18,7 +18,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Handles a query from another node. Returns the response or an error message.
 pub type QueryHandler = Box<dyn Fn(Bytes) -> BoxFuture<Result<Bytes, String>> + Send + Sync>;
 
-/// The handler for queries, which the program sets once it can answer them.
+/// The handler for queries from other nodes. It is set once the admin API can answer them.
 #[derive(Default)]
 pub(crate) struct Queries(OnceLock<QueryHandler>);
 

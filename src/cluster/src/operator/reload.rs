@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 /// Reloads this node and returns its warnings.
 type Handler = Box<dyn Fn() -> BoxFuture<Result<Vec<String>, String>> + Send + Sync>;
 
-/// The handler for reload requests, which the program sets once it can reload.
+/// The handler for reload requests from other nodes. It is set once this node can reload its configuration.
 #[derive(Default)]
 pub(crate) struct Reloader(OnceLock<Handler>);
 
@@ -24,8 +24,8 @@ impl Reloader {
         let _ = self.0.set(handler);
     }
 
-    /// Reloads this node at the request of another one. The response has one warning per line. It needs no protocol
-    /// version: older nodes send an empty response and ignore the one that they receive.
+    /// Reloads this node's configuration at the request of another node. The response has one warning per line. This
+    /// format is compatible with older nodes, which send an empty response and ignore the one that they receive.
     pub(crate) async fn handle(&self) -> Result<Bytes, RemoteError> {
         let reload = self.0.get();
         let reload = reload.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is still starting"))?;
@@ -48,8 +48,8 @@ pub struct NodeReload {
     pub why: Option<String>,
 }
 
-/// Lists the other nodes. With `ask`, each node reloads and reports its result and warnings. `rpc_client` is `None` until this
-/// node is in a cluster.
+/// Lists the other nodes. If `ask` is true, each node reloads its configuration and reports its result and warnings.
+/// `rpc_client` is `None` until this node is in a cluster.
 pub(crate) async fn reload_others(
     local: &LocalNode,
     rpc_client: Option<&dyn RpcClient>,

@@ -10,7 +10,7 @@ use crate::settings::InitialMembers;
 use nightjar_base::millis;
 use nightjar_platform::task;
 
-/// The context of the commands `join` and `form`.
+/// The components needed by the commands `join` and `form`.
 pub(crate) struct SetupCommands<'a> {
     pub(crate) node: &'a LocalNode,
     pub(crate) identity: &'a IdentityFile,
@@ -18,7 +18,8 @@ pub(crate) struct SetupCommands<'a> {
 }
 
 impl SetupCommands<'_> {
-    /// Sets how this node finds its cluster, unless it has one or its configuration decides that.
+    /// Tells the discovery task to join or form a cluster. Fails if this node already has a cluster or configured
+    /// members.
     fn set_bootstrap_request(&self, request: BootstrapRequest) -> Result<(), CommandError> {
         if let Some(identity) = &*self.identity.lock() {
             return Err(CommandError::Belongs(identity.name()));

@@ -102,13 +102,13 @@ pub struct NodeStatus {
     pub replaceable: bool,
 }
 
-/// A group as this node sees it.
+/// The leader, members and apply lag of a Raft group, as this node sees them.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupView {
     pub(crate) id: ShardId,
     pub(crate) leader: Option<NodeId>,
     pub(crate) members: Members,
-    behind: u64,
+    unapplied_entries: u64,
 }
 
 impl GroupView {
@@ -116,8 +116,8 @@ impl GroupView {
     pub(crate) fn all(groups: &Groups) -> Vec<Self> {
         let snapshot = |group: &Arc<Group>| {
             let (_, last, applied) = group.progress();
-            let behind = last.saturating_sub(applied);
-            Self { id: group.id(), leader: group.leader(), members: group.members(), behind }
+            let unapplied_entries = last.saturating_sub(applied);
+            Self { id: group.id(), leader: group.leader(), members: group.members(), unapplied_entries }
         };
         groups.all().map(snapshot).collect()
     }
@@ -128,7 +128,7 @@ impl GroupView {
     }
 }
 
-pub(crate) fn stage(stage: Stage) -> &'static str {
+pub(crate) fn stage_name(stage: Stage) -> &'static str {
     match stage {
         Stage::Joining => "joining",
         Stage::Active => "active",
@@ -156,7 +156,7 @@ fn node_status(node: &Node, own: NodeId, groups: &[GroupView], replaceable: bool
         address: node.address().to_string(),
         clients: node.client_address().map(ToString::to_string),
         this: id == own,
-        stage: stage(node.stage()),
+        stage: stage_name(node.stage()),
         up: node.incarnation().is_some(),
         since: Time(node.since()),
         last_seen: None,
@@ -170,9 +170,11 @@ fn node_status(node: &Node, own: NodeId, groups: &[GroupView], replaceable: bool
 }
 
 /// The value of [`Status::state`] for the process `incarnation` of node `own`.
-fn state(control: &Control, own: NodeId, incarnation: IncarnationId, has_cluster: bool) -> &'static str {
+fn state_name(control: &Control, own: NodeId, incarnation: IncarnationId, has_cluster: bool) -> &'static str {
     match control.node(own) {
-        Some(node) if node.stage() == Stage::Gone || node.incarnation() == Some(incarnation) => stage(node.stage()),
+        Some(node) if node.stage() == Stage::Gone || node.incarnation() == Some(incarnation) => {
+            stage_name(node.stage())
+        }
         None if !has_cluster => "waiting",
         _ => "starting",
     }
@@ -208,11 +210,11 @@ impl Status {
 pub(crate) struct StatusInputs<'a> {
     pub(crate) local: &'a LocalNode,
     pub(crate) requests: &'a OperatorRequests,
-    /// `None` until the member runs.
+    /// The local broker. `None` until [`Member::run`](crate::Member::run) is called.
     pub(crate) broker: Option<&'a Arc<Broker>>,
     /// `None` until the Raft groups run.
     pub(crate) barriers: Option<&'a Barriers>,
-    /// Empty until the Raft groups run.
+    /// The state of each Raft group. Empty until the groups have started.
     pub(crate) groups: Vec<GroupView>,
     /// The cluster ID, if this node belongs to a cluster.
     pub(crate) cluster: Option<String>,
@@ -228,7 +230,7 @@ pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
     let has_backpressure = broker.is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
     let control = local.control.lock();
     let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
-    let state = state(&control, local.id, local.incarnation(), cluster.is_some());
+    let state = state_name(&control, local.id, local.incarnation(), cluster.is_some());
     let waiting_for = match state {
         "waiting" => requests.waiting_for(),
         "starting" => {
@@ -243,7 +245,7 @@ pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
             let replaceable = requests.is_replaceable(node.id());
             let status = node_status(node, local.id, groups, replaceable);
             let up = up.contains(&node.id());
-            let drained = status.drained && is_emptied(broker.map(Arc::as_ref), view, node);
+            let drained = status.drained && has_no_clients_left(broker.map(Arc::as_ref), view, node);
             let last_seen = if up { None } else { Some(Time(last_seen(view, node, local.clock.now()))) };
             NodeStatus { up, drained, last_seen, ..status }
         })
@@ -285,7 +287,7 @@ pub(crate) fn build(inputs: &StatusInputs<'_>) -> Status {
         shards_without_leader: shards_without_leader(view, shards, inputs.has_leaderless_shard),
         shards_missing_replicas,
         advice,
-        behind_entries: groups.iter().map(|group| group.behind).sum(),
+        behind_entries: groups.iter().map(|group| group.unapplied_entries).sum(),
         forward_waiting_bytes: inputs.forward_waiting_bytes,
         cannot_acknowledge,
         lack_of_room: lack_of_room.or(is_witness.then_some("this node is a witness and accepts no clients")),
@@ -340,7 +342,8 @@ fn cannot_acknowledge_reason(inputs: &StatusInputs<'_>, control: &Control, has_q
     Some(why.to_owned())
 }
 
-/// Whether a node runs. The cluster records a silent node as down only later, and only with a majority.
+/// Whether `node` is running and responds. The control state alone is not enough: it marks an unresponsive node as down
+/// only later, and only with a majority.
 pub(super) fn is_up(view: &View, node: &Node) -> bool {
     node.incarnation().is_some() && view.node(node.id()).is_reached
 }
@@ -350,11 +353,11 @@ fn last_seen(view: &View, node: &Node, now: Wall) -> Wall {
     view.node(node.id()).silence_ms.map_or(node.since(), |silence| Wall(now.0.saturating_sub(silence)))
 }
 
-/// Whether a draining node has no client left. Older versions do not report that.
-pub(super) fn is_emptied(broker: Option<&Broker>, view: &View, node: &Node) -> bool {
+/// Whether a draining node has no clients left. Nodes with older releases do not report that.
+pub(super) fn has_no_clients_left(broker: Option<&Broker>, view: &View, node: &Node) -> bool {
     match broker.filter(|_| node.id() == view.own) {
         Some(broker) => broker.is_emptied(),
-        None => node.version() < 2 || node.incarnation().is_none() || view.node(node.id()).report.is_emptied,
+        None => node.version() < 2 || node.incarnation().is_none() || view.node(node.id()).report.has_no_clients_left,
     }
 }
 
@@ -368,23 +371,23 @@ pub(crate) fn counts(view: &View, control: &Control, groups: Option<&Groups>) ->
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::tests::fixtures::{apply, formed};
+    use crate::tests::fixtures::{apply, formed_control};
     use nightjar_control::ControlOp;
 
-    /// The status of these nodes, all up.
+    /// Creates the statuses of `count` nodes that are all up.
     pub(crate) fn node_statuses(count: u64) -> Vec<NodeStatus> {
-        formed(count).members().map(|node| node_status(node, NodeId(1), &[], false)).collect()
+        formed_control(count).members().map(|node| node_status(node, NodeId(1), &[], false)).collect()
     }
 
     /// A group with these voters, led by the first.
     pub(crate) fn group(id: u16, voters: &[u64]) -> GroupView {
         let members = Members { voters: voters.iter().copied().collect(), ..Members::default() };
-        GroupView { id: ShardId(id), leader: voters.first().copied().map(NodeId), members, behind: 0 }
+        GroupView { id: ShardId(id), leader: voters.first().copied().map(NodeId), members, unapplied_entries: 0 }
     }
 
     #[test]
     fn a_node_is_drained_when_no_group_needs_it() {
-        let mut control = formed(3);
+        let mut control = formed_control(3);
         let groups = [group(0, &[1, 2, 3]), group(1, &[2]), group(2, &[1])];
         let drained = |control: &Control, id: u64, groups: &[GroupView]| {
             is_drained(control.node(NodeId(id)).expect("the node exists"), groups)
@@ -397,7 +400,8 @@ pub(crate) mod tests {
         assert_eq!((shown.leads, shown.votes, shown.control, shown.up), (1, 2, "follower", true));
         let shown = node_status(control.node(NodeId(1)).expect("the node exists"), NodeId(1), &groups, false);
         assert_eq!((shown.leads, shown.votes, shown.control, shown.this), (1, 1, "leader", true));
-        let state = |id, incarnation, has_cluster| state(&control, NodeId(id), IncarnationId(incarnation), has_cluster);
+        let state =
+            |id, incarnation, has_cluster| state_name(&control, NodeId(id), IncarnationId(incarnation), has_cluster);
         assert_eq!((state(3, 3, true), state(3, 4, true)), ("draining", "starting"));
         assert_eq!((state(9, 9, true), state(9, 9, false)), ("starting", "waiting"));
     }

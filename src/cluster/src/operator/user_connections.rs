@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The timeout for a node's response. Client tools time out after five seconds.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
 enum Question<'a> {
@@ -47,7 +47,7 @@ impl RemoteUsers {
         self.ask_all(&Question::IsFollowing).await.contains(&true)
     }
 
-    /// The answers that arrive within the timeout.
+    /// Sends `question` to the other nodes that are up, and returns the answers that arrive within the timeout.
     async fn ask_all<T: DeserializeOwned>(&self, question: &Question<'_>) -> Vec<T> {
         let others: Vec<NodeId> = {
             let view = self.health.view();
@@ -90,11 +90,11 @@ async fn ask_node_about_users<T: DeserializeOwned>(
     question: &Question<'_>,
 ) -> Option<T> {
     let request = ClusterRequest::UserConnections.to_node(Bytes::from(bincode::serialize(question).ok()?));
-    let answer = rpc_client.call(node, ConnectionClass::Snapshot, request, TIMEOUT).await;
+    let answer = rpc_client.call(node, ConnectionClass::Snapshot, request, QUERY_TIMEOUT).await;
     bincode::deserialize(&answer.ok()?).ok()
 }
 
-/// Answers a question from another node.
+/// Answers another node's question about the users that are connected to this node.
 pub(crate) fn handle(broker: &Broker, question: &[u8]) -> Result<Bytes, RemoteError> {
     let malformed = |error: bincode::Error| RemoteError::new(error_code::MALFORMED, error.to_string());
     let answer = match bincode::deserialize(question).map_err(malformed)? {

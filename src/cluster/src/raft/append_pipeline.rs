@@ -18,8 +18,8 @@ use openraft::type_config::{TypeConfigExt as _, alias::InstantOf};
 use openraft::{EntryPayload, Instant as _};
 use std::time::Duration;
 
-/// The longest time that a request waits for the answer to the previous one.
-const MAX_SPACING: Duration = Duration::from_millis(100);
+/// The longest time for which a request is held back while the previous one is unanswered.
+const MAX_REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of unanswered requests.
 const MAX_IN_FLIGHT: usize = 16;
 
@@ -35,7 +35,8 @@ struct Answer {
     bytes: usize,
     /// Whether the request was sent before the previous one was answered.
     is_pipelined: bool,
-    /// Whether more parts of the same openraft request follow. openraft gets one response for all parts.
+    /// Whether this is one part of a split openraft request, with more parts to follow. openraft gets one response for
+    /// all parts.
     has_more_parts: bool,
     elapsed: Duration,
     timeout: Duration,
@@ -44,17 +45,17 @@ struct Answer {
 struct AppendPipeline<'s, S> {
     peer: &'s mut RaftPeer,
     usual_timeout: Duration,
-    requests: Requests<S>,
+    requests: UnsentRequests<S>,
     in_flight: FuturesOrdered<BoxFuture<'static, Answer>>,
     bytes_in_flight: usize,
     last_sent: InstantOf<Types>,
-    /// The last entry that the follower has acknowledged of a request that was split into parts.
-    partial: Option<RaftLogId>,
+    /// The last entry that the follower has acknowledged so far, while a request is being sent in several parts.
+    last_acknowledged_part: Option<RaftLogId>,
     is_finished: bool,
 }
 
-/// Sends the requests in `input`, split to fit the follower's pace. Returns the responses in order, up to and including
-/// the first failure.
+/// Sends the append requests in `input`, split into parts of the size that the follower can handle. Returns the
+/// responses in order, up to and including the first failure.
 pub(super) fn send<'s, S>(peer: &'s mut RaftPeer, input: S, usual_timeout: Duration) -> BoxStream<'s, AppendResult>
 where
     S: Stream<Item = Append> + Send + Unpin + 'static,
@@ -62,11 +63,11 @@ where
     let pipeline = AppendPipeline {
         peer,
         usual_timeout,
-        requests: Requests { input: input.fuse(), rest: None },
+        requests: UnsentRequests { input: input.fuse(), rest: None },
         in_flight: FuturesOrdered::new(),
         bytes_in_flight: 0,
         last_sent: Types::now(),
-        partial: None,
+        last_acknowledged_part: None,
         is_finished: false,
     };
     Box::pin(unfold(pipeline, AppendPipeline::next))
@@ -81,15 +82,15 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
                 self.send(request);
             }
             let has_room = self.in_flight.len() < MAX_IN_FLIGHT && self.bytes_in_flight < max_bytes;
-            let pause = self.spacing().saturating_sub(self.last_sent.elapsed());
+            let pause = self.request_interval().saturating_sub(self.last_sent.elapsed());
             tokio::select! {
                 biased;
                 Some(answer) = self.in_flight.next() => {
-                    if let Some(result) = self.handle(answer) {
+                    if let Some(result) = self.handle_response(answer) {
                         return Some((result, self));
                     }
                 }
-                request = self.requests.next_after(pause, max_bytes), if has_room && !self.requests.is_empty() => {
+                request = self.requests.next_after_pause(pause, max_bytes), if has_room && !self.requests.is_empty() => {
                     request.into_iter().for_each(|request| self.send(request));
                 }
             }
@@ -97,9 +98,12 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
         None
     }
 
-    /// The delay between pipelined requests. A response takes up to two syncs.
-    fn spacing(&self) -> Duration {
-        self.peer.slow_sync().map_or(MAX_SPACING, |sync| (2 * sync / MAX_IN_FLIGHT as u32).min(MAX_SPACING))
+    /// The delay between pipelined requests. It spreads the maximum number of requests over two disk syncs, which is
+    /// how long a response can take.
+    fn request_interval(&self) -> Duration {
+        self.peer
+            .slow_sync()
+            .map_or(MAX_REQUEST_INTERVAL, |sync| (2 * sync / MAX_IN_FLIGHT as u32).min(MAX_REQUEST_INTERVAL))
     }
 
     fn send(&mut self, request: Append) {
@@ -121,26 +125,26 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
     }
 
     /// Handles a response. Returns the result for openraft, unless more parts of its request follow.
-    fn handle(&mut self, answer: Answer) -> Option<AppendResult> {
+    fn handle_response(&mut self, answer: Answer) -> Option<AppendResult> {
         let Answer { mut outcome, before, last, bytes, is_pipelined, has_more_parts, elapsed, timeout } = answer;
         self.bytes_in_flight -= bytes;
         match &outcome {
-            // An empty request says little about the disk: it only waits for writes in progress.
+            // Do not adapt the pace to a request without entries, whose response time says little about the disk.
             _ if before == last => {}
-            Ok(_) => self.peer.pace.answered(elapsed),
-            Err(PeerError::Call(CallError::TimedOut)) => self.peer.pace.timed_out(timeout),
+            Ok(_) => self.peer.pace.record_response(elapsed),
+            Err(PeerError::Call(CallError::TimedOut)) => self.peer.pace.record_timeout(timeout),
             Err(_) => {}
         }
         if is_pipelined && matches!(outcome, Ok(AppendEntriesResponse::Conflict)) {
             outcome = Err(PeerError::Overtaken);
         }
-        let partial = self.partial.take();
+        let partial = self.last_acknowledged_part.take();
         let result = match outcome {
             Ok(AppendEntriesResponse::Success) if has_more_parts => {
-                self.partial = last;
+                self.last_acknowledged_part = last;
                 return None;
             }
-            // The follower has stored the earlier parts.
+            // Report a partial success, because the follower has stored the earlier parts of this request.
             Err(_) if partial.is_some() => Ok(Ok(partial)),
             outcome => outcome.map(|answer| answer.into_stream_result(before, last)),
         };
@@ -150,13 +154,13 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
 }
 
 /// The requests that are not sent yet.
-struct Requests<S> {
+struct UnsentRequests<S> {
     input: Fuse<S>,
     /// The remainder of a request that exceeded the size limit.
     rest: Option<Append>,
 }
 
-impl<S: Stream<Item = Append> + Unpin> Requests<S> {
+impl<S: Stream<Item = Append> + Unpin> UnsentRequests<S> {
     fn is_empty(&self) -> bool {
         self.rest.is_none() && self.input.is_done()
     }
@@ -175,13 +179,13 @@ impl<S: Stream<Item = Append> + Unpin> Requests<S> {
         Some(request)
     }
 
-    async fn next_after(&mut self, pause: Duration, max_bytes: usize) -> Option<Append> {
+    async fn next_after_pause(&mut self, pause: Duration, max_bytes: usize) -> Option<Append> {
         task::sleep(pause).await;
         self.next(max_bytes).await
     }
 }
 
-/// Keeps up to `max_bytes` of entries, but at least one entry, and returns the rest.
+/// Truncates `entries` to `max_bytes`, keeping at least one entry, and returns the removed entries.
 fn split_off(entries: &mut Vec<RaftEntry>, max_bytes: usize) -> Vec<RaftEntry> {
     let mut bytes = 0;
     let exceeds = |entry: &RaftEntry| {

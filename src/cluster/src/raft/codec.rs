@@ -9,7 +9,7 @@
 
 use crate::raft::types::{
     RaftDecodeError, RaftEntry, RaftLogId, RaftSnapshotMeta, RaftVote, Types, decode_stored_members,
-    encode_stored_members, entry_id_of, from_log, log_id_of, to_log, vote,
+    encode_stored_members, entry_id_of, from_journal_entry, log_id_of, to_journal_entry, vote,
 };
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nightjar_store::{Content, EntryId, LogEntry};
@@ -19,45 +19,45 @@ use openraft::raft::{
 use openraft::storage::SnapshotMeta;
 
 const FORMAT_VERSION: u8 = 1;
-/// The bytes of an entry besides its payload.
+/// The size of an encoded entry without its payload.
 const ENTRY_HEADER_BYTES: usize = 21;
 
 /// Decodes the fields of a message in order.
 struct MessageReader {
     rest: Bytes,
-    what: &'static str,
+    message_kind: &'static str,
 }
 
 impl MessageReader {
-    fn new(bytes: Bytes, what: &'static str) -> Result<Self, RaftDecodeError> {
-        let mut reader = Self { rest: bytes, what };
-        if reader.u8()? == FORMAT_VERSION { Ok(reader) } else { Err(RaftDecodeError(what)) }
+    fn new(bytes: Bytes, message_kind: &'static str) -> Result<Self, RaftDecodeError> {
+        let mut reader = Self { rest: bytes, message_kind };
+        if reader.u8()? == FORMAT_VERSION { Ok(reader) } else { Err(RaftDecodeError(message_kind)) }
     }
 
     fn u8(&mut self) -> Result<u8, RaftDecodeError> {
-        self.rest.try_get_u8().map_err(|_| RaftDecodeError(self.what))
+        self.rest.try_get_u8().map_err(|_| RaftDecodeError(self.message_kind))
     }
 
     fn u32(&mut self) -> Result<u32, RaftDecodeError> {
-        self.rest.try_get_u32_le().map_err(|_| RaftDecodeError(self.what))
+        self.rest.try_get_u32_le().map_err(|_| RaftDecodeError(self.message_kind))
     }
 
     fn u64(&mut self) -> Result<u64, RaftDecodeError> {
-        self.rest.try_get_u64_le().map_err(|_| RaftDecodeError(self.what))
+        self.rest.try_get_u64_le().map_err(|_| RaftDecodeError(self.message_kind))
     }
 
     fn bool(&mut self) -> Result<bool, RaftDecodeError> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(RaftDecodeError(self.what)),
+            _ => Err(RaftDecodeError(self.message_kind)),
         }
     }
 
     fn bytes(&mut self) -> Result<Bytes, RaftDecodeError> {
         let length = self.u32()? as usize;
         if length > self.rest.len() {
-            return Err(RaftDecodeError(self.what));
+            return Err(RaftDecodeError(self.message_kind));
         }
         Ok(self.rest.split_to(length))
     }
@@ -80,15 +80,15 @@ impl MessageReader {
             0 => Content::Blank,
             1 => Content::Members,
             2 => Content::Batches,
-            _ => return Err(RaftDecodeError(self.what)),
+            _ => return Err(RaftDecodeError(self.message_kind)),
         };
         // Copy the payload, so that the log does not keep the much larger message buffer alive.
         let payload = Bytes::copy_from_slice(&self.bytes()?);
-        from_log(LogEntry { point, content, payload })
+        from_journal_entry(LogEntry { point, content, payload })
     }
 
-    fn end(self) -> Result<(), RaftDecodeError> {
-        if self.rest.is_empty() { Ok(()) } else { Err(RaftDecodeError(self.what)) }
+    fn expect_end(self) -> Result<(), RaftDecodeError> {
+        if self.rest.is_empty() { Ok(()) } else { Err(RaftDecodeError(self.message_kind)) }
     }
 }
 
@@ -119,7 +119,7 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 }
 
 pub(super) fn encode_append(request: AppendEntriesRequest<Types>) -> Bytes {
-    let entries: Vec<LogEntry> = request.entries.into_iter().map(to_log).collect();
+    let entries: Vec<LogEntry> = request.entries.into_iter().map(to_journal_entry).collect();
     let size = entries.iter().map(|entry| ENTRY_HEADER_BYTES + entry.payload.len()).sum::<usize>();
     let mut out = new_message(64 + size);
     put_vote(&mut out, &request.vote);
@@ -147,7 +147,7 @@ pub(super) fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<Types>,
     for _ in 0..count {
         entries.push(reader.entry()?);
     }
-    reader.end()?;
+    reader.expect_end()?;
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
@@ -169,16 +169,16 @@ pub(super) fn encode_append_response(response: &AppendEntriesResponse<Types>) ->
 }
 
 pub(super) fn decode_append_response(bytes: Bytes) -> Result<AppendEntriesResponse<Types>, RaftDecodeError> {
-    let what = "append response";
-    let mut reader = MessageReader::new(bytes, what)?;
+    let message_kind = "append response";
+    let mut reader = MessageReader::new(bytes, message_kind)?;
     let response = match reader.u8()? {
         0 => AppendEntriesResponse::Success,
         1 => AppendEntriesResponse::PartialSuccess(reader.log_id()?),
         2 => AppendEntriesResponse::Conflict,
         3 => AppendEntriesResponse::HigherVote(reader.vote()?),
-        _ => return Err(RaftDecodeError(what)),
+        _ => return Err(RaftDecodeError(message_kind)),
     };
-    reader.end().map(|()| response)
+    reader.expect_end().map(|()| response)
 }
 
 pub(super) fn encode_vote_request(request: &VoteRequest<Types>) -> Bytes {
@@ -193,7 +193,7 @@ pub(super) fn decode_vote_request(bytes: Bytes) -> Result<VoteRequest<Types>, Ra
     let mut reader = MessageReader::new(bytes, "vote request")?;
     let mut request = VoteRequest::new(reader.vote()?, reader.log_id()?);
     request.leadership_transfer = reader.bool()?;
-    reader.end().map(|()| request)
+    reader.expect_end().map(|()| request)
 }
 
 pub(super) fn encode_vote_response(response: &VoteResponse<Types>) -> Bytes {
@@ -207,7 +207,7 @@ pub(super) fn encode_vote_response(response: &VoteResponse<Types>) -> Bytes {
 pub(super) fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse<Types>, RaftDecodeError> {
     let mut reader = MessageReader::new(bytes, "vote response")?;
     let (vote, last, granted) = (reader.vote()?, reader.log_id()?, reader.bool()?);
-    reader.end().map(|()| VoteResponse::new(vote, last, granted))
+    reader.expect_end().map(|()| VoteResponse::new(vote, last, granted))
 }
 
 pub(super) fn encode_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
@@ -221,10 +221,10 @@ pub(super) fn encode_transfer(request: &TransferLeaderRequest<Types>) -> Bytes {
 pub(super) fn decode_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<Types>, RaftDecodeError> {
     let mut reader = MessageReader::new(bytes, "transfer of leadership")?;
     let (from, to, last) = (reader.vote()?, reader.u64()?, reader.log_id()?);
-    reader.end().map(|()| TransferLeaderRequest::new(from, to, last))
+    reader.expect_end().map(|()| TransferLeaderRequest::new(from, to, last))
 }
 
-/// The first part of a snapshot: the leader's vote and the metadata.
+/// Encodes the header of a snapshot transfer: the leader's vote and the snapshot's metadata.
 pub(super) fn encode_snapshot(vote: &RaftVote, meta: &RaftSnapshotMeta) -> Bytes {
     let mut out = new_message(256);
     put_vote(&mut out, vote);
@@ -237,20 +237,20 @@ pub(super) fn decode_snapshot(bytes: Bytes) -> Result<(RaftVote, RaftSnapshotMet
     let mut reader = MessageReader::new(bytes, "snapshot")?;
     let (vote, last_log_id) = (reader.vote()?, reader.log_id()?);
     let last_membership = decode_stored_members(&reader.bytes()?)?;
-    reader.end().map(|()| (vote, SnapshotMeta { last_log_id, last_membership }))
+    reader.expect_end().map(|()| (vote, SnapshotMeta { last_log_id, last_membership }))
 }
 
-/// The number of a chunk within a transfer; in the last message, the number of chunks.
+/// Identifies a chunk within a snapshot transfer. In the final message, `number` is the total number of chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChunkId {
-    /// A random number that the receiver has chosen.
+    /// The ID of the transfer, which the receiver chooses at random.
     pub(super) transfer: u64,
     pub(super) number: u32,
 }
 
 impl ChunkId {
     /// Encodes a message that consists of this ID and `content`.
-    pub(super) fn prefix(self, content: &[u8]) -> Bytes {
+    pub(super) fn encode_with(self, content: &[u8]) -> Bytes {
         let mut out = new_message(12 + content.len());
         out.put_u64_le(self.transfer);
         out.put_u32_le(self.number);
@@ -259,7 +259,7 @@ impl ChunkId {
     }
 
     /// Splits a message into its ID and content.
-    pub(super) fn read(bytes: Bytes) -> Result<(Self, Bytes), RaftDecodeError> {
+    pub(super) fn decode_with_content(bytes: Bytes) -> Result<(Self, Bytes), RaftDecodeError> {
         let mut reader = MessageReader::new(bytes, "snapshot chunk")?;
         let id = Self { transfer: reader.u64()?, number: reader.u32()? };
         Ok((id, reader.rest))
@@ -275,7 +275,7 @@ pub(super) fn encode_snapshot_response(response: &SnapshotResponse<Types>) -> By
 pub(super) fn decode_snapshot_response(bytes: Bytes) -> Result<SnapshotResponse<Types>, RaftDecodeError> {
     let mut reader = MessageReader::new(bytes, "snapshot response")?;
     let vote = reader.vote()?;
-    reader.end().map(|()| SnapshotResponse::new(vote))
+    reader.expect_end().map(|()| SnapshotResponse::new(vote))
 }
 
 #[cfg(test)]
@@ -297,7 +297,7 @@ mod tests {
     }
 
     /// Whether decoding fails for every truncation of `bytes`, and with one extra byte.
-    fn is_exact<T>(bytes: &Bytes, decode: impl Fn(Bytes) -> Result<T, RaftDecodeError>) -> bool {
+    fn rejects_wrong_lengths<T>(bytes: &Bytes, decode: impl Fn(Bytes) -> Result<T, RaftDecodeError>) -> bool {
         let longer = Bytes::from([bytes, &b"x"[..]].concat());
         (0..bytes.len()).all(|length| decode(bytes.slice(..length)).is_err()) && decode(longer).is_err()
     }
@@ -319,7 +319,7 @@ mod tests {
         let read = decode_append(bytes.clone()).unwrap();
         assert_eq!((read.vote, read.prev_log_id, read.leader_commit), (request.vote, request.prev_log_id, None));
         assert_eq!(read.entries, entries);
-        assert!(is_exact(&bytes, decode_append));
+        assert!(rejects_wrong_lengths(&bytes, decode_append));
         for answer in [
             AppendEntriesResponse::Success,
             AppendEntriesResponse::PartialSuccess(id(1, 2)),
@@ -328,7 +328,7 @@ mod tests {
         ] {
             let bytes = encode_append_response(&answer);
             assert_eq!(decode_append_response(bytes.clone()).unwrap(), answer);
-            assert!(is_exact(&bytes, decode_append_response));
+            assert!(rejects_wrong_lengths(&bytes, decode_append_response));
         }
     }
 
@@ -338,25 +338,25 @@ mod tests {
         request.leadership_transfer = true;
         let bytes = encode_vote_request(&request);
         assert_eq!(decode_vote_request(bytes.clone()).unwrap(), request);
-        assert!(is_exact(&bytes, decode_vote_request));
+        assert!(rejects_wrong_lengths(&bytes, decode_vote_request));
 
         let response = VoteResponse::new(vote(3, 4, false), None, true);
         let bytes = encode_vote_response(&response);
         assert_eq!(decode_vote_response(bytes.clone()).unwrap(), response);
-        assert!(is_exact(&bytes, decode_vote_response));
+        assert!(rejects_wrong_lengths(&bytes, decode_vote_response));
 
         let transfer = TransferLeaderRequest::new(vote(3, 4, true), 7, id(3, 9));
         let bytes = encode_transfer(&transfer);
         assert_eq!(decode_transfer(bytes.clone()).unwrap(), transfer);
-        assert!(is_exact(&bytes, decode_transfer));
+        assert!(rejects_wrong_lengths(&bytes, decode_transfer));
 
         let meta = SnapshotMeta { last_log_id: id(3, 9), last_membership: StoredMembership::new(id(1, 1), members()) };
         let bytes = encode_snapshot(&vote(3, 4, true), &meta);
         assert_eq!(decode_snapshot(bytes.clone()).unwrap(), (vote(3, 4, true), meta));
-        assert!(is_exact(&bytes, decode_snapshot));
+        assert!(rejects_wrong_lengths(&bytes, decode_snapshot));
         let id = ChunkId { transfer: u64::MAX - 3, number: 7 };
-        let chunk = id.prefix(b"rows");
-        assert_eq!(ChunkId::read(chunk.clone()).unwrap(), (id, Bytes::from_static(b"rows")));
-        assert!((0..chunk.len() - 4).all(|length| ChunkId::read(chunk.slice(..length)).is_err()));
+        let chunk = id.encode_with(b"rows");
+        assert_eq!(ChunkId::decode_with_content(chunk.clone()).unwrap(), (id, Bytes::from_static(b"rows")));
+        assert!((0..chunk.len() - 4).all(|length| ChunkId::decode_with_content(chunk.slice(..length)).is_err()));
     }
 }

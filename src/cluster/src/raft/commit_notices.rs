@@ -1,9 +1,9 @@
-//! Sends commit notices as cheaply as possible.
+//! Reduces the cost of commit notices, the messages that tell a follower that entries are committed.
 //!
-//! openraft follows each entry with an append request that only moves the commit index. Such a notice needs no answer. It is
-//! dropped if the next entries of a burst carry the same index, or if the answer to the member's own proposal does.
+//! openraft follows each entry with an append request that only moves the commit index. Such a notice needs no answer.
+//! It is dropped if the next entries carry the same index, or if the answer to the follower's own proposal does.
 //!
-//! A notice is lost only with its connection. The member then falls behind, and asks for the commit index.
+//! A notice is lost only with its connection. The follower then falls behind, and asks for the commit index.
 
 use crate::raft::types::{Types, entry_id_of};
 use futures_util::stream::{BoxStream, Fuse, Stream, StreamExt, unfold};
@@ -17,17 +17,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The longest gap between entries of a burst.
-const BURST_GAP: Duration = Duration::from_millis(5);
-/// The longest delay of a commit notice.
+/// Entries that follow each other within this time count as a burst, in which more entries are expected soon.
+const MAX_BURST_GAP: Duration = Duration::from_millis(5);
+/// The longest time that a commit notice is held back in case another message carries its commit index.
 const MAX_COMMIT_DELAY: Duration = Duration::from_millis(2);
 
 type Append = AppendEntriesRequest<Types>;
 
-/// The state of one member's proposals: how many are pending, and the commit index that responses have carried.
+/// The state of one follower's proposals to this leader: how many are unanswered, and the highest commit index that an
+/// answer has carried.
 #[derive(Debug, Default)]
 pub(super) struct Proposer {
-    unanswered: usize,
+    unanswered_proposals: usize,
     notified_index: u64,
 }
 
@@ -40,30 +41,30 @@ impl Proposers {
         self.0.lock().entry(node).or_default().clone()
     }
 
-    /// Records a proposal of `node`. It counts as answered when the result is dropped.
-    pub(super) fn begin(&self, node: NodeId) -> PendingAnswer {
+    /// Records an unanswered proposal from `node`. It counts as answered when the returned guard is dropped.
+    pub(super) fn begin_proposal(&self, node: NodeId) -> PendingAnswer {
         let proposer = self.for_node(node);
-        proposer.send_modify(|proposer| proposer.unanswered += 1);
+        proposer.send_modify(|proposer| proposer.unanswered_proposals += 1);
         PendingAnswer { proposer, notified_index: 0 }
     }
 }
 
 pub(super) struct PendingAnswer {
     proposer: watch::Sender<Proposer>,
-    /// The commit index in the answer.
+    /// The commit index that the answer to the proposal carries.
     pub(super) notified_index: u64,
 }
 
 impl Drop for PendingAnswer {
     fn drop(&mut self) {
         self.proposer.send_modify(|proposer| {
-            proposer.unanswered -= 1;
+            proposer.unanswered_proposals -= 1;
             proposer.notified_index = proposer.notified_index.max(self.notified_index);
         });
     }
 }
 
-struct Appends<S, F> {
+struct NoticeFilter<S, F> {
     input: Fuse<S>,
     proposer: watch::Receiver<Proposer>,
     send_notice: F,
@@ -72,29 +73,31 @@ struct Appends<S, F> {
     is_burst: bool,
 }
 
-/// Filters commit notices out of `input`, and passes the ones that the member needs to `send_notice`.
-pub(super) fn divert(
+/// Removes the commit notices from the append requests in `input`, and passes those that the follower needs to
+/// `send_notice`.
+pub(super) fn divert_notices(
     input: impl Stream<Item = Append> + Send + Unpin + 'static,
     proposer: watch::Receiver<Proposer>,
     send_notice: impl Fn(Append) + Send + 'static,
 ) -> BoxStream<'static, Append> {
-    let requests = Appends { input: input.fuse(), proposer, send_notice, last_entries_at: None, is_burst: false };
-    Box::pin(unfold(requests, Appends::next))
+    let requests = NoticeFilter { input: input.fuse(), proposer, send_notice, last_entries_at: None, is_burst: false };
+    Box::pin(unfold(requests, NoticeFilter::next))
 }
 
-impl<S: Stream<Item = Append> + Unpin, F: Fn(Append)> Appends<S, F> {
+impl<S: Stream<Item = Append> + Unpin, F: Fn(Append)> NoticeFilter<S, F> {
     async fn next(mut self) -> Option<(Append, Self)> {
         loop {
             let mut request = self.input.next().await?;
             if request.entries.is_empty() {
                 if self.last_entries_at.is_none() {
-                    // This request may be a heartbeat or a probe, which needs a response.
+                    // No entries were sent yet, so this empty request may be a heartbeat or a probe, which needs a
+                    // response.
                     return Some((request, self));
                 }
                 let _ = task::timeout(MAX_COMMIT_DELAY, self.wait_for_piggyback(&mut request)).await;
             }
             if !request.entries.is_empty() {
-                self.is_burst = self.last_entries_at.is_some_and(|newest| newest.elapsed() < BURST_GAP);
+                self.is_burst = self.last_entries_at.is_some_and(|newest| newest.elapsed() < MAX_BURST_GAP);
                 self.last_entries_at = Some(Types::now());
                 return Some((request, self));
             }
@@ -104,12 +107,15 @@ impl<S: Stream<Item = Append> + Unpin, F: Fn(Append)> Appends<S, F> {
         }
     }
 
-    /// Waits for another message with the same commit index, if one is expected. Later requests replace `notice`.
+    /// Waits for another message that carries the commit index of `notice`, if one is expected. A later append request
+    /// overwrites `notice`.
     async fn wait_for_piggyback(&mut self, notice: &mut Append) {
         if !self.is_burst {
             let index = entry_id_of(notice.leader_commit).index;
-            let _ =
-                self.proposer.wait_for(|proposer| proposer.unanswered == 0 || proposer.notified_index >= index).await;
+            let _ = self
+                .proposer
+                .wait_for(|proposer| proposer.unanswered_proposals == 0 || proposer.notified_index >= index)
+                .await;
         }
         while self.is_burst
             && notice.entries.is_empty()
@@ -131,7 +137,8 @@ mod tests {
     use openraft::entry::RaftEntry as _;
     use tokio::sync::mpsc;
 
-    /// An append with the entry `index`, or only the notice that all entries before it are committed.
+    /// Creates an append request that commits all entries before `index`. With `has_entry`, it also carries the entry
+    /// `index`.
     fn append(index: u64, has_entry: bool) -> Append {
         let before = log_id_of(EntryId { term: 1, index: index - 1 });
         let payload = EntryPayload::Normal(Proposal(Bytes::new()));
@@ -140,8 +147,9 @@ mod tests {
         Append { vote: vote(1, 1, true), prev_log_id: before, entries, leader_commit: before }
     }
 
-    /// Sends appends, each after a delay in milliseconds. Returns the indexes of those that pass, and of the notices.
-    async fn run(proposers: &Proposers, appends: &[(u64, u64, bool)]) -> (Vec<u64>, Vec<u64>) {
+    /// Filters append requests, each given as (delay in milliseconds, index, has an entry). Returns the indexes of the
+    /// requests that pass the filter, and of the commit notices that are sent.
+    async fn run_filter(proposers: &Proposers, appends: &[(u64, u64, bool)]) -> (Vec<u64>, Vec<u64>) {
         let index = |request: Append| entry_id_of(request.prev_log_id).index + 1;
         let input = futures_util::stream::iter(appends.to_owned()).then(async |(delay, index, has_entry)| {
             task::sleep(Duration::from_millis(delay)).await;
@@ -149,34 +157,39 @@ mod tests {
         });
         let (sender, mut notices) = mpsc::channel(16);
         let send_notice = move |notice| sender.try_send(index(notice)).unwrap();
-        let passed =
-            divert(Box::pin(input), proposers.for_node(NodeId(2)).subscribe(), send_notice).map(index).collect().await;
+        let passed = divert_notices(Box::pin(input), proposers.for_node(NodeId(2)).subscribe(), send_notice)
+            .map(index)
+            .collect()
+            .await;
         (passed, std::iter::from_fn(|| notices.try_recv().ok()).collect())
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_heartbeat_gets_an_answer_and_a_notice_does_not() {
         let appends = [(0, 1, false), (9, 1, true), (0, 2, false), (9, 2, true), (0, 3, false)];
-        assert_eq!(run(&Proposers::default(), &appends).await, (vec![1, 1, 2], vec![2, 3]));
+        assert_eq!(run_filter(&Proposers::default(), &appends).await, (vec![1, 1, 2], vec![2, 3]));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_next_entries_of_a_burst_carry_the_commit_index() {
         let appends = [(0, 1, true), (0, 2, true), (0, 3, false), (1, 3, true), (0, 4, false), (9, 4, true)];
-        assert_eq!(run(&Proposers::default(), &appends).await, (vec![1, 2, 3, 4], vec![4]));
+        assert_eq!(run_filter(&Proposers::default(), &appends).await, (vec![1, 2, 3, 4], vec![4]));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_proposer_is_not_notified_twice() {
         for (notified_index, notices) in [(1, vec![]), (0, vec![2])] {
             let proposers = Proposers::default();
-            let mut pending = proposers.begin(NodeId(2));
+            let mut pending = proposers.begin_proposal(NodeId(2));
             let answer = async {
                 task::sleep(Duration::from_millis(1)).await;
                 pending.notified_index = notified_index;
                 drop(pending);
             };
-            assert_eq!(tokio::join!(run(&proposers, &[(0, 1, true), (0, 2, false)]), answer).0, (vec![1], notices));
+            assert_eq!(
+                tokio::join!(run_filter(&proposers, &[(0, 1, true), (0, 2, false)]), answer).0,
+                (vec![1], notices)
+            );
         }
     }
 }

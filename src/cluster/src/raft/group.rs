@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A placeholder that matches no node, because node IDs are random.
+/// A placeholder node ID. It matches no real node, because node IDs are random.
 const NO_NODE: u64 = 0;
 /// The maximum number of elections that this node starts after a failed leadership transfer.
 const MAX_TRANSFER_TRIES: usize = 4;
@@ -40,7 +40,7 @@ pub enum GroupError {
     /// This node does not lead the group. Nothing was proposed.
     #[error("this node does not lead group {group}")]
     NotLeader {
-        /// The group.
+        /// The ID of the group.
         group: u16,
         /// The leader, if known.
         leader: Option<NodeId>,
@@ -48,21 +48,21 @@ pub enum GroupError {
     /// The leader changed after it had appended the proposal, which may still be committed.
     #[error("group {group} has lost its leader")]
     Unknown {
-        /// The group.
+        /// The ID of the group.
         group: u16,
     },
-    /// Too few members answer.
+    /// No majority of the voters responded.
     #[error("group {group} has no quorum: too few members respond")]
     NoQuorum {
-        /// The group.
+        /// The ID of the group.
         group: u16,
     },
     /// The group rejected the operation, possibly only for now.
     #[error("group {group}: {why}")]
     Refused {
-        /// The group.
+        /// The ID of the group.
         group: u16,
-        /// The reason.
+        /// The reason for the rejection.
         why: String,
     },
 }
@@ -70,7 +70,7 @@ pub enum GroupError {
 /// A term and its leader. The same node may lead again in a later term, with others in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
-    /// The term.
+    /// The Raft term.
     pub term: u64,
     /// The leader, if there is one.
     pub leader: Option<NodeId>,
@@ -88,11 +88,11 @@ pub struct Group {
     pub(super) node: NodeId,
     pub(super) raft: Raft<Types, GroupStateMachine>,
     pub(super) log: GroupLog,
-    kept_log: LogRetention,
+    log_retention: LogRetention,
     proposers: Arc<Proposers>,
     disk_pace: Arc<DiskPace>,
     snapshot_receiver: SnapshotReceiver,
-    /// When this node last campaigned against a candidate with an older log.
+    /// When this node last started an election because a candidate had an older log than its own.
     last_campaign_permit: Mutex<Option<InstantOf<Types>>>,
 }
 
@@ -125,30 +125,30 @@ impl Group {
         let raft = Raft::new(node.0, raft_config, network, LogStore(log.clone()), machine).await;
         let raft = raft.map_err(|error| GroupError::Refused { group: id.0, why: error.to_string() })?;
         let snapshot_receiver = SnapshotReceiver::new(id, config.store.clone(), raft.clone());
-        let kept_log = LogRetention {
+        let log_retention = LogRetention {
             log: log.clone(),
-            newest_entries: config.control_timing.kept_entries,
+            min_kept_entries: config.control_timing.kept_entries,
             snapshot_offers,
             up_nodes: Arc::clone(up_nodes),
         };
         let disk_pace = Arc::clone(disk_pace);
         let last_campaign_permit = Mutex::default();
-        Ok(Self { id, node, raft, log, kept_log, proposers, disk_pace, snapshot_receiver, last_campaign_permit })
+        Ok(Self { id, node, raft, log, log_retention, proposers, disk_pace, snapshot_receiver, last_campaign_permit })
     }
 
-    fn refused(&self, why: impl std::fmt::Display) -> GroupError {
+    fn refusal_error(&self, why: impl std::fmt::Display) -> GroupError {
         GroupError::Refused { group: self.id.0, why: why.to_string() }
     }
 
-    fn not_leader(&self, leader: Option<u64>) -> GroupError {
+    fn not_leader_error(&self, leader: Option<u64>) -> GroupError {
         GroupError::NotLeader { group: self.id.0, leader: leader.map(NodeId) }
     }
 
-    fn write_error(&self, error: RaftError<Types, ClientWriteError<Types>>) -> GroupError {
+    fn convert_write_error(&self, error: RaftError<Types, ClientWriteError<Types>>) -> GroupError {
         match error {
-            RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => self.not_leader(forward.leader_id),
+            RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => self.not_leader_error(forward.leader_id),
             RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => GroupError::Unknown { group: self.id.0 },
-            other => self.refused(other),
+            other => self.refusal_error(other),
         }
     }
 
@@ -165,7 +165,7 @@ impl Group {
     pub async fn propose(&self, entry: Bytes) -> Result<EntryId, GroupError> {
         match self.raft.client_write(Proposal(entry)).await {
             Ok(written) => Ok(entry_id_of(Some(written.log_id))),
-            Err(error) => Err(self.write_error(error)),
+            Err(error) => Err(self.convert_write_error(error)),
         }
     }
 
@@ -189,14 +189,14 @@ impl Group {
         })
     }
 
-    /// Awaits a `proposal` from the member `from`, and returns the commit notice for the response. No separate notice
-    /// is sent.
+    /// Awaits a `proposal` from the node `from`, and returns a response that tells it the new commit index. That node
+    /// gets no separate commit notice.
     pub(crate) async fn answer_proposal(
         &self,
         from: NodeId,
         proposal: impl Future<Output = Result<EntryId, GroupError>>,
     ) -> Result<Bytes, GroupError> {
-        let mut pending = self.proposers.begin(from);
+        let mut pending = self.proposers.begin_proposal(from);
         let point = proposal.await?;
         let notice = self.commit_notice(point);
         pending.notified_index = if notice.is_empty() { 0 } else { point.index };
@@ -206,12 +206,12 @@ impl Group {
     /// Handles a commit notice from the leader by applying the committed entries.
     pub async fn on_commit_notice(&self, notice: Bytes) {
         let Ok(request) = codec::decode_append(notice.clone()) else { return };
-        // The entry arrives on another connection, possibly after the notice.
+        // The log entry arrives on another connection, possibly after the notice, so wait for it first.
         let index = entry_id_of(request.prev_log_id).index;
         let mut metrics = self.raft.metrics();
         let has_entry = async { while self.progress().1 < index && metrics.changed().await.is_ok() {} };
         let _ = task::timeout(self.disk_pace.election_time(), has_entry).await;
-        // If this fails, the proposal is repeated and answered again.
+        // If this fails, the proposal is sent again, and its answer carries a new notice.
         let _ = self.handle(RaftRpc::Append, notice).await;
     }
 
@@ -224,7 +224,7 @@ impl Group {
         let nodes: BTreeMap<u64, EmptyNode> = members.iter().map(|node| (node.0, EmptyNode::new())).collect();
         match self.raft.initialize(nodes).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(error) => Err(self.refused(error)),
+            Err(error) => Err(self.refusal_error(error)),
         }
     }
 
@@ -235,19 +235,19 @@ impl Group {
     pub async fn add_learner(&self, node: NodeId, wait: bool) -> Result<(), GroupError> {
         // openraft's own wait would return at once, because `raft_config` sets an unlimited lag threshold.
         let added = self.raft.add_learner(node.0, EmptyNode::new(), false).await;
-        let entry = entry_id_of(Some(added.map_err(|error| self.write_error(error))?.log_id));
+        let entry = entry_id_of(Some(added.map_err(|error| self.convert_write_error(error))?.log_id));
         if wait { self.wait_for_member(node, entry).await } else { Ok(()) }
     }
 
-    /// As the leader: waits until `node` has the log up to `entry`.
+    /// Waits until `node` has replicated the log up to `entry`. This node must be the leader.
     async fn wait_for_member(&self, node: NodeId, entry: EntryId) -> Result<(), GroupError> {
         let mut metrics = self.raft.metrics();
         loop {
             let matched = metrics.borrow_and_update().replication.as_ref().and_then(|all| all.get(&node.0).copied());
-            if entry_id_of(matched.ok_or_else(|| self.not_leader(None))?).index >= entry.index {
+            if entry_id_of(matched.ok_or_else(|| self.not_leader_error(None))?).index >= entry.index {
                 return Ok(());
             }
-            metrics.changed().await.map_err(|_| self.refused("it has stopped"))?;
+            metrics.changed().await.map_err(|_| self.refusal_error("it has stopped"))?;
         }
     }
 
@@ -258,11 +258,11 @@ impl Group {
     pub async fn change_voters(&self, voters: &BTreeSet<NodeId>, removed: &BTreeSet<NodeId>) -> Result<(), GroupError> {
         let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
         let changed = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await;
-        changed.map_err(|error| self.write_error(error))?;
+        changed.map_err(|error| self.convert_write_error(error))?;
         if !removed.is_empty() {
             let nodes = removed.iter().map(|node| node.0).collect();
             let changed = self.raft.change_membership(ChangeMembers::RemoveNodes(nodes), true).await;
-            changed.map_err(|error| self.write_error(error))?;
+            changed.map_err(|error| self.convert_write_error(error))?;
         }
         Ok(())
     }
@@ -273,7 +273,7 @@ impl Group {
     /// As [`propose`](Self::propose), or while the joint configuration is not committed.
     pub async fn finish_change_of_voters(&self) -> Result<(), GroupError> {
         let changed = self.raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await;
-        changed.map(drop).map_err(|error| self.write_error(error))
+        changed.map(drop).map_err(|error| self.convert_write_error(error))
     }
 
     /// Makes `to` the leader, if a majority confirms that this node leads. The group accepts no proposals meanwhile. If no
@@ -290,20 +290,21 @@ impl Group {
         if !matches!(task::timeout(self.disk_pace.election_time(), self.read_index()).await, Ok(Ok(_))) {
             return Ok(());
         }
-        self.raft.trigger().transfer_leader(to.0).await.map_err(|error| self.refused(error))?;
+        self.raft.trigger().transfer_leader(to.0).await.map_err(|error| self.refusal_error(error))?;
         for _ in 0..MAX_TRANSFER_TRIES {
-            if self.has_leader_after(leadership.term).await {
+            if self.await_new_leader_with_timeout(leadership.term).await {
                 break;
             }
-            // openraft's leader accepts no proposals and sends no heartbeats after a transfer has begun.
-            self.campaign_after(self.leadership().term + 1).await?;
+            // The transfer has failed, so force an election: openraft's leader accepts no proposals and sends no
+            // heartbeats once a transfer has begun.
+            self.campaign_after_term(self.leadership().term + 1).await?;
         }
         Ok(())
     }
 
     /// Waits for a leader in a term after `term`. Returns false after the transfer timeout, which grows if the disks
     /// slow down during the wait.
-    async fn has_leader_after(&self, term: u64) -> bool {
+    async fn await_new_leader_with_timeout(&self, term: u64) -> bool {
         let begin = Types::now();
         loop {
             let rest = self.disk_pace.transfer_time().saturating_sub(begin.elapsed());
@@ -324,23 +325,25 @@ impl Group {
         }
     }
 
-    /// Casts a dummy vote in `term`, and campaigns in the next term as if leadership had been transferred. Members then
-    /// vote at once instead of waiting for their election timeout. The dummy vote names no real node, which could
-    /// otherwise count it.
-    async fn campaign_after(&self, term: u64) -> Result<(), GroupError> {
+    /// Starts an election in the term after `term`, in which the other voters do not wait for their election timeout.
+    ///
+    /// To reach `term`, this node first casts a dummy vote in it. That vote names no real node, so no candidate can
+    /// count it. The election then starts as if leadership had been transferred to this node.
+    async fn campaign_after_term(&self, term: u64) -> Result<(), GroupError> {
         let max_entry = EntryId { term: u64::MAX, index: u64::MAX };
         let mut request = VoteRequest::new(RaftVote::new(term, NO_NODE), log_id_of(max_entry));
         request.leadership_transfer = true;
-        let answer = self.raft.vote(request).await.map_err(|error| self.refused(error))?;
+        let answer = self.raft.vote(request).await.map_err(|error| self.refusal_error(error))?;
         if !answer.vote_granted {
-            // Other members are in a later term.
+            // The dummy vote was refused, because the group has already reached a later term.
             return Ok(());
         }
         let request = TransferLeaderRequest::new(answer.vote, self.node.0, None);
-        self.raft.handle_transfer_leader(request).await.map(drop).map_err(|error| self.refused(error))
+        self.raft.handle_transfer_leader(request).await.map(drop).map_err(|error| self.refusal_error(error))
     }
 
-    /// Starts an election at once, unless the leadership has changed. For leaders that are known to be dead.
+    /// Starts an election at once, unless the group's leadership differs from `leadership` by now. Use this when the
+    /// leader is known to be dead.
     ///
     /// # Errors
     /// When the group has stopped.
@@ -354,14 +357,15 @@ impl Group {
             return Ok(());
         }
         let started = match leadership.leader {
-            // After a transfer of leadership, members vote without waiting for their election timeout.
+            // Pretend that the dead leader has transferred its leadership, so that members vote without waiting for
+            // their election timeout.
             Some(_) => {
                 let request = TransferLeaderRequest::new(vote, self.node.0, None);
                 self.raft.handle_transfer_leader(request).await.map(drop)
             }
             None => self.raft.trigger().elect(true).await,
         };
-        started.map_err(|error| self.refused(error))
+        started.map_err(|error| self.refusal_error(error))
     }
 
     /// Starts an election at once if this node is the only voter.
@@ -372,8 +376,8 @@ impl Group {
         let node = self.node.0;
         let is_alone =
             self.raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([node]));
-        if is_alone.await.map_err(|error| self.refused(error))? {
-            self.raft.trigger().elect(false).await.map_err(|error| self.refused(error))?;
+        if is_alone.await.map_err(|error| self.refusal_error(error))? {
+            self.raft.trigger().elect(false).await.map_err(|error| self.refusal_error(error))?;
         }
         Ok(())
     }
@@ -387,12 +391,12 @@ impl Group {
         match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(entry_id_of(Some(*read.log_id())).index),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                Err(self.not_leader(forward.leader_id))
+                Err(self.not_leader_error(forward.leader_id))
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
                 Err(GroupError::NoQuorum { group: self.id.0 })
             }
-            Err(error) => Err(self.refused(error)),
+            Err(error) => Err(self.refusal_error(error)),
         }
     }
 
@@ -425,7 +429,7 @@ impl Group {
         (metrics.current_term, last, entry_id_of(metrics.last_applied).index)
     }
 
-    /// As the leader: the members that lack the newest entry, each with its last replicated index.
+    /// The followers that lack the newest entry, each with its last replicated index. Only the leader knows them.
     #[must_use]
     pub fn lagging_followers(&self) -> Vec<(NodeId, u64)> {
         let metrics = self.raft.metrics();
@@ -450,7 +454,7 @@ impl Group {
 
     /// Waits until the leadership differs from `known`, and returns it. Never returns if the group stops.
     pub async fn leadership_changed(&self, known: Leadership) -> Leadership {
-        // The other metrics change with every entry.
+        // Watch only the server metrics, because openraft's other metrics change with every entry.
         let mut metrics = self.raft.server_metrics();
         loop {
             let leadership = Leadership::from_metrics(&metrics.borrow_and_update());
@@ -481,11 +485,11 @@ impl Group {
             self.log.request_checkpoint();
         }
         if checkpointed < self.log.checkpointed() {
-            trigger.snapshot().await.map_err(|error| self.refused(error))?;
+            trigger.snapshot().await.map_err(|error| self.refusal_error(error))?;
         }
         let members = members.into_iter().map(|(node, matched)| (NodeId(node), entry_id_of(matched).index));
-        match self.kept_log.last_purgeable(checkpointed, up_to, members).checked_sub(1) {
-            Some(last) => trigger.purge_log(last).await.map_err(|error| self.refused(error)),
+        match self.log_retention.last_purgeable(checkpointed, up_to, members).checked_sub(1) {
+            Some(last) => trigger.purge_log(last).await.map_err(|error| self.refusal_error(error)),
             None => Ok(()),
         }
     }
@@ -494,8 +498,8 @@ impl Group {
     #[must_use]
     pub fn fatal_error(&self) -> Option<String> {
         let mut metrics = self.raft.metrics();
-        // A panicking task reports no error and only drops its sender. Poll twice, because the first result may be a
-        // pending change.
+        // If the group's task panics, it reports no error and only closes the metrics channel. Poll the channel twice,
+        // because the first result may be a pending change.
         let is_closed = (0..2).any(|_| matches!(metrics.changed().now_or_never(), Some(Err(_))));
         match &metrics.borrow_watched().running_state {
             Ok(()) if is_closed => Some(format!("Raft group {} panicked", self.id)),
@@ -520,23 +524,23 @@ impl Group {
     pub(super) async fn handle(&self, kind: RaftRpc, payload: Bytes) -> Result<Bytes, RemoteError> {
         match kind {
             RaftRpc::Append => {
-                let request = codec::decode_append(payload).map_err(malformed)?;
-                let answer = self.raft.append_entries(request).await.map_err(stopped)?;
+                let request = codec::decode_append(payload).map_err(malformed_error)?;
+                let answer = self.raft.append_entries(request).await.map_err(stopped_error)?;
                 Ok(codec::encode_append_response(&answer))
             }
             RaftRpc::Vote => {
-                let request = codec::decode_vote_request(payload).map_err(malformed)?;
-                Ok(codec::encode_vote_response(&self.vote(request).await.map_err(stopped)?))
+                let request = codec::decode_vote_request(payload).map_err(malformed_error)?;
+                Ok(codec::encode_vote_response(&self.vote(request).await.map_err(stopped_error)?))
             }
             RaftRpc::PreVote => {
-                let request = codec::decode_vote_request(payload).map_err(malformed)?;
-                self.release_former_leader(&request).await.map_err(stopped)?;
-                let answer = self.raft.pre_vote(request).await.map_err(stopped)?;
+                let request = codec::decode_vote_request(payload).map_err(malformed_error)?;
+                self.release_former_leader(&request).await.map_err(stopped_error)?;
+                let answer = self.raft.pre_vote(request).await.map_err(stopped_error)?;
                 Ok(codec::encode_vote_response(&answer))
             }
             RaftRpc::Transfer => {
-                let request = codec::decode_transfer(payload).map_err(malformed)?;
-                let _ = self.raft.handle_transfer_leader(request).await.map_err(stopped)?;
+                let request = codec::decode_transfer(payload).map_err(malformed_error)?;
+                let _ = self.raft.handle_transfer_leader(request).await.map_err(stopped_error)?;
                 Ok(Bytes::new())
             }
             RaftRpc::SnapshotBegin | RaftRpc::SnapshotChunk | RaftRpc::SnapshotEnd => {
@@ -545,10 +549,12 @@ impl Group {
         }
     }
 
-    /// Stops waiting for the known leader if it campaigns for a later term, which means that it has restarted.
+    /// Makes openraft abandon the current leader if `request` comes from that same node for a later term, which means
+    /// that the node has restarted.
     ///
-    /// Otherwise openraft would reject that pre-vote for a whole election timeout, to protect the same leader. It may
-    /// be the only possible candidate, for example if the followers have not yet learned that they are voters.
+    /// Otherwise openraft would reject the node's pre-vote for a whole election timeout, to protect its own former
+    /// leadership. The node may be the only possible candidate, for example if the followers have not yet learned that
+    /// they are voters.
     async fn release_former_leader(&self, request: &VoteRequest<Types>) -> Result<(), Fatal<Types>> {
         let known = self.raft.server_metrics().borrow_watched().vote;
         let candidate = request.vote.leader_id;
@@ -559,9 +565,8 @@ impl Group {
         Ok(())
     }
 
-    /// Handles a vote request. A candidate that knows the leader to be dead has voted for itself, but cannot get this
-    /// vote if its log is older. This voter then starts the next election itself, unless it is the leader being
-    /// replaced.
+    /// Handles a vote request. If a candidate tries to replace a dead leader but has an older log than this node, it
+    /// cannot get this vote. This node then starts the next election itself, unless it is the leader being replaced.
     async fn vote(&self, request: VoteRequest<Types>) -> Result<VoteResponse<Types>, RaftError<Types>> {
         let (is_forced, term, last) = (request.leadership_transfer, request.vote.leader_id.term, request.last_log_id);
         let answer = self.raft.vote(request).await?;
@@ -572,13 +577,14 @@ impl Group {
             && self.members().voters.contains(&self.node.0)
             && self.try_acquire_campaign_permit()
         {
-            // If this fails, the next candidate tries.
-            let _ = self.campaign_after(term).await;
+            // If this election cannot be started, the next candidate in the schedule tries.
+            let _ = self.campaign_after_term(term).await;
         }
         Ok(answer)
     }
 
-    /// Rate-limits campaigns against a candidate with an older log to one per election time.
+    /// Returns whether this node may start an election because a candidate had an older log. This is allowed once per
+    /// election time.
     ///
     /// With five voters that candidate can still win, so three nodes could depose each other in a loop. `ElectionSchedule`
     /// cannot prevent this: it resets whenever the group has a leader, and each of these elections has a winner.
@@ -592,10 +598,10 @@ impl Group {
     }
 }
 
-pub(super) fn malformed(error: RaftDecodeError) -> RemoteError {
+pub(super) fn malformed_error(error: RaftDecodeError) -> RemoteError {
     RemoteError::new(error_code::RAFT_MALFORMED, error.to_string())
 }
 
-pub(super) fn stopped(error: impl std::fmt::Display) -> RemoteError {
+pub(super) fn stopped_error(error: impl std::fmt::Display) -> RemoteError {
     RemoteError::new(error_code::RAFT_STOPPED, error.to_string())
 }

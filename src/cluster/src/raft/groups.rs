@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The parts that the groups of a node use.
+/// The store, network client and timing that all Raft groups of a node share.
 pub struct GroupsConfig {
     /// The replicated store.
     pub store: Store,
@@ -24,9 +24,9 @@ pub struct GroupsConfig {
     pub apply_handler: Arc<dyn ApplyHandler>,
     /// Calls the other nodes.
     pub rpc_client: Arc<dyn RpcClient>,
-    /// Heartbeats and elections of the control group.
+    /// The heartbeat interval and election timeout of the control group.
     pub control_timing: RaftTiming,
-    /// Heartbeats and elections of the shards' groups.
+    /// The heartbeat interval and election timeout of the shard groups.
     pub shard_timing: RaftTiming,
 }
 
@@ -60,7 +60,7 @@ impl Groups {
         Ok(Self { groups, up_nodes, disk_pace })
     }
 
-    /// Sets the nodes that are up. Log entries are retained for any of them that are catching up.
+    /// Sets the nodes that are up. Log entries are retained for those nodes while they catch up.
     pub fn set_up_nodes(&self, nodes: BTreeSet<NodeId>) {
         *self.up_nodes.lock() = nodes;
     }
@@ -72,12 +72,12 @@ impl Groups {
         }
     }
 
-    /// The sync time of the slowest disk, if it counts as slow.
+    /// The sync time of the cluster's slowest disk. `None` if all disks are fast.
     pub(crate) fn slow_sync(&self) -> Option<Duration> {
         self.disk_pace.slow_sync()
     }
 
-    /// The time allowed for two members to write an entry, one after the other.
+    /// The time allowed for the leader and then a follower to write an entry to disk.
     pub(crate) fn write_time(&self) -> Duration {
         self.disk_pace.write_time()
     }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Decides which entries may be dropped.
+/// Decides which entries of a group's log may be purged.
 ///
 /// The newest entries are always kept. Older entries are kept if they follow a snapshot that is being sent, or if a
 /// running member needs them to catch up. Otherwise that member would need one snapshot after another. The store limits
@@ -16,24 +16,24 @@ use std::sync::Arc;
 pub(super) struct LogRetention {
     pub(super) log: GroupLog,
     /// The number of newest entries that are always kept.
-    pub(super) newest_entries: u64,
+    pub(super) min_kept_entries: u64,
     pub(super) snapshot_offers: Arc<SnapshotOffers>,
     /// The nodes that are up. Shared by all groups.
     pub(super) up_nodes: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
 impl LogRetention {
-    /// The last index that may be purged, given a checkpoint at `checkpointed`. Entries up to `up_to` are not kept
-    /// merely for being recent. `members` has each member's last replicated index.
+    /// Returns the last index that may be purged, given a checkpoint at the index `checkpointed`. `up_to` allows
+    /// purging even the newest entries up to that index. `members` has each member's last replicated index.
     pub(super) fn last_purgeable(
         &self,
         checkpointed: u64,
         up_to: Option<u64>,
         members: impl Iterator<Item = (NodeId, u64)>,
     ) -> u64 {
-        let unneeded = checkpointed.saturating_sub(self.newest_entries).max(up_to.unwrap_or(0));
+        let unneeded = checkpointed.saturating_sub(self.min_kept_entries).max(up_to.unwrap_or(0));
         let purged = self.log.state().purged.index;
-        // Members that need already purged entries get a snapshot instead.
+        // Keep no entries for a member that needs already purged ones, because it gets a snapshot anyway.
         let catching_up = {
             let up_nodes = self.up_nodes.lock();
             members.filter(|(node, index)| *index >= purged && up_nodes.contains(node)).map(|(_, index)| index).min()
@@ -45,7 +45,7 @@ impl LogRetention {
         }
         let last = unneeded.min(self.log.too_long_up_to()).max(needed_after);
         if offered.is_some_and(|offered| offered < last) {
-            self.snapshot_offers.end();
+            self.snapshot_offers.withdraw();
         }
         last
     }

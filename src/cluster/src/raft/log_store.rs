@@ -1,7 +1,8 @@
 //! openraft's log store for one group, in the journal that all groups share.
 
 use super::types::{
-    RaftEntry, RaftLogId, RaftVote, Types, decode_vote, encode_vote, entry_id_of, from_log, invalid, log_id_of, to_log,
+    RaftEntry, RaftLogId, RaftVote, Types, decode_vote, encode_vote, entry_id_of, from_journal_entry,
+    invalid_data_error, log_id_of, to_journal_entry,
 };
 use nightjar_platform::task;
 use nightjar_store::GroupLog;
@@ -12,7 +13,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use tokio::sync::oneshot;
 
-/// The bytes of entries that are read and sent to a follower at a time.
+/// The maximum size of the log entries that are read for a follower at a time.
 const READ_CHUNK_BYTES: usize = 1 << 20;
 
 /// The log of one group.
@@ -42,7 +43,7 @@ impl LogStore {
                     }
                 }
             };
-            return entries.into_iter().map(|entry| from_log(entry).map_err(invalid)).collect();
+            return entries.into_iter().map(|entry| from_journal_entry(entry).map_err(invalid_data_error)).collect();
         }
     }
 }
@@ -70,7 +71,7 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<RaftVote>> {
-        self.0.state().vote.map(|vote| decode_vote(&vote).map_err(invalid)).transpose()
+        self.0.state().vote.map(|vote| decode_vote(&vote).map_err(invalid_data_error)).transpose()
     }
 }
 
@@ -102,12 +103,13 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries.into_iter().map(to_log).collect();
+        let entries = entries.into_iter().map(to_journal_entry).collect();
         self.0.append(entries, Box::new(move || done.io_completed(Ok(()))))
     }
 
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> io::Result<()> {
-        // No need to wait: the journal is written in order, so later entries are on disk only after this.
+        // Do not wait for the truncation: the journal is written in order, so entries appended later reach the disk
+        // only after it.
         self.0.truncate(entry_id_of(last).index, Box::new(|| {}))
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 /// The membership of a group, according to its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// The voters; during a change, those of both sets.
+    /// The voters. During a membership change, this is the union of the old and the new voters.
     pub voters: BTreeSet<u64>,
     /// The members that replicate and do not vote.
     pub learners: BTreeSet<u64>,
@@ -33,7 +33,8 @@ impl Members {
         Self { voter_sets: vec![voters.clone()], voters, ..Self::default() }
     }
 
-    /// Whether the voters for which `agrees` holds are a majority; during a change, of both sets.
+    /// Whether `agrees` is true for a majority of the voters. During a membership change, this must hold for both the
+    /// old and the new voters.
     pub(crate) fn is_majority(&self, agrees: impl Fn(u64) -> bool) -> bool {
         let most_agree = |set: &BTreeSet<u64>| set.iter().filter(|voter| agrees(**voter)).count() * 2 > set.len();
         !self.voter_sets.is_empty() && self.voter_sets.iter().all(most_agree)

@@ -40,7 +40,7 @@ pub fn initial_state(node: nightjar_base::NodeId) -> nightjar_store::InitialGrou
     types::initial_state(node.0)
 }
 
-/// Makes `node` the only voter of a group: returns the vote, and the entry to append to this log.
+/// Returns the vote to save and the entry to append that make `node` the only voter of the group with this log.
 ///
 /// # Errors
 /// When the vote in the log cannot be decoded.
@@ -48,7 +48,7 @@ pub(super) fn force_single_voter(
     node: nightjar_base::NodeId,
     log: &nightjar_store::LogState,
 ) -> std::io::Result<(bytes::Bytes, nightjar_store::LogEntry)> {
-    types::force_single_voter(node.0, log).map_err(types::invalid)
+    types::force_single_voter(node.0, log).map_err(types::invalid_data_error)
 }
 
 /// Whether an entry changes the members of its group.

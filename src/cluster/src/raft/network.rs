@@ -27,8 +27,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum append timeout on fast disks. openraft would allow far longer in groups with rare heartbeats, and a lost
-/// request would block replication for that long.
+/// The maximum timeout of an append request on fast disks. openraft would allow far longer in groups with rare
+/// heartbeats, and a lost request would block replication for that long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Creates the clients for the members of a group.
@@ -74,7 +74,7 @@ impl RaftNetworkFactory<Types> for RaftNetworkClients {
 /// The responses to a stream of append requests.
 type AppendStream<'s> = Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>;
 
-/// The client for one member, on one connection class.
+/// The client that sends Raft requests to one other member of a group, over one class of connection.
 pub(super) struct RaftPeer {
     rpc_client: Arc<dyn RpcClient>,
     group: ShardId,
@@ -86,7 +86,7 @@ pub(super) struct RaftPeer {
     pub(super) pace: AppendPace,
 }
 
-/// The reason why a member gave no usable answer.
+/// The reason why a request to another member of the group got no usable answer.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PeerError {
     #[error(transparent)]
@@ -130,12 +130,13 @@ impl RaftPeer {
         self.rpc_client.call(self.to, class, request, timeout)
     }
 
-    /// The timeout for an append, which also waits for the member's writes in progress.
+    /// The timeout for an append request. It allows for the disk writes that the follower already has in progress.
     fn answer_timeout(&self, option: &RPCOption) -> Duration {
         option.soft_ttl().min(REQUEST_TIMEOUT).max(self.disk_pace.write_time())
     }
 
-    /// The sync time, if the disks are slow and this is a shard group, which publishers wait for.
+    /// The sync time of the slowest disk. `None` if the disks are fast, or for the control group, which publishers do
+    /// not wait for.
     pub(super) fn slow_sync(&self) -> Option<Duration> {
         self.disk_pace.slow_sync().filter(|_| self.is_shard)
     }
@@ -204,7 +205,7 @@ impl RaftNetworkV2<Types> for RaftPeer {
                 ClusterRequest::Raft(RaftRpc::Append).to_group(group, codec::encode_append(notice)),
             );
         };
-        let input = commit_notices::divert(input, self.proposers.for_node(to).subscribe(), send_notice);
+        let input = commit_notices::divert_notices(input, self.proposers.for_node(to).subscribe(), send_notice);
         let timeout = self.answer_timeout(&option);
         Box::pin(async move { Ok(append_pipeline::send(self, input, timeout)) })
     }

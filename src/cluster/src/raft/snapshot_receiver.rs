@@ -9,7 +9,7 @@
 
 use crate::raft::codec;
 use crate::raft::codec::ChunkId;
-use crate::raft::group::{malformed, stopped};
+use crate::raft::group::{malformed_error, stopped_error};
 use crate::raft::state_machine::{GroupStateMachine, SnapshotData};
 use crate::raft::types::{Types, entry_id_of};
 use crate::requests::{RaftRpc, error_code};
@@ -27,8 +27,9 @@ use std::io;
 use std::sync::Arc;
 use tokio::sync::{Mutex, MutexGuard, watch};
 
-/// How many chunks a sender may have in flight. The answer to `begin` announces it, because older releases need 1.
-const WINDOW: u8 = 16;
+/// How many chunks a sender may have in flight. The answer to `begin` announces this limit; older releases announce
+/// none and accept one chunk at a time.
+const MAX_CHUNKS_IN_FLIGHT: u8 = 16;
 
 /// The response to the latest message, available once that message is handled.
 type LastAnswer = watch::Receiver<Option<Result<Bytes, RemoteError>>>;
@@ -86,11 +87,11 @@ impl SnapshotReceiver {
     }
 
     async fn begin(&self, head: Bytes) -> Result<Bytes, RemoteError> {
-        let (_, meta) = codec::decode_snapshot(head).map_err(malformed)?;
-        let mut state = self.lock_idle().await;
-        // The next transfer uses the same file.
+        let (_, meta) = codec::decode_snapshot(head).map_err(malformed_error)?;
+        let mut state = self.lock_when_idle().await;
+        // Drop any unfinished transfer first, because the new one writes to the same file.
         *state = TransferState::Idle;
-        let writer = self.store.receive_snapshot(self.group, entry_id_of(meta.last_log_id)).map_err(stopped)?;
+        let writer = self.store.receive_snapshot(self.group, entry_id_of(meta.last_log_id)).map_err(stopped_error)?;
         let next = ChunkId { transfer: entropy::u64(), number: 0 };
         *state = TransferState::Receiving {
             next,
@@ -98,11 +99,11 @@ impl SnapshotReceiver {
             writer: Arc::new(parking_lot::Mutex::new(Some(writer))),
             last: None,
         };
-        Ok(next.prefix(&[WINDOW]))
+        Ok(next.encode_with(&[MAX_CHUNKS_IN_FLIGHT]))
     }
 
-    /// Locks the state when nothing is being written or installed.
-    async fn lock_idle(&self) -> MutexGuard<'_, TransferState> {
+    /// Waits until no chunk is being written and no snapshot is being installed, and then locks the state.
+    async fn lock_when_idle(&self) -> MutexGuard<'_, TransferState> {
         loop {
             let state = self.state.lock().await;
             let Some(mut last) = state.last_answer().cloned() else { return state };
@@ -111,21 +112,24 @@ impl SnapshotReceiver {
             }
             drop(state);
             if last.changed().await.is_err() {
-                // The task was dropped because the runtime ends.
+                // The task that handled the last message was dropped, because the runtime is shutting down.
                 return self.state.lock().await;
             }
         }
     }
 
     async fn receive_chunk(&self, payload: Bytes) -> Result<Bytes, RemoteError> {
-        let (id, rows) = ChunkId::read(payload).map_err(malformed)?;
+        let (id, rows) = ChunkId::decode_with_content(payload).map_err(malformed_error)?;
         let answer = match &mut *self.state.lock().await {
-            TransferState::Receiving { next, .. } if next.transfer != id.transfer => return Err(no_snapshot()),
+            TransferState::Receiving { next, .. } if next.transfer != id.transfer => {
+                return Err(unknown_transfer_error());
+            }
             TransferState::Receiving { next, last: Some(last), .. } if id.number < next.number => last.clone(),
             TransferState::Receiving { next, out_of_order, .. }
-                if (1..WINDOW.into()).contains(&id.number.wrapping_sub(next.number)) =>
+                if (1..MAX_CHUNKS_IN_FLIGHT.into()).contains(&id.number.wrapping_sub(next.number)) =>
             {
-                // The response to the missing chunk also covers this one, and the sender waits for that response.
+                // Buffer this early chunk and answer at once. The sender also waits for the response to the missing
+                // chunk, which is sent only after both are written.
                 out_of_order.insert(id.number, rows);
                 return Ok(Bytes::new());
             }
@@ -136,7 +140,7 @@ impl SnapshotReceiver {
                 let previous = last.take();
                 last.insert(spawn_response(async move {
                     if let Some(previous) = previous {
-                        wait_for(previous).await?;
+                        wait_for_answer(previous).await?;
                     }
                     let written = task::blocking("snapshot", move || {
                         let mut slot = writer.lock();
@@ -147,39 +151,39 @@ impl SnapshotReceiver {
                         *slot = Some(writer);
                         Ok(Bytes::new())
                     });
-                    written.await.and_then(|written| written).map_err(stopped)
+                    written.await.and_then(|written| written).map_err(stopped_error)
                 }))
                 .clone()
             }
-            _ => return Err(no_snapshot()),
+            _ => return Err(unknown_transfer_error()),
         };
-        wait_for(answer).await
+        wait_for_answer(answer).await
     }
 
     async fn finish(&self, payload: Bytes) -> Result<Bytes, RemoteError> {
-        let (id, head) = ChunkId::read(payload).map_err(malformed)?;
+        let (id, head) = ChunkId::decode_with_content(payload).map_err(malformed_error)?;
         let answer = {
             let mut state = self.state.lock().await;
             match &*state {
                 TransferState::Receiving { next, writer, .. } if *next == id => {
-                    let writer = writer.lock().take().ok_or_else(no_snapshot)?;
+                    let writer = writer.lock().take().ok_or_else(unknown_transfer_error)?;
                     let result = self.install(head, writer)?;
                     *state = TransferState::Installing { last: id, result: result.clone() };
                     result
                 }
                 TransferState::Installing { last, result } if *last == id => result.clone(),
-                _ => return Err(no_snapshot()),
+                _ => return Err(unknown_transfer_error()),
             }
         };
-        wait_for(answer).await
+        wait_for_answer(answer).await
     }
 
     fn install(&self, head: Bytes, writer: SnapshotWriter) -> Result<LastAnswer, RemoteError> {
-        let (vote, meta) = codec::decode_snapshot(head).map_err(malformed)?;
+        let (vote, meta) = codec::decode_snapshot(head).map_err(malformed_error)?;
         let raft = self.raft.clone();
         Ok(spawn_response(async move {
             let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(writer) };
-            let mut answer = raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
+            let mut answer = raft.install_full_snapshot(vote, snapshot).await.map_err(stopped_error)?;
             // If the log already has the snapshot's entries, openraft responds at once, although they may not be
             // synced. The leader would then rely on entries that a crash can lose. An empty append completes only after
             // the sync.
@@ -187,7 +191,7 @@ impl SnapshotReceiver {
                 AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
             if Safeguard::SyncLogForSnapshot.is_on()
                 && let AppendEntriesResponse::HigherVote(later) =
-                    raft.append_entries(empty_append).await.map_err(stopped)?
+                    raft.append_entries(empty_append).await.map_err(stopped_error)?
             {
                 answer.vote = later;
             }
@@ -206,11 +210,11 @@ fn spawn_response(work: impl Future<Output = Result<Bytes, RemoteError>> + Send 
     result
 }
 
-async fn wait_for(mut answer: LastAnswer) -> Result<Bytes, RemoteError> {
-    let answer = answer.wait_for(Option::is_some).await.map_err(stopped)?;
-    answer.clone().unwrap_or_else(|| Err(no_snapshot()))
+async fn wait_for_answer(mut answer: LastAnswer) -> Result<Bytes, RemoteError> {
+    let answer = answer.wait_for(Option::is_some).await.map_err(stopped_error)?;
+    answer.clone().unwrap_or_else(|| Err(unknown_transfer_error()))
 }
 
-fn no_snapshot() -> RemoteError {
+fn unknown_transfer_error() -> RemoteError {
     RemoteError::new(error_code::RAFT_NO_TRANSFER, "no such transfer is in progress")
 }

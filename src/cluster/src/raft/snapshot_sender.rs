@@ -27,30 +27,31 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The timeout for one request. A chunk is then resent with a longer timeout, because several groups may share a slow
-/// link. An installation continues, and the sender polls it again.
+/// The timeout for one request of a snapshot transfer. After a timeout, a chunk is resent with a longer one, because
+/// several groups may share a slow link. The final request is simply repeated while the follower installs the snapshot.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CHUNK_TIMEOUT: Duration = Duration::from_secs(80);
-/// The base timeout for an installation. `INSTALL_TIMEOUT_PER_CHUNK` is added for each chunk.
+/// The base timeout for a follower to install a snapshot. `INSTALL_TIMEOUT_PER_CHUNK` is added for each chunk.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 const INSTALL_TIMEOUT_PER_CHUNK: Duration = Duration::from_millis(100);
-/// The delay after a failed copy, which usually means that the disk is full.
+/// The delay after copying the rows for a snapshot has failed, which usually means that the disk is full.
 const COPY_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// How long an unused copy is kept. The link may recover soon, or the leader may not know yet that the member has
-/// installed the snapshot.
+/// How long an unused snapshot copy is kept. The link may recover soon, or the leader may not know yet that the
+/// follower has installed the snapshot.
 const COPY_RETENTION: Duration = Duration::from_secs(30);
 
 /// A snapshot copy that is created once and shared by all waiters.
 type SharedCopy = Shared<BoxFuture<'static, Result<Arc<SnapshotCopy>, Arc<io::Error>>>>;
 
-/// A snapshot that is available to members. While it is offered, the log retains the entries that follow it.
+/// A snapshot that the leader makes available to lagging followers. While it is offered, the log retains the entries
+/// that follow it.
 pub(super) struct SnapshotOffer {
     group: ShardId,
     store: Store,
     /// The applied state when the offer was created. The snapshot may be newer.
     state: AppliedState,
     copy: Mutex<Option<SharedCopy>>,
-    /// The next chunk and the window limit of each member that is receiving the copy.
+    /// For each follower that is receiving the snapshot: the next chunk to send, and how many chunks may be in flight.
     transfers: Mutex<BTreeMap<NodeId, (ChunkId, u8)>>,
     last_used: Mutex<InstantOf<Types>>,
     /// Set when the offer has ended, so the log entries after the snapshot may be purged.
@@ -81,7 +82,8 @@ impl From<io::Error> for SendError {
 pub(super) struct SnapshotOffers(Mutex<Option<Arc<SnapshotOffer>>>);
 
 impl SnapshotOffers {
-    /// Returns the current offer if it has a usable copy, or else a new offer at the newest checkpoint.
+    /// Returns the snapshot that is currently offered if its rows are already copied, or else offers a new snapshot at
+    /// the newest checkpoint.
     pub(super) fn offer(&self, store: &Store, group: ShardId) -> Arc<SnapshotOffer> {
         let mut current = self.0.lock();
         // The offer may date from an earlier term, and another leader's snapshot may have replaced the log since.
@@ -104,8 +106,8 @@ impl SnapshotOffers {
         current.as_ref().map(|offer| offer.state.point.index)
     }
 
-    /// Ends the offer, because the log retained for it has grown too long.
-    pub(super) fn end(&self) {
+    /// Withdraws the offered snapshot, because the log retained for it has grown too long.
+    pub(super) fn withdraw(&self) {
         if let Some(offer) = self.0.lock().take() {
             offer.is_withdrawn.store(true, Ordering::Relaxed);
         }
@@ -131,13 +133,13 @@ impl SnapshotOffer {
         &self.state
     }
 
-    /// Whether a copy exists and is in use or was used recently.
+    /// Whether the snapshot's rows have been copied, and the copy is in use or was used recently.
     fn has_live_copy(self: &Arc<Self>) -> bool {
         let has_copy = self.copy.lock().as_ref().is_some_and(|copy| !matches!(copy.peek(), Some(Err(_))));
         has_copy && (Arc::strong_count(self) > 1 || self.last_used.lock().elapsed() < COPY_RETENTION)
     }
 
-    /// Returns the copy. The first call creates it.
+    /// Returns the copy of the snapshot's rows. The first call creates it.
     pub(super) async fn copy(&self) -> Result<Arc<SnapshotCopy>, Arc<io::Error>> {
         let copy = {
             let mut copy = self.copy.lock();
@@ -166,9 +168,9 @@ impl SnapshotOffer {
         let known = self.transfers.lock().get(&to).copied();
         if known.is_none() {
             // Check that the member is reachable before creating a copy for it.
-            let empty_chunk = ChunkId { transfer: 0, number: 0 }.prefix(&[]);
+            let empty_chunk = ChunkId { transfer: 0, number: 0 }.encode_with(&[]);
             let answer = call(RaftRpc::SnapshotChunk, empty_chunk, ANSWER_TIMEOUT).await;
-            answer.map(drop).or_else(|error| if has_no_transfer(&error) { Ok(()) } else { Err(error) })?;
+            answer.map(drop).or_else(|error| if is_unknown_transfer_error(&error) { Ok(()) } else { Err(error) })?;
         }
         if self.is_withdrawn.load(Ordering::Relaxed) {
             return Err(SendError::Withdrawn);
@@ -184,7 +186,9 @@ impl SnapshotOffer {
         let head = codec::encode_snapshot(vote, &snapshot_meta(copy.applied_state())?);
         let (mut next, limit) = match known {
             Some(transfer) => transfer,
-            None => self.begin(to, call(RaftRpc::SnapshotBegin, head.clone(), ANSWER_TIMEOUT).await?)?,
+            None => {
+                self.record_transfer_start(to, call(RaftRpc::SnapshotBegin, head.clone(), ANSWER_TIMEOUT).await?)?
+            }
         };
         let mut window = Window::new(limit);
         let mut in_flight = FuturesOrdered::new();
@@ -204,7 +208,7 @@ impl SnapshotOffer {
         }
         let installed = async {
             loop {
-                match call(RaftRpc::SnapshotEnd, next.prefix(&head), ANSWER_TIMEOUT).await {
+                match call(RaftRpc::SnapshotEnd, next.encode_with(&head), ANSWER_TIMEOUT).await {
                     // The installation is still running, or a message was lost. Poll again.
                     Err(CallError::TimedOut) => {}
                     answer => return answer,
@@ -214,7 +218,7 @@ impl SnapshotOffer {
         let timeout = INSTALL_TIMEOUT + INSTALL_TIMEOUT_PER_CHUNK * next.number;
         let answer = task::timeout(timeout, installed).await.unwrap_or(Err(CallError::TimedOut));
         *self.last_used.lock() = Types::now();
-        let answer = answer.map_err(|error| self.failed(to, error))?;
+        let answer = answer.map_err(|error| self.handle_failed_call(to, error))?;
         let answer = codec::decode_snapshot_response(answer).map_err(io::Error::other)?;
         if answer.vote != *vote {
             // The member may have rejected the snapshot, and would repeat that response for this transfer. Forget the
@@ -224,7 +228,7 @@ impl SnapshotOffer {
         if answer.vote >= *vote { Ok(answer) } else { Err(SendError::Outdated) }
     }
 
-    /// Sends one chunk, and returns the time until its answer. `None` beyond the end of the snapshot.
+    /// Sends one chunk, and returns its round-trip time. Returns `None` if `id` is past the last chunk.
     async fn send_chunk<F>(
         &self,
         to: NodeId,
@@ -238,28 +242,28 @@ impl SnapshotOffer {
         let Some(rows) = task::blocking("snapshot", move || copy.chunk(id.number as usize)).await?? else {
             return Ok(None);
         };
-        let chunk = id.prefix(&rows);
+        let chunk = id.encode_with(&rows);
         let started = Types::now();
         let mut timeout = ANSWER_TIMEOUT;
         while let Err(error) = call(RaftRpc::SnapshotChunk, chunk.clone(), timeout).await {
             timeout *= 2;
             if error != CallError::TimedOut || timeout > MAX_CHUNK_TIMEOUT {
-                return Err(self.failed(to, error));
+                return Err(self.handle_failed_call(to, error));
             }
         }
         Ok(Some(started.elapsed()))
     }
 
-    fn begin(&self, to: NodeId, answer: Bytes) -> Result<(ChunkId, u8), SendError> {
-        let (first, window) = ChunkId::read(answer).map_err(io::Error::other)?;
+    fn record_transfer_start(&self, to: NodeId, answer: Bytes) -> Result<(ChunkId, u8), SendError> {
+        let (first, window) = ChunkId::decode_with_content(answer).map_err(io::Error::other)?;
         let transfer = (first, window.first().copied().unwrap_or(1));
         self.transfers.lock().insert(to, transfer);
         Ok(transfer)
     }
 
-    /// Handles a failed call. If the member does not know the transfer or could not write it, the next attempt starts
-    /// over.
-    fn failed(&self, to: NodeId, error: CallError) -> SendError {
+    /// Converts the error of a failed call. If the follower does not know the transfer or could not write it, the
+    /// transfer is forgotten so that the next attempt starts over.
+    fn handle_failed_call(&self, to: NodeId, error: CallError) -> SendError {
         if matches!(error, CallError::Refused(_)) {
             self.transfers.lock().remove(&to);
         }
@@ -267,6 +271,6 @@ impl SnapshotOffer {
     }
 }
 
-fn has_no_transfer(error: &CallError) -> bool {
+fn is_unknown_transfer_error(error: &CallError) -> bool {
     matches!(error, CallError::Refused(refusal) if refusal.code == error_code::RAFT_NO_TRANSFER)
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(super) struct Window {
     size: usize,
-    /// The largest window that the receiver accepts.
+    /// The maximum number of chunks in flight that the receiver accepts.
     limit: usize,
-    fastest: Duration,
+    fastest_round_trip: Duration,
 }
 
 impl Window {
     pub(super) fn new(limit: u8) -> Self {
-        Self { size: 1, limit: limit.max(1).into(), fastest: Duration::MAX }
+        Self { size: 1, limit: limit.max(1).into(), fastest_round_trip: Duration::MAX }
     }
 
     pub(super) fn size(&self) -> usize {
@@ -23,10 +23,10 @@ impl Window {
 
     /// Records the round-trip time of a chunk.
     pub(super) fn record(&mut self, round_trip: Duration) {
-        // Beyond this, one more chunk in the queue of a link could make heartbeats late.
+        // With a longer round trip than this, one more queued chunk could make heartbeats late.
         let slow = MIN_HEARTBEAT * 2 / 3;
-        self.fastest = self.fastest.min(round_trip);
-        let has_room = round_trip <= self.fastest * 3 / 2 && round_trip <= slow;
+        self.fastest_round_trip = self.fastest_round_trip.min(round_trip);
+        let has_room = round_trip <= self.fastest_round_trip * 3 / 2 && round_trip <= slow;
         self.size = if has_room { self.size + 1 } else { self.size - 1 }.clamp(1, self.limit);
     }
 }
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     /// The largest window reached on a link with this latency and transfer time per chunk.
-    fn largest(limit: u8, latency_ms: u64, chunk_ms: u64) -> Option<usize> {
+    fn largest_window(limit: u8, latency_ms: u64, chunk_ms: u64) -> Option<usize> {
         let mut window = Window::new(limit);
         let sizes = (0..100).map(|_| {
             window.record(Duration::from_millis((latency_ms + chunk_ms).max(chunk_ms * window.size() as u64)));
@@ -48,7 +48,12 @@ mod tests {
     #[test]
     fn latency_opens_the_window_but_low_bandwidth_does_not() {
         assert_eq!(
-            [largest(16, 20, 1), largest(16, 1, 50), largest(16, 1, 500), largest(1, 20, 1)],
+            [
+                largest_window(16, 20, 1),
+                largest_window(16, 1, 50),
+                largest_window(16, 1, 500),
+                largest_window(1, 20, 1)
+            ],
             [16, 2, 1, 1].map(Some)
         );
     }

@@ -3,7 +3,7 @@
 use crate::raft::snapshot_sender::{SnapshotOffer, SnapshotOffers};
 use crate::raft::types::{
     RaftEntry, RaftLogId, RaftSnapshot, RaftSnapshotMeta, StoredMembers, Types, decode_stored_members,
-    encode_stored_members, entry_id_of, invalid, log_id_of, to_log,
+    encode_stored_members, entry_id_of, invalid_data_error, log_id_of, to_journal_entry,
 };
 use futures_util::{Stream, StreamExt as _};
 use nightjar_base::ShardId;
@@ -17,7 +17,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval at which a running checkpoint is checked.
+/// The interval for polling whether a running checkpoint has finished.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of entries to apply before yielding to other tasks.
 const MAX_ENTRIES_PER_FLUSH: usize = 64;
@@ -44,8 +44,8 @@ pub trait ApplyHandler: Send + Sync {
     /// The state of `group` is about to be replaced by a snapshot. This node must not acknowledge meanwhile.
     fn snapshot_arrived(&self, _group: ShardId) {}
 
-    /// The state of `group` was replaced by a snapshot. `proposed` returns the sequence number of an incarnation's last
-    /// batch in that snapshot.
+    /// Called after the state of `group` was replaced by a snapshot. Given the incarnation ID of a process, `proposed`
+    /// returns the sequence number of that process's last batch in the snapshot.
     fn snapshot_installed(&self, group: ShardId, proposed: &dyn Fn(u64) -> u64);
 }
 
@@ -67,7 +67,7 @@ impl GroupStateMachine {
             self.applier.lock().skip_entry(self.group, entry_id_of(Some(id)), Some(encode_stored_members(&members)));
             return Ok(());
         }
-        let entry = to_log(entry);
+        let entry = to_journal_entry(entry);
         if !matches!(entry.content, Content::Batches) {
             self.applier.lock().skip_entry(self.group, entry.point, None);
             return Ok(());
@@ -79,7 +79,7 @@ impl GroupStateMachine {
                 (!applier.is_within_entry(self.group), applier.should_yield())
             };
             if should_yield {
-                // This thread also sends heartbeats and renews the lease.
+                // Yield during a long entry, because this thread also sends heartbeats and renews the lease.
                 self.flush();
                 task::yield_now().await;
             }
@@ -96,11 +96,11 @@ impl GroupStateMachine {
 
 /// The metadata of a snapshot with this state.
 pub(super) fn snapshot_meta(applied_state: &AppliedState) -> io::Result<RaftSnapshotMeta> {
-    let last_membership = decode_stored_members(&applied_state.members).map_err(invalid)?;
+    let last_membership = decode_stored_members(&applied_state.members).map_err(invalid_data_error)?;
     Ok(SnapshotMeta { last_log_id: log_id_of(applied_state.point), last_membership })
 }
 
-fn offered(offer: Arc<SnapshotOffer>) -> io::Result<RaftSnapshot> {
+fn snapshot_from_offer(offer: Arc<SnapshotOffer>) -> io::Result<RaftSnapshot> {
     Ok(Snapshot { meta: snapshot_meta(offer.state())?, snapshot: SnapshotData::Offered(offer) })
 }
 
@@ -110,7 +110,7 @@ impl RaftStateMachine<Types> for GroupStateMachine {
 
     async fn applied_state(&mut self) -> io::Result<(Option<RaftLogId>, StoredMembers)> {
         let applied_state = self.store.applied_state(self.group);
-        let members = decode_stored_members(&applied_state.members).map_err(invalid)?;
+        let members = decode_stored_members(&applied_state.members).map_err(invalid_data_error)?;
         Ok((log_id_of(applied_state.point), members))
     }
 
@@ -171,11 +171,11 @@ impl RaftStateMachine<Types> for GroupStateMachine {
         if self.store.group_log(self.group).checkpointed() == 0 {
             return Ok(None);
         }
-        offered(self.snapshot_offers.offer(&self.store, self.group)).map(Some)
+        snapshot_from_offer(self.snapshot_offers.offer(&self.store, self.group)).map(Some)
     }
 }
 
-/// Builds snapshots. The tables are the snapshot, so this costs no more than a checkpoint.
+/// Builds snapshots. The store's tables serve as the snapshot, so this costs no more than a checkpoint.
 pub(super) struct SnapshotBuilder {
     group: ShardId,
     store: Store,
@@ -194,6 +194,6 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             store.checkpoint();
             task::sleep(CHECKPOINT_POLL_INTERVAL).await;
         }
-        offered(SnapshotOffer::new(store, *group))
+        snapshot_from_offer(SnapshotOffer::new(store, *group))
     }
 }

@@ -24,13 +24,14 @@ pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Con
         max_payload_entries: 256,
         replication_lag_threshold: u64::MAX,
         snapshot_policy: openraft::SnapshotPolicy::Never,
-        // Only [`Group::compact`] drops entries. openraft's own rule would keep entries that it was told to drop.
+        // Only [`Group::compact`] purges entries. With a lower value, openraft would keep entries that `compact` asks
+        // it to purge.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
         enable_pre_vote: Some(true),
         allow_log_reversion: Some(may_lose_entries),
         enable_leader_restore: Some(false),
-        // The pause after a member has answered with an error.
+        // The delay before retrying a follower that has answered with an error.
         backoff: "20ms".to_owned(),
         ..Config::default()
     };
@@ -48,9 +49,11 @@ pub(super) struct DiskPace {
 const MIN_ELECTION_TIME: Duration = Duration::from_millis(500);
 /// The maximum time allowed for a write. A slower disk may never respond.
 const MAX_WRITE_TIME: Duration = Duration::from_secs(10);
-/// From this sync time on, waiting for the previous batch costs more than the CPU that larger batches save.
-const SLOW_SYNC: Duration = Duration::from_millis(8);
-/// Two members write one after the other, and each of them may wait for a running sync.
+/// The sync time from which a disk counts as slow. Waiting for the previous batch then costs more than the CPU time
+/// that larger batches save.
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(8);
+/// The number of disk syncs that one replicated write can take: the leader and a follower write in turn, and each may
+/// first wait for a sync in progress.
 const SYNCS_PER_WRITE: u32 = 4;
 
 impl DiskPace {
@@ -58,12 +61,13 @@ impl DiskPace {
         self.sync_ms.store(sync_ms, Ordering::Relaxed);
     }
 
-    /// The sync time, if it counts as slow.
+    /// The sync time of the cluster's slowest disk. `None` if all disks are fast.
     pub(super) fn slow_sync(&self) -> Option<Duration> {
-        Some(Duration::from_millis(self.sync_ms.load(Ordering::Relaxed).into())).filter(|sync| *sync >= SLOW_SYNC)
+        Some(Duration::from_millis(self.sync_ms.load(Ordering::Relaxed).into()))
+            .filter(|sync| *sync >= SLOW_SYNC_THRESHOLD)
     }
 
-    /// The time allowed for two members to write an entry, one after the other.
+    /// The time allowed for the leader and then a follower to write an entry to disk.
     pub(super) fn write_time(&self) -> Duration {
         let sync = Duration::from_millis(self.sync_ms.load(Ordering::Relaxed).into());
         (sync * SYNCS_PER_WRITE).min(MAX_WRITE_TIME)
@@ -85,7 +89,7 @@ impl DiskPace {
 /// earlier.
 const SHARD_HEARTBEAT_FACTOR: u32 = 20;
 
-/// Heartbeats and elections, and how much log is kept.
+/// The timing of Raft heartbeats and elections, and the number of log entries to retain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
     /// The interval of a leader's heartbeats.
@@ -98,7 +102,8 @@ pub struct RaftTiming {
 }
 
 impl RaftTiming {
-    /// The timing of shard groups, whose dead leaders the failure detector finds.
+    /// Derives the timing of shard groups. They send fewer heartbeats, because the failure detector finds their dead
+    /// leaders.
     #[must_use]
     pub fn for_shards(self) -> Self {
         Self {

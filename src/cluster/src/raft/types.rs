@@ -27,7 +27,7 @@ impl fmt::Display for Proposal {
 }
 
 openraft::declare_raft_types!(
-    /// The types of all groups.
+    /// openraft's type configuration, which all groups share.
     pub(super) Types:
         D = Proposal,
         R = (),
@@ -47,13 +47,13 @@ pub(super) type RaftSnapshot =
 pub(super) type RaftSnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 type CommittedLeaderId = <LeaderId<u64, u64> as openraft::vote::RaftLeaderId>::Committed;
 
-/// Stored or received bytes of Raft that cannot be decoded.
+/// The error for stored or received Raft data that cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed Raft {0}")]
 pub(super) struct RaftDecodeError(pub(super) &'static str);
 
 /// Converts a decoding error to an I/O error, for openraft's storage traits.
-pub(super) fn invalid(error: RaftDecodeError) -> io::Error {
+pub(super) fn invalid_data_error(error: RaftDecodeError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
@@ -67,8 +67,8 @@ pub(super) fn log_id_of(point: EntryId) -> Option<RaftLogId> {
     point.index.checked_sub(1).map(|index| LogId { leader_id: CommittedLeaderId::new(point.term), index })
 }
 
-/// An entry of openraft as the journal stores it.
-pub(super) fn to_log(entry: RaftEntry) -> LogEntry {
+/// Converts an openraft entry to the form that the journal stores.
+pub(super) fn to_journal_entry(entry: RaftEntry) -> LogEntry {
     let point = entry_id_of(Some(entry.log_id()));
     let (content, payload) = match entry.payload {
         EntryPayload::Blank => (Content::Blank, Bytes::new()),
@@ -78,8 +78,8 @@ pub(super) fn to_log(entry: RaftEntry) -> LogEntry {
     LogEntry { point, content, payload }
 }
 
-/// An entry of the journal as openraft uses it.
-pub(super) fn from_log(entry: LogEntry) -> Result<RaftEntry, RaftDecodeError> {
+/// Converts a journal entry to the form that openraft uses.
+pub(super) fn from_journal_entry(entry: LogEntry) -> Result<RaftEntry, RaftDecodeError> {
     let id = log_id_of(entry.point).ok_or(RaftDecodeError("log position"))?;
     let payload = match entry.content {
         Content::Blank => EntryPayload::Blank,
@@ -94,13 +94,13 @@ const FORMAT_VERSION: u8 = 1;
 /// The size limit for an encoded membership, far above what any group needs.
 const MAX_MEMBERS_BYTES: u64 = 1 << 20;
 
-fn options() -> impl Options {
+fn bincode_options() -> impl Options {
     bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_MEMBERS_BYTES)
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
     let mut bytes = vec![FORMAT_VERSION];
-    options()
+    bincode_options()
         .serialize_into(&mut bytes, value)
         .expect("the value is below the size limit, and writing to a Vec cannot fail");
     bytes.into()
@@ -108,14 +108,14 @@ fn encode<T: Serialize>(value: &T) -> Bytes {
 
 fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], what: &'static str) -> Result<T, RaftDecodeError> {
     match bytes.split_first() {
-        Some((&FORMAT_VERSION, rest)) => options().deserialize(rest).map_err(|_| RaftDecodeError(what)),
+        Some((&FORMAT_VERSION, rest)) => bincode_options().deserialize(rest).map_err(|_| RaftDecodeError(what)),
         _ => Err(RaftDecodeError(what)),
     }
 }
 
 #[derive(Serialize, Deserialize)]
 struct MembersV1 {
-    /// One set of voters, or two during a change.
+    /// One set of voters, or the old and the new set during a membership change.
     voters: Vec<BTreeSet<u64>>,
     /// All members, learners included.
     nodes: BTreeSet<u64>,
@@ -139,7 +139,7 @@ struct StoredMembersV1 {
     members: Vec<u8>,
 }
 
-/// The membership with the position of its entry, as it is stored with the applied state.
+/// Encodes a membership and the log position of its entry, for storage with the applied state.
 pub(super) fn encode_stored_members(members: &StoredMembers) -> Bytes {
     let EntryId { term, index } = entry_id_of(*members.log_id());
     encode(&StoredMembersV1 { term, index, members: encode_members(members.membership()).to_vec() })
@@ -238,6 +238,6 @@ mod tests {
         assert_eq!(entry_id_of(Some(first)), EntryId { term: 0, index: 1 });
         assert_eq!(log_id_of(EntryId { term: 0, index: 1 }), Some(first));
         let entry = RaftEntry::new(first, EntryPayload::normal(Proposal(Bytes::from_static(b"x"))));
-        assert_eq!(from_log(to_log(entry.clone())).unwrap(), entry);
+        assert_eq!(from_journal_entry(to_journal_entry(entry.clone())).unwrap(), entry);
     }
 }

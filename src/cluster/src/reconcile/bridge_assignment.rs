@@ -22,7 +22,7 @@ pub struct BridgeAssignment {
     pub release: BTreeSet<String>,
 }
 
-/// The bridges of this node.
+/// The bridges that this node has configured, and those that the control group has assigned to it.
 pub(crate) struct Bridges {
     node: Arc<LocalNode>,
     /// Wakes the reconcile loop, which calls [`Self::publish`].
@@ -31,10 +31,10 @@ pub(crate) struct Bridges {
     configured: Mutex<BTreeSet<String>>,
     /// The bridges that the control group has assigned to this node.
     assignment: watch::Sender<BridgeAssignment>,
-    /// The bridges that this node has stopped in order to release them.
+    /// The bridges that this node has stopped so that another node can run them.
     stopped: Mutex<BTreeSet<String>>,
-    /// The version number of the current overrides.
-    overrides_number: watch::Sender<u64>,
+    /// The version number of the bridge settings that were changed at run time.
+    overrides_version: watch::Sender<u64>,
 }
 
 impl Bridges {
@@ -45,7 +45,7 @@ impl Bridges {
             configured: Mutex::default(),
             assignment: watch::Sender::default(),
             stopped: Mutex::default(),
-            overrides_number: watch::Sender::default(),
+            overrides_version: watch::Sender::default(),
         }
     }
 
@@ -64,7 +64,7 @@ impl Bridges {
     }
 
     pub(crate) fn watch_overrides(&self) -> watch::Receiver<u64> {
-        self.overrides_number.subscribe()
+        self.overrides_version.subscribe()
     }
 
     /// Whether the control state names this process as the owner of the bridge.
@@ -73,13 +73,14 @@ impl Bridges {
         control.bridge(name).and_then(Bridge::owner).is_some_and(|owner| owner.incarnation == self.node.incarnation())
     }
 
-    /// Notifies watchers of the bridge owners and overrides in the control state.
-    pub(crate) fn apply(&self) {
+    /// Reads this node's bridge assignment and the version of the run-time settings from the control state, and
+    /// notifies their watchers.
+    pub(crate) fn notify_watchers(&self) {
         let incarnation = self.node.incarnation();
         let mut assignment = BridgeAssignment::default();
         {
             let control = self.node.control.lock();
-            self.overrides_number.send_replace(control.overlay().number);
+            self.overrides_version.send_replace(control.overlay().number);
             for (name, bridge) in control
                 .bridges()
                 .filter(|(_, bridge)| bridge.owner().is_some_and(|owner| owner.incarnation == incarnation))

@@ -1,7 +1,8 @@
 //! Drains this node: `/readyz` fails at once, and clients are moved after `cluster.drain_delay`. Load balancers would otherwise
 //! send them straight back.
 //!
-//! Votes and leaderships need no step here: the placement and the ranking of leaders both avoid a draining node.
+//! This module does not move voter and leader roles: the placement of shards and the ranking of leaders both avoid a
+//! draining node.
 
 use crate::failure_detector::monitor::HealthMonitor;
 use crate::health::report::Condition;
@@ -28,27 +29,28 @@ pub(crate) struct Drain {
     /// `cluster.drain_delay`.
     delay: Duration,
     /// When the drain began, if this node is draining.
-    since: Mutex<Option<Tick>>,
+    draining_since: Mutex<Option<Tick>>,
 }
 
 impl Drain {
     pub(crate) fn new(local: Arc<LocalNode>, broker: Arc<Broker>, delay: Duration) -> Self {
-        Self { local, broker, delay, since: Mutex::default() }
+        Self { local, broker, delay, draining_since: Mutex::default() }
     }
 
     /// Disconnects clients in small batches during a drain, until the task is dropped.
     pub(crate) async fn run(self: Arc<Self>, health: Arc<HealthMonitor>) {
         loop {
-            if self.follow_stage(&health.view()) {
+            if self.update_broker_drain_state(&health.view()) {
                 self.broker.disconnect_clients(CLIENTS_PER_INTERVAL);
             }
-            let is_draining = self.since.lock().is_some();
+            let is_draining = self.draining_since.lock().is_some();
             task::sleep(if is_draining { MOVE_INTERVAL } else { CHECK_INTERVAL }).await;
         }
     }
 
-    /// Tells the broker whether to accept clients, and where to redirect them. Returns whether clients must move.
-    pub(crate) fn follow_stage(&self, view: &View) -> bool {
+    /// Tells the broker whether to accept clients, and where to redirect them. Returns whether this node is draining
+    /// and must disconnect its clients now.
+    pub(crate) fn update_broker_drain_state(&self, view: &View) -> bool {
         let (is_draining, others) = {
             let control = self.local.control.lock();
             let is_draining = control.node(self.local.id).is_some_and(|node| node.stage() == Stage::Draining);
@@ -57,7 +59,7 @@ impl Drain {
             others.retain(|(node, _)| roomier.is_empty() || roomier.contains(node));
             (is_draining, prefer_healthy(view, others))
         };
-        let must_move = self.observe(is_draining, self.local.clock.tick()) >= Some(millis(self.delay));
+        let must_move = self.track_drain_duration(is_draining, self.local.clock.tick()) >= Some(millis(self.delay));
         if must_move {
             self.broker.start_drain(others);
         } else {
@@ -68,8 +70,8 @@ impl Drain {
     }
 
     /// Records whether this node is draining. Returns the duration of the drain so far, in milliseconds.
-    fn observe(&self, is_draining: bool, now: Tick) -> Option<u64> {
-        let mut since = self.since.lock();
+    fn track_drain_duration(&self, is_draining: bool, now: Tick) -> Option<u64> {
+        let mut since = self.draining_since.lock();
         *since = is_draining.then(|| since.unwrap_or(now));
         since.map(|since| now.since(since))
     }

@@ -10,10 +10,10 @@ use nightjar_platform::task::{self, Task};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The number of entries that a preferred leader may lag.
+/// The number of entries by which a preferred voter may lag and still receive the leadership.
 const MAX_LAG_ENTRIES: u64 = 256;
 
-/// Transfers all groups at once, because this node stops.
+/// Transfers the leadership of all groups that this node leads, because it is shutting down.
 pub(super) async fn transfer_all(local: &LocalNode, groups: &Groups, monitor: &HealthMonitor) {
     let view = monitor.view();
     let transfers = groups.all().filter(|group| group.leads()).filter_map(|group| {
@@ -24,46 +24,49 @@ pub(super) async fn transfer_all(local: &LocalNode, groups: &Groups, monitor: &H
     join_all(transfers.collect::<Vec<_>>()).await;
 }
 
-/// Starts a transfer when its reason has lasted long enough.
+/// Starts a leadership transfer once another voter has been the better leader for long enough.
 #[derive(Debug, Default)]
 pub(super) struct LeaderBalancer {
-    /// The pending transfer of each group: when it was first wanted, under which leadership, and whether it is urgent.
-    wanted: BTreeMap<ShardId, (Tick, (Leadership, bool))>,
-    running: BTreeMap<ShardId, Task<Result<(), GroupError>>>,
+    /// The pending leadership transfer of each group: since when it has been wanted, in which term, and whether it is
+    /// urgent.
+    wanted_transfers: BTreeMap<ShardId, (Tick, (Leadership, bool))>,
+    running_transfers: BTreeMap<ShardId, Task<Result<(), GroupError>>>,
 }
 
 impl LeaderBalancer {
-    /// Starts the transfers that are due. Each interrupts its group, so those that are not urgent run one at a time.
+    /// Starts the leadership transfers that are due. Each interrupts its group, so those that are not urgent run one at
+    /// a time.
     pub(super) fn rebalance(&mut self, local: &LocalNode, groups: &Groups, monitor: &HealthMonitor) {
         let view = monitor.view();
         let timeouts = monitor.timeouts();
         let now = local.clock.tick();
         let control = local.control.lock();
-        let wanted_before = std::mem::take(&mut self.wanted);
-        self.running.retain(|_, transfer| !transfer.is_finished());
+        let wanted_before = std::mem::take(&mut self.wanted_transfers);
+        self.running_transfers.retain(|_, transfer| !transfer.is_finished());
         for group in groups.all().filter(|group| group.leads()) {
             let id = group.id();
             let health = group_health(&view, &control, group);
-            let Some(transfer) = health.transfer(timeouts).filter(|_| !self.running.contains_key(&id)) else {
+            let Some(transfer) = health.wanted_transfer(timeouts).filter(|_| !self.running_transfers.contains_key(&id))
+            else {
                 continue;
             };
             let Transfer { to, is_urgent } = transfer;
             let reason = (health.leadership, is_urgent);
             let since = wanted_before.get(&id).filter(|(_, before)| *before == reason).map_or(now, |(since, _)| *since);
-            let may_start = is_urgent || self.running.is_empty() && !lags(group, to);
-            if !may_start || now.since(since) < transfer.delay(timeouts) {
-                self.wanted.insert(id, (since, reason));
+            let may_start = is_urgent || self.running_transfers.is_empty() && !is_lagging(group, to);
+            if !may_start || now.since(since) < transfer.delay_ms(timeouts) {
+                self.wanted_transfers.insert(id, (since, reason));
                 continue;
             }
             let name = control.node(to).map(|node| &**node.name());
             tracing::info!(group = id.0, to = name, urgent = is_urgent, "transferring leadership");
             let group = Arc::clone(group);
-            self.running.insert(id, task::spawn(async move { group.transfer_leadership(to).await }));
+            self.running_transfers.insert(id, task::spawn(async move { group.transfer_leadership(to).await }));
         }
     }
 }
 
-fn lags(group: &Group, follower: NodeId) -> bool {
+fn is_lagging(group: &Group, follower: NodeId) -> bool {
     let (_, last, _) = group.progress();
     group.lagging_followers().iter().any(|(node, index)| *node == follower && index + MAX_LAG_ENTRIES < last)
 }

@@ -35,7 +35,7 @@ use tokio::sync::Notify;
 /// The timeout of a membership change.
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The context of the reconcile loop.
+/// The components that the reconcile loop uses.
 pub(crate) struct Reconciler {
     pub(crate) node: Arc<LocalNode>,
     pub(crate) groups: Arc<Groups>,
@@ -45,7 +45,7 @@ pub(crate) struct Reconciler {
     pub(crate) fencer: Arc<Fencer>,
     pub(crate) peer_addresses: Arc<PeerAddresses>,
     pub(crate) bridges: Arc<Bridges>,
-    /// Starts the next pass early.
+    /// Wakes the reconcile loop before its next regular pass.
     pub(crate) wake: Arc<Notify>,
 }
 
@@ -81,7 +81,8 @@ impl Reconciler {
         }
     }
 
-    /// Starts a task for each group that this node leads, unless the group's previous task is still `in_progress`.
+    /// Starts a task that adjusts the voters of each group that this node leads, unless the group's previous task is
+    /// still `in_progress`.
     fn start_membership_changes(self: &Arc<Self>, in_progress: &Arc<Mutex<BTreeSet<ShardId>>>) {
         for group in self.groups.all().filter(|group| group.leads()) {
             if !in_progress.lock().insert(group.id()) {
@@ -92,7 +93,8 @@ impl Reconciler {
             let in_progress = Arc::clone(in_progress);
             drop(task::spawn(async move {
                 let change = voters::reconcile(&this.node, &this.groups, &this.health, &group);
-                // The next pass tries again. Without the timeout, a group that has lost its quorum would block forever.
+                // After a failure, the next pass of the loop tries again. Without the timeout, a group that has lost
+                // its quorum would block forever.
                 match task::timeout(RECONCILE_TIMEOUT, change).await {
                     Ok(Err(error)) => tracing::debug!(%error, "cannot change group membership now"),
                     Err(_) => tracing::debug!(group = group.id().0, "group membership change timed out"),
@@ -103,8 +105,9 @@ impl Reconciler {
         }
     }
 
-    /// Marks this node as up when it has caught up after joining. Registers it again if the cluster knows another incarnation
-    /// of it, or if a raised cluster protocol lets this node register a newer version.
+    /// Marks this node as up once it has caught up after joining. Also registers it again if the control state has
+    /// another process for this node, or if the cluster's protocol was raised so that this node can register a newer
+    /// version.
     async fn mark_self_up(&self) {
         let current = {
             let control = self.control.state();
@@ -131,8 +134,8 @@ impl Reconciler {
         }
     }
 
-    /// As the leader of the control group: marks silent nodes as down, moves the votes of `long_absent` nodes to
-    /// others, and raises the protocol version when all nodes support it.
+    /// Marks unresponsive nodes as down, replaces the `long_absent` nodes as voters, and raises the protocol version
+    /// when all nodes support it. Runs on the control group's leader.
     async fn reconcile_nodes(&self, long_absent: &BTreeSet<NodeId>) {
         self.fencer.mark_silent_nodes().await;
         let witnesses = self.health.view().witnesses();

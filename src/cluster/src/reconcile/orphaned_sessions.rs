@@ -4,7 +4,8 @@ use crate::local_node::LocalNode;
 use nightjar_base::{IncarnationId, ShardId};
 use std::collections::BTreeSet;
 
-/// Fences ended incarnations in `led_shards`. `led_before` has the shards that this node led in the previous pass.
+/// Detaches the sessions of dead processes in `led_shards`, and makes those shards ignore their late batches.
+/// `led_before` has the shards that this node led at the previous call.
 pub(super) fn detach(local: &LocalNode, led_shards: &BTreeSet<ShardId>, led_before: &BTreeSet<ShardId>) {
     let (fenced, latest): (Vec<IncarnationId>, Vec<IncarnationId>) = {
         let control = local.control.lock();
@@ -17,7 +18,8 @@ pub(super) fn detach(local: &LocalNode, led_shards: &BTreeSet<ShardId>, led_befo
             let store = local.store.lock(shard);
             let proposed = fenced.iter().filter(|incarnation| store.proposed(incarnation.0) > 0).copied();
             let mut incarnations: BTreeSet<IncarnationId> = proposed.collect();
-            // These processes may still run, and send their first batch for this shard when they reconnect.
+            // Also fence each node's most recently ended process if it never wrote to this shard: it may still run, and
+            // send its first batch when it reconnects.
             incarnations.extend(latest.iter().filter(|incarnation| !store.is_fenced(incarnation.0)));
             if is_new {
                 // The previous leader may have stopped before it detached these sessions.

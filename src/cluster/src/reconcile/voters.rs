@@ -11,7 +11,8 @@ use nightjar_control::Node;
 use nightjar_platform::task;
 use std::collections::BTreeSet;
 
-/// As the leader of a group: adds missing nodes as learners, and changes the voters to those of the placement.
+/// Adds missing nodes to a group that this node leads as learners, and changes its voters to those that the control
+/// group has chosen.
 pub(super) async fn reconcile(
     local: &LocalNode,
     groups: &Groups,
@@ -30,7 +31,8 @@ pub(super) async fn reconcile(
         (nodes, up, wanted_voters.into_iter().collect::<BTreeSet<_>>(), shutting_down)
     };
     if group.members().is_joint && Safeguard::FinishJoint.is_on() {
-        // The leader that began this change has died or timed out. The second step fails until the first is committed.
+        // Finish a membership change whose leader has died or timed out. This fails until the joint configuration is
+        // committed.
         group.finish_change_of_voters().await?;
     }
     let members = group.members();
@@ -50,7 +52,8 @@ pub(super) async fn reconcile(
     }
     let timeout = ATTEMPT_TIMEOUT + 2 * groups.write_time();
     for node in wanted_voters.difference(&voters) {
-        // A lagging voter is no real replica: the group would tolerate one failure fewer.
+        // Wait for a learner to catch up before it votes. With a lagging voter, the group would tolerate one failure
+        // fewer.
         let wait = Safeguard::CatchUpBeforeVoting.is_on();
         let caught_up = up.contains(node) && task::timeout(timeout, group.add_learner(*node, wait)).await == Ok(Ok(()));
         if !caught_up {

@@ -38,7 +38,7 @@ const FIRST_APPLY_TIMEOUT: Duration = Duration::from_millis(150);
 /// An index in the log of each group.
 pub(super) type LogIndexes = BTreeMap<ShardId, u64>;
 
-/// The groups that a barrier concerns.
+/// The Raft groups that a subscription barrier waits for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BarrierScope {
     /// The groups that contain the new subscriptions. Other nodes must catch up with this node in them.
@@ -67,7 +67,7 @@ impl BarrierScope {
     }
 }
 
-/// The leases and barriers of a node.
+/// Manages this node's lease, and runs barriers: waits until this node or all nodes have applied certain log entries.
 pub struct Barriers {
     pub(super) node: NodeId,
     pub(super) store: Store,
@@ -76,16 +76,16 @@ pub struct Barriers {
     pub(super) clock: Clock,
     /// Notified when a new lease begins, so that this node catches up before using it.
     pub(super) lease_begun: Notify,
-    /// Set while this node leads the control group.
+    /// The record of the leases that this node has granted. Set while it leads the control group.
     pub(super) lease_grantor: Mutex<Option<(Leadership, LeaseGrantor)>>,
     /// The pairs of nodes that cannot reach each other. Every node tracks them, because it may lead the control group
     /// next.
     pub(super) separation: Mutex<Separation>,
-    /// For each node that waits for this one: the requested indexes, and the submission position when they were
-    /// applied.
-    pub(super) routed_before: Mutex<BTreeMap<NodeId, (LogIndexes, Position)>>,
+    /// For each node with a pending `WaitApplied` request: the requested indexes, and the position of this node's last
+    /// submission when those indexes were applied.
+    pub(super) pending_apply_waits: Mutex<BTreeMap<NodeId, (LogIndexes, Position)>>,
     /// The control group leadership that a majority last confirmed, and when this node sent that request.
-    pub(super) confirmed: Mutex<(Leadership, Tick)>,
+    pub(super) last_leadership_confirmation: Mutex<(Leadership, Tick)>,
     /// The error with which the control group's leader denied the last lease request.
     pub(super) denial: Mutex<Option<RemoteError>>,
     /// The reason why this node [has stopped renewing its lease](crate::health::stall), if any.
@@ -117,10 +117,10 @@ impl Barriers {
             lease_begun: Notify::new(),
             lease_grantor: Mutex::new(None),
             separation: Mutex::default(),
-            routed_before: Mutex::default(),
+            pending_apply_waits: Mutex::default(),
             denial: Mutex::default(),
             stall: Mutex::default(),
-            confirmed: Mutex::new((Leadership { term: 0, leader: None }, Tick(0))),
+            last_leadership_confirmation: Mutex::new((Leadership { term: 0, leader: None }, Tick(0))),
             leader_contacts: Mutex::default(),
             waiters: Mutex::default(),
             wake: Notify::new(),
@@ -128,8 +128,8 @@ impl Barriers {
         })
     }
 
-    /// Completes when every lease holder has caught up with this node's current state, and this node has applied all
-    /// entries committed until then.
+    /// Completes when every node with a lease has applied all that this node has applied now, and this node has then
+    /// applied all committed entries.
     pub fn subscription_barrier(&self) -> oneshot::Receiver<()> {
         self.subscription_barrier_for(BarrierScope::everything(self.store.shard_count()))
     }
@@ -156,7 +156,12 @@ impl Barriers {
 
     /// Renews this node's lease, grants leases and runs barriers, until the task is dropped.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(self.renew_lease(), self.catch_up(), self.grant_leases(), self.run_subscription_barriers());
+        tokio::join!(
+            self.renew_lease(),
+            self.catch_up_on_each_new_lease(),
+            self.grant_leases(),
+            self.run_subscription_barriers()
+        );
     }
 
     /// Waits until this node has applied the read index of every group. False if one of them has no leader.
@@ -183,10 +188,11 @@ impl Barriers {
         }
     }
 
-    /// Makes the leaders repeat their commit index in the groups where this node has these entries but has not applied them.
+    /// Asks the leaders for their commit index, in each group where this node has the entry in `indexes` but has not
+    /// applied it.
     ///
-    /// The commit index is not stored, so a restart loses it. The leader sees no lag, and in an idle shard its next heartbeat is many
-    /// seconds away. A request for the read index makes it send one now.
+    /// The commit index is not stored, so a restart loses it. The leader sees no lag, and in an idle shard its next
+    /// heartbeat is many seconds away. A request for the read index makes the leader send a heartbeat now.
     async fn request_commit_indexes(&self, indexes: &LogIndexes) {
         let waiting = indexes.iter().filter_map(|(id, index)| {
             let group = self.groups.get(*id)?;
@@ -217,7 +223,7 @@ impl Barriers {
             waiters.iter().for_each(|(waiter_scope, _)| scope.extend(waiter_scope));
             let applied_index = |group: &ShardId| (*group, self.store.applied_state(*group).point.index);
             let indexes: LogIndexes = scope.subscribed.iter().map(applied_index).collect();
-            // The control group tells this node which other nodes have started.
+            // Also catch up with the control group, which records the nodes that have started in the meantime.
             scope.retained.insert(self.groups.control().id());
             let (mut asked, mut applied) = (BTreeSet::new(), LogIndexes::new());
             loop {
@@ -235,7 +241,7 @@ impl Barriers {
                 }
                 asked.extend(nodes);
                 asked.insert((self.node, None));
-                // This reveals any node that has started in the meantime. A node that starts later applies the
+                // Catching up reveals any node that has started in the meantime. A node that starts later applies the
                 // subscription before it gets a lease.
                 applied = self.read_indexes(&scope.retained).await;
                 while !applied.contains_key(&self.groups.control().id()) {
@@ -275,7 +281,7 @@ impl Barriers {
         others.filter_map(holder).collect()
     }
 
-    /// Returns when `node` has applied these entries, or has no lease.
+    /// Waits until `node` has applied the log up to the encoded `indexes`, or has lost its lease.
     async fn wait_for_node(self: Arc<Self>, node: NodeId, indexes: Bytes) {
         let applied = async {
             let request = ClusterRequest::WaitApplied.to_node(indexes.clone());
@@ -306,15 +312,15 @@ impl Barriers {
 
     /// Responds once this node has applied the entries that the request names.
     pub(crate) async fn handle_wait_applied(&self, from: NodeId, payload: Bytes) -> Result<Bytes, RemoteError> {
-        let indexes = decode(payload).ok_or_else(malformed)?;
+        let indexes = decode(payload).ok_or_else(malformed_error)?;
         if indexes.keys().any(|group| self.groups.get(*group).is_none()) {
-            return Err(malformed());
+            return Err(malformed_error());
         }
         self.wait_applied(&indexes).await;
         // Also wait until the messages that were routed before those entries were applied are stored. If that takes too
         // long, the request is retried, and the retry must not wait for newer messages.
         let routed_before = {
-            let mut waiting = self.routed_before.lock();
+            let mut waiting = self.pending_apply_waits.lock();
             let known =
                 waiting.get(&from).filter(|(requested, _)| *requested == indexes).map(|(_, position)| *position);
             let position = known.unwrap_or_else(|| self.store.submitted());
@@ -322,24 +328,24 @@ impl Barriers {
             position
         };
         self.store.wait(routed_before).await;
-        // A later request may name the same entries, but must cover later messages.
-        self.routed_before.lock().remove(&from);
+        // Forget the position: a later request may name the same entries, but must also wait for newer messages.
+        self.pending_apply_waits.lock().remove(&from);
         Ok(Bytes::new())
     }
 
-    /// The read index of a group that this node leads.
+    /// Answers a request for the read index of a group that this node leads.
     pub(crate) async fn handle_read_index(&self, group: ShardId) -> Result<Bytes, RemoteError> {
-        let group = self.groups.get(group).ok_or_else(malformed)?;
-        let index = group.read_index().await.map_err(not_leader)?;
+        let group = self.groups.get(group).ok_or_else(malformed_error)?;
+        let index = group.read_index().await.map_err(not_leader_error)?;
         Ok(Bytes::copy_from_slice(&index.to_le_bytes()))
     }
 }
 
-pub(super) fn malformed() -> RemoteError {
+pub(super) fn malformed_error() -> RemoteError {
     RemoteError::new(error_code::LEASE_MALFORMED, "malformed request")
 }
 
-pub(super) fn not_leader(why: impl ToString) -> RemoteError {
+pub(super) fn not_leader_error(why: impl ToString) -> RemoteError {
     RemoteError::new(error_code::LEASE_NOT_LEADER, why.to_string())
 }
 

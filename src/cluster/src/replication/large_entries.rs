@@ -7,13 +7,13 @@ use nightjar_base::Tick;
 use parking_lot::Mutex;
 
 /// The minimum size of a large entry. Normal batches are at most a quarter of this.
-const LARGE_BYTES: usize = 1 << 20;
+const MIN_LARGE_ENTRY_BYTES: usize = 1 << 20;
 /// The minimum rate at which a follower must replicate a large entry.
-const BYTES_PER_MS: usize = 2_048;
+const MIN_REPLICATION_BYTES_PER_MS: usize = 2_048;
 /// The maximum extra time, in milliseconds, which is enough for the largest packet.
 const MAX_ALLOWANCE_MS: u16 = 8_000;
 
-/// Extra time of `ms` milliseconds, which expires that long after `since`.
+/// An extension of timeouts by `ms` milliseconds. It expires `ms` milliseconds after `since`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Allowance {
     ms: u16,
@@ -21,21 +21,21 @@ struct Allowance {
 }
 
 impl Allowance {
-    fn ms(self, now: Tick) -> u16 {
+    fn current_ms(self, now: Tick) -> u16 {
         if now.since(self.since) < u64::from(self.ms) { self.ms } else { 0 }
     }
 
     fn raise(&mut self, ms: u16, now: Tick) {
-        if ms > 0 && ms >= self.ms(now) {
+        if ms > 0 && ms >= self.current_ms(now) {
             *self = Self { ms: ms.min(MAX_ALLOWANCE_MS), since: now };
         }
     }
 }
 
-/// The extra time allowed for recent large entries.
+/// Tracks by how much timeouts are extended for recently proposed large entries.
 #[derive(Debug, Default)]
 pub(crate) struct LargeEntries {
-    /// The allowance for entries that this node proposes, or appends as the leader.
+    /// The timeout extension for entries that this node proposes, or appends as the leader.
     own: Mutex<Allowance>,
     reported: Mutex<Allowance>,
 }
@@ -43,24 +43,24 @@ pub(crate) struct LargeEntries {
 impl LargeEntries {
     /// Records that this node proposes an entry of `bytes` bytes.
     pub(super) fn record_proposed(&self, bytes: usize, now: Tick) {
-        if bytes >= LARGE_BYTES && Safeguard::AllowForLargeEntries.is_on() {
-            self.own.lock().raise(u16::try_from(bytes / BYTES_PER_MS).unwrap_or(u16::MAX), now);
+        if bytes >= MIN_LARGE_ENTRY_BYTES && Safeguard::AllowForLargeEntries.is_on() {
+            self.own.lock().raise(u16::try_from(bytes / MIN_REPLICATION_BYTES_PER_MS).unwrap_or(u16::MAX), now);
         }
     }
 
-    /// Records the [`own_ms`](Self::own_ms) of another node.
+    /// Records the timeout extension that another node has reported for its own large entries.
     pub(crate) fn record_reported(&self, ms: u16, now: Tick) {
         self.reported.lock().raise(ms, now);
     }
 
-    /// The extra time for this node's entries, in milliseconds.
-    pub(crate) fn own_ms(&self, now: Tick) -> u16 {
-        self.own.lock().ms(now)
+    /// The timeout extension for this node's own large entries, in milliseconds.
+    pub(crate) fn own_allowance_ms(&self, now: Tick) -> u16 {
+        self.own.lock().current_ms(now)
     }
 
-    /// The extra time for the in-flight entries of all nodes, in milliseconds.
+    /// The timeout extension for the large entries that any node is replicating, in milliseconds.
     pub(crate) fn allowance_ms(&self, now: Tick) -> u64 {
-        self.own_ms(now).max(self.reported.lock().ms(now)).into()
+        self.own_allowance_ms(now).max(self.reported.lock().current_ms(now)).into()
     }
 }
 
@@ -71,13 +71,16 @@ mod tests {
     #[test]
     fn only_large_entries_extend_timeouts_and_the_allowance_expires() {
         let entries = LargeEntries::default();
-        entries.record_proposed(LARGE_BYTES - 1, Tick(0));
+        entries.record_proposed(MIN_LARGE_ENTRY_BYTES - 1, Tick(0));
         assert_eq!(entries.allowance_ms(Tick(0)), 0);
         entries.record_proposed(4 << 20, Tick(100));
-        entries.record_proposed(LARGE_BYTES, Tick(200));
+        entries.record_proposed(MIN_LARGE_ENTRY_BYTES, Tick(200));
         assert_eq!([2_147, 2_148].map(|now| entries.allowance_ms(Tick(now))), [2_048, 0]);
         entries.record_reported(u16::MAX, Tick(3_000));
         entries.record_reported(0, Tick(3_400));
-        assert_eq!((entries.allowance_ms(Tick(3_400)), entries.own_ms(Tick(3_400))), (MAX_ALLOWANCE_MS.into(), 0));
+        assert_eq!(
+            (entries.allowance_ms(Tick(3_400)), entries.own_allowance_ms(Tick(3_400))),
+            (MAX_ALLOWANCE_MS.into(), 0)
+        );
     }
 }

@@ -12,23 +12,23 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// The number of (shard, incarnation) pairs at which idle pairs are evicted.
-const MAX_REMEMBERED: usize = 4096;
+/// The size at which the map of proposals, keyed by shard and proposing process, drops its idle keys.
+const MAX_TRACKED_PROPOSERS: usize = 4096;
 
 type Proposal = BoxFuture<'static, Result<EntryId, GroupError>>;
 
 /// The proposals of one process for one shard.
 #[derive(Default)]
 struct Proposals {
-    /// The highest sequence so far.
-    newest: u64,
+    /// The highest batch sequence number that the process has proposed.
+    highest_sequence: u64,
     in_progress: BTreeMap<u64, WeakShared<Proposal>>,
 }
 
-/// Proposes to the groups that this node leads.
+/// Appends proposals to the groups that this node leads, and merges retries with the attempt in progress.
 pub(super) struct LeaderProposals {
     store: Store,
-    /// The batch proposals, by shard and incarnation.
+    /// The proposed batches, by shard and incarnation ID of the proposing process.
     batches: Mutex<HashMap<(ShardId, u64), Proposals>>,
     /// The operations of the control group that are being committed.
     control: Mutex<HashMap<Bytes, WeakShared<Proposal>>>,
@@ -38,7 +38,7 @@ fn is_in_progress(proposal: &WeakShared<Proposal>) -> bool {
     proposal.upgrade().is_some_and(|proposal| proposal.peek().is_none())
 }
 
-fn start(group: &Arc<Group>, entry: Bytes) -> Shared<Proposal> {
+fn spawn_proposal(group: &Arc<Group>, entry: Bytes) -> Shared<Proposal> {
     let group = Arc::clone(group);
     let proposal: Proposal = Box::pin(async move { group.propose(entry).await });
     let proposal = proposal.shared();
@@ -59,7 +59,7 @@ impl LeaderProposals {
             proposals.retain(|_, proposal| is_in_progress(proposal));
             let known = proposals.get(&entry).and_then(WeakShared::upgrade);
             known.unwrap_or_else(|| {
-                let proposal = start(control, entry.clone());
+                let proposal = spawn_proposal(control, entry.clone());
                 proposals.extend(proposal.downgrade().map(|weak| (entry, weak)));
                 proposal
             })
@@ -67,26 +67,26 @@ impl LeaderProposals {
         proposal.await
     }
 
-    /// Proposes a batch to a shard, unless it is in progress or already applied. Returns an entry at or after the
-    /// batch.
+    /// Proposes a batch to a shard, unless the batch is already in progress or applied. Returns the ID of the batch's
+    /// log entry or of a later one.
     pub(super) async fn propose_batch(&self, group: &Arc<Group>, entry: Bytes) -> Result<EntryId, GroupError> {
         let Some(Batch { incarnation, sequence }) = first_batch(&entry) else { return group.propose(entry).await };
         let shard = group.id();
         let proposal = {
             let mut batches = self.batches.lock();
-            if batches.len() >= MAX_REMEMBERED {
+            if batches.len() >= MAX_TRACKED_PROPOSERS {
                 batches.retain(|_, proposals| proposals.in_progress.values().any(is_in_progress));
             }
             let proposals = batches.entry((shard, incarnation)).or_default();
             proposals.in_progress.retain(|_, proposal| is_in_progress(proposal));
             let known = proposals.in_progress.get(&sequence).and_then(WeakShared::upgrade);
-            let is_repeated = sequence <= proposals.newest;
-            proposals.newest = proposals.newest.max(sequence);
+            let is_repeated = sequence <= proposals.highest_sequence;
+            proposals.highest_sequence = proposals.highest_sequence.max(sequence);
             if known.is_none() && is_repeated && self.store.proposed(shard, incarnation) >= sequence {
                 return Ok(self.store.applied_state(shard).point);
             }
             known.unwrap_or_else(|| {
-                let proposal = start(group, entry);
+                let proposal = spawn_proposal(group, entry);
                 proposals.in_progress.extend(proposal.downgrade().map(|weak| (sequence, weak)));
                 proposal
             })

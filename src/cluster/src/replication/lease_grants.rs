@@ -2,8 +2,8 @@
 
 use crate::health::timeouts::RETRY_INTERVAL;
 use crate::raft::Leadership;
-use crate::replication::barrier::{Barriers, malformed, not_leader};
-use crate::replication::leases::{MAX_PROOF_AGE_MS, RENEW_TIMEOUT};
+use crate::replication::barrier::{Barriers, malformed_error, not_leader_error};
+use crate::replication::leases::{MAX_CONFIRMATION_AGE_MS, RENEW_TIMEOUT};
 use crate::replication::read_index::GROUP_STATES_MIN_PROTOCOL;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
@@ -27,10 +27,12 @@ impl Barriers {
         let control = self.groups.control();
         let mut leadership = control.leadership();
         loop {
-            // Another node may have granted leases between two terms of this one.
+            // Discard the record of granted leases, because another leader may have granted some since this node last
+            // led.
             *self.lease_grantor.lock() = None;
             let begin = async {
-                // The grantor must know all incarnations that were fenced before.
+                // Before granting leases, apply the whole control log to learn of all processes that were declared
+                // dead.
                 while leadership.leader != Some(self.node) || !self.catch_up_with_control_log().await {
                     task::sleep(RETRY_INTERVAL).await;
                 }
@@ -45,8 +47,9 @@ impl Barriers {
         }
     }
 
-    /// As the control leader: applies all committed entries, and returns whether that succeeded. Asks openraft first:
-    /// the other members may be dead, and respond sooner only when disks are slow.
+    /// Applies all committed entries of the control group, which this node leads, and returns whether that succeeded.
+    /// It tries openraft's read index first. Querying the members is faster only on slow disks, and would wait for dead
+    /// ones.
     async fn catch_up_with_control_log(&self) -> bool {
         let control = self.groups.control();
         match self.read_index(control).await {
@@ -58,8 +61,9 @@ impl Barriers {
         }
     }
 
-    /// As the control leader: the latest time at which a majority may have confirmed an earlier leader, and thereby
-    /// allowed it to grant leases. Any majority of voters overlaps the majority that last did so.
+    /// Returns the latest time at which an earlier leader of the control group may have been confirmed by a majority,
+    /// and so could grant leases. Asking any majority of the voters is enough, because it overlaps the majority that
+    /// confirmed that leader.
     async fn end_of_earlier_leaderships(&self, leadership: Leadership) -> Tick {
         let members = self.groups.control().members();
         let term_payload = Bytes::copy_from_slice(&leadership.term.to_le_bytes());
@@ -70,22 +74,22 @@ impl Barriers {
         let answers = join_all(others).await;
         let now = self.clock.tick();
         let silences = answers.into_iter().filter_map(|answer| answer.ok()?.try_get_u64_le().ok());
-        // This node may have led before.
+        // Count this node's contacts with all leaders including itself, because it may have led before.
         let own = members.voters.contains(&self.node.0).then(|| self.last_contact_except(None));
         let contacts: Vec<Tick> = silences.map(|silence| Tick(now.0.saturating_sub(silence))).chain(own).collect();
         let is_majority = own.is_some() && !members.is_joint && contacts.len() * 2 > members.voters.len();
         contacts.into_iter().max().filter(|_| is_majority).unwrap_or(now)
     }
 
-    /// As the control leader: the milliseconds since a majority last confirmed the leadership.
-    fn leadership_proof_age(&self) -> Option<u64> {
-        let (control, (leadership, requested_at)) = (self.groups.control(), *self.confirmed.lock());
+    /// The milliseconds since a majority last confirmed that this node leads the control group.
+    fn leadership_confirmation_age_ms(&self) -> Option<u64> {
+        let (control, (leadership, requested_at)) = (self.groups.control(), *self.last_leadership_confirmation.lock());
         let confirmed = (leadership == control.leadership()).then(|| self.clock.tick().since(requested_at));
         control.last_quorum_ack().into_iter().chain(confirmed).min()
     }
 
-    /// As the control leader: asks a majority to confirm that it knows no later leader. Unlike a Raft heartbeat, this
-    /// request is answered even while the voter writes to a slow disk.
+    /// Asks a majority of the voters to confirm that this node still leads the control group. Unlike a Raft heartbeat,
+    /// this request is answered even while the voter writes to a slow disk.
     async fn confirm_leadership(&self) -> bool {
         let control = self.groups.control();
         let requested_at = self.clock.tick();
@@ -112,17 +116,17 @@ impl Barriers {
         }
         let still_leads = control.leadership() == leadership && control.voted_term() == leadership.term;
         if still_leads {
-            *self.confirmed.lock() = (leadership, requested_at);
+            *self.last_leadership_confirmation.lock() = (leadership, requested_at);
         }
         still_leads
     }
 
-    /// As a control group voter: confirms the leader `from`, unless this node has voted or followed in a later term.
+    /// Confirms that `from` still leads the control group, unless this node has voted or followed in a later term.
     pub(crate) fn handle_confirm_leader(&self, from: NodeId, mut payload: Bytes) -> Result<Bytes, RemoteError> {
-        let term = payload.try_get_u64_le().map_err(|_| malformed())?;
+        let term = payload.try_get_u64_le().map_err(|_| malformed_error())?;
         self.record_leader_contact(from);
         let is_latest = self.groups.control().voted_term() <= term;
-        is_latest.then(Bytes::new).ok_or_else(|| not_leader("a later term has begun"))
+        is_latest.then(Bytes::new).ok_or_else(|| not_leader_error("a later term has begun"))
     }
 
     /// Records that `leader` sent a control group request, or that this node granted a lease as the leader. Call this
@@ -136,12 +140,12 @@ impl Barriers {
         contacts.iter().filter(|(node, _)| Some(**node) != leader).map(|(_, at)| *at).max().unwrap_or_default()
     }
 
-    /// As a control group voter: returns the milliseconds since the last contact with any leader other than `from`.
-    /// Fails until this node has reached the requested term, after which it rejects earlier leaders.
+    /// Answers a new leader of the control group with the milliseconds since this node last heard from any other
+    /// leader. Fails until this node has reached the requested term, after which it rejects earlier leaders.
     pub(crate) fn handle_leader_contact(&self, from: NodeId, mut payload: Bytes) -> Result<Bytes, RemoteError> {
-        let term = payload.try_get_u64_le().map_err(|_| malformed())?;
+        let term = payload.try_get_u64_le().map_err(|_| malformed_error())?;
         if self.groups.control().leadership().term < term {
-            return Err(not_leader("this node does not know of that election yet"));
+            return Err(not_leader_error("this node does not know of that election yet"));
         }
         let silence = self.clock.tick().since(self.last_contact_except(Some(from)));
         Ok(Bytes::copy_from_slice(&silence.to_le_bytes()))
@@ -154,7 +158,8 @@ impl Barriers {
         }
     }
 
-    /// As the control leader: renews the lease of `from`, or reports whether another node's lease has expired.
+    /// Renews the lease of `from`, or reports whether another node's lease has expired. This node must lead the control
+    /// group.
     pub(crate) async fn handle_lease_request(
         &self,
         from: NodeId,
@@ -162,16 +167,17 @@ impl Barriers {
         payload: &Bytes,
     ) -> Result<Bytes, RemoteError> {
         let is_renewal = request == ClusterRequest::RenewLease;
-        // Only the current leader may respond. A renewal can use a recent confirmation, because the lease is shortened
-        // by its age.
+        // Only the current leader may respond, so a majority must confirm the leadership. A renewal can use a recent
+        // confirmation, because the lease is shortened by the age of that confirmation.
         let control = self.groups.control();
         let requested_at = self.clock.tick();
-        let recent_proof = self.leadership_proof_age().filter(|age| is_renewal && *age <= MAX_PROOF_AGE_MS);
+        let recent_proof =
+            self.leadership_confirmation_age_ms().filter(|age| is_renewal && *age <= MAX_CONFIRMATION_AGE_MS);
         if recent_proof.is_none() && !self.confirm_leadership().await {
-            control.read_index().await.map_err(not_leader)?;
+            control.read_index().await.map_err(not_leader_error)?;
         }
         // A `LeaseEnded` request carries a node ID in place of the incarnation.
-        let renewal = Renewal::decode(payload.clone()).ok_or_else(malformed)?;
+        let renewal = Renewal::decode(payload.clone()).ok_or_else(malformed_error)?;
         let id = if is_renewal { from } else { NodeId(renewal.incarnation.0) };
         let (is_registered, version) = {
             let state = self.replicator_state.control();
@@ -180,17 +186,18 @@ impl Barriers {
         };
         self.record_leader_contact(self.node);
         let mut lease_grantor = self.lease_grantor.lock();
-        // In another term, other nodes may have granted leases in between.
+        // Use the record of granted leases only if it is from the current term, because other leaders may have granted
+        // leases since.
         let lease_grantor = lease_grantor.as_mut().filter(|(leadership, _)| *leadership == control.leadership());
         let (leadership, lease_grantor) =
-            lease_grantor.ok_or_else(|| not_leader("this node has only just become the leader"))?;
+            lease_grantor.ok_or_else(|| not_leader_error("this node has only just become the leader"))?;
         if !is_renewal {
             // Use the time of the request, because another leader may have granted leases since then.
             return Ok(Bytes::copy_from_slice(&[lease_grantor.has_ended(id, version, requested_at).into()]));
         }
         let now = self.clock.tick();
         let age = recent_proof.unwrap_or(0);
-        // An unregistered incarnation gets no lease, because barriers do not wait for it.
+        // An unregistered process gets no lease, because subscription barriers do not wait for it.
         let granted = if is_registered {
             let proved = Tick(now.0.saturating_sub(age));
             let mut separation = self.separation.lock();
@@ -198,7 +205,7 @@ impl Barriers {
         } else {
             Err(Denial::Fenced)
         };
-        // Older nodes read only the age.
+        // Older releases read only the first field, the age of the leadership confirmation.
         let answer = [age, leadership.term, lease_grantor.streak_start(from).unwrap_or(now).0];
         granted.map(|()| answer.into_iter().flat_map(u64::to_le_bytes).collect()).map_err(|denial| {
             let code = if denial == Denial::Fenced { error_code::LEASE_FENCED } else { error_code::LEASE_DENIED };
@@ -206,8 +213,8 @@ impl Barriers {
         })
     }
 
-    /// As the control leader: stops granting leases to `incarnation` if it has been silent for `silence_ms` and its
-    /// last lease has expired. Returns whether it is revoked.
+    /// Stops granting leases to the process `incarnation` if it has been silent for `silence_ms` and its last lease has
+    /// expired. Returns whether its lease is revoked, which is false unless this node leads the control group.
     #[must_use]
     pub fn revoke(&self, node: &Node, incarnation: IncarnationId, silence_ms: u64) -> bool {
         let mut lease_grantor = self.lease_grantor.lock();
@@ -217,7 +224,7 @@ impl Barriers {
         })
     }
 
-    /// As the control leader: whether `node` is denied a lease but still has clients.
+    /// Whether `node` is denied a lease but still has clients. Always false unless this node leads the control group.
     #[must_use]
     pub fn is_stranded(&self, node: &Node) -> bool {
         let lease_grantor = self.lease_grantor.lock();
@@ -227,7 +234,8 @@ impl Barriers {
         node.incarnation().is_some_and(strands)
     }
 
-    /// As the control leader: whether the lease of `node` is revoked, although it is not marked as down yet.
+    /// Whether the lease of `node` is revoked, although it is not marked as down yet. Always false unless this node
+    /// leads the control group.
     #[must_use]
     pub fn is_revoked(&self, node: &Node) -> bool {
         let lease_grantor = self.lease_grantor.lock();

@@ -1,4 +1,4 @@
-//! Acquires and renews this node's lease. `lease_grants` is the leader's side.
+//! Acquires and renews this node's lease, its permission to acknowledge messages. `lease_grants` is the leader's side.
 
 use crate::health::stall::Stall;
 use crate::health::timeouts::{ATTEMPT_TIMEOUT, POLL_INTERVAL, RETRY_INTERVAL};
@@ -14,9 +14,9 @@ use nightjar_proposals::{LEASE_MS, RENEWAL_INTERVAL_MS};
 use std::time::Duration;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(RENEWAL_INTERVAL_MS);
-/// The maximum age of a quorum acknowledgement that still proves leadership, in milliseconds. A lease is shortened by
-/// the age of its proof.
-pub(super) const MAX_PROOF_AGE_MS: u64 = LEASE_MS / 3;
+/// How many milliseconds ago a majority may have confirmed the leader for it to still grant leases. A lease is
+/// shortened by the age of that confirmation.
+pub(super) const MAX_CONFIRMATION_AGE_MS: u64 = LEASE_MS / 3;
 /// The timeout for one renewal. A later response would grant an expired lease.
 pub(super) const RENEW_TIMEOUT: Duration = Duration::from_millis(LEASE_MS);
 
@@ -76,7 +76,7 @@ impl Barriers {
     /// Acquires a lease, and requests a renewal at every interval without waiting for earlier responses. Returns when
     /// the lease is lost.
     async fn renew_until_lost(&self) {
-        // Barriers wait for all lease holders, so a lagging node catches up before it requests a lease.
+        // Subscription barriers wait for every node with a lease, so a lagging node catches up before it requests one.
         while self.is_stalled() || !(self.may_acknowledge() || self.is_registered() && self.try_catch_up().await) {
             task::sleep(RETRY_INTERVAL).await;
         }
@@ -86,7 +86,8 @@ impl Barriers {
         loop {
             tokio::select! {
                 _ = renewal.tick() => {
-                    // Under a CPU limit, a grant and the catch-up after it can each take most of a lease.
+                    // Keep trying for two lease periods: under a CPU limit, getting a lease and catching up afterwards
+                    // can each take most of one.
                     if self.is_stalled() || !self.had_quorum(LEASE_MS) && self.clock.tick().since(begin) >= 2 * LEASE_MS {
                         return;
                     }
@@ -97,7 +98,8 @@ impl Barriers {
         }
     }
 
-    /// Whether the control group has registered this process. Barriers do not wait for unregistered processes.
+    /// Whether the control group has registered this process. Subscription barriers do not wait for unregistered
+    /// processes.
     fn is_registered(&self) -> bool {
         let control = self.replicator_state.control();
         control.node(self.node).and_then(Node::incarnation) == Some(self.replicator_state.incarnation())
@@ -110,7 +112,7 @@ impl Barriers {
             let requested_at = self.clock.tick();
             let groups = self.groups.all().filter(|_| Safeguard::LeaseForFollowers.is_on());
             let applied = groups.map(|group| self.store.visible_index(group.id())).collect();
-            let renewal = self.replicator_state.renewal(applied).encode();
+            let renewal = self.replicator_state.build_renewal(applied).encode();
             let answer = self.call_control_leader(ClusterRequest::RenewLease, renewal, RENEW_TIMEOUT).await;
             let answer = match answer {
                 Err(CallError::Refused(denial)) if denial.code == error_code::LEASE_DENIED => {
@@ -139,14 +141,16 @@ impl Barriers {
                 .granted_in(term.zip(streak_start), requested_at, age, self.clock.tick())
                 .is_some()
             {
-                // Other nodes have abandoned their earlier requests, and may name the same entries for later messages.
-                self.routed_before.lock().clear();
+                // While this node had no lease, other nodes abandoned their `WaitApplied` requests. A new request may
+                // name the same entries, but must also wait for newer messages.
+                self.pending_apply_waits.lock().clear();
                 self.lease_begun.notify_one();
             }
-            if age <= MAX_PROOF_AGE_MS {
+            if age <= MAX_CONFIRMATION_AGE_MS {
                 return;
             }
-            // A protocol 1 leader grants leases on older proof. A read index request refreshes that proof.
+            // A leader with protocol version 1 grants leases on an older confirmation of its leadership. A read index
+            // request makes it get a new confirmation.
             let _ = self.read_index(self.groups.control()).await;
         }
     }
@@ -157,7 +161,7 @@ impl Barriers {
     }
 
     /// At the start of each lease, applies all committed entries before anything is acknowledged.
-    pub(super) async fn catch_up(&self) {
+    pub(super) async fn catch_up_on_each_new_lease(&self) {
         loop {
             self.lease_begun.notified().await;
             loop {
@@ -173,8 +177,8 @@ impl Barriers {
         }
     }
 
-    /// Records a catch-up once the lease is running, which may need a late renewal. A lease that is never held must not
-    /// make this node look ready.
+    /// Waits until the lease is valid, which may need another renewal, and then records that this node has caught up.
+    /// Otherwise a lease that expired before it could be used would make this node look ready.
     async fn record_caught_up(&self, generation: u64) {
         while !self.replicator_state.lease.lock().is_running(self.clock.tick()) {
             task::sleep(POLL_INTERVAL).await;

@@ -11,7 +11,7 @@
 
 use crate::health::timeouts::READ_TIMEOUT;
 use crate::raft::{Group, GroupState, Members};
-use crate::replication::barrier::{Barriers, LogIndexes, malformed};
+use crate::replication::barrier::{Barriers, LogIndexes, malformed_error};
 use crate::requests::ClusterRequest;
 use crate::rpc::{ConnectionClass, RemoteError};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -26,7 +26,7 @@ use std::sync::Arc;
 /// The first protocol version that supports the `GroupStates` and `ConfirmLeader` requests.
 pub(super) const GROUP_STATES_MIN_PROTOCOL: u16 = 3;
 
-/// Each node's view of each group.
+/// The term and commit index that each node has reported for each group.
 type GroupStates = BTreeMap<NodeId, BTreeMap<ShardId, GroupState>>;
 
 impl Barriers {
@@ -56,7 +56,7 @@ impl Barriers {
 
     /// Queries the members of `groups`, and returns each read index that their responses prove.
     async fn read_indexes_from_members(&self, groups: &BTreeSet<ShardId>) -> LogIndexes {
-        // Include the leader, which keeps leading after it is removed from the voters.
+        // Also query the leader, because it keeps leading after it is removed from the voters.
         let needed = |group: &Arc<Group>| group.members().voters.into_iter().map(NodeId).chain(group.leader());
         let nodes = groups.iter().filter_map(|id| self.groups.get(*id)).flat_map(needed);
         let others: BTreeSet<NodeId> = nodes.filter(|node| *node != self.node).collect();
@@ -95,10 +95,10 @@ impl Barriers {
     pub(crate) async fn handle_group_states(&self, mut payload: Bytes) -> Result<Bytes, RemoteError> {
         let mut groups = BTreeSet::new();
         while !payload.is_empty() {
-            groups.insert(ShardId(payload.try_get_u16_le().map_err(|_| malformed())?));
+            groups.insert(ShardId(payload.try_get_u16_le().map_err(|_| malformed_error())?));
         }
         if groups.iter().any(|group| self.groups.get(*group).is_none()) {
-            return Err(malformed());
+            return Err(malformed_error());
         }
         let mut answer = BytesMut::with_capacity(32 * groups.len());
         for GroupState { term, committed, members } in self.group_states(&groups).await.into_values() {
@@ -124,8 +124,8 @@ fn proven_index(group: &Group, states: &GroupStates) -> Option<u64> {
     read_index_of(&known.collect(), &group.members(), group.members_entry())
 }
 
-/// The read index, if `states` prove one. This node's `members` must come from the same membership `entry` as the
-/// leader's.
+/// Returns the leader's commit index if a majority in `states` knows no later term. `members` must come from the same
+/// membership `entry` that the leader has.
 fn read_index_of(states: &BTreeMap<NodeId, GroupState>, members: &Members, entry: EntryId) -> Option<u64> {
     let leader = states.values().filter(|state| state.committed > 0).max_by_key(|state| state.term)?;
     let knows_no_later = |voter| states.get(&NodeId(voter)).is_some_and(|state| state.term <= leader.term);
@@ -150,30 +150,38 @@ mod tests {
         Members { voter_sets: sets.iter().map(|set| (*set).into()).collect(), ..Members::default() }
     }
 
-    fn index(states: &[(u64, GroupState)]) -> Option<u64> {
+    fn read_index_from(states: &[(u64, GroupState)]) -> Option<u64> {
         let states = states.iter().map(|(node, state)| (NodeId(*node), *state)).collect();
         read_index_of(&states, &voters(&[[1, 2, 3]]), MEMBERS)
     }
 
     #[test]
     fn a_commit_index_is_proven_if_a_majority_knows_no_later_term() {
-        assert_eq!(index(&[(1, leader(4, 70))]), None);
-        assert_eq!(index(&[(1, leader(4, 70)), (2, follower(4))]), Some(70));
+        assert_eq!(read_index_from(&[(1, leader(4, 70))]), None);
+        assert_eq!(read_index_from(&[(1, leader(4, 70)), (2, follower(4))]), Some(70));
         assert_eq!(
-            index(&[(1, leader(4, 70)), (3, follower(2))]),
+            read_index_from(&[(1, leader(4, 70)), (3, follower(2))]),
             Some(70),
             "a lagging voter has elected no later leader"
         );
-        assert_eq!(index(&[(1, leader(4, 70)), (2, follower(5))]), None, "there may be a later leader");
-        assert_eq!(index(&[(1, leader(4, 70)), (2, follower(5)), (3, follower(4))]), Some(70), "a candidate has lost");
-        assert_eq!(index(&[(1, leader(4, 70)), (2, leader(6, 90)), (3, follower(6))]), Some(90));
-        assert_eq!(index(&[(1, leader(4, 70)), (4, follower(4)), (5, follower(4))]), None, "these do not vote");
+        assert_eq!(read_index_from(&[(1, leader(4, 70)), (2, follower(5))]), None, "there may be a later leader");
         assert_eq!(
-            index(&[(4, leader(4, 70)), (1, follower(4)), (2, follower(4))]),
+            read_index_from(&[(1, leader(4, 70)), (2, follower(5)), (3, follower(4))]),
+            Some(70),
+            "a candidate has lost"
+        );
+        assert_eq!(read_index_from(&[(1, leader(4, 70)), (2, leader(6, 90)), (3, follower(6))]), Some(90));
+        assert_eq!(
+            read_index_from(&[(1, leader(4, 70)), (4, follower(4)), (5, follower(4))]),
+            None,
+            "these do not vote"
+        );
+        assert_eq!(
+            read_index_from(&[(4, leader(4, 70)), (1, follower(4)), (2, follower(4))]),
             Some(70),
             "the leader need not be a voter"
         );
-        assert_eq!(index(&[(1, follower(4)), (2, follower(4)), (3, follower(4))]), None);
+        assert_eq!(read_index_from(&[(1, follower(4)), (2, follower(4)), (3, follower(4))]), None);
     }
 
     #[test]

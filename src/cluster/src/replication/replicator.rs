@@ -10,7 +10,7 @@
 //! Everything but `submit` runs on the thread of the Raft groups.
 
 use crate::health::pause_detector::PauseDetector;
-use crate::health::timeouts::{CHECK_INTERVAL, OPERATION_TIMEOUT, RETRY_INTERVAL, STABLE_MS};
+use crate::health::timeouts::{CHECK_INTERVAL, OPERATION_TIMEOUT, RETRY_INTERVAL, STABLE_AFTER_MS};
 use crate::raft::{ApplyHandler, Group, GroupError, Groups};
 use crate::replication::large_entries::LargeEntries;
 use crate::replication::leader_proposals::LeaderProposals;
@@ -51,7 +51,7 @@ pub trait ControlListener: Send + Sync {
     }
 }
 
-/// The part of the replicator that the Raft groups call.
+/// The replicator's shared state. The Raft groups call it to apply committed entries.
 pub struct ReplicatorState {
     shards: u16,
     incarnation: Arc<AtomicU64>,
@@ -72,8 +72,8 @@ pub struct ReplicatorState {
 }
 
 impl ReplicatorState {
-    /// Creates the state. It replaces `incarnation` when this process is fenced. `wake` is notified when the broker has
-    /// submitted operations.
+    /// Creates the replicator's state. The ID in `incarnation` is replaced when the cluster declares this process dead.
+    /// `wake` is notified when the broker has submitted operations.
     pub(crate) fn with_shared_incarnation(
         incarnation: Arc<AtomicU64>,
         shards: u16,
@@ -105,8 +105,8 @@ impl ReplicatorState {
     }
 
     /// Builds a lease request. `applied` has this node's applied index in each group.
-    pub(crate) fn renewal(&self, applied: Vec<u64>) -> Renewal {
-        // A follower may lag by two commit times, so half of the allowance is enough.
+    pub(crate) fn build_renewal(&self, applied: Vec<u64>) -> Renewal {
+        // The leader lets a follower lag by twice `commit_ms`, so report half of the extra time for large entries.
         let now = self.clock.tick();
         let commit_ms = self.recent_commit_ms(now).max(self.large_entries.allowance_ms(now) / 2);
         Renewal {
@@ -126,16 +126,16 @@ impl ReplicatorState {
 
     fn recent_commit_ms(&self, now: Tick) -> u64 {
         let (commit_ms, ended) = *self.commit_ms.lock();
-        if now.since(ended) < STABLE_MS { commit_ms } else { 0 }
+        if now.since(ended) < STABLE_AFTER_MS { commit_ms } else { 0 }
     }
 
     /// The shards with pending submissions, each with the wait so far in milliseconds and the bytes in flight.
-    pub(crate) fn awaited_shards(&self) -> Vec<(ShardId, u64, usize)> {
+    pub(crate) fn shards_with_pending_batches(&self) -> Vec<(ShardId, u64, usize)> {
         let (proposals, now) = (self.proposal_queue.lock(), self.clock.tick());
         proposals.waiting().map(|(shard, since)| (shard, now.since(since), proposals.in_flight_bytes(shard))).collect()
     }
 
-    /// Changes whenever this node has applied entries.
+    /// Returns a receiver that is notified whenever this node has applied entries.
     #[must_use]
     pub fn applied_signal(&self) -> watch::Receiver<()> {
         self.applied.subscribe()
@@ -164,7 +164,7 @@ impl ReplicatorState {
         self.submissions.lock().complete(position);
     }
 
-    /// The incarnation of this process, which changes when the cluster has fenced it.
+    /// The ID of this process. It changes when the cluster declares the process dead.
     #[must_use]
     pub fn incarnation(&self) -> IncarnationId {
         IncarnationId(self.incarnation.load(Ordering::SeqCst))
@@ -179,7 +179,7 @@ impl ReplicatorState {
         self.control().members().filter(|node| node.incarnation().is_some()).map(Node::id).collect()
     }
 
-    /// Continues under a new incarnation if the cluster has fenced this one.
+    /// Gives this process a new ID if its current one is `incarnation`, which the cluster has declared dead.
     pub fn replace_incarnation(&self, incarnation: IncarnationId) {
         let next = IncarnationId(entropy::u64());
         let is_own =
@@ -187,7 +187,8 @@ impl ReplicatorState {
         if is_own {
             tracing::error!("this node was fenced after losing its lease: closing all client connections");
             self.lease.lock().lapse();
-            // First close the connections, so that none of them is acknowledged, then drop what they had submitted.
+            // Close the client connections before dropping their pending submissions, so that none of those is
+            // acknowledged.
             self.control_listener.on_fenced(next);
             self.take_submissions();
             self.proposal_queue.lock().restart_as(next.0, self.clock.now());
@@ -226,7 +227,7 @@ impl ApplyHandler for ReplicatorState {
     fn flush(&self, group: ShardId, applier: &mut Applier) {
         if !self.is_control(group) {
             self.complete_applied();
-            // The shard may have room for the next batch.
+            // Wake the sender, because the applied entries may have made room for the shard's next batch.
             self.wake.notify_one();
         }
         applier.publish_applied(group);
@@ -251,7 +252,8 @@ impl ApplyHandler for ReplicatorState {
     }
 }
 
-/// Every effect that replacing the control state may have. Fenced incarnations come first.
+/// Returns every effect that replacing the control state with a snapshot may have, starting with those for dead
+/// processes.
 fn control_effects(control: &Control) -> Vec<ControlEffect> {
     let down =
         control.nodes().flat_map(|node| node.past_incarnations().iter().map(|incarnation| (*incarnation, node.id())));
@@ -304,7 +306,7 @@ impl Replicator {
         let mut stalled_followers = StalledFollowers::default();
         let mut last_sent = self.state.clock.tick();
         loop {
-            // Ignore batches that were already due at the last send: they are waiting for a leader.
+            // Set no timer for batches that were already due at the last send, because they are waiting for a leader.
             let due = self.state.proposal_queue.lock().due_after(last_sent);
             let defers = self.state.submissions.lock().defers();
             tokio::select! {
@@ -322,8 +324,8 @@ impl Replicator {
             }
             self.state.pause_detector.record_run(self.state.clock.tick());
             self.state.take_submissions();
-            // Submissions without operations complete together with their predecessors. Only this thread flushes the
-            // clients that they unblock.
+            // A submission without operations completes as soon as the earlier ones have, so check for that here. The
+            // clients that it unblocks are flushed below, because no other thread does so.
             self.state.complete_applied();
             last_sent = self.state.clock.tick();
             nightjar_broker::flush_outboxes();
@@ -351,8 +353,8 @@ impl Replicator {
         }
     }
 
-    /// Compacts the groups that pin the oldest journal segments, which a group with little traffic would otherwise do
-    /// forever. Followers that need purged entries get a snapshot.
+    /// Compacts the logs of the groups that keep the oldest journal segments in use. A group with little traffic would
+    /// otherwise keep them forever. Followers that need purged entries get a snapshot.
     fn compact_for_space(&self) {
         let are_all_up = self.state.control().down_members().next().is_none();
         let targets =
@@ -385,11 +387,12 @@ impl Replicator {
     /// Sends a batch to `leader`. The outcome is known only when the batch is applied on this node.
     async fn propose(self: Arc<Self>, group: Arc<Group>, leader: NodeId, batch: Bytes, round: u64) {
         let is_accepted = if leader == self.node {
-            self.propose_here(&group, batch).await.is_ok()
+            self.propose_as_leader(&group, batch).await.is_ok()
         } else {
             self.state.large_entries.record_proposed(batch.len(), self.state.clock.tick());
             let request = ClusterRequest::Propose.to_group(group.id(), batch);
-            // The answer is the only commit notice, so it counts even if a slow link has delayed the request.
+            // Use a long timeout: the answer is the only notice that the batch is committed, so it is needed even if a
+            // slow link delays it.
             match self.rpc_client.call(leader, ConnectionClass::Bulk, request, 3 * OPERATION_TIMEOUT).await {
                 Ok(notice) => {
                     group.on_commit_notice(notice).await;
@@ -417,7 +420,7 @@ impl Replicator {
     }
 
     /// Proposes a batch to a shard that this node leads.
-    async fn propose_here(&self, group: &Arc<Group>, batch: Bytes) -> Result<EntryId, GroupError> {
+    async fn propose_as_leader(&self, group: &Arc<Group>, batch: Bytes) -> Result<EntryId, GroupError> {
         let begin = self.state.clock.tick();
         self.state.large_entries.record_proposed(batch.len(), begin);
         self.leader_proposals.propose_batch(group, batch).await.inspect(|_| self.state.record_commit(begin))
@@ -436,7 +439,7 @@ impl Replicator {
         let group = self.groups.get(shard).filter(|group| !self.state.is_control(group.id()));
         let group = group.ok_or_else(|| RemoteError::new(error_code::PROPOSE_FAILED, "there is no such shard"))?;
         // Copy the batch, so that the log does not keep the whole RPC message buffer alive.
-        let proposal = self.propose_here(group, Bytes::copy_from_slice(batch));
+        let proposal = self.propose_as_leader(group, Bytes::copy_from_slice(batch));
         group.answer_proposal(from, proposal).await.map_err(|error| {
             let is_elsewhere = matches!(error, GroupError::NotLeader { .. });
             let code = if is_elsewhere { error_code::PROPOSE_NOT_LEADER } else { error_code::PROPOSE_FAILED };

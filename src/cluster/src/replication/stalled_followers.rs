@@ -42,11 +42,11 @@ impl StalledFollowers {
 }
 
 async fn propose(group: Arc<Group>, entry: Bytes) {
-    // If this fails, the next leader checks as well.
+    // A failure needs no retry, because the next leader also checks for stalled followers.
     let _ = group.propose(entry).await;
 }
 
-/// The nodes to ignore: nodes that are down, and removed nodes that are still followers.
+/// The nodes that are down or removed. Replication to them is expected to make no progress.
 fn down_or_gone(control: &Control) -> BTreeSet<NodeId> {
     control.nodes().filter(|node| node.incarnation().is_none()).map(Node::id).collect()
 }

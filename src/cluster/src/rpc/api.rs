@@ -45,9 +45,9 @@ pub struct Peer {
 pub enum ConnectionClass {
     /// Votes, heartbeats and leases: small and urgent.
     Heartbeat,
-    /// Everything else.
+    /// Log entries, proposals, forwarded messages and all other requests.
     Bulk,
-    /// Snapshots, as fast as the network allows.
+    /// Snapshot transfers, which may saturate the connection.
     Snapshot,
 }
 
@@ -109,7 +109,7 @@ pub struct RemoteError {
 }
 
 impl RemoteError {
-    /// The first code of the RPC layer.
+    /// The lowest error code that is reserved for the RPC layer.
     pub const WIRE: u32 = 1 << 16;
     /// The answer is larger than [`MAX_PAYLOAD_BYTES`]. The caller sees [`CallError::TooLarge`].
     pub const TOO_LARGE: u32 = Self::WIRE;
@@ -143,7 +143,8 @@ pub trait RpcClient: Send + Sync {
         drop(self.call(to, class, request, Duration::ZERO));
     }
 
-    /// Calls the node at `address` without a connection. Either side may not know yet which cluster it belongs to.
+    /// Calls the node at `address` over a temporary connection. Either side may not know yet which cluster it belongs
+    /// to.
     fn probe(
         &self,
         address: &str,
@@ -153,7 +154,7 @@ pub trait RpcClient: Send + Sync {
     ) -> BoxFuture<'static, Result<Bytes, CallError>>;
 }
 
-/// The network of one node: calls, and the settings of its connections.
+/// One node's access to the cluster network: calls to other nodes, and the configuration of its connections.
 pub trait Network: RpcClient {
     /// Sets the cluster that this node belongs to. Connections are made from then on.
     fn set_cluster(&self, id: Arc<str>);
@@ -164,8 +165,8 @@ pub trait Network: RpcClient {
     /// Must be called within the runtime that the network was started in.
     fn set_peers(&self, nodes: &BTreeMap<NodeId, String>);
 
-    /// Sets the security of new connections. An existing connection ends only if a secret authenticated its peer and
-    /// `security` lacks that secret.
+    /// Sets the TLS configuration for new connections. An existing connection ends only if a secret authenticated its
+    /// peer and `security` lacks that secret.
     fn secure(&self, security: Security);
 
     /// The addresses of the nodes that cannot be reached because of the cluster secret, each with the cause and the fix.
@@ -194,7 +195,8 @@ pub trait RpcHandler: Send + Sync + 'static {
         request: Request,
     ) -> BoxFuture<'static, Result<Bytes, RemoteError>>;
 
-    /// Handles a probe. The caller has proved at most that it has a certificate from the cluster's CA.
+    /// Handles a request from a node that may not belong to the cluster. The caller has proved at most that it has a
+    /// certificate from the cluster's CA.
     fn probe(&self, kind: u8, payload: Bytes) -> BoxFuture<'static, Result<Bytes, RemoteError>>;
 
     /// This node's connection to `peer` was lost. Requests in flight on it have failed; `peer` may have handled them.

@@ -19,7 +19,7 @@ use crate::rpc::api::{CallError, ConnectionClass, Peer, Request};
 use crate::rpc::dial::{DialError, client, dial};
 use crate::rpc::grpc::Shared;
 use crate::rpc::handshake::{Handshake, LogOnce};
-use crate::rpc::pending_calls::{Call, NO_ANSWER, PendingCalls};
+use crate::rpc::pending_calls::{Call, NO_ANSWER_ID, PendingCalls};
 use crate::rpc::proto;
 use crate::rpc::secret_mismatch::SecretMismatch;
 use crate::rpc::send_queue::Writer;
@@ -45,11 +45,11 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 const STABLE_AFTER_MS: u64 = 1000;
 /// If a connection is lost after this many milliseconds without a response, a slow link may be the cause.
 const SILENT_AFTER_MS: u64 = 3_000;
-/// The assumed throughput of a slow link, which determines the extra keep-alive time, up to `MAX_GRACE`.
+/// The assumed throughput of a slow link, which determines the extra keep-alive time, up to `MAX_EXTRA_KEEP_ALIVE`.
 const SLOW_BYTES_PER_MS: u64 = 16;
-const MAX_GRACE: Duration = Duration::from_secs(300);
+const MAX_EXTRA_KEEP_ALIVE: Duration = Duration::from_secs(300);
 
-/// The connection of one class to one node.
+/// The outbound connection to one node for one [`ConnectionClass`].
 #[derive(Debug)]
 pub(crate) struct PeerConnection {
     to: NodeId,
@@ -57,7 +57,7 @@ pub(crate) struct PeerConnection {
     address: String,
     shared: Arc<Shared>,
     state: Mutex<ConnectionState>,
-    /// Ends the pause between two attempts.
+    /// Notified to end the backoff between two connection attempts.
     retry_now: Notify,
     clock: Clock,
     pub(crate) closed_by_peer: ClosedByPeer,
@@ -96,7 +96,7 @@ impl PeerConnection {
 
     /// Queues a request that gets no answer.
     pub(crate) fn notify(&self, request: Request) -> Result<(), CallError> {
-        self.pending_calls()?.push(NO_ANSWER, request, &self.shared.settings)
+        self.pending_calls()?.push(NO_ANSWER_ID, request, &self.shared.settings)
     }
 
     fn pending_calls(&self) -> Result<Arc<PendingCalls>, CallError> {
@@ -113,7 +113,7 @@ impl PeerConnection {
         }
     }
 
-    /// The calls for the next attempt: the set that is already waiting, or a new one.
+    /// Returns the calls that wait for the next connection attempt, or a new empty set if there are none.
     fn next_pending_calls(&self) -> Arc<PendingCalls> {
         self.pending_calls().unwrap_or_else(|_| PendingCalls::new())
     }
@@ -126,7 +126,7 @@ impl PeerConnection {
         }
     }
 
-    /// Ends the pause between two attempts, because the other node has just connected to this one.
+    /// Ends the backoff between two connection attempts, because the other node has just connected to this one.
     pub(crate) fn retry_now(&self) {
         if !matches!(*self.state.lock(), ConnectionState::Open(_)) {
             self.retry_now.notify_one();
@@ -139,8 +139,8 @@ impl PeerConnection {
         let (mut log_once, mut grace) = (LogOnce::default(), Duration::ZERO);
         let mut last_name: Option<String> = None;
         let mut cluster = self.shared.cluster.subscribe();
-        // Without a cluster, the other node would refuse the connection. The wait cannot fail, because `self` holds the
-        // sender.
+        // Wait until this node knows its cluster, or the other node would refuse the connection. The wait cannot fail,
+        // because `self` holds the sender.
         let _ = cluster.wait_for(Option::is_some).await;
         loop {
             let attempt = Attempt {
@@ -156,7 +156,7 @@ impl PeerConnection {
                 }
                 Err(error) => {
                     let why = escape(&error.to_string()).to_string();
-                    if log_once.first_time(&why) {
+                    if log_once.insert_if_new(&why) {
                         let (node, class, address) = (self.to, self.class, &self.address);
                         let name = last_name.as_deref().map(tracing::field::display);
                         tracing::warn!(%node, name, lane = %class, address, %why, "cannot connect to another node");
@@ -174,7 +174,7 @@ impl PeerConnection {
     }
 }
 
-/// Between half and all of `delay`, so that nodes which lost each other together do not reconnect together.
+/// Returns a random duration between half and all of `delay`, so that nodes do not all reconnect at the same moment.
 fn jitter(delay: Duration) -> Duration {
     let nanos = u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX) / 2;
     Duration::from_nanos(nanos + entropy::u64() % (nanos + 1))
@@ -191,8 +191,8 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// Connects, and returns the next attempt's `grace` when the connection is lost. Stores the peer's name in
-    /// `last_name`, for the log messages of later attempts.
+    /// Connects, and receives answers until the connection is lost. Returns the extra keep-alive time for the next
+    /// attempt. Stores the peer's name in `last_name`, for the log messages of later attempts.
     async fn run(
         mut self,
         log_once: &mut LogOnce,
@@ -209,7 +209,7 @@ impl Attempt<'_> {
         self.calls.send_queue().open();
         let (node, name) = (peer.node, escape(&peer.name).to_string());
         *last_name = Some(name.clone());
-        if log_once.first_time("linked") {
+        if log_once.insert_if_new("linked") {
             tracing::info!(%node, %name, lane = %class, address, "established a connection to another node");
         }
         self.peer = Some(peer);
@@ -229,12 +229,12 @@ impl Attempt<'_> {
             tracing::warn!(%node, %name, lane = %class, %why, "lost the connection to another node");
             (*log_once, *retry_delay) = (LogOnce::default(), FIRST_RETRY_DELAY);
             *self.connection.state.lock() = ConnectionState::Lost;
-        } else if log_once.first_time(&why) {
+        } else if log_once.insert_if_new(&why) {
             tracing::warn!(%node, %name, lane = %class, %why, "lost a new connection to another node");
         }
         let was_silent = self.connection.clock.tick().since(answered_at) >= SILENT_AFTER_MS;
         let stuck_bytes = if was_silent { self.calls.unanswered_bytes() as u64 } else { 0 };
-        Ok(Duration::from_millis(stuck_bytes / SLOW_BYTES_PER_MS).min(MAX_GRACE))
+        Ok(Duration::from_millis(stuck_bytes / SLOW_BYTES_PER_MS).min(MAX_EXTRA_KEEP_ALIVE))
     }
 
     async fn connect(&self) -> Result<(Peer, Channel, Streaming<proto::Answers>), DialError> {

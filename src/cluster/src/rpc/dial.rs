@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-/// The bytes that may be in flight on a stream and on a connection: enough to use a fast network fully.
+/// The HTTP/2 flow control windows of a stream and of a connection. They are large enough to saturate a fast network.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// The largest HTTP/2 frame. Each frame is written and read by itself, and a usual batch is several times the default
@@ -30,20 +30,21 @@ pub(crate) enum DialError {
     Io(#[from] io::Error),
     #[error("{}", error_chain(.0))]
     Http(#[from] tonic::transport::Error),
-    /// The other node, or the connection to it, failed.
-    #[error("{}", describe(.0))]
+    /// The gRPC call failed, at the other node or in the connection to it.
+    #[error("{}", describe_status(.0))]
     Call(tonic::Status),
     #[error("the connection attempt timed out")]
     TimedOut,
     #[error("the peer closed the connection")]
     HungUp,
-    /// This node refuses the other one.
+    /// This node has rejected the other node's handshake.
     #[error("{0}")]
     Mismatch(#[from] HandshakeError),
-    /// The other node refuses this one.
+    /// The other node has rejected this node's handshake.
     #[error("the peer refuses this node: {0}")]
     Refused(String),
-    /// Not permanent, because nodes load a corrected secret without a restart.
+    /// The nodes share no cluster secret. This does not count as permanent, because nodes load a corrected secret
+    /// without a restart.
     #[error("{0}")]
     Secret(SecretMismatch),
 }
@@ -73,14 +74,14 @@ impl DialError {
     }
 }
 
-fn describe(status: &tonic::Status) -> String {
+fn describe_status(status: &tonic::Status) -> String {
     match status.source() {
         Some(source) => error_chain(source),
         None => status.message().to_owned(),
     }
 }
 
-/// An error with all its causes. The outermost one alone says little more than that something failed.
+/// Formats an error with all its causes. The outermost error alone says little more than that something failed.
 fn error_chain(error: &(dyn Error + 'static)) -> String {
     let (mut text, mut cause) = (error.to_string(), error.source());
     while let Some(error) = cause {

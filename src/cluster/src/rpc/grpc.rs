@@ -1,4 +1,4 @@
-//! The network over sockets: connections to and from all other nodes.
+//! The production [`Network`], which keeps gRPC connections to and from all other nodes.
 
 use crate::rpc::api::{
     BoxFuture, CallError, ConnectionClass, MAX_PAYLOAD_BYTES, Network, Peer, RemoteError, Request, RpcClient,
@@ -68,7 +68,8 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// The network over sockets. Its tasks run on the runtime that it was started in; it may be called from any thread.
+/// The [`Network`] that uses gRPC over TCP. Its tasks run on the runtime that it was started in; it may be called from
+/// any thread.
 #[derive(Debug)]
 pub struct GrpcNetwork {
     shared: Arc<Shared>,

@@ -70,7 +70,8 @@ impl Handshake<'_> {
         }
     }
 
-    /// Checks a handshake message. `expected` is set if this node made the connection.
+    /// Checks the peer's handshake message. On an outbound connection, `expected` has the node and connection class
+    /// that were dialled.
     pub(crate) fn check(
         &self,
         hello: Option<proto::Hello>,
@@ -112,14 +113,14 @@ pub(crate) fn common_version(own: u16, newest: u32) -> Option<u16> {
     u16::try_from(newest).ok().filter(|version| version.abs_diff(own) <= OLDER_VERSIONS)
 }
 
-/// The version that a program reports to releases with protocol 1 or 2, which accept only versions next to their own.
-/// Later releases read the field `newest` instead.
+/// The protocol version to announce to releases with protocol 1 or 2, which accept only a version adjacent to their
+/// own. Later releases read the handshake's field `newest` instead.
 pub(crate) fn legacy_version(own: u16) -> u16 {
     (own - 1).clamp(1, 2)
 }
 
-/// The version that a node with version `own` registers in a cluster that uses `protocol`. A cluster raises its
-/// protocol one step at a time, and admits no node that is further ahead.
+/// The protocol version that a node registers if it supports up to `own` and the cluster uses `protocol`. A cluster
+/// raises its protocol one step at a time, and admits no node that claims to be further ahead.
 pub(crate) fn registered_version(own: u16, protocol: u16) -> u16 {
     let is_formed = protocol > 0;
     if is_formed && own.saturating_sub(protocol) <= OLDER_VERSIONS { own.min(protocol + 1) } else { own }
@@ -145,7 +146,7 @@ fn class_of(class: proto::Lane) -> Option<ConnectionClass> {
     }
 }
 
-/// The causes that were already logged, so that each is logged only once.
+/// The causes of connection failures that were already logged, so that each is logged only once.
 #[derive(Debug, Default)]
 pub(crate) struct LogOnce(std::collections::HashSet<String>);
 
@@ -154,7 +155,7 @@ impl LogOnce {
     const MAX_CAUSES: usize = 64;
 
     /// Records `cause`, and returns whether it is new and should be logged.
-    pub(crate) fn first_time(&mut self, cause: &str) -> bool {
+    pub(crate) fn insert_if_new(&mut self, cause: &str) -> bool {
         if self.0.contains(cause) {
             return false;
         }

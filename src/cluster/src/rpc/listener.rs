@@ -21,7 +21,7 @@ use tonic::transport::Server;
 /// three, so this is enough for large clusters.
 const MAX_CONNECTIONS: usize = 1024;
 /// The maximum number of connections that have completed TLS but are not served yet.
-const ACCEPT_QUEUE: usize = 16;
+const ACCEPT_QUEUE_CAPACITY: usize = 16;
 /// The timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The server's keep-alive interval. Callers ping earlier, so this only removes the connections of dead callers.
@@ -29,22 +29,22 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after accepting has failed, for example for lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// A node needs one stream on each connection.
+/// The maximum number of concurrent HTTP/2 streams on a connection. A node needs only one.
 const MAX_STREAMS: u32 = 8;
 
 /// The open cluster port. Dropping this closes it.
 #[derive(Debug)]
 pub(crate) struct RpcListener {
-    accepting: Task<()>,
-    /// Dropping it stops the server; running requests complete.
-    _until_dropped: oneshot::Sender<Infallible>,
+    accept_task: Task<()>,
+    /// Dropping this sender stops the server. Running requests still complete.
+    _shutdown_on_drop: oneshot::Sender<Infallible>,
 }
 
 impl RpcListener {
     /// Serves the connections of `listener`.
     pub(crate) fn open(listener: TcpListener, shared: Arc<Shared>, rpc_server: RpcServer) -> Self {
-        let (accepted, sockets) = mpsc::channel(ACCEPT_QUEUE);
-        let accepting = task::spawn(accept(listener, shared, accepted));
+        let (accepted, sockets) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
+        let accept_task = task::spawn(accept(listener, shared, accepted));
         let (until_dropped, stopped) = oneshot::channel();
         let service = ClusterServer::new(rpc_server)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -65,13 +65,13 @@ impl RpcListener {
                 tracing::error!(%error, "the cluster port is closed");
             }
         });
-        Self { accepting, _until_dropped: until_dropped }
+        Self { accept_task, _shutdown_on_drop: until_dropped }
     }
 }
 
 impl Drop for RpcListener {
     fn drop(&mut self) {
-        self.accepting.abort();
+        self.accept_task.abort();
     }
 }
 
@@ -85,18 +85,18 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, accepted: mpsc::Send
                 let accepted = accepted.clone();
                 let log_once = Arc::clone(&log_once);
                 task::spawn_isolated(async move {
-                    let why = match task::timeout(HANDSHAKE_TIMEOUT, secure(&shared, stream, permit)).await {
+                    let why = match task::timeout(HANDSHAKE_TIMEOUT, secure_connection(&shared, stream, permit)).await {
                         Ok(Ok(socket)) => return drop(accepted.send(socket).await),
                         Ok(Err(error)) => error.to_string(),
                         Err(_) => "the handshake took too long".to_owned(),
                     };
-                    if log_once.lock().first_time(&why) {
+                    if log_once.lock().insert_if_new(&why) {
                         tracing::warn!(why, "rejected a connection on the cluster port");
                     }
                 });
             }
             Err(error) => {
-                if log_once.lock().first_time(&error.to_string()) {
+                if log_once.lock().insert_if_new(&error.to_string()) {
                     tracing::warn!(%error, "cannot accept connections from other nodes");
                 }
                 task::sleep(ACCEPT_RETRY_DELAY).await;
@@ -105,7 +105,11 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, accepted: mpsc::Send
     }
 }
 
-async fn secure(shared: &Shared, stream: TcpStream, permit: OwnedSemaphorePermit) -> Result<Socket, ConnectError> {
+async fn secure_connection(
+    shared: &Shared,
+    stream: TcpStream,
+    permit: OwnedSemaphorePermit,
+) -> Result<Socket, ConnectError> {
     stream.set_nodelay(true)?;
     Socket::accept(stream, shared.security.subscribe(), permit).await
 }

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// The ID of a request that needs no answer. Older nodes answer anyway, and that answer is dropped.
-pub(crate) const NO_ANSWER: u64 = 0;
+pub(crate) const NO_ANSWER_ID: u64 = 0;
 
 type Outcome = Result<Bytes, CallError>;
 
-/// The caller's side of one connection.
+/// The queued requests of one outbound connection, and the calls that wait for an answer.
 #[derive(Debug)]
 pub(crate) struct PendingCalls {
     send_queue: Arc<SendQueue<proto::Request>>,
@@ -26,9 +26,9 @@ pub(crate) struct PendingCalls {
 #[derive(Debug)]
 struct Calls {
     next_id: u64,
-    /// The bytes of the requests since the last answer.
+    /// The total size of the requests queued since the last answer arrived.
     unanswered_bytes: usize,
-    /// `None` once the connection is closed.
+    /// The calls that wait for an answer, by request ID. `None` once the connection is closed.
     waiting: Option<HashMap<u64, oneshot::Sender<Outcome>, foldhash::fast::RandomState>>,
 }
 
@@ -57,7 +57,7 @@ impl PendingCalls {
             calls.unanswered_bytes += request.payload.len();
             id
         };
-        // From here on, dropping the call removes it.
+        // Create the `Call` before queueing the request, so that its `Drop` removes the waiting entry on failure.
         let call = Call { pending_calls: Arc::clone(self), id, outcome };
         self.push(id, request, settings)?;
         Ok(call)
@@ -83,11 +83,11 @@ impl PendingCalls {
             calls.waiting.as_mut().and_then(|waiting| waiting.remove(&answer.id))
         };
         if let Some(waiting) = waiting {
-            let _ = waiting.send(outcome(answer.outcome));
+            let _ = waiting.send(decode_outcome(answer.outcome));
         }
     }
 
-    /// The bytes of the requests since the last answer.
+    /// The total size of the requests queued since the last answer arrived.
     pub(crate) fn unanswered_bytes(&self) -> usize {
         self.calls.lock().unanswered_bytes
     }
@@ -102,16 +102,16 @@ impl PendingCalls {
     }
 }
 
-fn outcome(outcome: Option<proto::answer::Outcome>) -> Outcome {
+fn decode_outcome(outcome: Option<proto::answer::Outcome>) -> Outcome {
     match outcome {
         Some(proto::answer::Outcome::Payload(payload)) => Ok(payload),
         Some(proto::answer::Outcome::Refusal(refusal)) => Err(to_call_error(refusal)),
-        // An empty payload is `Some` as well.
+        // The response is malformed, because even an empty payload would be `Some`.
         None => Err(CallError::Refused(RemoteError::new(RemoteError::NOT_UNDERSTOOD, "the response has no result"))),
     }
 }
 
-/// The call error for a refusal of the other node.
+/// Converts the other node's refusal to a [`CallError`].
 pub(crate) fn to_call_error(refusal: proto::Refusal) -> CallError {
     match refusal.code {
         RemoteError::TOO_LARGE => CallError::TooLarge,
@@ -119,7 +119,7 @@ pub(crate) fn to_call_error(refusal: proto::Refusal) -> CallError {
     }
 }
 
-/// A call in flight. Dropping it makes room for another one.
+/// A call in flight. Dropping it frees its place under the connection's limit of concurrent calls.
 #[derive(Debug)]
 pub(crate) struct Call {
     pending_calls: Arc<PendingCalls>,

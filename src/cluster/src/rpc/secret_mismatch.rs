@@ -4,7 +4,8 @@
 use rustls::{AlertDescription, CertificateError};
 use std::io;
 
-/// Short, because logs and alerts truncate a cause after 200 characters, and a node's address comes first.
+/// The advice appended to each mismatch. It is short, because logs and alerts truncate a cause after 200 characters,
+/// and a node's address comes first.
 const FIX: &str = "give every node the same cluster.secret_file or cluster.secret";
 
 /// How the security settings of two nodes differ. At least one of the nodes uses a secret.
@@ -23,7 +24,7 @@ pub(crate) enum SecretMismatch {
 }
 
 impl SecretMismatch {
-    /// The mismatch that caused a failed handshake, if any. `uses_secret` describes this node.
+    /// The mismatch that caused a failed handshake, if any. `uses_secret` is whether this node uses a cluster secret.
     pub(crate) fn from_error(error: &io::Error, uses_secret: bool) -> Option<Self> {
         use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
         match error.get_ref()?.downcast_ref()? {

@@ -34,7 +34,7 @@ pub(crate) enum PushError {
     Closed,
 }
 
-/// The queue in front of a connection.
+/// The items that wait to be written to a connection.
 #[derive(Debug)]
 pub(crate) struct SendQueue<T> {
     state: Mutex<QueueState<T>>,
@@ -52,7 +52,7 @@ struct QueueState<T> {
 
 #[derive(Debug, PartialEq, Eq)]
 enum QueuePhase {
-    /// Only the handshake may be written yet.
+    /// The handshake is not complete, so queued items are not written yet.
     BeforeHandshake,
     Open,
     Closed,

@@ -4,7 +4,7 @@
 use crate::rpc::api::{BoxFuture, ConnectionClass, MAX_PAYLOAD_BYTES, Peer, RemoteError, Request};
 use crate::rpc::grpc::{Peers, Shared};
 use crate::rpc::handshake::{Handshake, HandshakeError, LogOnce, common_version};
-use crate::rpc::pending_calls::NO_ANSWER;
+use crate::rpc::pending_calls::NO_ANSWER_ID;
 use crate::rpc::proto;
 use crate::rpc::proto::cluster_server::Cluster;
 use crate::rpc::proto::{answer, probe_answer};
@@ -29,18 +29,18 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct RpcServer {
     shared: Arc<Shared>,
     inbound: Arc<InboundConnections>,
-    /// The connections in the other direction.
+    /// This node's own connections to the other nodes.
     outbound: Arc<Peers>,
     log_once: Mutex<LogOnce>,
 }
 
-/// The connections that are served. Dropping a sender ends its connection.
+/// The open connections from other nodes. Dropping a sender in this map closes its connection.
 #[derive(Debug, Default)]
 pub(crate) struct InboundConnections(Mutex<HashMap<(NodeId, ConnectionClass), oneshot::Sender<()>>>);
 
 impl InboundConnections {
-    /// Registers a connection, which replaces an earlier one of the same node and class: that one is dead, or the node
-    /// would not have connected again.
+    /// Registers a connection, and closes any earlier one of the same node and class. The earlier one must be dead, or
+    /// the node would not have connected again.
     fn insert(&self, node: NodeId, class: ConnectionClass) -> oneshot::Receiver<()> {
         let (replaced_sender, replaced) = oneshot::channel();
         self.0.lock().insert((node, class), replaced_sender);
@@ -75,7 +75,7 @@ impl RpcServer {
         let claimed = hello.as_ref().map(|hello| NodeId(hello.node));
         let (peer, class) = handshake.check(hello, None).map_err(|mismatch| {
             let why = mismatch.to_string();
-            if self.log_once.lock().first_time(&format!("{claimed:?} {why}")) {
+            if self.log_once.lock().insert_if_new(&format!("{claimed:?} {why}")) {
                 let node = claimed.map(tracing::field::display);
                 tracing::warn!(node, why, "refused a connection from another node");
             }
@@ -130,8 +130,8 @@ impl Cluster for RpcServer {
             Ok(kind) if common_version(own, newest).is_some() => {
                 check_size(self.shared.handler.probe(kind, payload).await)
             }
-            Ok(_) => Err(not_understood(HandshakeError::Protocol(newest, own).to_string())),
-            Err(_) => Err(not_understood(format!("kind {kind}"))),
+            Ok(_) => Err(not_understood_error(HandshakeError::Protocol(newest, own).to_string())),
+            Err(_) => Err(not_understood_error(format!("kind {kind}"))),
         };
         let outcome = Some(match outcome {
             Ok(payload) => probe_answer::Outcome::Payload(payload),
@@ -147,8 +147,8 @@ struct InboundConnection {
     peer: Peer,
     class: ConnectionClass,
     answers: Arc<SendQueue<Answer>>,
-    /// Limits the requests that are handled at a time. Without a permit nothing more is read, and the sender's queue
-    /// fills.
+    /// Limits the number of requests that are handled concurrently. While no permit is available, no more requests are
+    /// read, so the caller's send queue fills.
     permits: Arc<Semaphore>,
 }
 
@@ -170,7 +170,7 @@ impl InboundConnection {
             (Ok(group), Ok(kind)) => {
                 self.shared.handler.handle(&self.peer, self.class, Request { group, kind, payload })
             }
-            _ => refuse(not_understood(format!("group {group}, kind {kind}"))),
+            _ => refuse(not_understood_error(format!("group {group}, kind {kind}"))),
         };
         // Most requests are answered at once, and need no task.
         if let Poll::Ready(outcome) = handled.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
@@ -182,7 +182,7 @@ impl InboundConnection {
 }
 
 fn reply(answers: &SendQueue<Answer>, id: u64, outcome: Result<Bytes, RemoteError>, permit: OwnedSemaphorePermit) {
-    if id == NO_ANSWER {
+    if id == NO_ANSWER_ID {
         return;
     }
     // No size limit is needed: permits bound the number of responses, and no request is read while many bytes are
@@ -199,7 +199,7 @@ fn check_size(outcome: Result<Bytes, RemoteError>) -> Result<Bytes, RemoteError>
     })
 }
 
-fn not_understood(what: String) -> RemoteError {
+fn not_understood_error(what: String) -> RemoteError {
     RemoteError::new(RemoteError::NOT_UNDERSTOOD, what)
 }
 
@@ -238,7 +238,7 @@ impl Item for Answer {
 
 impl From<RemoteError> for proto::Refusal {
     fn from(refusal: RemoteError) -> Self {
-        /// The text is only for humans, so it can be truncated.
+        /// The length at which the error text is truncated. The text is only for humans, so nothing depends on it.
         const MAX_TEXT_BYTES: usize = 1024;
         let mut text = refusal.text;
         text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));

@@ -20,10 +20,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Requests in flight in one direction of one connection class.
+/// The maximum number of requests in flight on one simulated connection.
 const MAX_IN_FLIGHT: usize = 4096;
 
-/// The faults of one direction between two nodes; none by default.
+/// The simulated delay, loss, duplication and bandwidth in one direction between two nodes. The default is a perfect
+/// link.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LinkConditions {
     /// The shortest and the longest delay of a request or an answer. Requests of one connection class keep their order;
@@ -53,7 +54,7 @@ pub struct SimNetwork {
 #[derive(Debug)]
 struct NetworkState {
     nodes: BTreeMap<NodeId, SimNode>,
-    /// Directions in which nothing is delivered.
+    /// The (from, to) pairs between which nothing is delivered.
     cut: BTreeSet<(NodeId, NodeId)>,
     conditions: BTreeMap<(NodeId, NodeId), LinkConditions>,
     links: BTreeMap<(NodeId, NodeId, ConnectionClass), SimLink>,
@@ -72,7 +73,7 @@ impl fmt::Debug for SimNode {
     }
 }
 
-/// One direction of one connection class. Dropping it closes the connection.
+/// A simulated connection from one node to another, for one connection class. Dropping it closes the connection.
 #[derive(Debug)]
 struct SimLink {
     queue: mpsc::Sender<SimRequest>,
@@ -262,8 +263,8 @@ impl LinkTask {
     async fn deliver(&self, mut requests: mpsc::Receiver<SimRequest>) {
         while let Some(SimRequest { request, arrival, is_duplicated, reply }) = requests.recv().await {
             arrival.await;
-            // The next request waits behind this one.
-            self.transfer(request.payload.len()).await;
+            // Sleep in this loop, so that later requests queue behind this one as on a real link.
+            self.sleep_for_transfer(request.payload.len()).await;
             let duplicate = is_duplicated.then(|| request.clone());
             let handled = self.to.handler.handle(&self.from, self.class, request);
             let network = Weak::clone(&self.network);
@@ -288,7 +289,7 @@ impl LinkTask {
     }
 
     /// Sleeps for the transmission time of a payload of this size.
-    async fn transfer(&self, bytes: usize) {
+    async fn sleep_for_transfer(&self, bytes: usize) {
         let conditions =
             self.network.upgrade().map(|network| network.state.lock().conditions(self.from.node, self.to.peer.node));
         let time = conditions.unwrap_or_default().transfer_time(bytes);
@@ -332,7 +333,7 @@ impl RpcClient for SimEndpoint {
         })
     }
 
-    /// Addresses are the names of the nodes. Probes need no connection and have no faults but cuts.
+    /// The simulated address of a node is its name. Probes need no connection, and fail only if the link is cut.
     fn probe(
         &self,
         address: &str,

@@ -64,7 +64,7 @@ pub(crate) struct Socket {
     closed_by_peer: ClosedByPeer,
     /// Completes when the secret that authenticated the peer is removed. Reads fail from then on.
     secret_removed: Option<BoxFuture<'static, ()>>,
-    /// Counts an accepted connection towards the listener's limit.
+    /// Counts an inbound connection towards the listener's connection limit until the socket is dropped.
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -92,7 +92,7 @@ impl Socket {
         Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed, _permit: None })
     }
 
-    fn observe<T>(&self, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn record_if_closed<T>(&self, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         result.map(|result| result.inspect_err(|error| self.closed_by_peer.record_error(error)))
     }
 
@@ -158,14 +158,14 @@ impl AsyncRead for Socket {
         if result.is_ok() && room > 0 && buffer.remaining() == room {
             self.closed_by_peer.set(true);
         }
-        self.observe(Poll::Ready(result))
+        self.record_if_closed(Poll::Ready(result))
     }
 }
 
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.observe(result)
+        self.record_if_closed(result)
     }
 
     fn poll_write_vectored(
@@ -174,7 +174,7 @@ impl AsyncWrite for Socket {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.observe(result)
+        self.record_if_closed(result)
     }
 
     fn is_write_vectored(&self) -> bool {

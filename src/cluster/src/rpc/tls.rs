@@ -52,8 +52,8 @@ pub struct Tls {
     pub(crate) secrets: Option<Arc<dyn ClientCertVerifier>>,
 }
 
-/// Accepts certificates of the authority for the host that was dialled. If that is an address, the certificate may be
-/// for the discovery name instead.
+/// Accepts a certificate from the cluster's CA for the host that was dialled. If that host is an IP address, the
+/// certificate may be for the discovery DNS name instead.
 #[derive(Debug)]
 struct Verifier {
     verifier: Arc<WebPkiServerVerifier>,
@@ -110,19 +110,23 @@ impl Tls {
     pub fn read(files: &TlsFiles) -> Result<Self, TlsProblem> {
         let chain = certificates("certificate", &files.certificate)?;
         let key = private_key("key", &files.key)?;
-        let trust = Trust::new(certificates("ca", &files.ca)?).map_err(|error| problem("ca", &files.ca, error))?;
+        let trust =
+            CaVerifiers::new(certificates("ca", &files.ca)?).map_err(|error| problem("ca", &files.ca, error))?;
         // A discovery name that is not a valid server name matches no certificate.
         let discovery_name = files.discovery_name.clone().and_then(|name| ServerName::try_from(name).ok());
         let verifier = Arc::new(Verifier { verifier: trust.servers, discovery_name });
         Self::new(verifier, trust.clients, chain, key).map_err(|error| problem("key", &files.key, error))
     }
 
-    /// Derives the credentials from shared secrets, which whitespace separates. The node uses the first and accepts all.
+    /// Derives the credentials from a whitespace-separated list of shared secrets. The node authenticates with the
+    /// first, and accepts peers with any of them.
     ///
     /// # Errors
     /// If there is no secret, or one is too short or plainly not random.
     pub fn from_secret(secrets: &str) -> Result<Self, TlsProblem> {
-        NodeCredentials::derive(secrets).and_then(Self::derived).map_err(|text| TlsProblem { key: "secret", text })
+        NodeCredentials::derive(secrets)
+            .and_then(Self::from_derived_credentials)
+            .map_err(|text| TlsProblem { key: "secret", text })
     }
 
     /// Like [`Self::from_secret`], with the text of a file.
@@ -130,11 +134,13 @@ impl Tls {
     /// # Errors
     /// Also if the file cannot be read.
     pub fn from_secret_file(path: &Path) -> Result<Self, TlsProblem> {
-        NodeCredentials::read(path).and_then(Self::derived).map_err(|text| TlsProblem { key: "secret_file", text })
+        NodeCredentials::read(path)
+            .and_then(Self::from_derived_credentials)
+            .map_err(|text| TlsProblem { key: "secret_file", text })
     }
 
-    fn derived(credentials: NodeCredentials) -> Result<Self, String> {
-        let Trust { servers, clients } = Trust::new(credentials.authorities)?;
+    fn from_derived_credentials(credentials: NodeCredentials) -> Result<Self, String> {
+        let CaVerifiers { servers, clients } = CaVerifiers::new(credentials.authorities)?;
         let tls = Self::new(servers, Arc::clone(&clients), vec![credentials.certificate], credentials.key);
         Ok(Self { secrets: Some(clients), ..tls.map_err(|error| error.to_string())? })
     }
@@ -174,12 +180,12 @@ impl Tls {
 }
 
 /// The standard verifiers of rustls for a set of CAs.
-struct Trust {
+struct CaVerifiers {
     servers: Arc<WebPkiServerVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
 }
 
-impl Trust {
+impl CaVerifiers {
     fn new(authorities: Vec<CertificateDer<'static>>) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         authorities.into_iter().try_for_each(|root| roots.add(root)).map_err(|error| error.to_string())?;

@@ -21,7 +21,8 @@ use nightjar_base::ShardId;
 use nightjar_shard::{Overflow, Session, Shard};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Compares what clients sent with what they received, and with the state of `node`, which equals that of all others.
+/// Compares what clients sent with what they received, and with the stored state of `node`. All replicas must be equal
+/// at this point.
 pub(super) fn check(history: &History, node: &SimulatedNode, profile: &FaultProfile) {
     let mut violations = Vec::new();
     history.with_records(|published, clients| {
@@ -31,7 +32,7 @@ pub(super) fn check(history: &History, node: &SimulatedNode, profile: &FaultProf
         check_order(published, clients, profile, &mut violations);
         check_retained(published, clients.len(), node, &mut violations);
     });
-    violations.into_iter().for_each(|what| history.violation(what));
+    violations.into_iter().for_each(|what| history.record_violation(what));
 }
 
 type AllPublished = BTreeMap<Publication, PublishedMessage>;
@@ -45,7 +46,7 @@ fn check_acknowledged(
     if profile.may_drop() {
         return;
     }
-    // A will has no publisher to reject, so a full queue drops it.
+    // A full queue drops a will, because there is no publisher to which it could return an error.
     let may_be_dropped = |topic| match topic {
         Topic::Expiring | Topic::Shared => true,
         Topic::Will => profile.queue_overflow.is_some(),
@@ -55,7 +56,7 @@ fn check_acknowledged(
         let received: BTreeSet<&Publication> = client_record.received.iter().collect();
         let durable = published.iter().filter(|(_, message)| !may_be_dropped(message.topic));
         for (publication, message) in durable.filter(|(_, message)| message.acknowledged.is_some()) {
-            if is_due(client_record, message) && !received.contains(publication) {
+            if must_receive(client_record, message) && !received.contains(publication) {
                 violations
                     .push(format!("client {client} never gets {publication:?}, which was acknowledged: {message:?}"));
             }
@@ -63,8 +64,9 @@ fn check_acknowledged(
     }
 }
 
-/// Whether a client was certainly subscribed from the first PUBLISH to the acknowledgement.
-fn is_due(client_record: &ClientRecord, message: &PublishedMessage) -> bool {
+/// Whether a client was certainly subscribed to a message's topic from its first PUBLISH until its acknowledgement, and
+/// so must receive it.
+fn must_receive(client_record: &ClientRecord, message: &PublishedMessage) -> bool {
     let acknowledged = message.acknowledged.unwrap_or(u64::MAX);
     client_record.subscribed.iter().any(|(topic, from, until)| {
         *topic == message.topic && *from < message.first_sent && until.is_none_or(|until| acknowledged < until)
@@ -96,8 +98,8 @@ fn check_shared(
         let received = |client_record: &&ClientRecord| client_record.received.contains(publication);
         let count = clients.iter().filter(received).count();
         let is_due =
-            message.acknowledged.is_some() && clients.iter().any(|client_record| is_due(client_record, message));
-        // A republished message may go to a member in another shard, which cannot recognize the duplicate.
+            message.acknowledged.is_some() && clients.iter().any(|client_record| must_receive(client_record, message));
+        // A republished message may go to a shared subscriber in another shard, which cannot recognize the duplicate.
         let may_be_twice = profile.shards > 1 && message.last_sent != message.first_sent;
         if (count > 1 && !may_be_twice) || (is_due && count == 0 && !profile.may_drop()) {
             violations.push(format!("{count} of those who share a subscription get {publication:?}: {message:?}"));
@@ -111,7 +113,8 @@ fn check_order(
     profile: &FaultProfile,
     violations: &mut Vec<String>,
 ) {
-    // Nodes with wrong clocks may skip a message that the others still deliver.
+    // Ignore the order of expiring messages if clocks differ, because one node may skip a message that another still
+    // delivers.
     let has_order = |topic| match topic {
         Topic::Will | Topic::Shared => false,
         Topic::Expiring => profile.clocks_agree,
@@ -124,7 +127,7 @@ fn check_order(
             let Some(message) = published.get(publication) else { continue };
             // A republished message arrives after newer ones at clients that subscribed in between. The same happens if
             // the first attempt was rejected and the publisher never learned of that.
-            let may_be_late = profile.queue_overflow == Some(Overflow::Refuse) || !is_due(client_record, message);
+            let may_be_late = profile.queue_overflow == Some(Overflow::Refuse) || !must_receive(client_record, message);
             let is_late = message.last_sent != message.first_sent && may_be_late;
             if is_late || !has_order(message.topic) {
                 continue;
@@ -140,8 +143,9 @@ fn check_order(
     }
 }
 
-/// Whether a node may have skipped an expired message and sent the publisher's message number `newer` instead. If that
-/// node is lost, the next one must assume that both were sent, and repeats the older one (see docs/dev/delivery.md).
+/// Whether it is legitimate that the message `older` arrived after the same publisher's message number `newer`. A node
+/// may have skipped `older` as expired. If that node is lost, the next one must assume that both were sent, and repeats
+/// `older` (see docs/dev/delivery.md).
 fn may_have_been_skipped(client: &ClientRecord, older: Publication, message: &PublishedMessage, newer: u64) -> bool {
     let (Some(late), Some(early)) = (client.arrivals.get(&older), client.arrivals.get(&(older.0, newer))) else {
         return false;
@@ -149,7 +153,7 @@ fn may_have_been_skipped(client: &ClientRecord, older: Publication, message: &Pu
     message.may_expire_at.is_some_and(|expiry| expiry <= early.at) && late.connection != early.connection
 }
 
-/// Only one client publishes to each retained topic, so its last acknowledged message or a later one must be there.
+/// Checks that each retained topic holds the last acknowledged message of its only publisher, or a later one.
 fn check_retained(published: &AllPublished, clients: usize, node: &SimulatedNode, violations: &mut Vec<String>) {
     for client in 0..clients {
         let topic = Topic::Own(client);

@@ -1,6 +1,6 @@
 //! A simulated client. It connects to any node, subscribes, publishes, receives, disconnects, and connects elsewhere.
 
-use super::history::{EXPIRY_SECONDS, FIRST_WILL, Publication, Topic};
+use super::history::{EXPIRY_SECONDS, FIRST_WILL_NUMBER, Publication, Topic};
 use super::mqtt_client::{MqttConnection, Received};
 use super::node::SimulatedNode;
 use super::world::World;
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The number of common topics.
+/// The number of topics that all clients publish and subscribe to at random.
 pub(super) const COMMON_TOPICS: u64 = 4;
 /// The maximum number of QoS 2 messages that a client has in flight. They use the lowest packet identifiers.
 const MAX_QOS2_IN_FLIGHT: u16 = 3;
@@ -23,7 +23,8 @@ pub(super) const SHARED_SUBSCRIBERS: usize = 2;
 /// The expiry interval of sessions and retained messages: far longer than a run, but shorter than the error of a wrong
 /// clock.
 pub(super) const SESSION_EXPIRY_SECONDS: u32 = 6 * 3_600;
-/// The difference between the times at which client and node see a publication, in milliseconds.
+/// The tolerance for the expiry check, in milliseconds, because a client and a node see a message at slightly different
+/// times.
 const EXPIRY_TOLERANCE_MS: u64 = 500;
 /// The silence after which no more messages are expected.
 const IDLE_AFTER: Duration = Duration::from_millis(300);
@@ -34,7 +35,7 @@ struct Qos2Message {
     packet_id: u16,
     number: u64,
     topic: Topic,
-    /// PUBREC was received, so PUBREL follows.
+    /// Whether PUBREC was received, so that the next packet to send is PUBREL.
     is_received: bool,
 }
 
@@ -42,13 +43,13 @@ struct Qos2Message {
 pub(super) struct SimulatedClient {
     client: usize,
     random: Random,
-    connections: u64,
+    connection_count: u64,
     /// Whether the client has connected before, so that its session must exist.
     has_connected: bool,
-    next_number: u64,
-    next_id: u16,
+    last_message_number: u64,
+    last_packet_id: u16,
     qos2_in_flight: Vec<Qos2Message>,
-    /// Received QoS 2 messages, until PUBREL.
+    /// The packet identifiers of received QoS 2 messages that wait for PUBREL.
     inbound: BTreeSet<u16>,
     subscribed: BTreeSet<Topic>,
     /// Connections that the client has abandoned without closing them.
@@ -60,7 +61,7 @@ pub(super) fn client_id(client: usize) -> Arc<str> {
     format!("client {client}").into()
 }
 
-/// One connection.
+/// One connection of a [`SimulatedClient`], with the state that ends with the connection.
 struct ClientConnection<'a> {
     world: &'a World,
     connection: MqttConnection,
@@ -81,10 +82,10 @@ impl SimulatedClient {
         Self {
             client,
             random,
-            connections: 0,
+            connection_count: 0,
             has_connected: false,
-            next_number: 0,
-            next_id: MAX_QOS2_IN_FLIGHT,
+            last_message_number: 0,
+            last_packet_id: MAX_QOS2_IN_FLIGHT,
             qos2_in_flight: Vec::new(),
             inbound: BTreeSet::new(),
             subscribed: BTreeSet::new(),
@@ -92,14 +93,15 @@ impl SimulatedClient {
         }
     }
 
-    fn number(&mut self) -> u64 {
-        self.next_number += 1;
-        self.next_number
+    fn allocate_message_number(&mut self) -> u64 {
+        self.last_message_number += 1;
+        self.last_message_number
     }
 
-    fn packet_id(&mut self) -> u16 {
-        self.next_id = if self.next_id == u16::MAX { MAX_QOS2_IN_FLIGHT + 1 } else { self.next_id + 1 };
-        self.next_id
+    fn allocate_packet_id(&mut self) -> u16 {
+        self.last_packet_id =
+            if self.last_packet_id == u16::MAX { MAX_QOS2_IN_FLIGHT + 1 } else { self.last_packet_id + 1 };
+        self.last_packet_id
     }
 
     /// The topics that the client always subscribes to.
@@ -108,12 +110,13 @@ impl SimulatedClient {
         [Topic::Will, Topic::Expiring].into_iter().chain(shares)
     }
 
-    /// Runs until the world stops its clients.
+    /// Connects, acts at random and disconnects in a loop, until [`World::stop_clients`] is called.
     pub(super) async fn run(mut self, world: Arc<World>) -> Self {
         while !world.clients_must_stop() {
             task::sleep(Duration::from_millis(5 + self.random.below(60))).await;
-            let Some(node) = world.any_node(&mut self.random) else { continue };
-            // After this time, the client tries another node. This one may still accept the connection.
+            let Some(node) = world.random_running_node(&mut self.random) else { continue };
+            // After this timeout, the client tries another node. The first node may still accept the abandoned
+            // connection.
             let timeout = Duration::from_millis(200 + self.random.below(4_000));
             if let Some(mut connection) = self.connect(&world, &node, timeout).await {
                 connection.act_for_a_while().await;
@@ -123,16 +126,16 @@ impl SimulatedClient {
         self
     }
 
-    /// Connects until no message is in flight and none is left in the queue.
+    /// Reconnects and receives until the client has no message in flight and its queue at the broker is empty.
     pub(super) async fn finish(&mut self, world: &Arc<World>) {
         self.half_open.clear();
         loop {
-            let Some(node) = world.any_node(&mut self.random) else { return };
+            let Some(node) = world.random_running_node(&mut self.random) else { return };
             if let Some(mut connection) = self.connect(world, &node, Duration::from_secs(10)).await {
-                while !connection.is_closed && connection.handle_next(IDLE_AFTER).await {}
+                while !connection.is_closed && connection.handle_next_packet(IDLE_AFTER).await {}
                 let is_done = !connection.is_closed
                     && connection.client_state.qos2_in_flight.is_empty()
-                    && !node.has_queue(connection.client_state.client);
+                    && !node.has_queued_messages(connection.client_state.client);
                 connection.disconnect();
                 if is_done {
                     return;
@@ -152,8 +155,8 @@ impl SimulatedClient {
         timeout: Duration,
     ) -> Option<ClientConnection<'a>> {
         let mut connection = MqttConnection::new(node.connect()?).await;
-        self.connections += 1;
-        let will = (self.client, FIRST_WILL + self.connections);
+        self.connection_count += 1;
+        let will = (self.client, FIRST_WILL_NUMBER + self.connection_count);
         let delay = u32::from(self.random.below(4) == 0);
         let mut connect = Connect::new(Version::V5, &*client_id(self.client));
         connect.clean_start = false;
@@ -162,12 +165,12 @@ impl SimulatedClient {
         connect.properties.receive_maximum = [2, 20][self.random.below(2) as usize];
         connect.will = Some(Will {
             topic: Topic::Will.name(),
-            payload: text(will),
+            payload: encode_publication(will),
             qos: QoS::ExactlyOnce,
             delay,
             ..Will::default()
         });
-        world.history.published(will, Topic::Will, true);
+        world.history.record_publish(will, Topic::Will, true);
         connection.send(&Packet::Connect(Box::new(connect)));
         let connack = match connection.receive_within(timeout).await {
             Received::Packet(Packet::ConnAck(connack)) if !connack.reason.is_error() => connack,
@@ -176,10 +179,10 @@ impl SimulatedClient {
                 return None;
             }
         };
-        world.history.connected(self.client, node.id, self.connections);
+        world.history.record_connack(self.client, node.id, self.connection_count);
         if self.has_connected && !connack.session_present {
             let (client, id) = (self.client, node.id);
-            world.history.violation(format!("client {client} is told at {id} that it has no session"));
+            world.history.record_violation(format!("client {client} is told at {id} that it has no session"));
         }
         self.has_connected = true;
         let mut connection = ClientConnection {
@@ -198,7 +201,7 @@ impl SimulatedClient {
 }
 
 /// Encodes a publication as a payload, which identifies the message.
-fn text((client, number): Publication) -> Vec<u8> {
+fn encode_publication((client, number): Publication) -> Vec<u8> {
     format!("{client} {number}").into_bytes()
 }
 
@@ -232,14 +235,14 @@ impl ClientConnection<'_> {
         let actions = 5 + self.client_state.random.below(40);
         for _ in 0..actions {
             if !self.world.clients_must_stop() {
-                self.act();
+                self.perform_random_action();
             }
             let pause = 1 + self.client_state.random.below(50);
             if self.client_state.random.below(8) == 0 {
                 // The client does not read for a while.
                 task::sleep(Duration::from_millis(pause)).await;
             } else {
-                while !self.is_closed && self.handle_next(Duration::from_millis(pause)).await {}
+                while !self.is_closed && self.handle_next_packet(Duration::from_millis(pause)).await {}
             }
             if self.is_closed {
                 return;
@@ -247,7 +250,7 @@ impl ClientConnection<'_> {
         }
     }
 
-    fn act(&mut self) {
+    fn perform_random_action(&mut self) {
         let random = &mut self.client_state.random;
         let common = Topic::Common(random.below(COMMON_TOPICS) as usize);
         match random.below(20) {
@@ -264,17 +267,17 @@ impl ClientConnection<'_> {
 
     /// Publishes at QoS 1.
     fn publish_qos1(&mut self, topic: Topic) {
-        let number = self.client_state.number();
-        let packet_id = self.client_state.packet_id();
+        let number = self.client_state.allocate_message_number();
+        let packet_id = self.client_state.allocate_packet_id();
         let publication = (self.client_state.client, number);
-        self.world.history.published(publication, topic, false);
+        self.world.history.record_publish(publication, topic, false);
         self.qos1_in_flight.insert(packet_id, number);
         self.connection.send(&Packet::Publish(Publish {
             qos: QoS::AtLeastOnce,
             topic: topic.name(),
             packet_id,
             message_expiry: (topic == Topic::Expiring).then_some(EXPIRY_SECONDS),
-            payload: text(publication),
+            payload: encode_publication(publication),
             ..Publish::default()
         }));
     }
@@ -283,14 +286,15 @@ impl ClientConnection<'_> {
     fn publish_qos2(&mut self, topic: Topic) {
         let is_free = |id: &u16| self.client_state.qos2_in_flight.iter().all(|message| message.packet_id != *id);
         let Some(packet_id) = (1..=MAX_QOS2_IN_FLIGHT).find(is_free) else { return };
-        let message = Qos2Message { packet_id, number: self.client_state.number(), topic, is_received: false };
+        let message =
+            Qos2Message { packet_id, number: self.client_state.allocate_message_number(), topic, is_received: false };
         self.client_state.qos2_in_flight.push(message);
         self.send_qos2(&message, false);
     }
 
     fn send_qos2(&mut self, message: &Qos2Message, dup: bool) {
         let publication = (self.client_state.client, message.number);
-        self.world.history.published(publication, message.topic, true);
+        self.world.history.record_publish(publication, message.topic, true);
         self.connection.send(&Packet::Publish(Publish {
             dup,
             qos: QoS::ExactlyOnce,
@@ -298,7 +302,7 @@ impl ClientConnection<'_> {
             topic: message.topic.name(),
             message_expiry: matches!(message.topic, Topic::Own(_)).then_some(SESSION_EXPIRY_SECONDS),
             packet_id: message.packet_id,
-            payload: text(publication),
+            payload: encode_publication(publication),
             ..Publish::default()
         }));
     }
@@ -307,7 +311,7 @@ impl ClientConnection<'_> {
         if self.subscribing.values().any(|pending| *pending == topic) {
             return;
         }
-        let packet_id = self.client_state.packet_id();
+        let packet_id = self.client_state.allocate_packet_id();
         self.subscribing.insert(packet_id, topic);
         let options = SubscriptionOptions { qos: QoS::ExactlyOnce, ..SubscriptionOptions::default() };
         let filters = vec![(topic.filter(), options)];
@@ -316,14 +320,14 @@ impl ClientConnection<'_> {
 
     fn unsubscribe(&mut self, topic: Topic) {
         self.client_state.subscribed.remove(&topic);
-        self.world.history.unsubscribes(self.client_state.client, topic);
-        let packet_id = self.client_state.packet_id();
+        self.world.history.record_unsubscribe(self.client_state.client, topic);
+        let packet_id = self.client_state.allocate_packet_id();
         let filters = vec![topic.filter()];
         self.connection.send(&Packet::Unsubscribe(Unsubscribe { packet_id, user_properties: Vec::new(), filters }));
     }
 
     /// Handles the next packet. Returns false on timeout.
-    async fn handle_next(&mut self, timeout: Duration) -> bool {
+    async fn handle_next_packet(&mut self, timeout: Duration) -> bool {
         match self.connection.receive_within(timeout).await {
             Received::Packet(packet) => self.handle(packet),
             Received::TimedOut => return false,
@@ -342,7 +346,7 @@ impl ClientConnection<'_> {
             }
             Packet::PubAck(ack) => {
                 if let Some(number) = self.qos1_in_flight.remove(&ack.packet_id).filter(|_| !ack.reason.is_error()) {
-                    self.world.history.acknowledged((client, number), self.world.elapsed());
+                    self.world.history.record_ack((client, number), self.world.elapsed_ms());
                 }
             }
             Packet::PubRec(ack) => self.on_pubrec(&ack),
@@ -354,7 +358,7 @@ impl ClientConnection<'_> {
             Packet::SubAck(ack) => {
                 if let Some(topic) = self.subscribing.remove(&ack.packet_id).filter(|_| !ack.codes[0].is_error()) {
                     self.client_state.subscribed.insert(topic);
-                    self.world.history.subscribed(client, topic);
+                    self.world.history.record_suback(client, topic);
                 }
             }
             Packet::Disconnect(_) => self.is_closed = true,
@@ -365,23 +369,23 @@ impl ClientConnection<'_> {
     fn on_publish(&mut self, message: &Publish) {
         let publication = parse(&message.payload);
         let packet_id = message.packet_id;
-        let expired_for = self.world.history.expired_for(publication, self.world.elapsed());
+        let expired_for = self.world.history.ms_since_expiry(publication, self.world.elapsed_ms());
         // A message that was sent before it expired may be sent again at any time.
         if expired_for > EXPIRY_TOLERANCE_MS && !message.dup && self.enforces_expiry {
             let client = self.client_state.client;
-            self.world
-                .history
-                .violation(format!("client {client} gets {publication:?} {expired_for} ms after it has expired"));
+            self.world.history.record_violation(format!(
+                "client {client} gets {publication:?} {expired_for} ms after it has expired"
+            ));
         }
         match message.qos {
             QoS::AtMostOnce => {}
             QoS::AtLeastOnce => {
-                self.world.history.received(self.client_state.client, publication, packet_id);
+                self.world.history.record_delivery(self.client_state.client, publication, packet_id);
                 self.connection.send(&Packet::PubAck(Ack::new(packet_id, ReasonCode::Success)));
             }
             QoS::ExactlyOnce => {
                 if self.client_state.inbound.insert(packet_id) {
-                    self.world.history.received(self.client_state.client, publication, packet_id);
+                    self.world.history.record_delivery(self.client_state.client, publication, packet_id);
                 }
                 self.connection.send(&Packet::PubRec(Ack::new(packet_id, ReasonCode::Success)));
             }
@@ -401,7 +405,7 @@ impl ClientConnection<'_> {
         }
         self.client_state.qos2_in_flight[index].is_received = true;
         let publication = (self.client_state.client, self.client_state.qos2_in_flight[index].number);
-        self.world.history.acknowledged(publication, self.world.elapsed());
+        self.world.history.record_ack(publication, self.world.elapsed_ms());
         self.connection.send(&Packet::PubRel(Ack::new(ack.packet_id, ReasonCode::Success)));
     }
 
@@ -411,17 +415,17 @@ impl ClientConnection<'_> {
             0..=1 => self.disconnect(),
             // Leave the connection half-open, so that the node does not notice.
             2 if !self.is_closed => {
-                self.world.history.will_is_due(self.will);
+                self.world.history.record_will_due(self.will);
                 self.client_state.half_open.push(self.connection);
             }
-            _ => self.world.history.will_is_due(self.will),
+            _ => self.world.history.record_will_due(self.will),
         }
     }
 
     /// Sends DISCONNECT, unless the connection is closed.
     fn disconnect(&mut self) {
         if self.is_closed {
-            return self.world.history.will_is_due(self.will);
+            return self.world.history.record_will_due(self.will);
         }
         self.connection.send(&Packet::Disconnect(Disconnect::new(ReasonCode::Success)));
     }

@@ -19,27 +19,27 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn inject_faults(world: &World, steps: u64, random: &mut Random) {
     for _ in 0..steps {
         task::sleep(Duration::from_millis(20 + random.below(500))).await;
-        inject_one(world, random).await;
+        inject_random_fault(world, random).await;
     }
 }
 
-async fn inject_one(world: &World, random: &mut Random) {
+async fn inject_random_fault(world: &World, random: &mut Random) {
     match random.below(28) {
         0 => isolate(world, random),
-        1 => one_way(world, random),
-        2 => split(world, random),
+        1 => cut_one_direction(world, random),
+        2 => partition_network(world, random),
         3 => flap_link(world, random).await,
         4 | 5 => {
             world.history.record(|| "all is mended".to_owned());
-            world.heal();
+            world.heal_network();
         }
-        6 | 7 => set_conditions(world, random),
+        6 | 7 => degrade_links(world, random),
         8..=11 => crash(world, random).await,
-        12 => power_cut(world, random).await,
+        12 => crash_all_nodes(world, random).await,
         13..=15 => restart(world, random),
-        16 | 17 => transfer(world, random).await,
+        16 | 17 => transfer_leadership(world, random).await,
         18 => drain(world, random).await,
-        19 => checkpoint(world, random),
+        19 => request_checkpoint(world, random),
         20 => compact(world, random).await,
         21 => stop(world, random).await,
         22 if !world.profile.clocks_agree => set_clock(world, random),
@@ -51,7 +51,7 @@ async fn inject_one(world: &World, random: &mut Random) {
 }
 
 fn random_slot(world: &World, random: &mut Random) -> usize {
-    random.below(world.count() as u64) as usize
+    random.below(world.node_count() as u64) as usize
 }
 
 fn random_pair(world: &World, random: &mut Random) -> (NodeId, NodeId) {
@@ -78,13 +78,13 @@ fn isolate(world: &World, random: &mut Random) {
     }
 }
 
-fn one_way(world: &World, random: &mut Random) {
+fn cut_one_direction(world: &World, random: &mut Random) {
     let (from, to) = random_pair(world, random);
     world.history.record(|| format!("{from} does not reach {to}"));
     world.network.cut(from, to);
 }
 
-fn split(world: &World, random: &mut Random) {
+fn partition_network(world: &World, random: &mut Random) {
     let ids = world.ids();
     let side: BTreeSet<NodeId> = ids.iter().copied().filter(|_| random.below(2) == 0).collect();
     world.history.record(|| format!("{side:?} are apart from the rest"));
@@ -106,7 +106,7 @@ async fn flap_link(world: &World, random: &mut Random) {
     }
 }
 
-fn set_conditions(world: &World, random: &mut Random) {
+fn degrade_links(world: &World, random: &mut Random) {
     let (shortest, range) = (random.below(30), random.below(120));
     let conditions = LinkConditions {
         delay: (Duration::from_millis(shortest), Duration::from_millis(shortest + range)),
@@ -133,18 +133,18 @@ async fn crash(world: &World, random: &mut Random) {
     let number = random_slot(world, random);
     world.crash(number, random).await;
     if random.below(3) == 0 {
-        // Restarts before the other nodes have noticed.
+        // Restart the node before the other nodes have noticed the crash.
         world.start(number);
     }
 }
 
-async fn power_cut(world: &World, random: &mut Random) {
+async fn crash_all_nodes(world: &World, random: &mut Random) {
     world.history.record(|| "the power goes off everywhere".to_owned());
-    for number in 0..world.count() {
+    for number in 0..world.node_count() {
         world.crash(number, random).await;
     }
     task::sleep(Duration::from_millis(random.below(200))).await;
-    for number in 0..world.count() {
+    for number in 0..world.node_count() {
         if random.below(5) > 0 {
             world.start(number);
             task::sleep(Duration::from_millis(random.below(300))).await;
@@ -154,7 +154,7 @@ async fn power_cut(world: &World, random: &mut Random) {
 
 /// Starts a node that is down.
 fn restart(world: &World, random: &mut Random) {
-    let down: Vec<usize> = (0..world.count()).filter(|number| world.node(*number).is_none()).collect();
+    let down: Vec<usize> = (0..world.node_count()).filter(|number| world.node(*number).is_none()).collect();
     if !down.is_empty() {
         world.start(down[random.below(down.len() as u64) as usize]);
     }
@@ -178,9 +178,9 @@ fn random_led_group(world: &World, random: &mut Random) -> Option<Arc<Group>> {
         .then(|| Arc::clone(&groups_with_leaders[random.below(groups_with_leaders.len() as u64) as usize]))
 }
 
-async fn transfer(world: &World, random: &mut Random) {
+async fn transfer_leadership(world: &World, random: &mut Random) {
     let Some(group) = random_led_group(world, random) else { return };
-    // A transfer to itself would wait for ever.
+    // Exclude the current leader, because a transfer to itself would wait forever.
     let own = group.leader().map(|leader| leader.0);
     let voters: Vec<u64> = group.members().voters.into_iter().filter(|voter| Some(*voter) != own).collect();
     if voters.is_empty() {
@@ -194,7 +194,7 @@ async fn transfer(world: &World, random: &mut Random) {
 
 /// Drains a node, then ends the draining.
 async fn drain(world: &World, random: &mut Random) {
-    let chosen = world.any_node(random);
+    let chosen = world.random_running_node(random);
     let name = format!("n{}", 1 + random_slot(world, random));
     let Some(node) = chosen else { return };
     for command in [ClusterCommand::Drain(name.clone()), ClusterCommand::Resume(name)] {
@@ -215,15 +215,15 @@ async fn stop(world: &World, random: &mut Random) {
     }
 }
 
-fn checkpoint(world: &World, random: &mut Random) {
-    if let Some(node) = world.any_node(random) {
+fn request_checkpoint(world: &World, random: &mut Random) {
+    if let Some(node) = world.random_running_node(random) {
         world.history.record(|| format!("{} makes a checkpoint", node.id));
         node.store.checkpoint();
     }
 }
 
 async fn compact(world: &World, random: &mut Random) {
-    let Some(node) = world.any_node(random) else { return };
+    let Some(node) = world.random_running_node(random) else { return };
     let group = ShardId(random.below(u64::from(world.profile.shards) + 1) as u16);
     let Some(group) = node.groups().and_then(|groups| groups.get(group).cloned()) else { return };
     // Purge either the whole log, as when the journal is full, or only the entries that no follower needs.

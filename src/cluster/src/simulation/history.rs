@@ -15,11 +15,11 @@ pub(super) type Publication = (usize, u64);
 /// The expiry interval of expiring messages.
 pub(super) const EXPIRY_SECONDS: u32 = 2;
 
-/// The base of the sequence numbers of wills. The connection's number is added to it.
-pub(super) const FIRST_WILL: u64 = 1 << 40;
+/// The first sequence number that identifies a will. Each connection adds its own number to it.
+pub(super) const FIRST_WILL_NUMBER: u64 = 1 << 40;
 
 /// The simulated time in milliseconds.
-pub(super) fn elapsed() -> u64 {
+pub(super) fn elapsed_ms() -> u64 {
     millis(simulation::elapsed())
 }
 
@@ -33,11 +33,11 @@ pub(super) fn text(message: &Message) -> String {
 pub(super) enum Topic {
     /// A topic that random clients subscribe to.
     Common(usize),
-    /// A retained topic that only this client publishes to.
+    /// A topic for retained messages, to which only the client with this number publishes.
     Own(usize),
     /// The topic of the shared subscription.
     Shared,
-    /// All clients subscribe to all wills.
+    /// The topic of all wills. Every client subscribes to it.
     Will,
     /// A topic whose messages expire quickly.
     Expiring,
@@ -74,13 +74,13 @@ pub(super) struct PublishedMessage {
     pub(super) last_sent: u64,
     /// The event number of the acknowledgement, after which delivery is guaranteed.
     pub(super) acknowledged: Option<u64>,
-    /// The earliest and latest possible expiry, in simulated milliseconds. They count from the first PUBLISH and from
-    /// the acknowledgement respectively.
+    /// The earliest possible expiry in simulated milliseconds, counted from the first PUBLISH. `expires_at` is the
+    /// latest possible expiry, counted from the acknowledgement.
     pub(super) may_expire_at: Option<u64>,
     pub(super) expires_at: Option<u64>,
 }
 
-/// When a client received a message.
+/// When and on which connection a client received a message.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival {
     /// The simulated time in milliseconds.
@@ -91,9 +91,9 @@ pub(super) struct Arrival {
 /// What a client received and subscribed to.
 #[derive(Debug, Default)]
 pub(super) struct ClientRecord {
-    /// All messages in order. At QoS 1, repeated ones are included.
+    /// All received messages, in order of arrival. Duplicates at QoS 1 are included.
     pub(super) received: Vec<Publication>,
-    /// When each message first arrived. Empty for a live subscriber.
+    /// When each message first arrived. Empty for a subscriber without a persistent session.
     pub(super) arrivals: BTreeMap<Publication, Arrival>,
     /// The number of the current connection.
     connection: u64,
@@ -103,7 +103,7 @@ pub(super) struct ClientRecord {
 
 #[derive(Default)]
 struct HistoryState {
-    now: u64,
+    event_count: u64,
     published: BTreeMap<Publication, PublishedMessage>,
     clients: Vec<ClientRecord>,
     violations: Vec<String>,
@@ -127,10 +127,10 @@ pub(super) struct Counts {
 pub(super) struct History(Mutex<HistoryState>);
 
 impl HistoryState {
-    fn event(&mut self, line: impl FnOnce() -> String) -> u64 {
-        self.now += 1;
-        self.events.push(format!("{:6} {:6} ms  {}", self.now, elapsed(), line()));
-        self.now
+    fn push_event(&mut self, line: impl FnOnce() -> String) -> u64 {
+        self.event_count += 1;
+        self.events.push(format!("{:6} {:6} ms  {}", self.event_count, elapsed_ms(), line()));
+        self.event_count
     }
 }
 
@@ -140,14 +140,14 @@ impl History {
         Self(Mutex::new(HistoryState { clients, ..HistoryState::default() }))
     }
 
-    /// Records a line for the report.
+    /// Adds a line to the event log of the run.
     pub(super) fn record(&self, line: impl FnOnce() -> String) {
-        self.0.lock().event(line);
+        self.0.lock().push_event(line);
     }
 
-    pub(super) fn violation(&self, what: String) {
+    pub(super) fn record_violation(&self, what: String) {
         let mut state = self.0.lock();
-        state.event(|| format!("VIOLATION {what}"));
+        state.push_event(|| format!("VIOLATION {what}"));
         state.violations.push(what);
     }
 
@@ -167,10 +167,10 @@ impl History {
         self.0.lock().counts
     }
 
-    /// Records a PUBLISH, first or repeated; or a CONNECT, for its will.
-    pub(super) fn published(&self, publication: Publication, topic: Topic, exactly_once: bool) {
+    /// Records that a client has sent or resent a PUBLISH, or has sent a CONNECT with this will.
+    pub(super) fn record_publish(&self, publication: Publication, topic: Topic, exactly_once: bool) {
         let mut state = self.0.lock();
-        let now = state.event(|| format!("{publication:?} to {topic:?}, QoS {}", 1 + u8::from(exactly_once)));
+        let now = state.push_event(|| format!("{publication:?} to {topic:?}, QoS {}", 1 + u8::from(exactly_once)));
         state.counts.published += 1;
         let fresh = PublishedMessage {
             topic,
@@ -178,16 +178,16 @@ impl History {
             first_sent: now,
             last_sent: now,
             acknowledged: None,
-            may_expire_at: topic.expires_at(elapsed()),
+            may_expire_at: topic.expires_at(elapsed_ms()),
             expires_at: None,
         };
         state.published.entry(publication).or_insert(fresh).last_sent = now;
     }
 
-    /// Records a PUBACK or PUBREC at a simulated time.
-    pub(super) fn acknowledged(&self, publication: Publication, at: u64) {
+    /// Records that a PUBACK or PUBREC arrived at the simulated time `at`.
+    pub(super) fn record_ack(&self, publication: Publication, at: u64) {
         let mut state = self.0.lock();
-        let now = state.event(|| format!("{publication:?} acknowledged"));
+        let now = state.push_event(|| format!("{publication:?} acknowledged"));
         state.counts.acknowledged += 1;
         if let Some(published) = state.published.get_mut(&publication) {
             published.acknowledged.get_or_insert(now);
@@ -196,16 +196,16 @@ impl History {
     }
 
     /// The time since the message expired, in milliseconds.
-    pub(super) fn expired_for(&self, publication: Publication, now: u64) -> u64 {
+    pub(super) fn ms_since_expiry(&self, publication: Publication, now: u64) -> u64 {
         let until = self.0.lock().published.get(&publication).and_then(|published| published.expires_at);
         until.map_or(0, |until| now.saturating_sub(until))
     }
 
     /// Records the end of a connection without DISCONNECT, after which its will must be published.
-    pub(super) fn will_is_due(&self, will: Option<Publication>) {
+    pub(super) fn record_will_due(&self, will: Option<Publication>) {
         let Some(will) = will else { return };
         let mut state = self.0.lock();
-        let now = state.event(|| format!("{will:?} is owed"));
+        let now = state.push_event(|| format!("{will:?} is owed"));
         state.counts.wills += 1;
         if let Some(published) = state.published.get_mut(&will) {
             published.acknowledged.get_or_insert(now);
@@ -213,17 +213,17 @@ impl History {
     }
 
     /// Records a CONNACK.
-    pub(super) fn connected(&self, client: usize, node: NodeId, connection: u64) {
+    pub(super) fn record_connack(&self, client: usize, node: NodeId, connection: u64) {
         let mut state = self.0.lock();
-        state.event(|| format!("client {client} is connected to {node}, connection {connection}"));
+        state.push_event(|| format!("client {client} is connected to {node}, connection {connection}"));
         state.counts.connected += 1;
         state.clients[client].connection = connection;
     }
 
     /// Records a SUBACK.
-    pub(super) fn subscribed(&self, client: usize, topic: Topic) {
+    pub(super) fn record_suback(&self, client: usize, topic: Topic) {
         let mut state = self.0.lock();
-        let now = state.event(|| format!("client {client} is subscribed to {topic:?}"));
+        let now = state.push_event(|| format!("client {client} is subscribed to {topic:?}"));
         state.counts.subscribed += 1;
         let known = &mut state.clients[client].subscribed;
         if !known.iter().any(|(subscribed_topic, _, until)| *subscribed_topic == topic && until.is_none()) {
@@ -232,9 +232,9 @@ impl History {
     }
 
     /// Records an UNSUBSCRIBE. From here on, the client may not be subscribed any more.
-    pub(super) fn unsubscribes(&self, client: usize, topic: Topic) {
+    pub(super) fn record_unsubscribe(&self, client: usize, topic: Topic) {
         let mut state = self.0.lock();
-        let now = state.event(|| format!("client {client} unsubscribes from {topic:?}"));
+        let now = state.push_event(|| format!("client {client} unsubscribes from {topic:?}"));
         for (subscribed_topic, _, until) in &mut state.clients[client].subscribed {
             if *subscribed_topic == topic && until.is_none() {
                 *until = Some(now);
@@ -242,31 +242,31 @@ impl History {
         }
     }
 
-    /// Records a received PUBLISH, unless the client knows it as a repeated one.
-    pub(super) fn received(&self, client: usize, publication: Publication, packet_id: u16) {
+    /// Records that a client has received a message. The caller omits QoS 2 duplicates that it recognizes.
+    pub(super) fn record_delivery(&self, client: usize, publication: Publication, packet_id: u16) {
         let mut state = self.0.lock();
-        state.event(|| format!("client {client} gets {publication:?} as {packet_id}"));
+        state.push_event(|| format!("client {client} gets {publication:?} as {packet_id}"));
         state.counts.received += 1;
         let record = &mut state.clients[client];
-        record.arrivals.entry(publication).or_insert(Arrival { at: elapsed(), connection: record.connection });
+        record.arrivals.entry(publication).or_insert(Arrival { at: elapsed_ms(), connection: record.connection });
         record.received.push(publication);
     }
 
     /// Records the messages that a live subscriber received during one connection.
     pub(super) fn record_live_messages(&self, at: NodeId, received: Vec<Publication>) {
         let mut state = self.0.lock();
-        state.event(|| format!("a live subscriber at {at} is gone, and got {received:?}"));
+        state.push_event(|| format!("a live subscriber at {at} is gone, and got {received:?}"));
         state.clients.push(ClientRecord { received, ..ClientRecord::default() });
     }
 
     /// Records the length of the stream at the end of the run.
-    pub(super) fn recorded(&self, count: usize) {
+    pub(super) fn record_stream_length(&self, count: usize) {
         let mut state = self.0.lock();
-        state.event(|| format!("the stream has {count} messages"));
+        state.push_event(|| format!("the stream has {count} messages"));
         state.counts.recorded = count as u64;
     }
 
-    /// Passes all records to a check.
+    /// Calls `work` with all published messages and the records of all clients.
     pub(super) fn with_records<T>(
         &self,
         work: impl FnOnce(&BTreeMap<Publication, PublishedMessage>, &[ClientRecord]) -> T,

@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// A fault that all nodes of a run have.
+/// A bug that is injected into all nodes of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum InjectedFault {
     #[default]
@@ -48,7 +48,7 @@ pub(super) enum InjectedFault {
     NoBarrier,
     /// A session is taken over without closing its connection at the other node.
     NoEviction,
-    /// Shards apply what a fenced process proposes late. Only the scripted scenario forces that.
+    /// Shards apply batches from a process that was already declared dead. Only a scripted scenario triggers this.
     NoFence,
     /// A process uses its system clock instead of the cluster time.
     OwnClock,
@@ -59,7 +59,7 @@ pub(super) enum InjectedFault {
     NoRoutesDuringSnapshot,
     /// A task that nothing joins panics.
     Panic,
-    /// A safeguard within the cluster is switched off.
+    /// The given safeguard is disabled.
     Without(Safeguard),
 }
 
@@ -72,7 +72,7 @@ impl InjectedFault {
         }
     }
 
-    /// The lasting fault that exposes this fault, if it needs one.
+    /// The long-lasting network or disk fault that a run needs to expose this bug, if any.
     pub(super) fn required_lasting_fault(self) -> Option<LastingFault> {
         Some(match self {
             Self::OwnClock => LastingFault::WrongClock,
@@ -136,7 +136,7 @@ pub(super) const RARELY_DETECTED: [InjectedFault; 6] = [
     InjectedFault::NoEviction,
 ];
 
-/// The lowest publication number that denotes a will.
+/// The lowest publication number that the broker uses for wills.
 const FIRST_WILL_PUBLICATION: u64 = 1 << 63;
 /// An incarnation that matches no process.
 const NO_INCARNATION: u64 = 0;
@@ -286,7 +286,7 @@ impl LostRequests {
     }
 }
 
-/// The network of a node. A killed process sends nothing more.
+/// A node's simulated network endpoint, which drops the selected requests and sends nothing once the process is killed.
 pub(super) struct FaultyNetwork {
     pub(super) endpoint: SimEndpoint,
     pub(super) node: NodeId,
@@ -359,7 +359,7 @@ pub(super) struct FaultyRequestHandler {
     pub(super) process: Arc<Process>,
     pub(super) store: Store,
     pub(super) fault: InjectedFault,
-    /// The batches that were proposed here, by shard.
+    /// The batches that were proposed to this node, as (shard, incarnation, sequence).
     pub(super) proposed: Mutex<HashSet<(u16, u64, u64)>>,
 }
 
@@ -369,13 +369,14 @@ impl FaultyRequestHandler {
         let mut payload = Vec::new();
         for (batch, ops) in decode_batches(&request.payload).unwrap() {
             let ops: Vec<Op> = ops.into_iter().map(|op| self.tamper_op(shard, op)).collect();
-            encode_batch(self.tamper_id(shard, batch), &ops, &mut payload);
+            encode_batch(self.tamper_batch_id(shard, batch), &ops, &mut payload);
         }
         Request { payload: payload.into(), ..request }
     }
 
-    /// A repeated batch, or one of a fenced process, gets another id, so that the shard does not recognize it.
-    fn tamper_id(&self, shard: ShardId, batch: Batch) -> Batch {
+    /// Gives a repeated batch, or a batch from a dead process, a different ID, so that the shard applies it instead of
+    /// ignoring it.
+    fn tamper_batch_id(&self, shard: ShardId, batch: Batch) -> Batch {
         let Batch { incarnation, sequence } = batch;
         let is_hidden = match self.fault {
             InjectedFault::NoBatchDedup => !self.proposed.lock().insert((shard.0, incarnation, sequence)),

@@ -3,7 +3,7 @@
 //! Half of all runs have one. `NIGHTJAR_SIM_LASTING=WrongClock,SlowLink` gives every run one of the listed faults. The
 //! value `all` selects from all faults, and `none` disables them.
 
-use super::quiescence::{self, until};
+use super::quiescence::{self, wait_until};
 use super::service::{ServiceCheck, is_served};
 use super::steady_publisher::SteadyPublisher;
 use super::world::{DAY_MS, FaultProfile, World};
@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A fault that persists while service is checked.
+/// A fault that persists while the simulation checks that clients are still served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LastingFault {
     /// Two nodes cannot reach each other, but both reach all other nodes.
@@ -44,8 +44,8 @@ pub(super) enum LastingFault {
     Comeback,
     /// The disks take a second for each sync.
     SlowDisks,
-    /// A node with queued live messages is isolated until it is fenced. Its outbound links recover before it learns of
-    /// the fence.
+    /// A node with queued live messages is isolated until the cluster declares it dead. Its outbound links recover
+    /// before it learns of that.
     LateProcess,
     /// The live messages of a node do not get through for some seconds, while everything else does.
     StuckForwarding,
@@ -103,26 +103,26 @@ pub(super) fn selected() -> Vec<LastingFault> {
 }
 
 impl LastingFault {
-    /// The fault of a run, if it has one.
+    /// Chooses the lasting fault of a run at random. Some runs have none.
     pub(super) fn random(random: &mut Random) -> Option<Self> {
         let faults = selected();
         let (is_chosen, choice) = (random.below(2) == 0 || names_from_env().is_some(), random.next() as usize);
         (is_chosen && !faults.is_empty()).then(|| faults[choice % faults.len()])
     }
 
-    /// Makes this the fault of a run, and changes the profile so that it fits.
-    pub(super) fn adapt(self, profile: &mut FaultProfile) {
+    /// Sets this as the lasting fault in `profile`, and adjusts the other parameters to suit it.
+    pub(super) fn configure_profile(self, profile: &mut FaultProfile) {
         profile.lasting_fault = Some(self);
         match self {
             Self::MovingVotes => (profile.nodes, profile.replicas) = (profile.nodes.max(4), 3),
             Self::LostMinority => profile.nodes = 5,
-            // An election takes a few syncs.
+            // Use the default timeouts, because an election takes a few disk syncs.
             Self::SlowDisks => {
                 profile.timing = RaftTiming { kept_entries: profile.timing.kept_entries, ..RaftTiming::default() };
             }
             Self::WrongClock => profile.clocks_agree = false,
             Self::Pause | Self::Throttling => {
-                // A random client that connects elsewhere would end the grace period.
+                // Use no random clients: one that reconnects at another node would cut the grace period short.
                 (profile.clients, profile.options, profile.queue_overflow) = (0, MemberOptions::default(), None);
                 profile.timing = RaftTiming { kept_entries: profile.timing.kept_entries, ..RaftTiming::default() };
             }
@@ -132,7 +132,7 @@ impl LastingFault {
             self,
             Self::SlowLink | Self::SlowUplink | Self::Comeback | Self::SlowDisks | Self::Pause | Self::Throttling
         ) {
-            // With a store of a few KB, every checkpoint would cause backpressure.
+            // Enlarge the store, because with only a few KB every checkpoint would cause backpressure.
             (profile.journal_budget, profile.checkpoint_overlay_bytes) = (16 << 20, 16 << 20);
         }
     }
@@ -142,14 +142,14 @@ impl LastingFault {
         quiescence::wait_until_serving(world).await?;
         let mut service = ServiceCheck::begin(world).await?;
         world.history.record(|| format!("{self:?} begins"));
-        let count = world.count();
+        let count = world.node_count();
         match self {
             Self::MissEachOther => {
                 cut_one_link(world, random);
                 service.check(count - 1).await;
             }
             Self::OneWay => {
-                one_way(world, random);
+                isolate_in_one_direction(world, random);
                 service.check(count - 1).await;
             }
             Self::LostMinority => {
@@ -161,11 +161,11 @@ impl LastingFault {
                 service.check(world.nodes().len()).await;
             }
             Self::MovingVotes => {
-                move_votes(world, random).await?;
+                crash_leader_during_voter_change(world, random).await?;
                 service.check(count - 1).await;
             }
-            Self::SlowLink => slow_link(world, random, &mut service).await?,
-            Self::SlowUplink => slow_uplink(world, random, &mut service).await,
+            Self::SlowLink => inject_slow_link(world, random, &mut service).await?,
+            Self::SlowUplink => inject_slow_uplink(world, random, &mut service).await,
             Self::LongDelay => {
                 let target = world.ids()[random.below(count as u64) as usize];
                 let delay = 40 + random.below(400);
@@ -193,12 +193,13 @@ impl LastingFault {
                 routine_events::assert_unnoticed(world, pause).await;
             }
             Self::Throttling => {
-                let numbers = shuffled(count, random).into_iter().take(1 + random.below(2 * count as u64) as usize);
+                let numbers =
+                    shuffled_indexes(count, random).into_iter().take(1 + random.below(2 * count as u64) as usize);
                 let throttled: Vec<_> = numbers.map(|number| world.throttle(number, random.below(100), 250)).collect();
                 routine_events::assert_unnoticed(world, join_all(throttled)).await;
             }
             Self::PausedTakeover => {
-                let numbers = shuffled(count, random);
+                let numbers = shuffled_indexes(count, random);
                 let extra = Duration::from_millis(random.below(5_000));
                 routine_events::assert_takeover_from_paused(world, (numbers[0], numbers[1]), extra).await;
             }
@@ -218,14 +219,14 @@ impl LastingFault {
 }
 
 /// The numbers in `0..count`, in random order.
-fn shuffled(count: usize, random: &mut Random) -> Vec<usize> {
+fn shuffled_indexes(count: usize, random: &mut Random) -> Vec<usize> {
     let mut numbers: Vec<(u64, usize)> = (0..count).map(|number| (random.next(), number)).collect();
     numbers.sort_unstable();
     numbers.into_iter().map(|(_, number)| number).collect()
 }
 
 fn cut_one_link(world: &World, random: &mut Random) {
-    let (ids, numbers) = (world.ids(), shuffled(world.count(), random));
+    let (ids, numbers) = (world.ids(), shuffled_indexes(world.node_count(), random));
     let one = ids[numbers[0]];
     let other = ids[numbers[1]];
     let is_mutual = random.below(4) > 0;
@@ -236,7 +237,7 @@ fn cut_one_link(world: &World, random: &mut Random) {
     }
 }
 
-fn one_way(world: &World, random: &mut Random) {
+fn isolate_in_one_direction(world: &World, random: &mut Random) {
     let ids = world.ids();
     let target = ids[random.below(ids.len() as u64) as usize];
     let is_reached = random.below(2) == 0;
@@ -248,7 +249,7 @@ fn one_way(world: &World, random: &mut Random) {
 
 /// Drops all messages that a random node forwards, and returns that node.
 fn drop_forwarded_messages(world: &World, random: &mut Random) -> NodeId {
-    let target = world.ids()[random.below(world.count() as u64) as usize];
+    let target = world.ids()[random.below(world.node_count() as u64) as usize];
     world.history.record(|| format!("what {target} forwards is lost"));
     let forward = ClusterRequest::Forward.number();
     world.lost_requests.set(move |from, _, _, request| from == target && request.kind == forward);
@@ -276,21 +277,21 @@ async fn isolate_until_fenced(world: &World, random: &mut Random, service: &mut 
 /// Crashes a minority. With three voters per shard, the first node must be replaced as a voter before the second may
 /// die.
 async fn lose_minority(world: &Arc<World>, random: &mut Random) -> Result<(), String> {
-    let lost = shuffled(world.count(), random).into_iter().take((world.count() - 1) / 2);
+    let lost = shuffled_indexes(world.node_count(), random).into_iter().take((world.node_count() - 1) / 2);
     for (at, number) in lost.enumerate() {
-        if at > 0 && usize::from(world.profile.replicas) < world.count() {
+        if at > 0 && usize::from(world.profile.replicas) < world.node_count() {
             let ids = world.ids();
             let is_down = |id: NodeId| world.nodes().iter().all(|node| node.id != id);
             let down: BTreeSet<u64> = ids.into_iter().filter(|id| is_down(*id)).map(|id| id.0).collect();
-            until(|| pending_voter_change(world, &down)).await?;
+            wait_until(|| pending_voter_change(world, &down)).await?;
         }
         world.crash(number, random).await;
     }
     Ok(())
 }
 
-/// Describes a group that has not yet replaced the voters in `without`, if any. The control group has enough voters and
-/// may keep them.
+/// Describes a group that still has one of the nodes in `without` as a voter, or is changing its voters, if any. The
+/// control group has enough voters and may keep those nodes.
 fn pending_voter_change(world: &World, without: &BTreeSet<u64>) -> Option<String> {
     let nodes = world.nodes();
     (0..=world.profile.shards).map(ShardId).find_map(|id| {
@@ -311,7 +312,7 @@ fn pending_voter_change(world: &World, without: &BTreeSet<u64>) -> Option<String
 }
 
 async fn start_with_wrong_clock(world: &Arc<World>, random: &mut Random) -> Result<(), String> {
-    let numbers = shuffled(world.count(), random);
+    let numbers = shuffled_indexes(world.node_count(), random);
     let (down, wrong, right) = (numbers[0], numbers[1], numbers[2]);
     world.crash(down, random).await;
     task::sleep(DOWN_AFTER).await;
@@ -322,7 +323,7 @@ async fn start_with_wrong_clock(world: &Arc<World>, random: &mut Random) -> Resu
     world.set_clock(wrong, Wall(to));
     for number in [wrong, right] {
         world.start(number);
-        until(|| world.nodes().iter().find_map(|node| quiescence::not_serving(node))).await?;
+        wait_until(|| world.nodes().iter().find_map(|node| quiescence::not_serving_reason(node))).await?;
         task::sleep(Duration::from_millis(random.below(3_000))).await;
         if number == wrong {
             world.stop(right).await;
@@ -331,7 +332,7 @@ async fn start_with_wrong_clock(world: &Arc<World>, random: &mut Random) -> Resu
     Ok(())
 }
 
-async fn move_votes(world: &Arc<World>, random: &mut Random) -> Result<(), String> {
+async fn crash_leader_during_voter_change(world: &Arc<World>, random: &mut Random) -> Result<(), String> {
     let nodes = world.nodes();
     let shard = ShardId(random.below(u64::from(world.profile.shards)) as u16);
     let groups = || nodes.iter().filter_map(|node| Some((node, node.groups()?.get(shard)?)));
@@ -350,8 +351,8 @@ async fn move_votes(world: &Arc<World>, random: &mut Random) -> Result<(), Strin
     if !matches!(task::timeout(COMMAND_TIMEOUT, leader.member.command(command)).await, Ok(Ok(_))) {
         return Err(format!("{} cannot be drained", drained.id));
     }
-    let begin = world.elapsed();
-    while !group.members().is_joint && world.elapsed() < begin + JOINT_TIMEOUT_MS {
+    let begin = world.elapsed_ms();
+    while !group.members().is_joint && world.elapsed_ms() < begin + JOINT_TIMEOUT_MS {
         task::sleep(Duration::from_millis(1)).await;
     }
     task::sleep(Duration::from_millis(random.below(100))).await;
@@ -359,9 +360,9 @@ async fn move_votes(world: &Arc<World>, random: &mut Random) -> Result<(), Strin
     let number = world.ids().iter().position(|id| *id == leader.id);
     world.crash(number.unwrap_or_default(), random).await;
     task::sleep(Duration::from_millis(random.below(500))).await;
-    world.heal();
+    world.heal_network();
     world.start(number.unwrap_or_default());
-    until(|| pending_voter_change(world, &BTreeSet::from([drained.id.0]))).await
+    wait_until(|| pending_voter_change(world, &BTreeSet::from([drained.id.0]))).await
 }
 
 /// Limits the bandwidth of all links to the node `to`.
@@ -371,22 +372,22 @@ fn limit_downlink(world: &World, to: NodeId, bytes_per_second: u64) {
     }
 }
 
-async fn slow_link(world: &Arc<World>, random: &mut Random, service: &mut ServiceCheck) -> Result<(), String> {
-    let slow = random.below(world.count() as u64) as usize;
+async fn inject_slow_link(world: &Arc<World>, random: &mut Random, service: &mut ServiceCheck) -> Result<(), String> {
+    let slow = random.below(world.node_count() as u64) as usize;
     let publisher = SteadyPublisher::start(&*world.node(slow).ok_or("a node is down before the fault")?).await?;
-    let others: Vec<usize> = (0..world.count()).filter(|number| *number != slow).collect();
+    let others: Vec<usize> = (0..world.node_count()).filter(|number| *number != slow).collect();
     let load = load::start(world, &others);
     let id = world.ids()[slow];
     world.history.record(|| format!("{id} is behind a slow link"));
     world.set_disk_latency(slow, 20 + random.below(200));
     limit_downlink(world, id, 50_000);
-    let log_purger = (random.below(2) == 0).then(|| keep_dropping_logs(world));
+    let log_purger = (random.below(2) == 0).then(|| keep_purging_logs(world));
     task::sleep(Duration::from_millis(1_000 + random.below(5_000))).await;
-    service.allow_for_slow_link(true).check(world.count() - 1).await;
+    service.allow_for_slow_link(true).check(world.node_count() - 1).await;
     limit_downlink(world, id, 0);
     world.history.record(|| format!("the link to {id} is fast again"));
     task::sleep(Duration::from_millis(2_000 + random.below(3_000))).await;
-    service.allow_for_slow_link(false).check(world.count() - 1).await;
+    service.allow_for_slow_link(false).check(world.node_count() - 1).await;
     world.set_disk_latency(slow, 0);
     drop((load, log_purger));
     quiescence::wait_until_serving(world).await?;
@@ -394,9 +395,9 @@ async fn slow_link(world: &Arc<World>, random: &mut Random, service: &mut Servic
     Ok(())
 }
 
-async fn slow_uplink(world: &Arc<World>, random: &mut Random, service: &mut ServiceCheck) {
-    let slow = random.below(world.count() as u64) as usize;
-    let others: Vec<usize> = (0..world.count()).filter(|number| *number != slow).collect();
+async fn inject_slow_uplink(world: &Arc<World>, random: &mut Random, service: &mut ServiceCheck) {
+    let slow = random.below(world.node_count() as u64) as usize;
+    let others: Vec<usize> = (0..world.node_count()).filter(|number| *number != slow).collect();
     let id = world.ids()[slow];
     world.history.record(|| format!("{id} is behind a very slow uplink"));
     world.slow_down_uplink(id, 3_000);
@@ -404,10 +405,10 @@ async fn slow_uplink(world: &Arc<World>, random: &mut Random, service: &mut Serv
     service.check(others.len()).await;
 }
 
-/// Drops the logs of all running nodes, so that one that is down needs snapshots.
-async fn drop_logs(world: &World) {
+/// Purges the logs of all running nodes, so that a node that is down will need snapshots.
+async fn purge_logs(world: &World) {
     let nodes = world.nodes();
-    // The first round writes the entries to the tables.
+    // Compact twice: the first call only checkpoints the entries, and the second purges them.
     for _ in 0..2 {
         for group in nodes.iter().filter_map(|node| node.groups()).flat_map(|groups| groups.all()) {
             // This times out if the group has stopped.
@@ -418,22 +419,22 @@ async fn drop_logs(world: &World) {
 }
 
 /// Keeps purging all logs, as if the journals were full, until the task is dropped.
-pub(super) fn keep_dropping_logs(world: &Arc<World>) -> task::AbortOnDrop {
+pub(super) fn keep_purging_logs(world: &Arc<World>) -> task::AbortOnDrop {
     let world = Arc::clone(world);
     task::spawn_owned(async move {
         loop {
-            drop_logs(&world).await;
+            purge_logs(&world).await;
         }
     })
 }
 
 async fn restart_with_snapshot(world: &Arc<World>, random: &mut Random) {
-    let offline = random.below(world.count() as u64) as usize;
-    let others: Vec<usize> = (0..world.count()).filter(|number| *number != offline).collect();
+    let offline = random.below(world.node_count() as u64) as usize;
+    let others: Vec<usize> = (0..world.node_count()).filter(|number| *number != offline).collect();
     world.crash(offline, random).await;
     let _load = load::start(world, &others);
     task::sleep(DOWN_AFTER + Duration::from_millis(random.below(4_000))).await;
-    drop_logs(world).await;
+    purge_logs(world).await;
     limit_downlink(world, world.ids()[offline], 1_000_000);
     world.start(offline);
     // The log advances while the node writes the snapshot.
@@ -443,10 +444,10 @@ async fn restart_with_snapshot(world: &Arc<World>, random: &mut Random) {
             task::sleep(Duration::from_millis(100)).await;
         }
     };
-    let _log_purger = keep_dropping_logs(world);
+    let _log_purger = keep_purging_logs(world);
     if task::timeout(COMEBACK_TIMEOUT, serves).await.is_err() {
         let id = world.ids()[offline];
-        world.history.violation(format!("{id} is not back after {COMEBACK_TIMEOUT:?}, while others publish"));
+        world.history.record_violation(format!("{id} is not back after {COMEBACK_TIMEOUT:?}, while others publish"));
     }
     world.set_disk_latency(offline, 0);
 }

@@ -9,12 +9,14 @@ use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Connects to one node after the other, until the world stops its clients. Each connection has a record of its own.
+/// Connects to one node after the other, until the world stops its clients. The history treats each connection as a
+/// separate client.
 pub(super) async fn run(world: Arc<World>, mut random: Random) {
     while !world.clients_must_stop() {
         task::sleep(Duration::from_millis(5 + random.below(60))).await;
-        let Some(node) = world.any_node(&mut random) else { continue };
-        // Runs without random clients check the grace period, which a takeover would end.
+        let Some(node) = world.random_running_node(&mut random) else { continue };
+        // Without random clients, the run checks the grace period, which a session takeover would cut short. An empty
+        // client ID avoids takeovers.
         let id = if world.profile.clients == 0 { "" } else { "live" };
         let Some(mut client) = Client::connect(&node, id, without_session).await else { continue };
         if client.subscribe("common/+", SUBACK_TIMEOUT).await {
@@ -22,7 +24,7 @@ pub(super) async fn run(world: Arc<World>, mut random: Random) {
                 client.receive_for(Duration::from_secs(1)).await;
             }
             if world.clients_must_stop() {
-                // A duplicate may arrive late.
+                // Keep receiving, because a duplicate may arrive late.
                 client.receive_all().await;
             }
         }

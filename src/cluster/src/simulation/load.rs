@@ -13,7 +13,7 @@ const PAYLOAD_BYTES: usize = 10_000;
 /// The pause between two messages of a publisher.
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// Publishes at the nodes in these slots, until the tasks are dropped.
+/// Starts publishers at the nodes with the indexes in `slots`. They run until the returned tasks are dropped.
 pub(super) fn start(world: &Arc<World>, slots: &[usize]) -> Vec<task::AbortOnDrop> {
     let publisher = |number: usize| publish(Arc::clone(world), slots.to_vec(), number);
     (0..PUBLISHERS).map(|number| task::spawn_owned(publisher(number))).collect()

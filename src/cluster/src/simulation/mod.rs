@@ -65,7 +65,7 @@ use world::{FaultProfile, World};
 /// The longest simulated time of a run.
 const MAX_WORLD_TIME: Duration = Duration::from_secs(600);
 
-/// The result of a seed.
+/// The result of simulating one seed.
 #[derive(Default, Serialize, Deserialize)]
 struct Outcome {
     violations: Vec<String>,
@@ -80,15 +80,15 @@ fn simulate(seed: u64, fault: InjectedFault) -> Outcome {
         let mut random = Random(seed);
         let mut profile = FaultProfile::random(&mut random);
         if let Some(lasting_fault) = fault.required_lasting_fault() {
-            lasting_fault.adapt(&mut profile);
+            lasting_fault.configure_profile(&mut profile);
         }
         let world = World::new(seed, profile, fault, &mut random);
         let _log = node_log::record(&world);
         // A stream makes every message durable, so half of the runs have none.
         let has_stream = seed.is_multiple_of(2) && profile.clients > 0;
-        // The world records the panic.
+        // Ignore the result, because the world records any panic as a violation.
         let _ = AssertUnwindSafe(run_and_check(&world, has_stream, &mut random)).catch_unwind().await;
-        world.take_panics().into_iter().for_each(|panic| world.history.violation(panic));
+        world.take_panics().into_iter().for_each(|panic| world.history.record_violation(panic));
         world.history.record(|| format!("the run ends after {} polls", simulation::polls()));
         let counts = world.history.counts();
         let summary = format!("{profile:?}: {counts:?}");
@@ -100,7 +100,7 @@ async fn run_and_check(world: &Arc<World>, has_stream: bool, random: &mut Random
     // The future takes 150 KB. Unboxed, its copies in the callers overflow the stack of a test build.
     let result = task::timeout(MAX_WORLD_TIME, Box::pin(run_world(world, has_stream, random))).await;
     if let Err(missing) = result.unwrap_or_else(|_| Err("the run does not end".to_owned())) {
-        world.history.violation(format!("the cluster does not settle: {missing}"));
+        world.history.record_violation(format!("the cluster does not settle: {missing}"));
     } else {
         check::check(&world.history, &world.nodes()[0], &world.profile);
         Box::pin(reachability::check(world)).await;
@@ -122,7 +122,7 @@ async fn run_world(world: &Arc<World>, has_stream: bool, random: &mut Random) ->
     let live_subscriber_task = task::spawn(live_subscriber::run(Arc::clone(world), Random(random.next())));
     let steps = 15 + random.below(25);
     match world.profile.lasting_fault {
-        // Inject fewer random faults, to limit the length of the run.
+        // With a lasting fault, inject fewer random faults to limit the length of the run.
         Some(fault) => {
             faults::inject_faults(world, steps / 5, random).await;
             fault.inject(world, random).await?;
@@ -142,12 +142,12 @@ async fn run_world(world: &Arc<World>, has_stream: bool, random: &mut Random) ->
     };
     if random.below(2) == 0 {
         // Everything must survive a restart of all nodes.
-        for number in 0..world.count() {
+        for number in 0..world.node_count() {
             world.crash(number, random).await;
         }
     }
     quiescence::wait_until_serving(world).await?;
-    // Twice, because the wills of some clients reach others that have finished.
+    // Let all clients finish twice, because a client that has finished may still receive the will of a later one.
     for _ in 0..2 {
         join_all(clients.iter_mut().map(|client| client.finish(world))).await;
         quiescence::wait_until_quiescent(world).await?;

@@ -62,8 +62,8 @@ pub(super) struct SimulatedNode {
     network: Arc<FaultyNetwork>,
     worker: Worker,
     listener: Arc<Listener>,
-    /// The error with which the member stopped by itself.
-    ended: Arc<Mutex<Option<String>>>,
+    /// The error with which the cluster member has exited on its own, if any.
+    exit_error: Arc<Mutex<Option<String>>>,
     disk: SimDisk,
 }
 
@@ -111,7 +111,7 @@ impl SimulatedNode {
         let broker =
             Broker::new(store.clone(), clock, Limits::of_queues(queue_limits), access, Some(Arc::new(cluster_handle)));
         member.set_broker(&broker);
-        let (process, ended) = (Process::new(), Arc::new(Mutex::new(None)));
+        let (process, exit_error) = (Process::new(), Arc::new(Mutex::new(None)));
         let handler = FaultyRequestHandler {
             process: Arc::clone(&process),
             handler: RequestHandler(Arc::clone(&member)),
@@ -129,7 +129,7 @@ impl SimulatedNode {
         let worker = process.within(|| broker.start_thread(true, None));
         let running_member = Arc::clone(&member);
         let network = Arc::clone(&faulty_network);
-        let reason = Arc::clone(&ended);
+        let reason = Arc::clone(&exit_error);
         process.spawn(async move {
             let task = running_member.run_with_network(network, opened);
             if let Err(error) = running_member.run_until_stopped(task).await {
@@ -148,7 +148,7 @@ impl SimulatedNode {
             network: faulty_network,
             worker,
             listener: test_listener(queue_limits),
-            ended,
+            exit_error,
             disk,
         })
     }
@@ -185,9 +185,9 @@ impl SimulatedNode {
         self.member.running.get().map(|running| &running.groups)
     }
 
-    /// The error with which the member stopped by itself.
-    pub(super) fn ended(&self) -> Option<String> {
-        self.ended.lock().clone()
+    /// The error with which the cluster member has exited on its own, if any.
+    pub(super) fn exit_error(&self) -> Option<String> {
+        self.exit_error.lock().clone()
     }
 
     /// Connects a client, if the node serves clients.
@@ -201,7 +201,7 @@ impl SimulatedNode {
     }
 
     /// Whether messages are queued for this client, or for its shared subscription.
-    pub(super) fn has_queue(&self, client: usize) -> bool {
+    pub(super) fn has_queued_messages(&self, client: usize) -> bool {
         let waits = |shard| self.store.lock(ShardId(shard)).groups().any(|(_, queue)| queue.waiting().0 > 0);
         let id = client_id(client);
         client < SHARED_SUBSCRIBERS && (0..self.store.shard_count()).any(waits)
@@ -223,12 +223,12 @@ impl SimulatedNode {
         wills
     }
 
-    /// Takes one step of the backlog reader. Returns whether more is waiting.
+    /// Runs one step of the broker's task that reads queued messages from disk. Returns whether it has more work.
     pub(super) fn read_backlog(&self) -> bool {
         !self.process.is_paused() && self.process.within(|| read_backlog_once(&self.broker))
     }
 
-    /// Kills the process. Nothing that it does from here on reaches the others.
+    /// Kills the process. Nothing that it does from here on reaches the other nodes.
     pub(super) fn kill(&self, network: &SimNetwork) {
         self.network.is_stopped.store(true, Ordering::SeqCst);
         network.leave(self.id);
@@ -237,7 +237,7 @@ impl SimulatedNode {
 
     /// Stops the remaining groups and threads of a killed process.
     pub(super) async fn shut_down(&self) {
-        // A crash takes no time.
+        // Remove the disk latency, so that cleaning up after a crash takes no simulated time.
         self.disk.set_latency(0);
         if let Some(groups) = self.groups() {
             groups.stop().await;

@@ -25,7 +25,8 @@ impl io::Write for EventWriter {
     }
 }
 
-/// Records what is logged on this thread, until the guard is dropped. `NIGHTJAR_SIM_LOG=openraft=info` chooses other lines.
+/// Adds this thread's log lines to the event log, until the guard is dropped. `NIGHTJAR_SIM_LOG` sets another filter,
+/// such as `openraft=info`.
 pub(super) fn record(world: &Arc<World>) -> DefaultGuard {
     let usual = || Targets::new().with_target("nightjar_cluster", Level::DEBUG).with_target("nightjar", Level::WARN);
     let targets = std::env::var("NIGHTJAR_SIM_LOG").map_or_else(|_| usual(), |targets| targets.parse().unwrap());

@@ -16,8 +16,9 @@ use std::time::Duration;
 const TIMEOUT_MS: u64 = 60_000;
 const POLL_INTERVAL_MS: u64 = 50;
 
-/// Polls until `find_missing` returns `None`. After the timeout, returns its last result as the error.
-pub(super) async fn until(mut find_missing: impl FnMut() -> Option<String>) -> Result<(), String> {
+/// Polls `find_missing`, which describes an unmet condition, until it returns `None`. After the timeout, returns the
+/// last description as the error.
+pub(super) async fn wait_until(mut find_missing: impl FnMut() -> Option<String>) -> Result<(), String> {
     let mut waited = 0;
     while let Some(missing) = find_missing() {
         if waited > TIMEOUT_MS {
@@ -31,8 +32,8 @@ pub(super) async fn until(mut find_missing: impl FnMut() -> Option<String>) -> R
 
 /// Ends all faults, starts all nodes, and waits until they serve clients.
 pub(super) async fn wait_until_serving(world: &Arc<World>) -> Result<(), String> {
-    world.heal();
-    for number in 0..world.count() {
+    world.heal_network();
+    for number in 0..world.node_count() {
         if world.node(number).is_none() {
             world.start(number);
         }
@@ -41,7 +42,7 @@ pub(super) async fn wait_until_serving(world: &Arc<World>) -> Result<(), String>
         let states: Vec<String> = world.nodes().iter().map(|node| describe_groups(node)).collect();
         return Err(format!("who was drained cannot stay:\n    {}", states.join("\n    ")));
     }
-    until(|| world.nodes().iter().find_map(|node| not_serving(node))).await
+    wait_until(|| world.nodes().iter().find_map(|node| not_serving_reason(node))).await
 }
 
 /// Resumes the nodes that are still draining, because a `resume` command may have failed during the faults.
@@ -77,9 +78,9 @@ pub(super) fn describe_groups(node: &SimulatedNode) -> String {
 }
 
 /// The reason why a node does not serve clients.
-pub(super) fn not_serving(node: &SimulatedNode) -> Option<String> {
+pub(super) fn not_serving_reason(node: &SimulatedNode) -> Option<String> {
     let id = node.id;
-    if let Some(why) = node.ended() {
+    if let Some(why) = node.exit_error() {
         return Some(format!("{id} has ended: {why}"));
     }
     if node.store.has_failed() {
@@ -94,12 +95,12 @@ pub(super) fn not_serving(node: &SimulatedNode) -> Option<String> {
 
 /// Waits until nothing is in flight, no session has a connection or a will, and all replicas are equal.
 pub(super) async fn wait_until_quiescent(world: &World) -> Result<(), String> {
-    until(|| unfinished(world)).await
+    wait_until(|| describe_unfinished_work(world)).await
 }
 
-fn unfinished(world: &World) -> Option<String> {
+fn describe_unfinished_work(world: &World) -> Option<String> {
     let nodes = world.nodes();
-    let unfinished = nodes.iter().find_map(|node| not_serving(node).or_else(|| in_flight(node)));
+    let unfinished = nodes.iter().find_map(|node| not_serving_reason(node).or_else(|| describe_in_flight(node)));
     if unfinished.is_some() {
         return unfinished;
     }
@@ -115,10 +116,10 @@ fn unfinished(world: &World) -> Option<String> {
             return Some(format!("group {group} is not applied up to the same index: {indexes:?}, {progress:?}"));
         }
     }
-    difference(&nodes)
+    describe_replica_difference(&nodes)
 }
 
-fn in_flight(node: &SimulatedNode) -> Option<String> {
+fn describe_in_flight(node: &SimulatedNode) -> Option<String> {
     let (submitted, applied) = (node.store.submitted(), node.store.applied());
     if submitted != applied {
         return Some(format!("{} has submitted {submitted:?}, and {applied:?} is applied", node.id));
@@ -131,7 +132,7 @@ fn in_flight(node: &SimulatedNode) -> Option<String> {
     })
 }
 
-fn difference(nodes: &[Arc<SimulatedNode>]) -> Option<String> {
+fn describe_replica_difference(nodes: &[Arc<SimulatedNode>]) -> Option<String> {
     let (first, rest) = nodes.split_first()?;
     let expected = describe_state(first);
     for node in rest {

@@ -15,13 +15,13 @@ pub(super) async fn check(world: &World) {
     let mut subscribers = Vec::new();
     for node in &nodes {
         let Some(mut connection) = connect(node, "hears").await else {
-            return world.history.violation(format!("{} lets nobody in when all is calm", node.id));
+            return world.history.record_violation(format!("{} lets nobody in when all is calm", node.id));
         };
         let options = SubscriptionOptions { qos: QoS::AtLeastOnce, ..SubscriptionOptions::default() };
         let filters = vec![("calm/+".to_owned(), options)];
         connection.send(&Packet::Subscribe(Subscribe { packet_id: 1, properties: Default::default(), filters }));
         if !matches!(connection.receive_within(TIMEOUT).await, Received::Packet(Packet::SubAck(_))) {
-            return world.history.violation(format!("{} answers no SUBSCRIBE when all is calm", node.id));
+            return world.history.record_violation(format!("{} answers no SUBSCRIBE when all is calm", node.id));
         }
         subscribers.push(connection);
     }
@@ -31,7 +31,7 @@ pub(super) async fn check(world: &World) {
         let Some(mut connection) = connect(node, "says").await else { continue };
         connection.send(&Packet::Publish(message));
         if !matches!(connection.receive_within(TIMEOUT).await, Received::Packet(Packet::PubAck(_))) {
-            return world.history.violation(format!("{} acknowledges nothing when all is calm", node.id));
+            return world.history.record_violation(format!("{} acknowledges nothing when all is calm", node.id));
         }
     }
     for (node, connection) in nodes.iter().zip(&mut subscribers) {
@@ -39,11 +39,13 @@ pub(super) async fn check(world: &World) {
         while received.len() < nodes.len() {
             let Received::Packet(Packet::Publish(message)) = connection.receive_within(TIMEOUT).await else {
                 let id = node.id;
-                return world.history.violation(format!("who is at {id} hears only {received:?} when all is calm"));
+                return world
+                    .history
+                    .record_violation(format!("who is at {id} hears only {received:?} when all is calm"));
             };
             connection.send(&Packet::PubAck(Ack::new(message.packet_id, ReasonCode::Success)));
             if !received.insert(message.topic.clone()) {
-                return world.history.violation(format!("who is at {} hears {} twice", node.id, message.topic));
+                return world.history.record_violation(format!("who is at {} hears {} twice", node.id, message.topic));
             }
         }
     }

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The maximum length of the log entries in a report, in characters.
-const MAX_ENTRIES_TEXT: usize = 20_000;
+const MAX_ENTRIES_TEXT_CHARS: usize = 20_000;
 
-/// The compared state of a session.
+/// The fields of a session that must be equal on all replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SessionView {
     session: u64,
@@ -25,7 +25,7 @@ struct SessionView {
     sent: u64,
     waiting: (u64, u64),
     limits: QueueLimits,
-    /// The member that holds each message of a shared subscription.
+    /// The shared subscriber to which each message in a shared subscription's queue is assigned.
     held: Vec<(u64, Holder)>,
 }
 
@@ -48,14 +48,14 @@ impl SessionView {
     }
 }
 
-/// The states of all replicas so far.
+/// The session states seen so far at each log index, against which other replicas are compared.
 #[derive(Default)]
 pub(super) struct ReplicaComparison {
-    /// By shard and index: the first node that reached it, and its sessions.
+    /// For each shard and log index: the first node that applied that entry, and the sessions that it then had.
     first_views: BTreeMap<(ShardId, u64), (NodeId, Vec<SessionView>)>,
-    /// By process and shard: the index of the last comparison.
+    /// For each process and shard: the log index at the last comparison.
     last_indexes: BTreeMap<(IncarnationId, ShardId), u64>,
-    /// By shard: the last index at which two replicas were equal.
+    /// For each shard: the last log index at which two replicas were equal.
     equal_indexes: BTreeMap<ShardId, u64>,
     has_difference: bool,
 }
@@ -66,13 +66,13 @@ impl ReplicaComparison {
         for node in nodes {
             for shard in (0..node.store.shard_count()).map(ShardId) {
                 if !self.has_difference {
-                    self.compare_one(node, shard, history);
+                    self.compare_shard(node, shard, history);
                 }
             }
         }
     }
 
-    fn compare_one(&mut self, node: &SimulatedNode, shard: ShardId, history: &History) {
+    fn compare_shard(&mut self, node: &SimulatedNode, shard: ShardId, history: &History) {
         let (index, views) = {
             let state = node.store.lock(shard);
             let index = state.applied();
@@ -90,8 +90,8 @@ impl ReplicaComparison {
             let differ = |view: &&SessionView| !expected.contains(view);
             let found: Vec<_> = views.iter().filter(differ).collect();
             let equal_index = self.equal_indexes.get(&shard).copied().unwrap_or(0);
-            let entries = entries(node, shard, equal_index + 1, index);
-            history.violation(format!(
+            let entries = describe_entries(node, shard, equal_index + 1, index);
+            history.record_violation(format!(
                 "replicas differ at entry {index} of shard {shard}: {first} had {expected:?}, and {} has {found:?}; \
                  since {equal_index}, where two had the same: {entries}",
                 node.id
@@ -103,12 +103,12 @@ impl ReplicaComparison {
 }
 
 /// Formats the entries in `from..=to` that the log still has.
-fn entries(node: &SimulatedNode, shard: ShardId, from: u64, to: u64) -> String {
+fn describe_entries(node: &SimulatedNode, shard: ShardId, from: u64, to: u64) -> String {
     let log = node.store.group_log(shard);
     let read = log.read(from.max(log.state().first), to + 1, usize::MAX);
     let describe = |entry: &nightjar_store::LogEntry| {
         format!("{}: {:?}", entry.point.index, nightjar_proposals::internal::decode_batches(&entry.payload))
     };
     let entries = read.map(|entries| entries.iter().map(describe).collect::<Vec<_>>().join("\n    "));
-    entries.unwrap_or_else(|error| error.to_string()).chars().take(MAX_ENTRIES_TEXT).collect()
+    entries.unwrap_or_else(|error| error.to_string()).chars().take(MAX_ENTRIES_TEXT_CHARS).collect()
 }

@@ -1,7 +1,7 @@
 //! Routine events: pauses, CPU throttling, short outages and drains. Random runs use the same checks as the scenarios.
 
 use super::injected_faults::InjectedFault;
-use super::scenarios::{TIMEOUT, is_replication, isolate, node, profile, run, until};
+use super::scenarios::{TIMEOUT, is_replication, isolate, node, profile, run, wait_until};
 use super::scripted_client::{Client, with_session, with_will, without_session};
 use super::world::{FaultProfile, World};
 use crate::operator::commands::ClusterCommand;
@@ -17,15 +17,15 @@ use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Each node has a publisher with a will, and a persistent and a transient subscriber. Checks that `event` disconnects none of
-/// them and publishes no will, and that every subscriber gets every message once and in order.
+/// Checks that `event` disconnects no client and publishes no will, and that every subscriber gets every message once
+/// and in order. Each node has a publisher with a will, a persistent subscriber and a transient subscriber.
 pub(super) async fn assert_unnoticed(world: &World, event: impl Future) {
     const TOPIC: &str = "routine";
     let will = |connect: &mut Connect| {
         connect.will = Some(Will { topic: TOPIC.to_owned(), payload: b"will".to_vec(), ..Will::default() })
     };
     let (mut publishers, mut subscribers) = (Vec::new(), Vec::new());
-    // Earlier faults may have left leaders and votes to move.
+    // Wait for any leader and voter changes that earlier faults have left pending.
     task::sleep(3 * SECOND).await;
     for node in world.nodes() {
         publishers.push(Client::connect_within(&node, &format!("publisher {}", node.id), will, TIMEOUT).await);
@@ -92,7 +92,7 @@ pub(super) async fn assert_takeover_from_paused(world: &World, (from, to): (usiz
 }
 
 /// Runs a scenario with the default grace period.
-fn scenario(steps: impl AsyncFn(&Arc<World>)) {
+fn run_scenario(steps: impl AsyncFn(&Arc<World>)) {
     run(FaultProfile { options: MemberOptions::default(), ..profile() }, InjectedFault::None, &async |world: &Arc<
         World,
     >| {
@@ -106,7 +106,7 @@ fn scenario(steps: impl AsyncFn(&Arc<World>)) {
 #[test]
 fn a_connection_that_was_taken_over_gets_no_more_messages() {
     for is_paused in [true, false] {
-        scenario(async |world| {
+        run_scenario(async |world| {
             let (healthy, silent) = (node(world, 0), node(world, 1));
             let mut stale = Client::connect(&silent, "device", with_session).await.unwrap();
             assert!(stale.subscribe("topic", TIMEOUT).await);
@@ -122,7 +122,7 @@ fn a_connection_that_was_taken_over_gets_no_more_messages() {
             let mut current = Client::connect_within(&healthy, "device", with_session, 2 * SECOND).await;
             assert!(publisher.publish("topic", "after", QoS::AtLeastOnce).await);
             silent.process.resume();
-            world.heal();
+            world.heal_network();
             task::sleep(2 * SECOND).await;
             world.lost_requests.clear();
             tokio::join!(stale.receive_all(), current.receive_all());
@@ -135,13 +135,13 @@ fn a_connection_that_was_taken_over_gets_no_more_messages() {
 #[test]
 fn a_pause_of_ten_seconds_goes_unnoticed() {
     for leader_or_follower in [0, 1] {
-        scenario(async |world| assert_unnoticed(world, world.pause(leader_or_follower, 10 * SECOND)).await);
+        run_scenario(async |world| assert_unnoticed(world, world.pause(leader_or_follower, 10 * SECOND)).await);
     }
 }
 
 #[test]
 fn a_pause_of_all_nodes_may_exceed_the_grace_period() {
-    scenario(async |world| {
+    run_scenario(async |world| {
         assert_unnoticed(world, join_all((0..3).map(|number| world.pause(number, 18 * SECOND)))).await
     });
 }
@@ -149,11 +149,11 @@ fn a_pause_of_all_nodes_may_exceed_the_grace_period() {
 #[test]
 fn a_network_outage_of_ten_seconds_goes_unnoticed() {
     for leader_or_follower in [0, 1] {
-        scenario(async |world| {
+        run_scenario(async |world| {
             let outage = async {
                 isolate(world, node(world, leader_or_follower).id);
                 task::sleep(10 * SECOND).await;
-                world.heal();
+                world.heal_network();
             };
             assert_unnoticed(world, outage).await;
         });
@@ -163,7 +163,7 @@ fn a_network_outage_of_ten_seconds_goes_unnoticed() {
 #[test]
 fn cpu_throttling_goes_unnoticed() {
     for offsets in [[0, 0, 0], [0, 33, 66], [0, 50, 50], [0, 74, 26]] {
-        scenario(async |world| {
+        run_scenario(async |world| {
             assert_unnoticed(world, join_all((0..3).map(|number| world.throttle(number, offsets[number], 250)))).await;
         });
     }
@@ -172,18 +172,18 @@ fn cpu_throttling_goes_unnoticed() {
 #[test]
 fn wills_wait_for_the_grace_period_unless_the_process_has_exited() {
     for (has_exited, expected_ms) in [(true, 2_000..4_000), (false, 15_000..18_000)] {
-        scenario(async |world| {
+        run_scenario(async |world| {
             let mut watcher = Client::connect(&node(world, 0), "watcher", without_session).await.unwrap();
             assert!(watcher.subscribe("will", TIMEOUT).await);
             let _device = Client::connect(&node(world, 1), "device", with_will(0)).await.unwrap();
-            let begin = world.elapsed();
+            let begin = world.elapsed_ms();
             if has_exited {
                 world.crash(1, &mut Random(1)).await
             } else {
                 node(world, 1).process.pause()
             }
             watcher.receive_one(TIMEOUT).await;
-            assert!(expected_ms.contains(&(world.elapsed() - begin)), "after {} ms", world.elapsed() - begin);
+            assert!(expected_ms.contains(&(world.elapsed_ms() - begin)), "after {} ms", world.elapsed_ms() - begin);
         });
     }
 }
@@ -191,7 +191,7 @@ fn wills_wait_for_the_grace_period_unless_the_process_has_exited() {
 /// A client abandons a paused node and connects to another one. Its first CONNECT is read only after the pause.
 #[test]
 fn a_connect_that_waited_through_a_pause_takes_no_session_over() {
-    scenario(async |world| {
+    run_scenario(async |world| {
         let paused = node(world, 1);
         paused.process.pause();
         assert!(Client::try_connect_within(&paused, "device", with_session, 3 * SECOND).await.is_none());
@@ -204,7 +204,7 @@ fn a_connect_that_waited_through_a_pause_takes_no_session_over() {
 
 #[test]
 fn a_shared_subscription_avoids_a_silent_node() {
-    scenario(async |world| {
+    run_scenario(async |world| {
         let mut members = Vec::new();
         for number in [0, 1] {
             members.push(
@@ -227,14 +227,14 @@ fn a_shared_subscription_avoids_a_silent_node() {
 
 #[test]
 fn a_drain_fails_readiness_before_it_moves_clients() {
-    scenario(async |world| {
+    run_scenario(async |world| {
         let drained = node(world, 0);
         let mut client = Client::connect(&drained, "client", with_session).await.unwrap();
         let status = drained.member.command(ClusterCommand::Drain("n1".to_owned())).await.unwrap();
         assert!(status.unready().is_some());
         assert_eq!(client.next_reason(SECOND * 49 / 10).await, None);
         assert_eq!(client.next_reason(SECOND / 2).await, Some(ReasonCode::UseAnotherServer));
-        until("it is drained", || drained.member.status().nodes.iter().any(|node| node.drained)).await;
+        wait_until("it is drained", || drained.member.status().nodes.iter().any(|node| node.drained)).await;
     });
 }
 
@@ -255,18 +255,18 @@ fn clean_connections_share_log_entries() {
         assert_eq!(entries() - before, 2 * 10);
         task::sleep(SECOND).await;
         assert_eq!(entries() - before, 2 * 10 + 2, "the last detach and the last route follow");
-        let begin = world.elapsed();
+        let begin = world.elapsed_ms();
         for number in [0, 1, 1, 2] {
             visit(number, "returns").await;
         }
-        assert!(world.elapsed() - begin < 250, "a client has waited for its deferred detach");
+        assert!(world.elapsed_ms() - begin < 250, "a client has waited for its deferred detach");
         true
     });
 }
 
 #[test]
 fn a_publisher_is_disconnected_although_its_live_messages_are_stuck() {
-    scenario(async |world| {
+    run_scenario(async |world| {
         let isolated = node(world, 1);
         let mut subscriber = Client::connect(&node(world, 0), "subscriber", without_session).await.unwrap();
         assert!(subscriber.subscribe("topic", TIMEOUT).await);

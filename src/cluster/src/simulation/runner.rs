@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// The test that calls [`serve_parent`].
+/// The test that a child process runs to simulate one seed.
 const CHILD_TEST: &str = "simulation::tests::one_seed_in_this_process";
 /// The environment variable that passes a child its seed and the file for its outcome.
 const CHILD_VARIABLE: &str = "NIGHTJAR_SIM_CHILD";
@@ -42,7 +42,7 @@ pub(super) fn replay_command(seed: u64, fault: InjectedFault) -> String {
 }
 
 /// Runs the seed that the parent process asked for. Returns false if this process is not such a child.
-pub(super) fn serve_parent() -> bool {
+pub(super) fn run_seed_for_parent() -> bool {
     let Ok(request) = std::env::var(CHILD_VARIABLE) else { return false };
     let (seed, file) = request.split_once(' ').unwrap();
     let watchdog = || {
@@ -55,7 +55,7 @@ pub(super) fn serve_parent() -> bool {
     true
 }
 
-/// Runs one seed in a child process. If that dies, its output is the violation.
+/// Runs one seed in a child process. If the child dies, its output is reported as a violation.
 pub(super) fn run_seed(seed: u64, fault: InjectedFault) -> Outcome {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut command = Command::new(std::env::current_exe().unwrap());
@@ -68,13 +68,13 @@ pub(super) fn run_seed(seed: u64, fault: InjectedFault) -> Outcome {
     })
 }
 
-/// Calls `run` for the seeds on all cores, and passes the results to `each` until it breaks.
-pub(super) fn in_parallel<T: Send>(
+/// Calls `run` for each seed, using all cores, and passes the results to `each` until that returns `Break`.
+pub(super) fn run_seeds_in_parallel<T: Send>(
     seeds: Range<u64>,
     run: impl Fn(u64) -> T + Sync,
     mut each: impl FnMut(u64, T) -> ControlFlow<()>,
 ) {
-    // A misspelled name is a usage error. In the children it would look like a failure of every seed.
+    // Validate the fault names here. In the child processes, a misspelled name would look like a failure of every seed.
     lasting_faults::selected();
     let seeds = parking_lot::Mutex::new(seeds);
     let next_seed = || seeds.lock().next();

@@ -5,7 +5,7 @@
 //! purpose, so the outcome does not depend on timing.
 
 use super::injected_faults::InjectedFault;
-use super::lasting_faults::keep_dropping_logs;
+use super::lasting_faults::keep_purging_logs;
 use super::node::SimulatedNode;
 use super::scripted_client::{Client, with_session, with_will, without_session};
 use super::world::{FaultProfile, JOURNAL_BUDGET, World};
@@ -81,7 +81,7 @@ pub(super) fn run(profile: FaultProfile, fault: InjectedFault, scenario: &impl A
         for group in (0..=profile.shards).map(ShardId).filter(|_| profile.nodes == 3) {
             transfer(&world, group, 0).await;
         }
-        // The event log is needed most after a panic.
+        // Catch a panic, so that the event log is still printed.
         let guarantee_holds = AssertUnwindSafe(scenario(&world)).catch_unwind().await;
         world.end().await;
         println!("with {fault:?}:\n  {}", world.history.events().join("\n  "));
@@ -93,7 +93,7 @@ pub(super) fn run(profile: FaultProfile, fault: InjectedFault, scenario: &impl A
     })
 }
 
-pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+pub(super) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let reached = task::timeout(TIMEOUT, async {
         while !condition() {
             task::sleep(POLL_INTERVAL).await;
@@ -102,11 +102,11 @@ pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     assert!(reached.await.is_ok(), "not in time: {what}");
 }
 
-/// Makes a node the leader of `group`.
+/// Makes the node with the index `number` the leader of `group`.
 pub(super) async fn transfer(world: &World, group: ShardId, number: usize) {
     let to = node(world, number).id;
     let groups = || world.nodes().into_iter().filter_map(|node| node.groups()?.get(group).cloned()).collect::<Vec<_>>();
-    until("three nodes vote", || groups().iter().all(|group| group.members().voters.len() >= 3)).await;
+    wait_until("three nodes vote", || groups().iter().all(|group| group.members().voters.len() >= 3)).await;
     let leads_everywhere = || groups().iter().all(|group| group.leader() == Some(to));
     while !leads_everywhere() {
         if let Some(leader) = groups().iter().find(|group| group.leads()) {
@@ -128,8 +128,8 @@ pub(super) fn isolate(world: &World, node: NodeId) {
     }
 }
 
-/// A client identifier whose session is in `shard`.
-pub(super) fn client_in(world: &World, shard: u16) -> String {
+/// Returns a client identifier whose session is stored in `shard`.
+pub(super) fn client_id_in_shard(world: &World, shard: u16) -> String {
     let store = &node(world, 0).store;
     let ids = (0..).map(|number| format!("client {number}"));
     ids.into_iter().find(|id| store.shard_of(id) == ShardId(shard)).expect("there is one for each shard")
@@ -161,7 +161,7 @@ fn a_node_without_a_lease_acknowledges_nothing() {
         let mut subscriber = Client::connect(&leader, "subscriber", without_session).await.unwrap();
         assert!(subscriber.subscribe("topic", TIMEOUT).await, "when the lease has ended");
         let is_acknowledged = publisher.publish("topic", "lost", QoS::AtLeastOnce).await;
-        world.heal();
+        world.heal_network();
         subscriber.receive_all().await;
         !is_acknowledged || subscriber.received == ["lost"]
     });
@@ -192,7 +192,7 @@ fn an_unsubscribe_that_is_dropped_leaves_the_route() {
         isolate(world, isolated.id);
         subscriber.send_unsubscribe("topic");
         let mut subscriber = Client::connect_within(&leader, "subscriber", with_session, TIMEOUT).await;
-        world.heal();
+        world.heal_network();
         quiescence::wait_until_serving(world).await.unwrap();
         let mut publisher = Client::connect_within(&isolated, "publisher", without_session, TIMEOUT).await;
         assert!(publisher.publish("topic", "kept", QoS::AtLeastOnce).await);
@@ -214,7 +214,7 @@ fn suback_waits_for_every_node_with_a_lease() {
         let is_early = subscriber.subscribe("topic", Duration::from_secs(1)).await;
         if !is_early {
             world.lost_requests.clear();
-            assert!(subscriber.suback(TIMEOUT).await);
+            assert!(subscriber.wait_for_suback(TIMEOUT).await);
         }
         assert!(publisher.publish("topic", "after SUBACK", QoS::AtLeastOnce).await);
         world.lost_requests.clear();
@@ -251,10 +251,10 @@ fn a_late_detach_does_not_end_the_next_connection() {
         let old = Client::connect(&isolated, "client", with_session).await.unwrap();
         isolate(world, isolated.id);
         drop(old);
-        until("the old connection has ended", || isolated.broker.connected() == 0).await;
+        wait_until("the old connection has ended", || isolated.broker.connected() == 0).await;
         let _new = Client::connect_within(&other, "client", with_will(0), TIMEOUT).await;
         quiescence::wait_until_serving(world).await.unwrap();
-        until("all is applied", || isolated.store.applied() == isolated.store.submitted()).await;
+        wait_until("all is applied", || isolated.store.applied() == isolated.store.submitted()).await;
         watcher.receive_all().await;
         watcher.received.is_empty()
     });
@@ -281,7 +281,7 @@ fn a_repeated_batch_is_applied_once() {
 fn a_repeated_publication_is_delivered_once() {
     check(InjectedFault::NoPublicationDedup, async |world| {
         let (leader, crashing, other) = (node(world, 0), node(world, 1), node(world, 2));
-        let (publisher_id, subscriber_id) = (client_in(world, 0), client_in(world, 1));
+        let (publisher_id, subscriber_id) = (client_id_in_shard(world, 0), client_id_in_shard(world, 1));
         let mut subscriber = Client::connect(&leader, &subscriber_id, with_session).await.unwrap();
         assert!(subscriber.subscribe("topic", TIMEOUT).await);
         let mut publisher = Client::connect(&crashing, &publisher_id, with_session).await.unwrap();
@@ -303,7 +303,7 @@ fn a_repeated_publication_is_delivered_once() {
 fn a_repeated_will_is_delivered_once() {
     check(InjectedFault::NoWillDedup, async |world| {
         let (crashing, next, other) = (node(world, 0), node(world, 1), node(world, 2));
-        let (client_id, watcher_id) = (client_in(world, 0), client_in(world, 1));
+        let (client_id, watcher_id) = (client_id_in_shard(world, 0), client_id_in_shard(world, 1));
         // The will must be proposed to another node, because the fault is injected in the request handler.
         transfer(world, ShardId(1), 1).await;
         transfer(world, CONTROL, 1).await;
@@ -312,14 +312,14 @@ fn a_repeated_will_is_delivered_once() {
         drop(Client::connect(&other, &client_id, with_will(1)).await.unwrap());
         let waits =
             |node: &SimulatedNode| session(node, &client_id, |state| !state.attached() && state.will().is_some());
-        until("the will is due soon", || waits(&crashing) == Some(true) && waits(&next) == Some(true)).await;
+        wait_until("the will is due soon", || waits(&crashing) == Some(true) && waits(&next) == Some(true)).await;
         let from_node = crashing.id;
         world
             .lost_requests
             .set(move |from, _, class, request| from == from_node && is_replication(request, class, ShardId(0)));
         watcher.receive_one(TIMEOUT).await;
         world.crash(0, &mut Random(1)).await;
-        until("the next leader has published the will", || waits(&next) == Some(false)).await;
+        wait_until("the next leader has published the will", || waits(&next) == Some(false)).await;
         watcher.receive_all().await;
         watcher.received == ["will"]
     });
@@ -332,24 +332,24 @@ fn a_repeated_will_is_delivered_once() {
 fn a_fenced_leader_does_not_publish_a_will_again() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let (isolated, other) = (node(world, 0), node(world, 2));
-        let (client_id, watcher_id) = (client_in(world, 0), client_in(world, 1));
+        let (client_id, watcher_id) = (client_id_in_shard(world, 0), client_id_in_shard(world, 1));
         let mut watcher = Client::connect(&other, &watcher_id, with_session).await.unwrap();
         assert!(watcher.subscribe("will", TIMEOUT).await);
         drop(Client::connect(&other, &client_id, with_will(1)).await.unwrap());
-        until("the will is due soon", || session(&other, &client_id, Session::attached) == Some(false)).await;
+        wait_until("the will is due soon", || session(&other, &client_id, Session::attached) == Some(false)).await;
         let (isolated_id, before) = (isolated.id, isolated.store.submitted());
         world
             .lost_requests
             .set(move |from, _, class, request| from == isolated_id && is_replication(request, class, ShardId(1)));
-        until("the will is submitted", || isolated.store.submitted() > before).await;
+        wait_until("the will is submitted", || isolated.store.submitted() > before).await;
         isolate(world, isolated_id);
         watcher.receive_one(TIMEOUT).await;
         drop(Client::connect_within(&other, &client_id, without_session, TIMEOUT).await);
-        until("the will is forgotten", || other.store.lock(ShardId(1)).publishers().next().is_none()).await;
+        wait_until("the will is forgotten", || other.store.lock(ShardId(1)).publishers().next().is_none()).await;
         world.lost_requests.clear();
-        world.heal();
+        world.heal_network();
         quiescence::wait_until_serving(world).await.unwrap();
-        until("all is applied", || isolated.store.applied() == isolated.store.submitted()).await;
+        wait_until("all is applied", || isolated.store.applied() == isolated.store.submitted()).await;
         watcher.receive_all().await;
         watcher.received == ["will"]
     }));
@@ -364,7 +364,8 @@ fn an_abandoned_connect_leaves_one_will() {
         let (leader, isolated, other) = (node(world, 0), node(world, 1), node(world, 2));
         let mut watcher = Client::connect(&leader, "watcher", with_session).await.unwrap();
         assert!(watcher.subscribe("will", TIMEOUT).await);
-        // Replication stops only when the node has proposed to attach the client, since a node that lags would not get so far.
+        // Stop replication only once the node has proposed to attach the client, because a lagging node would not get
+        // that far.
         let (to_node, has_proposed) = (isolated.id, AtomicBool::new(false));
         world.lost_requests.set(move |from, to, class, request| {
             let is_attach = from == to_node && request.payload.windows(6).any(|bytes| bytes == b"client");
@@ -374,14 +375,14 @@ fn an_abandoned_connect_leaves_one_will() {
         });
         tokio::select! {
             _ = Client::connect(&isolated, "client", with_will(0)) => panic!("it cannot know that the client is attached"),
-            () = until("it is attached", || session(&leader, "client", Session::attached) == Some(true)) => {}
+            () = wait_until("it is attached", || session(&leader, "client", Session::attached) == Some(true)) => {}
         }
         isolate(world, to_node);
         let mut client = Client::connect_within(&other, "client", with_session, TIMEOUT).await;
         world.lost_requests.clear();
-        world.heal();
+        world.heal_network();
         quiescence::wait_until_serving(world).await.unwrap();
-        until("all is applied", || isolated.store.applied() == isolated.store.submitted()).await;
+        wait_until("all is applied", || isolated.store.applied() == isolated.store.submitted()).await;
         watcher.receive_all().await;
         watcher.received == ["will"] && client.ping(TIMEOUT).await
     });
@@ -395,7 +396,7 @@ fn an_abandoned_connect_leaves_one_will() {
 fn a_session_stays_attached_until_all_is_applied() {
     check(InjectedFault::EarlyDetach, async |world| {
         let (leader, slow, other) = (node(world, 0), node(world, 1), node(world, 2));
-        let (publisher_id, subscriber_id) = (client_in(world, 0), client_in(world, 1));
+        let (publisher_id, subscriber_id) = (client_id_in_shard(world, 0), client_id_in_shard(world, 1));
         let mut subscriber = Client::connect(&leader, &subscriber_id, with_session).await.unwrap();
         assert!(subscriber.subscribe("topic", TIMEOUT).await);
         let mut publisher = Client::connect(&slow, &publisher_id, with_session).await.unwrap();
@@ -403,11 +404,11 @@ fn a_session_stays_attached_until_all_is_applied() {
         world.lost_requests.set(move |from, _, _, request| from == from_node && is_proposal(request, 1));
         let before = slow.store.submitted();
         publisher.send_publish("topic", "once", QoS::ExactlyOnce, false);
-        until("the message is submitted", || slow.store.submitted() > before).await;
+        wait_until("the message is submitted", || slow.store.submitted() > before).await;
         drop(publisher);
         if world.fault == InjectedFault::EarlyDetach {
             detach(&slow, &publisher_id);
-            until("it is detached", || session(&other, &publisher_id, Session::attached) == Some(false)).await;
+            wait_until("it is detached", || session(&other, &publisher_id, Session::attached) == Some(false)).await;
         }
         let early = Client::try_connect_within(&other, &publisher_id, with_session, Duration::from_secs(1)).await;
         let is_early = early.is_some();
@@ -420,7 +421,7 @@ fn a_session_stays_attached_until_all_is_applied() {
         };
         assert!(publisher.publish_again("topic", "once").await);
         world.lost_requests.clear();
-        until("all is applied", || slow.store.applied() == slow.store.submitted()).await;
+        wait_until("all is applied", || slow.store.applied() == slow.store.submitted()).await;
         subscriber.receive_all().await;
         subscriber.received == ["once"]
     });
@@ -442,19 +443,19 @@ fn a_late_batch_of_a_fenced_process_is_ignored() {
         world.lost_requests.set(move |from, _, _, request| from == isolated_id && proposes(request));
         let before = isolated.store.submitted();
         publisher.send_publish("topic", "once", QoS::ExactlyOnce, false);
-        until("the message is submitted", || isolated.store.submitted() > before).await;
+        wait_until("the message is submitted", || isolated.store.submitted() > before).await;
         isolate(world, isolated_id);
         let mut publisher = Client::connect_within(&other, "publisher", with_session, TIMEOUT).await;
         assert!(publisher.publish_again("topic", "once").await);
-        // The node proposes again, and gets no entries from which it would learn anything.
+        // Let the node's proposals through, but send it no log entries, so that it does not learn that it was fenced.
         let has_proposed = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&has_proposed);
         world.lost_requests.set(move |from, to, _, request| {
             flag.fetch_or(from == isolated_id && proposes(request), Ordering::SeqCst);
             to == isolated_id && request.kind == ClusterRequest::Raft(RaftRpc::Append).number()
         });
-        world.heal();
-        until("the node has proposed the message again", || has_proposed.load(Ordering::SeqCst)).await;
+        world.heal_network();
+        wait_until("the node has proposed the message again", || has_proposed.load(Ordering::SeqCst)).await;
         subscriber.receive_all().await;
         world.lost_requests.clear();
         subscriber.received == ["once"]
@@ -472,7 +473,7 @@ fn a_former_leader_sends_no_commit_notice_for_a_later_term() {
         let applied = || node(world, 0).store.applied_state(ShardId(0)).point;
         isolate(world, node(world, 2).id);
         group(0).transfer_leadership(node(world, 1).id).await.unwrap();
-        until("the next leader has committed", || applied().term > term).await;
+        wait_until("the next leader has committed", || applied().term > term).await;
         group(2).on_commit_notice(group(0).commit_notice(applied())).await;
         group(2).voted_term() == term
     }));
@@ -484,7 +485,8 @@ fn a_former_leader_sends_no_commit_notice_for_a_later_term() {
 #[test]
 fn a_node_that_restarts_twice_in_an_idle_cluster_serves_promptly() {
     check(InjectedFault::Without(Safeguard::RequestCommitIndex), async |world| {
-        // A new cluster is not idle until its leaders have enabled the ledgers.
+        // Wait for the entries with which the leaders of a new cluster enable their shards' ledgers. Only then is the
+        // cluster idle.
         task::sleep(Duration::from_secs(2)).await;
         let (leader, restarted) = (node(world, 0), node(world, 1).id);
         world.stop(1).await;
@@ -494,7 +496,7 @@ fn a_node_that_restarts_twice_in_an_idle_cluster_serves_promptly() {
         world.lost_requests.set(move |from, _, _, request| from == restarted && request.kind == registration);
         world.start(1);
         let has_caught_up = || leader.groups().unwrap().all().all(|group| group.lagging_followers().is_empty());
-        until("the second process has all entries", has_caught_up).await;
+        wait_until("the second process has all entries", has_caught_up).await;
         world.crash(1, &mut Random(1)).await;
         world.lost_requests.clear();
         world.start(1);
@@ -506,7 +508,7 @@ fn a_node_that_restarts_twice_in_an_idle_cluster_serves_promptly() {
 /// Purges the logs even if followers still need them, until the task is dropped.
 fn force_snapshots(world: &Arc<World>) -> task::AbortOnDrop {
     SWITCHED_OFF.with_borrow_mut(|off| off.push(Safeguard::KeepLog));
-    keep_dropping_logs(world)
+    keep_purging_logs(world)
 }
 
 /// 1. A node gets no entries of a subscriber's shard, and then a snapshot of it.
@@ -517,15 +519,15 @@ fn no_acknowledged_message_skips_a_shard_during_snapshot_install() {
         let leader = node(world, 0);
         let lagging = node(world, 1);
         let shard = ShardId(1);
-        let mut subscriber = Client::connect(&leader, &client_in(world, shard.0), with_session).await.unwrap();
+        let mut subscriber = Client::connect(&leader, &client_id_in_shard(world, shard.0), with_session).await.unwrap();
         assert!(subscriber.subscribe("topic", TIMEOUT).await);
-        let mut publisher = Client::connect(&lagging, &client_in(world, 0), with_session).await.unwrap();
+        let mut publisher = Client::connect(&lagging, &client_id_in_shard(world, 0), with_session).await.unwrap();
         let to_node = lagging.id;
         world.lost_requests.set(move |_, to, class, request| to == to_node && is_replication(request, class, shard));
         assert!(subscriber.publish("topic", "before", QoS::AtLeastOnce).await);
         world.set_disk_latency(1, 200);
         let dropping = force_snapshots(world);
-        until("the shard is emptied", || lagging.store.lock(shard).applied() == 0).await;
+        wait_until("the shard is emptied", || lagging.store.lock(shard).applied() == 0).await;
         drop(dropping);
         world.lost_requests.clear();
         task::sleep(POLL_INTERVAL).await;
@@ -548,7 +550,7 @@ fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
         transfer(world, ShardId(0), first).await;
         SWITCHED_OFF.with_borrow_mut(|off| off.push(Safeguard::FollowDisks));
         let leader = node(world, first);
-        let follower = (first + 1) % world.count();
+        let follower = (first + 1) % world.node_count();
         let group = Arc::clone(leader.groups().unwrap().get(ShardId(0)).unwrap());
         let hanging = world.ids()[follower];
         let mut client = Client::connect(&leader, "client", without_session).await.unwrap();
@@ -564,13 +566,13 @@ fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
             false
         });
         let dropping = force_snapshots(world);
-        until("the snapshot is sent", || is_sent.load(Ordering::SeqCst)).await;
+        wait_until("the snapshot is sent", || is_sent.load(Ordering::SeqCst)).await;
         drop(dropping);
         task::sleep(Duration::from_secs(1)).await;
         let is_lagging = || group.lagging_followers().iter().any(|(id, index)| *id == hanging && *index < entry);
         let guarantee_holds = is_lagging();
         world.set_disk_latency(follower, 0);
-        until("it has caught up", || !is_lagging()).await;
+        wait_until("it has caught up", || !is_lagging()).await;
         guarantee_holds
     });
 }

@@ -50,11 +50,11 @@ pub(super) fn with_will(delay: u32) -> impl Fn(&mut Connect) {
 /// A connected client.
 pub(super) struct Client {
     connection: MqttConnection,
-    /// The payloads of all messages. QoS 2 messages that are sent again are left out.
+    /// The payloads of all received messages, without QoS 2 duplicates.
     pub(super) received: Vec<String>,
     /// The Session Present flag of the CONNACK.
     pub(super) session_present: bool,
-    /// Received QoS 2 messages, until PUBREL.
+    /// The packet identifiers of received QoS 2 messages that wait for PUBREL.
     pub(super) inbound: BTreeSet<u16>,
 }
 
@@ -106,7 +106,7 @@ impl Client {
     /// Subscribes at QoS 2. Returns whether a successful SUBACK arrives in time.
     pub(super) async fn subscribe(&mut self, topic: &str, timeout: Duration) -> bool {
         self.send_subscribe(topic);
-        self.suback(timeout).await
+        self.wait_for_suback(timeout).await
     }
 
     /// Sends SUBSCRIBE without waiting for the response.
@@ -125,7 +125,7 @@ impl Client {
     }
 
     /// Returns whether a successful SUBACK arrives in time.
-    pub(super) async fn suback(&mut self, timeout: Duration) -> bool {
+    pub(super) async fn wait_for_suback(&mut self, timeout: Duration) -> bool {
         let suback = |packet: &Packet| match packet {
             Packet::SubAck(ack) => Some(!ack.codes[0].is_error()),
             _ => None,
@@ -210,7 +210,7 @@ impl Client {
         self.wait_for(|packet| matches!(packet, Packet::PingResp).then_some(true), timeout).await
     }
 
-    /// Receives the first message.
+    /// Waits until the client has received at least one message. Panics if no packet arrives within `timeout`.
     pub(super) async fn receive_one(&mut self, timeout: Duration) {
         while self.received.is_empty() {
             let packet = self.connection.receive_within(timeout).await;
@@ -248,7 +248,8 @@ impl Client {
         }
     }
 
-    /// Records and acknowledges a message. False if there was no packet.
+    /// Records and acknowledges a received message. Returns false if `packet` is a timeout or the end of the
+    /// connection.
     fn handle(&mut self, packet: &Received) -> bool {
         let Received::Packet(packet) = packet else { return false };
         match packet {

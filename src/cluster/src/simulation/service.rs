@@ -19,14 +19,14 @@ use std::time::Duration;
 const FAILOVER_MS: u64 = 10_000;
 /// The time limit for a client to connect, subscribe and publish.
 const SERVICE_LIMIT: Duration = Duration::from_secs(5);
-/// The time limit with a slow link. A leader behind it stays while its commits take less than two seconds, and a client
-/// waits for five commits.
+/// The time limit with a slow link. A leader behind such a link is not replaced while its commits take less than two
+/// seconds, and a client needs five commits.
 const SLOW_LINK_LIMIT: Duration = Duration::from_secs(10);
 /// The time limit with slow disks.
 const SLOW_DISK_LIMIT: Duration = Duration::from_secs(60);
 /// The number of consecutive rounds in which enough nodes must serve clients.
-const ROUNDS: usize = 3;
-const PAUSE: Duration = Duration::from_millis(1_000);
+const REQUIRED_ROUNDS: usize = 3;
+const ROUND_INTERVAL: Duration = Duration::from_millis(1_000);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The number of offline clients, which is enough that every shard probably has one.
@@ -48,16 +48,16 @@ fn moving_client_id(id: NodeId) -> String {
 /// Whether the node in `slot` accepts a client, and acknowledges its subscription and message within `limit`.
 pub(super) async fn is_served(world: &World, slot: usize, limit: Duration) -> bool {
     match world.node(slot) {
-        Some(node) => serves(world, &node, &format!("asks {}", node.id), limit).await,
+        Some(node) => try_client_session(world, &node, &format!("asks {}", node.id), limit).await,
         None => false,
     }
 }
 
-async fn serves(world: &World, node: &SimulatedNode, client_id: &str, limit: Duration) -> bool {
-    let begin = world.elapsed();
+async fn try_client_session(world: &World, node: &SimulatedNode, client_id: &str, limit: Duration) -> bool {
+    let begin = world.elapsed_ms();
     let step = |name: &str, is_done: bool| {
         let not = if is_done { "" } else { "no " };
-        let after = world.elapsed() - begin;
+        let after = world.elapsed_ms() - begin;
         world.history.record(|| format!("'{client_id}' has {not}{name} of {} after {after} ms", node.id));
         is_done
     };
@@ -113,35 +113,37 @@ impl ServiceCheck {
         self
     }
 
-    /// Checks that a client which is still connected to its node is served by another one.
+    /// Checks that a client can take its session over at another node while its old connection is still open.
     pub(super) async fn check_takeover(&self, random: &mut Random) {
         let (id, _) = &self.clients[random.below(self.clients.len() as u64) as usize];
         if let Some(node) = self.world.nodes().iter().find(|node| node.id != *id) {
-            self.check_move(*id, std::slice::from_ref(node)).await;
+            self.check_client_can_move(*id, std::slice::from_ref(node)).await;
         }
     }
 
-    async fn check_move(&self, from: NodeId, to: &[Arc<SimulatedNode>]) {
-        let is_served =
-            async |node: &SimulatedNode| serves(&self.world, node, &moving_client_id(from), self.limit).await;
-        self.check_first(to, &format!("a client that was at {from}"), is_served).await;
+    async fn check_client_can_move(&self, from: NodeId, to: &[Arc<SimulatedNode>]) {
+        let is_served = async |node: &SimulatedNode| {
+            try_client_session(&self.world, node, &moving_client_id(from), self.limit).await
+        };
+        self.check_first_node_serves(to, &format!("a client that was at {from}"), is_served).await;
     }
 
-    /// Checks that a transient subscriber is served. Only its route needs the control group.
+    /// Checks that a transient subscriber is served. Unlike a persistent one, it needs a commit in the control group
+    /// for its route.
     async fn check_new_route(&self, at: &[Arc<SimulatedNode>]) {
-        let filter = format!("new/{}", self.world.elapsed());
+        let filter = format!("new/{}", self.world.elapsed_ms());
         let is_served = async |node: &SimulatedNode| {
             let Some(mut client) = Client::try_connect_within(node, &filter, without_session, self.limit).await else {
                 return false;
             };
             client.subscribe(&filter, self.limit).await
         };
-        self.check_first(at, "a transient subscriber", is_served).await;
+        self.check_first_node_serves(at, "a transient subscriber", is_served).await;
     }
 
     /// Checks that the first of `nodes` serves a client. If a lagging node has lost its lease in the meantime, the
     /// client tries the next one.
-    async fn check_first(
+    async fn check_first_node_serves(
         &self,
         nodes: &[Arc<SimulatedNode>],
         client_description: &str,
@@ -160,7 +162,7 @@ impl ServiceCheck {
 
     fn fail(&self, what: String) {
         self.world.nodes().iter().for_each(|node| self.world.history.record(|| describe_groups(node)));
-        self.world.history.violation(what);
+        self.world.history.record_violation(what);
     }
 
     /// Checks that the offline clients still have their sessions. Call it once all nodes serve again.
@@ -170,12 +172,15 @@ impl ServiceCheck {
             let id = format!("{OFFLINE_TOPIC} {number}");
             let client = Client::try_connect_within(&node, &id, with_session_for_hours, SLOW_DISK_LIMIT).await;
             let Some(mut client) = client else {
-                return self.world.history.violation(format!("{} does not let {id} in after the fault", node.id));
+                return self
+                    .world
+                    .history
+                    .record_violation(format!("{} does not let {id} in after the fault", node.id));
             };
             client.receive_all().await;
             if !client.session_present || client.received != [OFFLINE_TOPIC] {
                 let (session_present, received) = (client.session_present, client.received);
-                self.world.history.violation(format!(
+                self.world.history.record_violation(format!(
                     "{id} comes back: session present {session_present}, with {received:?} instead of its message"
                 ));
             }
@@ -183,10 +188,10 @@ impl ServiceCheck {
         join_all((0..OFFLINE_CLIENTS).map(reconnect)).await;
     }
 
-    /// The first `min_nodes` nodes that serve a client in time, or all that do.
+    /// Returns the first `min_nodes` nodes that serve a client in time, or fewer if there are not that many.
     async fn find_serving(&self, min_nodes: usize) -> Vec<Arc<SimulatedNode>> {
         let probe = |node: Arc<SimulatedNode>| async {
-            let is_served = serves(&self.world, &node, &format!("asks {}", node.id), self.limit).await;
+            let is_served = try_client_session(&self.world, &node, &format!("asks {}", node.id), self.limit).await;
             is_served.then_some(node)
         };
         let mut probes: FuturesUnordered<_> = self.world.nodes().into_iter().map(probe).collect();
@@ -202,18 +207,18 @@ impl ServiceCheck {
     /// Checks that `min_nodes` nodes serve clients, and accept the clients of the others. The check continues beyond the failover
     /// time, because a fault may take seconds to have any effect.
     pub(super) async fn check(&mut self, min_nodes: usize) {
-        let begin = self.world.elapsed();
+        let begin = self.world.elapsed_ms();
         let mut rounds = 0;
         let mut serving = loop {
-            let is_after_failover = self.world.elapsed() - begin >= FAILOVER_MS;
+            let is_after_failover = self.world.elapsed_ms() - begin >= FAILOVER_MS;
             let serving = self.find_serving(min_nodes).await;
-            let after = self.world.elapsed() - begin;
+            let after = self.world.elapsed_ms() - begin;
             if serving.len() >= min_nodes {
                 rounds += 1;
-                if rounds >= ROUNDS && is_after_failover {
+                if rounds >= REQUIRED_ROUNDS && is_after_failover {
                     break serving;
                 }
-                task::sleep(PAUSE).await;
+                task::sleep(ROUND_INTERVAL).await;
             } else if after < FAILOVER_MS {
                 rounds = 0;
                 task::sleep(RETRY_DELAY).await;
@@ -227,7 +232,7 @@ impl ServiceCheck {
         };
         serving.sort_by_key(|node| !node.member.may_acknowledge());
         let others = self.clients.iter().filter(|(id, _)| serving.iter().all(|node| node.id != *id));
-        join_all(others.map(|(id, _)| self.check_move(*id, &serving))).await;
+        join_all(others.map(|(id, _)| self.check_client_can_move(*id, &serving))).await;
         self.check_new_route(&serving).await;
     }
 }

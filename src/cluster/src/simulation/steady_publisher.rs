@@ -1,5 +1,5 @@
-//! A publisher that stays at one node and does not wait for acknowledgements, so that node routes messages in any
-//! state. The subscriber is offline.
+//! A publisher that stays at one node and does not wait for acknowledgements. That node therefore has to route messages
+//! even while it lags or has no lease. The subscriber is offline.
 
 use super::mqtt_client::{MqttConnection, Received};
 use super::node::SimulatedNode;
@@ -41,13 +41,13 @@ impl SteadyPublisher {
         drop(self.task);
         let Some(node) = world.nodes().into_iter().next() else { return };
         let Some(mut subscriber) = Client::try_connect_within(&node, SUBSCRIBER, with_session, TIMEOUT).await else {
-            return world.history.violation(format!("{} does not let the steady subscriber in", node.id));
+            return world.history.record_violation(format!("{} does not let the steady subscriber in", node.id));
         };
         subscriber.receive_all().await;
         let mut missing = self.acknowledged.lock().clone();
         missing.retain(|number| !subscriber.received.contains(&number.to_string()));
         if !missing.is_empty() && !world.profile.may_drop() {
-            world.history.violation(format!("the steady subscriber never gets {missing:?}"));
+            world.history.record_violation(format!("the steady subscriber never gets {missing:?}"));
         }
     }
 }

@@ -17,10 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const NAME: &str = "history";
-/// The age is unlimited, so that a wrong clock cannot trim what the checks expect.
+/// The stream's settings. The message age is unlimited, so that a wrong clock cannot remove messages that the checks
+/// expect.
 const SETTINGS: &str = r#"{"topics": ["common/+", "own/+", "shared", "will", "brief"], "max_age": "unlimited"}"#;
-/// The maximum number of connections that the reader may need for the rest of the stream after all faults have ended.
-const FINAL_CONNECTIONS: usize = 10;
+/// How many times the reader may reconnect to read the rest of the stream after all faults have ended.
+const MAX_FINAL_CONNECTIONS: usize = 10;
 
 /// Creates the stream, and waits until all nodes know it.
 pub(super) async fn create(world: &World) -> Result<(), String> {
@@ -32,11 +33,13 @@ pub(super) async fn create(world: &World) -> Result<(), String> {
         }
     });
     let lacks_stream = |node: &Arc<SimulatedNode>| Handle::new(Arc::clone(&node.broker)).streams().is_empty();
-    quiescence::until(|| world.nodes().into_iter().find(lacks_stream).map(|node| format!("{} has no stream", node.id)))
-        .await
+    quiescence::wait_until(|| {
+        world.nodes().into_iter().find(lacks_stream).map(|node| format!("{} has no stream", node.id))
+    })
+    .await
 }
 
-/// The part of the stream that this shard stores: all of it or nothing.
+/// Returns the entries of the stream if this shard stores it, and otherwise none.
 pub(super) fn entries(node: &SimulatedNode, state: &Shard) -> Vec<StoredEntry> {
     let (id, mut entries) = (stream_id(NAME), Vec::new());
     let mut from = state.stream_offsets(id).start;
@@ -71,7 +74,7 @@ impl StreamReader {
     /// Connects to any node, repeats the SUBSCRIBE as client libraries do, and reads for a while.
     async fn read_once(&mut self, world: &World, duration: Duration) {
         task::sleep(Duration::from_millis(5 + self.random.below(200))).await;
-        let Some(node) = world.any_node(&mut self.random) else { return };
+        let Some(node) = world.random_running_node(&mut self.random) else { return };
         let Some(mut client) = Client::connect(&node, "stream reader", with_session).await else { return };
         client.inbound = std::mem::take(&mut self.inbound);
         if client.subscribe(&format!("$stream/{NAME}"), SUBACK_TIMEOUT).await {
@@ -87,10 +90,10 @@ impl StreamReader {
         let node = Arc::clone(&world.nodes()[0]);
         let shards = (0..node.store.shard_count()).map(ShardId);
         let stored: Vec<_> = shards.flat_map(|shard| entries(&node, &node.store.lock(shard))).collect();
-        world.history.recorded(stored.len());
-        find_violations(world, &stored).into_iter().for_each(|what| world.history.violation(what));
-        // The first visit also shows whether anything is repeated at the end.
-        for _ in 0..FINAL_CONNECTIONS {
+        world.history.record_stream_length(stored.len());
+        find_violations(world, &stored).into_iter().for_each(|what| world.history.record_violation(what));
+        // Connect at least once even if the reader has all messages, to detect a repetition at the end of the stream.
+        for _ in 0..MAX_FINAL_CONNECTIONS {
             self.read_once(world, Duration::from_secs(2)).await;
             if self.received.len() >= stored.len() {
                 break;
@@ -102,7 +105,9 @@ impl StreamReader {
             let found = self.received.get(at);
             let expected = expected.get(at);
             let offset = at + 1;
-            world.history.violation(format!("the stream reader gets {found:?} for {expected:?} at offset {offset}"));
+            world
+                .history
+                .record_violation(format!("the stream reader gets {found:?} for {expected:?} at offset {offset}"));
         }
     }
 }

@@ -1,22 +1,22 @@
-//! Runs seeds, and checks that they repeat and that injected faults are found.
+//! Runs the simulation with many seeds, and checks that a seed is reproducible and that injected bugs are detected.
 
 use super::injected_faults::{self, InjectedFault};
-use super::runner::{CHILD_DIED, fault_from_env, in_parallel, replay_command, run_seed, serve_parent};
+use super::runner::{CHILD_DIED, fault_from_env, replay_command, run_seed, run_seed_for_parent, run_seeds_in_parallel};
 use super::{Outcome, simulate};
 use nightjar_platform::clock::Clock;
 use std::ops::{ControlFlow, Range};
 
-/// The number of seeds that run with all other tests, and the number that also run twice.
+/// The number of seeds in a normal test run. `REPEATED_SEEDS` of them also run twice to check reproducibility.
 const SEEDS: u64 = 10;
 const REPEATED_SEEDS: u64 = 4;
 /// The number of seeds within which each injected fault must be found.
 const MAX_SEEDS_PER_FAULT: u64 = 200;
 /// The number of failed seeds after which a run stops.
 const MAX_FAILURES: usize = 10;
-/// The events that the report of a failure shows before the first violation.
+/// The number of events before the first violation that a failure report shows.
 const REPORTED_EVENTS: usize = 100;
 
-/// `count` seeds from `NIGHTJAR_SEED` on, which `make test` derives from the source tree.
+/// Returns `count` consecutive seeds starting at `NIGHTJAR_SEED`, which `make test` derives from the source tree.
 fn default_seeds(count: u64) -> Range<u64> {
     let first = std::env::var("NIGHTJAR_SEED").map_or(0, |seed| seed.parse().unwrap());
     first..first + count
@@ -79,7 +79,7 @@ fn check_seeds(seeds: Range<u64>, fault: InjectedFault, run: fn(u64, InjectedFau
         }
         if failed.len() < MAX_FAILURES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
-    in_parallel(seeds, |seed| run(seed, fault), each);
+    run_seeds_in_parallel(seeds, |seed| run(seed, fault), each);
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
     sums
 }
@@ -110,10 +110,10 @@ fn a_panic_in_a_background_task_fails_the_seed() {
     assert!(report.contains("injected panic") && report.contains("make simulate SEEDS=0 FAULT=Panic"), "{report}");
 }
 
-/// Also the entry point of the runner's child processes.
+/// Runs one seed without a child process. This test is also the entry point of the runner's child processes.
 #[test]
 fn one_seed_in_this_process() {
-    if !serve_parent() {
+    if !run_seed_for_parent() {
         let outcome = simulate(0, InjectedFault::None);
         assert!(outcome.violations.is_empty(), "{}", failure_report(0, InjectedFault::None, &outcome));
     }
@@ -127,16 +127,18 @@ fn many() {
     println!("{sums:?} accepted, published, acknowledged, delivered, recorded");
 }
 
-/// Passes the seeds that find `fault`, and their violations, to `each` until it breaks.
-fn search(seeds: Range<u64>, fault: InjectedFault, mut each: impl FnMut(u64, String) -> ControlFlow<()>) {
+/// Passes each seed that detects `fault`, with its violation, to `each` until that returns `Break`.
+fn find_detecting_seeds(seeds: Range<u64>, fault: InjectedFault, mut each: impl FnMut(u64, String) -> ControlFlow<()>) {
     // A child that dies does not show that a check detects the fault.
     let is_detection = |violation: &String| !violation.starts_with(CHILD_DIED) && fault.explains_violation(violation);
     let violation = |seed| run_seed(seed, fault).violations.into_iter().find(is_detection);
-    in_parallel(seeds, violation, |seed, found| found.map_or(ControlFlow::Continue(()), |what| each(seed, what)));
+    run_seeds_in_parallel(seeds, violation, |seed, found| {
+        found.map_or(ControlFlow::Continue(()), |what| each(seed, what))
+    });
 }
 
 /// The faults among `all` that `NIGHTJAR_SIM_FAULT` selects.
-fn selected(all: impl IntoIterator<Item = InjectedFault>) -> impl Iterator<Item = InjectedFault> {
+fn selected_faults(all: impl IntoIterator<Item = InjectedFault>) -> impl Iterator<Item = InjectedFault> {
     let wanted = fault_from_env();
     all.into_iter().filter(move |fault| wanted == InjectedFault::None || *fault == wanted)
 }
@@ -147,7 +149,7 @@ fn every_injected_fault_is_found() {
     let seeds = seeds_from_env(MAX_SEEDS_PER_FAULT);
     let is_missed = |&fault: &InjectedFault| {
         let mut found = None;
-        search(seeds.clone(), fault, |seed, what| {
+        find_detecting_seeds(seeds.clone(), fault, |seed, what| {
             found = Some((seed, what));
             ControlFlow::Break(())
         });
@@ -155,16 +157,17 @@ fn every_injected_fault_is_found() {
         println!("{fault:?} is found by seed {seed}: {}", what.lines().next().unwrap_or_default());
         false
     };
-    let missed: Vec<_> = selected(injected_faults::QUICKLY_DETECTED).filter(is_missed).collect();
+    let missed: Vec<_> = selected_faults(injected_faults::QUICKLY_DETECTED).filter(is_missed).collect();
     assert!(missed.is_empty(), "seeds {seeds:?} do not find {missed:?}");
 }
 
-/// Shows which seeds find which fault, for changes of the checks.
+/// Prints which seeds detect which injected fault. Run it after changing the checks.
 #[test]
 #[ignore = "a table for the reader"]
 fn how_soon_each_fault_is_found() {
-    for fault in selected(injected_faults::QUICKLY_DETECTED.into_iter().chain(injected_faults::RARELY_DETECTED)) {
-        search(seeds_from_env(100), fault, |seed, what| {
+    for fault in selected_faults(injected_faults::QUICKLY_DETECTED.into_iter().chain(injected_faults::RARELY_DETECTED))
+    {
+        find_detecting_seeds(seeds_from_env(100), fault, |seed, what| {
             println!("{fault:?}, seed {seed}: {what}");
             ControlFlow::Continue(())
         });

@@ -18,8 +18,9 @@ use std::time::Duration;
 
 const SHARD: ShardId = ShardId(0);
 const TRANSFERS: usize = 8;
-/// A failed election and a successful one take less than this.
-const HANG_MS: u64 = 8_000;
+/// The time without progress after which a group counts as hung. A failed election followed by a successful one takes
+/// less.
+const HUNG_AFTER_MS: u64 = 8_000;
 
 fn profile() -> FaultProfile {
     FaultProfile {
@@ -30,7 +31,7 @@ fn profile() -> FaultProfile {
         clients: 0,
         timing: RaftTiming::default(),
         max_cached_log_bytes: 1 << 20,
-        // No checkpoint holds proposals back.
+        // This limit is so high that no checkpoint delays proposals.
         checkpoint_overlay_bytes: 16 << 20,
         journal_budget: 16 << 20,
         disk_jitter: 0,
@@ -41,13 +42,14 @@ fn profile() -> FaultProfile {
     }
 }
 
-fn entry(number: u64) -> (ShardId, Op) {
+fn retain_op(number: u64) -> (ShardId, Op) {
     let message = Arc::new(Message::new("the/last", &[], format!("0 {number}").as_bytes()));
     (SHARD, Op::Retain { message, now: Wall(1) })
 }
 
-/// For each transfer, the longest time in milliseconds without progress on some node.
-fn stalls(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) -> Vec<u64> {
+/// Transfers the leadership several times. For each transfer, returns the longest time in milliseconds without progress
+/// on some node.
+fn measure_stalls_ms(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) -> Vec<u64> {
     simulation::run(seed, async {
         let mut random = Random(seed);
         let world = World::new(seed, profile(), InjectedFault::None, &mut random);
@@ -56,7 +58,7 @@ fn stalls(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) ->
         for from in &ids {
             ids.iter().filter(|to| *to != from).for_each(|to| world.set_conditions(*from, *to, conditions));
         }
-        (0..world.count()).for_each(|number| world.set_disk_latency(number, sync_ms));
+        (0..world.node_count()).for_each(|number| world.set_disk_latency(number, sync_ms));
         let nodes = world.nodes();
         let load: Vec<task::AbortOnDrop> = nodes
             .iter()
@@ -64,7 +66,7 @@ fn stalls(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) ->
                 let store = node.store.clone();
                 task::spawn_owned(async move {
                     for number in 0.. {
-                        store.submit_ops(&mut vec![entry(number)], None);
+                        store.submit_ops(&mut vec![retain_op(number)], None);
                         task::sleep(gap).await;
                     }
                 })
@@ -77,16 +79,16 @@ fn stalls(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) ->
             let Some(leader) = groups().find(|group| group.leads()) else { continue };
             let to: Vec<NodeId> = ids.iter().copied().filter(|id| Some(*id) != leader.leader()).collect();
             let applied = || nodes.iter().map(|node| node.store.applied()).collect::<Vec<_>>();
-            let (before, begin) = (applied(), world.elapsed());
+            let (before, begin) = (applied(), world.elapsed_ms());
             leader.transfer_leadership(to[random.below(2) as usize]).await.unwrap();
             let has_progress = || applied().iter().zip(&before).all(|(now, before)| now.0 >= before.0 + 20);
-            while !has_progress() && world.elapsed() < begin + 60_000 {
+            while !has_progress() && world.elapsed_ms() < begin + 60_000 {
                 task::sleep(Duration::from_millis(5)).await;
             }
-            stalls.push(world.elapsed() - begin);
+            stalls.push(world.elapsed_ms() - begin);
         }
         drop(load);
-        (0..world.count()).for_each(|number| world.set_disk_latency(number, 0));
+        (0..world.node_count()).for_each(|number| world.set_disk_latency(number, 0));
         world.end().await;
         assert_eq!(world.take_panics(), [""; 0]);
         stalls
@@ -94,13 +96,13 @@ fn stalls(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) ->
 }
 
 /// The longest stall of any transfer, in milliseconds.
-fn longest_stall(loss: f64, sync_ms: u64, gap: u64) -> u64 {
+fn longest_stall_ms(loss: f64, sync_ms: u64, gap: u64) -> u64 {
     let conditions = LinkConditions {
         delay: (Duration::from_millis(1), Duration::from_millis(4)),
         loss,
         ..LinkConditions::default()
     };
-    let mut stalls = stalls(7, conditions, sync_ms, Duration::from_millis(gap));
+    let mut stalls = measure_stalls_ms(7, conditions, sync_ms, Duration::from_millis(gap));
     stalls.sort_unstable();
     println!("loss {loss}, syncs of {sync_ms} ms, a proposal every {gap} ms a node: stalls of {stalls:?} ms");
     stalls.pop().unwrap()
@@ -109,7 +111,7 @@ fn longest_stall(loss: f64, sync_ms: u64, gap: u64) -> u64 {
 #[test]
 fn a_transfer_under_load_stalls_a_group_for_at_most_an_election() {
     for gap in [2, 10] {
-        assert!(longest_stall(0.0, 0, gap) < HANG_MS);
+        assert!(longest_stall_ms(0.0, 0, gap) < HUNG_AFTER_MS);
     }
 }
 
@@ -117,12 +119,12 @@ fn a_transfer_under_load_stalls_a_group_for_at_most_an_election() {
 #[test]
 fn a_transfer_on_slow_disks_takes_one_election() {
     const SYNC_MS: u64 = 1_200;
-    assert!(longest_stall(0.0, SYNC_MS, 100) < 12 * SYNC_MS);
+    assert!(longest_stall_ms(0.0, SYNC_MS, 100) < 12 * SYNC_MS);
 }
 
 /// Real connections do not lose individual requests: TCP retransmits them, or the connection fails visibly.
 #[test]
 #[ignore = "a figure for the reader"]
 fn how_long_a_transfer_takes_where_a_tenth_of_all_requests_is_lost() {
-    longest_stall(0.1, 0, 10);
+    longest_stall_ms(0.1, 0, 10);
 }

@@ -28,7 +28,7 @@ pub(super) const DAY_MS: u64 = 86_400_000;
 /// A journal size so small that segments are soon reused.
 pub(super) const JOURNAL_BUDGET: u64 = 256 << 10;
 
-/// The properties of a run, which follow from its seed.
+/// The cluster size, settings and kinds of faults of a run, all derived from its seed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FaultProfile {
     pub(super) nodes: usize,
@@ -63,7 +63,7 @@ impl FaultProfile {
             clients: 3 + random.below(4) as usize,
             timing: RaftTiming {
                 heartbeat: Duration::from_millis(heartbeat),
-                // With the default, the failure detector has to start nearly all elections.
+                // With the default election timeout, the failure detector has to start nearly all elections.
                 election_timeout: match random.below(6) {
                     short @ 0..3 => Duration::from_millis(3 * heartbeat + 50 * short),
                     _ => RaftTiming::default().election_timeout,
@@ -92,7 +92,7 @@ impl FaultProfile {
             lasting_fault: LastingFault::random(random),
         };
         if let Some(fault) = profile.lasting_fault {
-            fault.adapt(&mut profile);
+            fault.configure_profile(&mut profile);
         }
         profile
     }
@@ -118,10 +118,10 @@ struct NodeSlotState {
     disk: SimDisk,
     tables: Arc<SimTables>,
     clock: Clock,
-    /// The speed of the clock, in thousandths.
-    rate: u64,
-    /// Thousandths of a millisecond that the clock does not show yet.
-    fraction: u64,
+    /// The speed of the clock relative to simulated time, in thousandths.
+    clock_rate_per_mille: u64,
+    /// The remainder, in thousandths of a millisecond, that has not been added to the clock yet.
+    clock_remainder_micros: u64,
     checkpoint_overlay_bytes: usize,
     /// The directory for the cluster identity. All other data is on the simulated disk.
     folder: TempDir,
@@ -157,13 +157,13 @@ impl World {
                 disk.drop_syncs();
             }
             let ahead = if profile.clocks_agree { 0 } else { random.below(100_000) };
-            let rate = 1_000 - profile.max_drift + random.below(2 * profile.max_drift + 1);
+            let clock_rate_per_mille = 1_000 - profile.max_drift + random.below(2 * profile.max_drift + 1);
             NodeSlotState {
                 tables: Arc::new(SimTables::new(&disk, 0)),
                 disk,
                 clock: Clock::manual(Wall(1_700_000_000_000 + ahead)),
-                rate,
-                fraction: 0,
+                clock_rate_per_mille,
+                clock_remainder_micros: 0,
                 checkpoint_overlay_bytes: profile.checkpoint_overlay_bytes,
                 folder: tempfile::tempdir().unwrap(),
                 id: NodeId(0),
@@ -194,8 +194,8 @@ impl World {
     }
 
     /// The simulated time in milliseconds.
-    pub(super) fn elapsed(&self) -> u64 {
-        history::elapsed()
+    pub(super) fn elapsed_ms(&self) -> u64 {
+        history::elapsed_ms()
     }
 
     /// Tells the clients to stop.
@@ -207,7 +207,7 @@ impl World {
         self.stopping_clients.load(Ordering::SeqCst)
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn node_count(&self) -> usize {
         self.profile.nodes
     }
 
@@ -225,13 +225,13 @@ impl World {
         self.slots.lock()[slot].running.clone()
     }
 
-    /// The node whose task is running, unless it is being started.
+    /// The node that owns the currently running task. `None` while that node is being started.
     pub(super) fn current_node(&self) -> Option<NodeId> {
         let slots = self.slots.try_lock()?;
         slots.iter().filter_map(|slot| slot.running.as_ref()).find(|node| node.is_current()).map(|node| node.id)
     }
 
-    pub(super) fn any_node(&self, random: &mut Random) -> Option<Arc<SimulatedNode>> {
+    pub(super) fn random_running_node(&self, random: &mut Random) -> Option<Arc<SimulatedNode>> {
         let nodes = self.nodes();
         let at = random.below(nodes.len().max(1) as u64) as usize;
         nodes.get(at).cloned()
@@ -311,7 +311,7 @@ impl World {
         disk.power_cut();
         let disk = self.reopen_disk(number);
         while random.below(4) == 0 {
-            // Crashes during the restart.
+            // Make the node crash again while it restarts.
             disk.fail_in(1 + random.below(12));
             let slots = self.slots.lock();
             drop(open(self.config(&slots[number]), &disk, &slots[number].tables));
@@ -353,9 +353,9 @@ impl World {
         }
     }
 
-    /// Stops everything.
+    /// Stops all nodes at the end of a run.
     pub(super) async fn end(&self) {
-        for number in 0..self.count() {
+        for number in 0..self.node_count() {
             self.pause_checkpoints(number, false);
             if let Some(node) = self.take_running(number) {
                 node.kill(&self.network);
@@ -364,7 +364,7 @@ impl World {
         }
     }
 
-    /// Separates the disk from the old process, whose threads may still write.
+    /// Replaces a node's disk with a new handle, so that late writes by the old process's threads do not reach it.
     fn reopen_disk(&self, number: usize) -> SimDisk {
         let slot = &mut self.slots.lock()[number];
         slot.disk = slot.disk.next_process();
@@ -390,7 +390,7 @@ impl World {
         }
     }
 
-    /// Changes the limits of queues in the configuration, which running nodes read again.
+    /// Chooses new random queue limits, and applies them to the running nodes as a configuration reload would.
     pub(super) fn change_limits(&self, random: &mut Random) {
         let limits = self.profile.random_limits(random);
         self.history.record(|| format!("queues have the limits {limits:?}"));
@@ -400,7 +400,7 @@ impl World {
         }
     }
 
-    /// Sets how long a sync takes, in milliseconds, until the process ends.
+    /// Sets how many milliseconds a node's disk takes for a sync, until the node's process ends.
     pub(super) fn set_disk_latency(&self, number: usize, millis: u64) {
         self.slots.lock()[number].disk.set_latency(millis);
     }
@@ -446,7 +446,7 @@ impl World {
     }
 
     /// Ends all faults of the network.
-    pub(super) fn heal(&self) {
+    pub(super) fn heal_network(&self) {
         let ids = self.ids();
         for from in &ids {
             for to in ids.iter().filter(|to| *to != from) {
@@ -460,9 +460,9 @@ impl World {
 impl Observer for World {
     fn time_passed(&self, millis: u64) {
         for slot in self.slots.lock().iter_mut() {
-            let thousandths = slot.fraction + slot.rate * millis;
+            let thousandths = slot.clock_remainder_micros + slot.clock_rate_per_mille * millis;
             slot.clock.advance(Duration::from_millis(thousandths / 1_000));
-            slot.fraction = thousandths % 1_000;
+            slot.clock_remainder_micros = thousandths % 1_000;
             slot.disk.advance(millis);
             if self.fault == InjectedFault::OwnClock {
                 slot.clock.set_start_time(slot.clock.machine_start_time());
@@ -473,7 +473,8 @@ impl Observer for World {
     fn idle(&self) -> bool {
         let nodes = self.nodes();
         let has_backlog = nodes.iter().fold(false, |any, node| node.read_backlog() | any);
-        // The nodes share this thread's queue of connections to flush, whose task may have been killed.
+        // Flush the connections here: all nodes share this thread's flush queue, whose task may have been killed with
+        // its node.
         nightjar_broker::flush_outboxes();
         if self.fault == InjectedFault::NoRoutesDuringSnapshot {
             nodes.iter().for_each(|node| node.broker.drop_routes_too_early());

@@ -4,7 +4,7 @@ use nightjar_base::{IncarnationId, NodeId, Wall};
 use nightjar_control::{Control, ControlOp, NodeRegistration, Settings};
 
 /// A cluster of the active nodes 1 to `count`. Node 1 has the name `n1` and the address `n1:1`, and so on.
-pub(crate) fn formed(count: u64) -> Control {
+pub(crate) fn formed_control(count: u64) -> Control {
     let start = |id: u64| NodeRegistration {
         id: NodeId(id),
         incarnation: IncarnationId(id),

@@ -45,7 +45,7 @@ impl ControlListener for IgnoreEffects {
     }
 }
 
-/// The last submission that was reported as applied.
+/// The position of the last submission that was reported as applied.
 #[derive(Default)]
 struct LastPosition(AtomicU64);
 
@@ -77,7 +77,7 @@ impl Node {
             shards: SHARD_COUNT,
             segment_bytes: 64 << 10,
             checkpoint_interval: Duration::from_millis(20),
-            // The default would end the test process.
+            // Ignore fatal errors, because the default handler would end the test process.
             fatal: Arc::new(|_| {}),
             ..StoreConfig::new(folder)
         };
@@ -99,7 +99,7 @@ impl Node {
     }
 }
 
-pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+pub(super) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !condition() {
         assert!(begin.elapsed() < TIMEOUT, "timed out: {what}");
@@ -107,13 +107,13 @@ pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-fn client(shard: u16) -> Arc<str> {
+fn client_id_for_shard(shard: u16) -> Arc<str> {
     format!("client {shard}").into()
 }
 
-fn attach(shard: u16) -> (ShardId, Op) {
+fn attach_op(shard: u16) -> (ShardId, Op) {
     let op = Op::Attach {
-        client_id: client(shard),
+        client_id: client_id_for_shard(shard),
         user: None,
         clean_start: false,
         expiry: NEVER,
@@ -125,16 +125,17 @@ fn attach(shard: u16) -> (ShardId, Op) {
     (ShardId(shard), op)
 }
 
-/// A message for the session of a shard. Its payload names the sender and the number.
-fn enqueue(shard: u16, incarnation: u64, number: u64) -> (ShardId, Op) {
+/// Creates an operation that enqueues a message for the test session in `shard`. The payload names the sender and the
+/// number.
+fn enqueue_op(shard: u16, incarnation: u64, number: u64) -> (ShardId, Op) {
     let message = Arc::new(Message::new("a/topic", &[], format!("{incarnation} {number}").as_bytes()));
     let session = SessionId(1);
     let target = Target { session, qos: QoS::ExactlyOnce, retain: false, identifiers: Vec::new(), share: None };
     (ShardId(shard), Op::Enqueue { message, targets: vec![target], now: Wall(1) })
 }
 
-/// The queue of a shard's session: sender and number of each message.
-fn queue(store: &Store, shard: u16) -> Vec<(u64, u64)> {
+/// Reads the queue of the test session in `shard`, and returns the sender and number of each message.
+fn read_queue(store: &Store, shard: u16) -> Vec<(u64, u64)> {
     let (mut from, mut found) = (0, Vec::new());
     loop {
         let mut page = Vec::new();
@@ -151,7 +152,7 @@ fn queue(store: &Store, shard: u16) -> Vec<(u64, u64)> {
     }
 }
 
-async fn cluster(network: &Arc<SimNetwork>, folders: &[tempfile::TempDir]) -> Vec<Node> {
+async fn start_cluster(network: &Arc<SimNetwork>, folders: &[tempfile::TempDir]) -> Vec<Node> {
     let mut nodes = Vec::new();
     for (number, folder) in folders.iter().enumerate() {
         nodes.push(Node::start(network, folder.path(), number as u64 + 1).await);
@@ -162,10 +163,10 @@ async fn cluster(network: &Arc<SimNetwork>, folders: &[tempfile::TempDir]) -> Ve
             group.initialize(&members).await.unwrap();
         }
     }
-    let ops = (0..SHARD_COUNT).map(attach).collect();
+    let ops = (0..SHARD_COUNT).map(attach_op).collect();
     nodes[0].submit(ops);
     let first = &nodes[0];
-    until("the sessions are there", || first.acknowledged() == first.submitted).await;
+    wait_until("the sessions are there", || first.acknowledged() == first.submitted).await;
     nodes
 }
 
@@ -185,7 +186,7 @@ async fn register(nodes: &[Node]) {
     let leader = || nodes.iter().find(|node| node.groups.control().leads());
     // All nodes campaign at the beginning, so the first leader may not last. A second `Form` changes nothing.
     loop {
-        until("the control group has a leader", || leader().is_some()).await;
+        wait_until("the control group has a leader", || leader().is_some()).await;
         let Some(leader) = leader() else { continue };
         match leader.groups.control().propose(form.clone().into()).await {
             Err(GroupError::NotLeader { .. } | GroupError::Unknown { .. }) => {
@@ -202,12 +203,13 @@ fn submit_everywhere(nodes: &mut [Node], numbers: std::ops::Range<u64>) {
     for number in numbers {
         for node in nodes.iter_mut() {
             let incarnation = node.incarnation;
-            node.submit((0..SHARD_COUNT).map(|shard| enqueue(shard, incarnation, number)).collect());
+            node.submit((0..SHARD_COUNT).map(|shard| enqueue_op(shard, incarnation, number)).collect());
         }
     }
 }
 
-/// Checks that the messages of an incarnation are there once, in order and without gaps, at least `min_count` of them.
+/// Checks that `found` has at least `min_count` messages from the sender `incarnation`, each once, in order and without
+/// gaps.
 fn check_sequence(found: &[(u64, u64)], incarnation: u64, min_count: u64) {
     let numbers: Vec<u64> =
         found.iter().filter(|(sender, _)| *sender == incarnation).map(|(_, number)| *number).collect();
@@ -228,17 +230,17 @@ pub(super) fn run(test: impl Future<Output = ()>) {
 fn submissions_are_applied_on_all_nodes_once_and_in_order() {
     run(async {
         let (network, folders) = (SimNetwork::new(1), folders(3));
-        let mut nodes = cluster(&network, &folders).await;
+        let mut nodes = start_cluster(&network, &folders).await;
         submit_everywhere(&mut nodes, 0..300);
-        until("all is acknowledged", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
-        until("all have it", || {
-            nodes.iter().all(|node| (0..SHARD_COUNT).all(|shard| queue(&node.store, shard).len() == 900))
+        wait_until("all is acknowledged", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
+        wait_until("all have it", || {
+            nodes.iter().all(|node| (0..SHARD_COUNT).all(|shard| read_queue(&node.store, shard).len() == 900))
         })
         .await;
         for shard in 0..SHARD_COUNT {
-            let found = queue(&nodes[0].store, shard);
+            let found = read_queue(&nodes[0].store, shard);
             (1..=3).for_each(|incarnation| check_sequence(&found, incarnation, 300));
-            assert!(nodes.iter().all(|node| queue(&node.store, shard) == found), "the same order everywhere");
+            assert!(nodes.iter().all(|node| read_queue(&node.store, shard) == found), "the same order everywhere");
         }
         for node in nodes {
             node.stop(&network).await;
@@ -250,21 +252,21 @@ fn submissions_are_applied_on_all_nodes_once_and_in_order() {
 fn acknowledged_submissions_survive_the_loss_of_a_node() {
     run(async {
         let (network, folders) = (SimNetwork::new(2), folders(3));
-        let mut nodes = cluster(&network, &folders).await;
+        let mut nodes = start_cluster(&network, &folders).await;
         submit_everywhere(&mut nodes, 0..200);
         // Stop the leader of the first shard during the load.
-        until("some of it is acknowledged", || nodes.iter().all(|node| node.acknowledged() > 20)).await;
+        wait_until("some of it is acknowledged", || nodes.iter().all(|node| node.acknowledged() > 20)).await;
         let position = nodes.iter().position(|node| node.groups.get(ShardId(0)).unwrap().leads()).unwrap_or(0);
         let lost = nodes.remove(position);
         let (lost_incarnation, lost_acknowledged) = (lost.incarnation, lost.acknowledged());
         lost.stop(&network).await;
         submit_everywhere(&mut nodes, 200..400);
-        until("all is acknowledged", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
-        // Restart it with another incarnation.
+        wait_until("all is acknowledged", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
+        // Restart the stopped node as a new process.
         let restarted = Node::start(&network, folders[position].path(), 9).await;
-        let all_queues = |store: &Store| (0..SHARD_COUNT).map(|shard| queue(store, shard)).collect::<Vec<_>>();
-        // Every node has what it acknowledged itself, so equal queues contain all of that.
-        until("all have the same", || {
+        let all_queues = |store: &Store| (0..SHARD_COUNT).map(|shard| read_queue(store, shard)).collect::<Vec<_>>();
+        // Each node has applied what it acknowledged itself, so equal queues contain all acknowledged messages.
+        wait_until("all have the same", || {
             let expected = all_queues(&nodes[0].store);
             nodes.iter().chain([&restarted]).all(|node| all_queues(&node.store) == expected)
         })
@@ -274,7 +276,8 @@ fn acknowledged_submissions_survive_the_loss_of_a_node() {
             for incarnation in (1..=3).filter(|incarnation| *incarnation != lost_incarnation) {
                 check_sequence(found, incarnation, 400);
             }
-            // The first submission of the first node created the sessions.
+            // Subtract one, because the first node's first submission created the sessions instead of enqueueing a
+            // message.
             check_sequence(found, lost_incarnation, lost_acknowledged.saturating_sub(1));
         }
         for node in nodes.into_iter().chain([restarted]) {
@@ -287,9 +290,9 @@ fn acknowledged_submissions_survive_the_loss_of_a_node() {
 fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
     run(async {
         let (network, folders) = (SimNetwork::new(3), folders(3));
-        let mut nodes = cluster(&network, &folders).await;
+        let mut nodes = start_cluster(&network, &folders).await;
         register(&nodes).await;
-        until("all have leases", || nodes.iter().all(|node| node.barriers.may_acknowledge())).await;
+        wait_until("all have leases", || nodes.iter().all(|node| node.barriers.may_acknowledge())).await;
         let index = |node: &Node| node.store.applied_state(ShardId(0)).point.index;
         nodes[0].barriers.subscription_barrier().await.unwrap();
 
@@ -301,7 +304,7 @@ fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
             network.cut(node.id, isolated.id);
         }
         submit_everywhere(&mut nodes, 0..5);
-        until("the majority commits", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
+        wait_until("the majority commits", || nodes.iter().all(|node| node.acknowledged() == node.submitted)).await;
         let barrier = nodes[0].barriers.subscription_barrier().await;
         assert!(barrier.is_ok() && !isolated.barriers.may_acknowledge(), "only when it has no lease any more");
         assert!(index(&isolated) < index(&nodes[0]));
@@ -311,7 +314,7 @@ fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
             network.restore(node.id, isolated.id);
         }
         let behind = index(&nodes[0]);
-        until("it may acknowledge again", || isolated.barriers.may_acknowledge()).await;
+        wait_until("it may acknowledge again", || isolated.barriers.may_acknowledge()).await;
         assert!(index(&isolated) >= behind, "not before it had caught up");
         nodes[1].barriers.subscription_barrier().await.unwrap();
         for node in nodes.into_iter().chain([isolated]) {
@@ -328,7 +331,7 @@ fn a_panicked_group_reports_a_fatal_error() {
         let group = node.groups.control();
         assert_eq!(group.fatal_error(), None);
         group.panic().await;
-        until("it has ended", || group.fatal_error().is_some()).await;
+        wait_until("it has ended", || group.fatal_error().is_some()).await;
     });
 }
 
@@ -341,9 +344,9 @@ fn a_retried_batch_is_not_proposed_twice() {
             group.initialize(&[node.id].into()).await.unwrap();
         }
         let group = node.groups.get(ShardId(1)).unwrap();
-        until("it leads", || group.leads()).await;
+        wait_until("it leads", || group.leads()).await;
         let mut batch = Vec::new();
-        let (_, op) = attach(1);
+        let (_, op) = attach_op(1);
         nightjar_proposals::internal::encode_batch(Batch { incarnation: 7, sequence: 1 }, &[op], &mut batch);
         let batch = Bytes::from(batch);
         let propose = || node.replicator.handle_proposal(node.id, group.id(), &batch);
@@ -366,14 +369,14 @@ fn a_failed_group_stops_the_process() {
             group.initialize(&[node.id].into()).await.unwrap();
         }
         let group = node.groups.get(ShardId(1)).unwrap();
-        until("it leads", || group.leads()).await;
+        wait_until("it leads", || group.leads()).await;
         group.propose(Bytes::new()).await.unwrap();
         assert!(!node.store.has_failed());
         // openraft stops a group whose log has lost an entry.
         let log = node.store.group_log(group.id());
         log.truncate(log.state().last.index - 1, Box::new(|| {})).unwrap();
         assert!(group.propose(Bytes::new()).await.is_err());
-        until("the store has failed", || node.store.has_failed()).await;
+        wait_until("the store has failed", || node.store.has_failed()).await;
         node.stop(&network).await;
     });
 }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The bytes of log entries that a node holds in memory.
+/// The size limit of a node's in-memory log cache.
 const MAX_CACHED_LOG_BYTES: usize = 1 << 20;
 
 type RequestTargets = (Arc<Groups>, Arc<Replicator>, Arc<Barriers>);

@@ -1,6 +1,6 @@
 //! A rolling upgrade: whole members over sockets, each with a broker that no client uses.
 
-use super::{SHARD_COUNT, TIMEOUT, folders, run, until};
+use super::{SHARD_COUNT, TIMEOUT, folders, run, wait_until};
 use crate::{ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, RaftTiming, Security};
 use nightjar_auth::Auth;
 use nightjar_broker::{Access, Broker, DeniedPublish, ForeignSession, Limits};
@@ -22,7 +22,7 @@ use tracing_subscriber::prelude::*;
 
 /// A node's data and address, which outlive its process.
 struct NodeSlot {
-    /// Holds the cluster identity.
+    /// The directory for the cluster identity file.
     folder: TempDir,
     disk: SimDisk,
     tables: SimTables,
@@ -52,7 +52,7 @@ struct RunningNode {
 }
 
 impl RunningNode {
-    /// Starts a program with protocol `version` in the slot `number`.
+    /// Starts the node with the index `number`, as a release that supports protocol `version`.
     fn start(slots: &[NodeSlot], number: usize, version: u16) -> Self {
         let (slot, clock) = (&slots[number], Clock::machine());
         let config = StoreConfig {
@@ -115,7 +115,7 @@ impl RunningNode {
 
     /// Waits until the node stops by itself with this error.
     async fn expect_failure(self, why: &str) {
-        until("it ends by itself", || self.thread.is_finished()).await;
+        wait_until("it ends by itself", || self.thread.is_finished()).await;
         let error = self.thread.join().unwrap().unwrap_err().to_string();
         assert!(error.contains("incompatible with the cluster") && error.contains(why), "{error}");
     }
@@ -145,13 +145,14 @@ fn the_protocol_version_rises_with_the_last_upgrade() {
                 "before node {number} has the newer program"
             );
             nodes.remove(number).end().unwrap();
-            // Version 10 is too far ahead of version 5, version 9 is not.
+            // A node with version 10 is too far ahead to connect to one with version 5, but a node with version 9 is
+            // not.
             let newest = RunningNode::start(&slots, number, 10);
             match number {
-                // The other nodes refuse it, so it cannot know whether they have upgraded.
+                // The other nodes refuse the node's handshake, so it cannot know whether they have upgraded.
                 0 => {
                     let why = || newest.member.status().unready().unwrap_or_default();
-                    until("the node reports why it cannot join", || why().contains("version 10")).await;
+                    wait_until("the node reports why it cannot join", || why().contains("version 10")).await;
                     newest.end().unwrap();
                 }
                 2 => newest.expect_failure("version 10").await,
@@ -161,7 +162,7 @@ fn the_protocol_version_rises_with_the_last_upgrade() {
             nodes.insert(number, RunningNode::start(&slots, number, 9));
             nodes[number].wait_until_ready().await;
         }
-        until("all speak the newest version", || nodes.iter().all(|node| node.cluster_protocol() == 9)).await;
+        wait_until("all speak the newest version", || nodes.iter().all(|node| node.cluster_protocol() == 9)).await;
         let versions = nodes[0].member.status().nodes.iter().map(|node| node.version).collect::<Vec<_>>();
         assert_eq!(versions, [9; 3]);
 

@@ -20,7 +20,7 @@ async fn a_rejection_repeated_in_a_later_term_is_not_a_success() {
             transfers.set(transfers.get() + u64::from(rpc == RaftRpc::SnapshotBegin));
             std::future::ready(Ok(match rpc {
                 RaftRpc::SnapshotEnd => encode_snapshot_response(&SnapshotResponse::new(answer)),
-                _ => ChunkId { transfer: transfers.get(), number: 0 }.prefix(&[]),
+                _ => ChunkId { transfer: transfers.get(), number: 0 }.encode_with(&[]),
             }))
         };
         offer.send(NodeId(2), &vote(term, 1, true), call).await.map(|response| response.vote)

@@ -8,7 +8,7 @@ use crate::rpc::{
     BoxFuture, ConnectionClass, LinkConditions, PROTOCOL, Peer, RemoteError, Request, RpcHandler, SimEndpoint,
     SimNetwork,
 };
-use crate::tests::{IgnoreEffects, TIMEOUT, folders, run, until};
+use crate::tests::{IgnoreEffects, TIMEOUT, folders, run, wait_until};
 use bytes::Bytes;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_mqtt::Message;
@@ -36,7 +36,7 @@ fn timing() -> RaftTiming {
 /// Counts installed snapshots.
 #[derive(Default)]
 struct SnapshotCounter {
-    replaced: AtomicUsize,
+    installed_count: AtomicUsize,
 }
 
 impl ApplyHandler for SnapshotCounter {
@@ -49,7 +49,7 @@ impl ApplyHandler for SnapshotCounter {
     }
 
     fn snapshot_installed(&self, _: ShardId, _: &dyn Fn(u64) -> u64) {
-        self.replaced.fetch_add(1, Ordering::SeqCst);
+        self.installed_count.fetch_add(1, Ordering::SeqCst);
     }
 }
 
@@ -153,7 +153,7 @@ impl Node {
     }
 }
 
-fn entry(sequence: u64) -> Bytes {
+fn encode_test_batch(sequence: u64) -> Bytes {
     let retain =
         |topic: &str, payload: &[u8]| Op::Retain { message: Arc::new(Message::new(topic, &[], payload)), now: Wall(1) };
     let last = retain("the/last", &sequence.to_be_bytes());
@@ -164,24 +164,26 @@ fn entry(sequence: u64) -> Bytes {
     entry.into()
 }
 
-/// The node that leads the shard.
-async fn leader<'a>(nodes: &'a [&'a Node]) -> &'a Node {
-    until("one leads", || nodes.iter().any(|node| node.shard().leads())).await;
+/// Waits until one of `nodes` leads the shard, and returns it.
+async fn wait_for_leader<'a>(nodes: &'a [&'a Node]) -> &'a Node {
+    wait_until("one leads", || nodes.iter().any(|node| node.shard().leads())).await;
     nodes.iter().find(|node| node.shard().leads()).unwrap()
 }
 
 /// Commits the batch `sequence`, whichever node leads.
 async fn commit(nodes: &[&Node], sequence: u64) {
     let begin = Instant::now();
-    while leader(nodes).await.shard().propose(entry(sequence)).await.is_err() {
+    while wait_for_leader(nodes).await.shard().propose(encode_test_batch(sequence)).await.is_err() {
         assert!(begin.elapsed() < TIMEOUT, "{sequence} is not agreed on");
         task::sleep(Duration::from_millis(5)).await;
     }
 }
 
 async fn wait_until_applied(nodes: &[&Node], sequence: u64) {
-    until(&format!("all have {sequence}"), || nodes.iter().all(|node| retained_value(&node.store, SHARD) == sequence))
-        .await;
+    wait_until(&format!("all have {sequence}"), || {
+        nodes.iter().all(|node| retained_value(&node.store, SHARD) == sequence)
+    })
+    .await;
 }
 
 async fn start_three_nodes(network: &Arc<SimNetwork>, folders: &[tempfile::TempDir]) -> [Node; 3] {
@@ -208,7 +210,7 @@ fn committed_entries_survive_the_loss_of_any_node() {
             commit(&[&a, &b, &c], sequence).await;
         }
         wait_until_applied(&[&a, &b, &c], 20).await;
-        let stopped = leader(&[&a, &b, &c]).await.id;
+        let stopped = wait_for_leader(&[&a, &b, &c]).await.id;
         let (stopped, running): (Vec<Node>, Vec<Node>) = [a, b, c].into_iter().partition(|node| node.id == stopped);
         let folder = folders.iter().find(|folder| stopped[0].store.folder() == folder.path()).unwrap();
         for node in stopped {
@@ -242,7 +244,7 @@ fn a_restarted_leader_is_elected_without_waiting_for_its_own_timeout() {
         first.shard().change_voters(&[first.id, follower.id].into(), &BTreeSet::new()).await.unwrap();
         first.stop(&network).await;
         let restarted = Node::start_with(&network, folders[0].path(), timing).await;
-        until("the restarted node leads", || {
+        wait_until("the restarted node leads", || {
             let group = Arc::clone(restarted.shard());
             if group.leadership().leader.is_none() && group.leadership().term == 1 {
                 drop(task::spawn(async move { group.campaign(group.leadership()).await }));
@@ -273,10 +275,10 @@ fn a_follower_that_lags_far_gets_a_snapshot() {
         for sequence in 2..=60 {
             commit(&[&running[0], &running[1]], sequence).await;
         }
-        // Both compact their logs, so the next leader has only a snapshot to send.
+        // Both running nodes compact their logs, so the next leader can only send a snapshot.
         for node in &running {
             let log = node.store.group_log(SHARD);
-            until("the log is trimmed", || {
+            wait_until("the log is trimmed", || {
                 let group = Arc::clone(node.shard());
                 drop(task::spawn(async move { group.compact(None).await }));
                 log.state().purged.index > 50
@@ -285,7 +287,7 @@ fn a_follower_that_lags_far_gets_a_snapshot() {
         }
         let restarted = Node::start(&network, folder.path()).await;
         wait_until_applied(&[&restarted], 60).await;
-        until("it was a snapshot", || restarted.snapshots.replaced.load(Ordering::SeqCst) == 1).await;
+        wait_until("it was a snapshot", || restarted.snapshots.installed_count.load(Ordering::SeqCst) == 1).await;
         commit(&[&running[0], &running[1], &restarted], 61).await;
         wait_until_applied(&[&restarted], 61).await;
         // After a restart, the node has the snapshot as its own state.
@@ -293,7 +295,7 @@ fn a_follower_that_lags_far_gets_a_snapshot() {
         restarted.stop(&network).await;
         let restarted = Node::start(&network, folder).await;
         wait_until_applied(&[&restarted], 61).await;
-        assert_eq!(restarted.snapshots.replaced.load(Ordering::SeqCst), 0);
+        assert_eq!(restarted.snapshots.installed_count.load(Ordering::SeqCst), 0);
         for node in running.into_iter().chain([restarted]) {
             node.stop(&network).await;
         }
@@ -313,7 +315,7 @@ fn a_snapshot_resumes_after_a_lost_link_and_later_entries_are_retained() {
         };
         let compact_up_to = async |index: u64| {
             let log = leader.store.group_log(SHARD);
-            until("the log is trimmed", || {
+            wait_until("the log is trimmed", || {
                 let group = Arc::clone(leader.shard());
                 drop(task::spawn(async move { group.compact(Some(u64::MAX)).await }));
                 log.state().purged.index >= index
@@ -329,7 +331,7 @@ fn a_snapshot_resumes_after_a_lost_link_and_later_entries_are_retained() {
         network.set_conditions(leader.id, follower.id, slow);
         leader.shard().add_learner(follower.id, false).await.unwrap();
         let chunks = || follower.handler.snapshot_chunks.load(Ordering::SeqCst);
-        until("a part of the snapshot is there", || chunks() > 3).await;
+        wait_until("a part of the snapshot is there", || chunks() > 3).await;
         network.cut(leader.id, follower.id);
         let before = chunks();
         // The log keeps growing, and may be purged only up to the snapshot.
@@ -342,7 +344,7 @@ fn a_snapshot_resumes_after_a_lost_link_and_later_entries_are_retained() {
         assert!(leader.store.group_log(SHARD).state().purged.index <= offered);
         network.restore(leader.id, follower.id);
         wait_until_applied(&[&follower], FIRST_LARGE_BATCH + 79).await;
-        assert_eq!(follower.snapshots.replaced.load(Ordering::SeqCst), 1, "later entries came from the log");
+        assert_eq!(follower.snapshots.installed_count.load(Ordering::SeqCst), 1, "later entries came from the log");
         assert_eq!(
             follower.handler.snapshot_begins.load(Ordering::SeqCst),
             1,
@@ -362,7 +364,7 @@ fn a_minority_commits_nothing() {
         let [a, b, c] = start_three_nodes(&network, &folders).await;
         commit(&[&a, &b, &c], 1).await;
         let all = [&a, &b, &c];
-        let old = leader(&all).await;
+        let old = wait_for_leader(&all).await;
         let others: Vec<&Node> = all.into_iter().filter(|node| node.id != old.id).collect();
         for other in &others {
             network.cut(old.id, other.id);
@@ -370,7 +372,7 @@ fn a_minority_commits_nothing() {
         }
         // The old leader does not know yet that it has lost the majority.
         let alone = Arc::clone(old.shard());
-        let attempt = task::spawn(async move { alone.propose(entry(9)).await });
+        let attempt = task::spawn(async move { alone.propose(encode_test_batch(9)).await });
         commit(&others, 2).await;
         wait_until_applied(&others, 2).await;
         assert!(old.shard().read_index().await.is_err());
@@ -408,9 +410,9 @@ fn members_and_leaders_change_during_proposals() {
         first.shard().change_voters(&BTreeSet::from([first.id, second.id, third.id]), &BTreeSet::new()).await.unwrap();
         commit(&[&first, &second, &third], 2).await;
         first.shard().transfer_leadership(second.id).await.unwrap();
-        until("the second leads", || second.shard().leads()).await;
+        wait_until("the second leads", || second.shard().leads()).await;
         commit(&[&second], 3).await;
-        // The remaining voter has everything.
+        // The remaining voter must have all entries.
         second
             .shard()
             .change_voters(&BTreeSet::from([second.id]), &BTreeSet::from([first.id, third.id]))
@@ -446,7 +448,7 @@ fn a_voter_with_a_longer_log_campaigns_instead() {
         a.stop(&network).await;
         // This node lacks the last entry.
         c.shard().campaign(c.shard().leadership()).await.unwrap();
-        until("the voter with the longer log leads", || b.shard().leads()).await;
+        wait_until("the voter with the longer log leads", || b.shard().leads()).await;
         commit(&[&b], 3).await;
         wait_until_applied(&[&b, &c], 3).await;
         for node in [b, c] {
@@ -463,7 +465,7 @@ fn a_voter_replaces_only_one_candidate_per_election_time() {
         // Slow disks make the election time much longer than this test.
         voter.groups.set_sync_ms(10_000);
         voter.shard().initialize(&[voter.id, NodeId(1), NodeId(2)].into()).await.unwrap();
-        until("it is a voter", || voter.shard().members().voters.len() == 3).await;
+        wait_until("it is a voter", || voter.shard().members().voters.len() == 3).await;
         let mut own_term = 0;
         for term in [1_000, 2_000, 3_000] {
             let mut request = VoteRequest::new(types::vote(term, 1, false), None);

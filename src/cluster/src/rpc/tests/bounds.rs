@@ -7,7 +7,7 @@ use tokio_stream::StreamExt as _;
 
 #[tokio::test]
 async fn a_payload_that_is_too_large_is_refused() {
-    let (a, b) = pair().await;
+    let (a, b) = start_connected_pair().await;
     // The largest MQTT packet exceeds the queue limit, but an empty queue accepts it.
     let big = vec![7; 256 << 20];
     assert_eq!(a.call_bulk(b.id, ECHO, big).await.map(|answer| answer.len()), Ok(256 << 20));
@@ -41,7 +41,7 @@ async fn a_node_handles_a_limited_number_of_requests_at_a_time() {
     a.set_peers(&[(b.id, b.address)]);
     let calls: Vec<_> =
         (0..10).map(|_| a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, "x"), TIMEOUT)).collect();
-    until("two came", || b.handler.received.lock().len() == 2).await;
+    wait_until("two came", || b.handler.received.lock().len() == 2).await;
     assert_eq!(
         a.network.call(b.id, ConnectionClass::Heartbeat, request(ECHO, "beat"), TIMEOUT).await,
         Ok("beat".into()),
@@ -54,17 +54,17 @@ async fn a_node_handles_a_limited_number_of_requests_at_a_time() {
     }
 }
 
-fn item(bytes: usize) -> proto::Request {
+fn request_of_size(bytes: usize) -> proto::Request {
     proto::Request { id: 0, group: 0, kind: 0, payload: vec![0; bytes].into() }
 }
 
 #[test]
 fn a_queue_is_bounded_but_takes_one_large_item() {
     let queue = SendQueue::new();
-    assert_eq!(queue.push(item(5000), 1000), Ok(()), "alone");
-    assert_eq!(queue.push(item(1), 1000), Err(PushError::Full));
+    assert_eq!(queue.push(request_of_size(5000), 1000), Ok(()), "alone");
+    assert_eq!(queue.push(request_of_size(1), 1000), Err(PushError::Full));
     queue.close();
-    assert_eq!(queue.push(item(1), 1000), Err(PushError::Closed));
+    assert_eq!(queue.push(request_of_size(1), 1000), Err(PushError::Closed));
 }
 
 #[tokio::test]
@@ -73,7 +73,7 @@ async fn queued_items_are_batched_after_the_handshake() {
     let hello = proto::Requests { hello: Some(proto::Hello::default()), requests: Vec::new() };
     let mut writer = Writer::new(hello, Arc::clone(&queue));
     for bytes in [100, 100, 200_000, 100_000, 1_000_000, 10] {
-        queue.push(item(bytes), usize::MAX).unwrap();
+        queue.push(request_of_size(bytes), usize::MAX).unwrap();
     }
     assert!(writer.next().await.unwrap().hello.is_some());
     let early = tokio::time::timeout(Duration::from_millis(10), writer.next()).await;

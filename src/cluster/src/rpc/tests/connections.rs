@@ -11,7 +11,7 @@ use tokio_stream::StreamExt as _;
 
 #[tokio::test]
 async fn every_connection_class_carries_requests_and_answers() {
-    let (a, b) = pair().await;
+    let (a, b) = start_connected_pair().await;
     for class in ConnectionClass::ALL {
         let answer = a.network.call(b.id, class, request(ECHO, "hello"), TIMEOUT).await;
         assert_eq!(answer, Ok("hello".into()));
@@ -24,7 +24,7 @@ async fn every_connection_class_carries_requests_and_answers() {
 
 #[tokio::test]
 async fn a_notification_is_handled_in_order() {
-    let (a, b) = pair().await;
+    let (a, b) = start_connected_pair().await;
     a.network.notify(b.id, ConnectionClass::Bulk, request(ECHO, "first"));
     assert_eq!(a.call_bulk(b.id, ECHO, "second").await, Ok("second".into()));
     assert!(b.handler.received.lock().iter().map(|(_, _, request)| &request.payload).eq(&["first", "second"]));
@@ -32,12 +32,12 @@ async fn a_notification_is_handled_in_order() {
 
 #[tokio::test]
 async fn a_closed_port_counts_as_an_exit_and_silence_does_not() {
-    let (a, b) = pair().await;
+    let (a, b) = start_connected_pair().await;
     assert!(!a.network.has_exited(b.id));
     b.network.stop();
-    until("the exit is noticed", || a.network.has_exited(b.id)).await;
+    wait_until("the exit is noticed", || a.network.has_exited(b.id)).await;
 
-    // The kernel accepts connections for a paused process.
+    // A listener that never accepts simulates a paused process, for which the kernel still completes connections.
     let paused = TcpListener::bind("127.0.0.1:0").await.unwrap();
     a.set_peers(&[(NodeId(9), paused.local_addr().unwrap())]);
     let call = a.network.call(NodeId(9), ConnectionClass::Heartbeat, request(ECHO, ""), TIMEOUT);
@@ -47,7 +47,7 @@ async fn a_closed_port_counts_as_an_exit_and_silence_does_not() {
 
 #[tokio::test]
 async fn a_call_times_out() {
-    let (a, b) = pair().await;
+    let (a, b) = start_connected_pair().await;
     let call = a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, "late"), Duration::from_millis(20));
     assert_eq!(call.await, Err(CallError::TimedOut));
     b.handler.gate.add_permits(1);
@@ -56,7 +56,7 @@ async fn a_call_times_out() {
 
 #[tokio::test]
 async fn requests_arrive_in_the_order_in_which_they_were_sent() {
-    let (a, b) = pair().await;
+    let (a, b) = start_connected_pair().await;
     let mut calls = Vec::new();
     for number in 0_u32..1000 {
         let payload = number.to_be_bytes().to_vec();
@@ -71,7 +71,7 @@ async fn requests_arrive_in_the_order_in_which_they_were_sent() {
     for (number, call) in calls.into_iter().rev() {
         assert_eq!(call.await.unwrap(), number.to_be_bytes().as_slice());
     }
-    until("all came", || b.handler.received.lock().len() == 1000).await;
+    wait_until("all came", || b.handler.received.lock().len() == 1000).await;
     let received = b.handler.received.lock();
     let numbers = received.iter().map(|(_, _, request)| u32::from_be_bytes(request.payload[..].try_into().unwrap()));
     assert!(numbers.eq(0..1000));
@@ -79,7 +79,7 @@ async fn requests_arrive_in_the_order_in_which_they_were_sent() {
 
 #[tokio::test]
 async fn a_fast_answer_overtakes_a_slow_one() {
-    let (a, b) = pair().await;
+    let (a, b) = start_connected_pair().await;
     let slow = a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, "slow"), TIMEOUT);
     assert_eq!(a.call_bulk(b.id, ECHO, "fast").await, Ok("fast".into()));
     b.handler.gate.add_permits(1);
@@ -88,12 +88,12 @@ async fn a_fast_answer_overtakes_a_slow_one() {
 
 #[tokio::test]
 async fn calls_in_flight_fail_at_once_when_the_connection_is_lost() {
-    let (a, b) = pair().await;
+    let (a, b) = start_connected_pair().await;
     let call = a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, ""), TIMEOUT);
-    until("the request arrives", || !b.handler.received.lock().is_empty()).await;
+    wait_until("the request arrives", || !b.handler.received.lock().is_empty()).await;
     b.network.stop();
     assert_eq!(call.await, Err(CallError::Unreachable));
-    until("the loss is reported", || a.handler.count_lost(b.id, ConnectionClass::Bulk) == 1).await;
+    wait_until("the loss is reported", || a.handler.count_lost(b.id, ConnectionClass::Bulk) == 1).await;
     // The first call waits for one more connection attempt, and the second fails at once.
     for _ in 0..2 {
         assert_eq!(a.call_bulk(b.id, ECHO, "").await, Err(CallError::Unreachable));
@@ -102,19 +102,19 @@ async fn calls_in_flight_fail_at_once_when_the_connection_is_lost() {
 
 #[tokio::test]
 async fn a_node_reconnects_after_its_peer_restarts() {
-    let (a, b) = pair().await;
+    let (a, b) = start_connected_pair().await;
     let (id, address) = (b.id, b.address);
     drop(b);
-    until("lost", || a.handler.count_lost(id, ConnectionClass::Bulk) == 1).await;
+    wait_until("lost", || a.handler.count_lost(id, ConnectionClass::Bulk) == 1).await;
     let b = NodeConfig { address, ..NodeConfig::node(2) }.start().await;
-    a.connected(id, ConnectionClass::Bulk).await;
+    a.wait_until_connected(id, ConnectionClass::Bulk).await;
     assert_eq!(a.call_bulk(id, ECHO, "again").await, Ok("again".into()));
     assert_eq!(b.handler.received.lock().len(), 1);
 }
 
 #[tokio::test]
 async fn a_node_that_moves_is_found_at_its_new_address() {
-    let (a, b) = pair().await;
+    let (a, b) = start_connected_pair().await;
     let moved = NodeConfig::node(2).start().await;
     a.set_peers(&[(moved.id, moved.address)]);
     assert_eq!(a.call_bulk(moved.id, ECHO, "there").await, Ok("there".into()));
@@ -171,7 +171,7 @@ enum ProxyMode {
     Cutting,
 }
 
-async fn proxy(to: SocketAddr) -> (SocketAddr, watch::Sender<ProxyMode>) {
+async fn start_proxy(to: SocketAddr) -> (SocketAddr, watch::Sender<ProxyMode>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let mode = watch::Sender::new(ProxyMode::Open);
@@ -195,33 +195,33 @@ async fn proxy(to: SocketAddr) -> (SocketAddr, watch::Sender<ProxyMode>) {
 #[tokio::test]
 async fn a_call_right_after_a_loss_waits_for_the_next_connection() {
     let (a, b) = (NodeConfig::node(1).start().await, NodeConfig::node(2).start().await);
-    let (address, mode) = proxy(b.address).await;
+    let (address, mode) = start_proxy(b.address).await;
     a.set_peers(&[(b.id, address)]);
-    a.connected(b.id, ConnectionClass::Bulk).await;
+    a.wait_until_connected(b.id, ConnectionClass::Bulk).await;
     let started = std::time::Instant::now();
-    until("the connection is stable", || started.elapsed() > Duration::from_millis(1100)).await;
+    wait_until("the connection is stable", || started.elapsed() > Duration::from_millis(1100)).await;
     mode.send_replace(ProxyMode::Cutting);
-    until("lost", || a.handler.count_lost(b.id, ConnectionClass::Bulk) == 1).await;
+    wait_until("lost", || a.handler.count_lost(b.id, ConnectionClass::Bulk) == 1).await;
     assert_eq!(a.call_bulk(b.id, ECHO, "there?").await, Ok("there?".into()));
 }
 
 #[tokio::test]
 async fn keep_alive_detects_a_silent_node() {
     let (a, b) = (NodeConfig::node(1).start().await, NodeConfig::node(2).start().await);
-    let (address, mode) = proxy(b.address).await;
+    let (address, mode) = start_proxy(b.address).await;
     a.set_peers(&[(b.id, address)]);
-    a.connected(b.id, ConnectionClass::Heartbeat).await;
+    a.wait_until_connected(b.id, ConnectionClass::Heartbeat).await;
     let call = a.network.call(b.id, ConnectionClass::Heartbeat, request(WAIT, ""), TIMEOUT);
-    until("the request arrives", || !b.handler.received.lock().is_empty()).await;
+    wait_until("the request arrives", || !b.handler.received.lock().is_empty()).await;
     mode.send_replace(ProxyMode::Silent);
     let started = std::time::Instant::now();
     assert_eq!(call.await, Err(CallError::Unreachable));
-    // About a second on an idle machine.
+    // Detection takes about a second on an idle machine.
     assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
 }
 
 /// Proxies connections to `to`, limited to 100 kB per second in that direction.
-async fn slow_proxy(to: SocketAddr) -> SocketAddr {
+async fn start_slow_proxy(to: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -245,8 +245,8 @@ async fn slow_proxy(to: SocketAddr) -> SocketAddr {
 #[tokio::test]
 async fn a_request_slower_than_the_keep_alive_succeeds_on_the_second_attempt() {
     let (a, b) = (NodeConfig::node(1).start().await, NodeConfig::node(2).start().await);
-    a.set_peers(&[(b.id, slow_proxy(b.address).await)]);
-    a.connected(b.id, ConnectionClass::Bulk).await;
+    a.set_peers(&[(b.id, start_slow_proxy(b.address).await)]);
+    a.wait_until_connected(b.id, ConnectionClass::Bulk).await;
     let large = Bytes::from(vec![7; 750_000]);
     assert_eq!(a.call_bulk(b.id, ECHO, large.clone()).await.err(), Some(CallError::Unreachable));
     assert_eq!(a.call_bulk(b.id, ECHO, large).await.map(|echo| echo.len()), Ok(750_000));
@@ -266,6 +266,6 @@ async fn a_node_without_a_cluster_answers_only_probes() {
     a.set_peers(&[(NodeId(2), address)]);
     assert_eq!(a.call_bulk(NodeId(2), ECHO, "").await, Err(CallError::Unreachable));
     b.set_cluster("flock".into());
-    a.connected(NodeId(2), ConnectionClass::Bulk).await;
+    a.wait_until_connected(NodeId(2), ConnectionClass::Bulk).await;
     assert_eq!(a.call_bulk(NodeId(2), ECHO, "now").await, Ok("now".into()));
 }

@@ -28,13 +28,13 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The protocol version of the test nodes.
 const VERSION: u16 = 6;
 
-/// The requests that [`EchoHandler`] knows.
+/// The kinds of request that [`EchoHandler`] handles.
 const ECHO: u8 = 1;
 const REFUSE: u8 = 2;
 const ANSWER_TOO_LARGE: u8 = 3;
-/// Answered when the test allows it.
+/// A request that is answered only when the test adds a permit to the handler's gate.
 const WAIT: u8 = 4;
-/// Answered, but not recorded.
+/// A request that is answered, but not recorded as received.
 const PING: u8 = 5;
 
 fn request(kind: u8, payload: impl Into<Bytes>) -> Request {
@@ -156,7 +156,7 @@ impl Node {
     }
 
     /// Waits until `to` answers on this connection.
-    async fn connected(&self, to: NodeId, class: ConnectionClass) {
+    async fn wait_until_connected(&self, to: NodeId, class: ConnectionClass) {
         let answered = tokio::time::timeout(TIMEOUT, async {
             while self.network.call(to, class, request(PING, ""), TIMEOUT).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -166,17 +166,17 @@ impl Node {
     }
 }
 
-/// Two nodes; the first is connected to the second.
-async fn pair() -> (Node, Node) {
+/// Starts two nodes, and waits until the first is connected to the second.
+async fn start_connected_pair() -> (Node, Node) {
     let (a, b) = (NodeConfig::node(1).start().await, NodeConfig::node(2).start().await);
     a.set_peers(&[(b.id, b.address)]);
     for class in ConnectionClass::ALL {
-        a.connected(b.id, class).await;
+        a.wait_until_connected(b.id, class).await;
     }
     (a, b)
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+async fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let waited = tokio::time::timeout(TIMEOUT, async {
         while !holds() {
             tokio::time::sleep(Duration::from_millis(1)).await;

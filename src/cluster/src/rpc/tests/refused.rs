@@ -1,4 +1,4 @@
-//! Nodes that are refused.
+//! Tests that connections fail for a wrong cluster, node, protocol version or certificate.
 
 use crate::rpc::dial;
 use crate::rpc::dial::DialError;
@@ -88,7 +88,7 @@ async fn a_foreign_node_is_refused_with_the_reason() {
 async fn connections_to_the_wrong_node_or_cluster_stay_down() {
     let (a, b) = (NodeConfig::node(1).start().await, NodeConfig::node(2).start().await);
     let stranger = NodeConfig { cluster: "herd", ..NodeConfig::node(3) }.start().await;
-    // Node 4 had this address before.
+    // Dial each address under a wrong identity: node 4 is the previous owner of b's address.
     a.set_peers(&[(NodeId(4), b.address), (stranger.id, stranger.address), (NodeId(5), a.address)]);
     for id in [NodeId(4), stranger.id, NodeId(5)] {
         assert_eq!(a.call_bulk(id, ECHO, "").await, Err(CallError::Unreachable));
@@ -111,7 +111,7 @@ async fn an_inbound_connection_triggers_an_immediate_reconnect() {
     let b = NodeConfig { address, ..NodeConfig::node(2) }.start().await;
     let begin = Instant::now();
     b.set_peers(&[(a.id, a.address)]);
-    a.connected(id, ConnectionClass::Bulk).await;
+    a.wait_until_connected(id, ConnectionClass::Bulk).await;
     assert!(begin.elapsed() < Duration::from_secs(3), "{:?}", begin.elapsed());
 }
 
@@ -137,7 +137,7 @@ async fn nodes_connect_if_they_have_a_version_in_common() {
     }
 }
 
-/// Writes certificates to a folder.
+/// A certificate authority that writes the certificates it issues to a temporary directory.
 struct TestCa {
     folder: TempDir,
     authority: Authority,
@@ -150,7 +150,7 @@ impl TestCa {
         ca
     }
 
-    fn files(&self, name: &str, hosts: &[&str]) -> TlsFiles {
+    fn issue_certificate(&self, name: &str, hosts: &[&str]) -> TlsFiles {
         let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
         let signed = self.authority.node(name, &hosts).unwrap();
         let path = |file: &str| self.folder.path().join(file);
@@ -166,21 +166,21 @@ impl TestCa {
     }
 }
 
-fn secured(id: u64, files: &TlsFiles) -> NodeConfig {
+fn tls_node_config(id: u64, files: &TlsFiles) -> NodeConfig {
     NodeConfig { security: Security::Tls(Tls::read(files).unwrap()), ..NodeConfig::node(id) }
 }
 
 #[tokio::test]
 async fn nodes_of_one_authority_connect_with_tls() {
     let ca = TestCa::new();
-    let a = secured(1, &ca.files("a", &["127.0.0.1"])).start().await;
-    let b = secured(2, &ca.files("b", &["localhost", "127.0.0.1"])).start().await;
+    let a = tls_node_config(1, &ca.issue_certificate("a", &["127.0.0.1"])).start().await;
+    let b = tls_node_config(2, &ca.issue_certificate("b", &["localhost", "127.0.0.1"])).start().await;
     a.set_peers(&[(b.id, b.address)]);
     assert_eq!(a.call_bulk(b.id, ECHO, "secret").await, Ok("secret".into()));
     let by_name = format!("localhost:{}", b.address.port());
     assert_eq!(a.network.probe(&by_name, ECHO, "by name".into(), TIMEOUT).await, Ok("by name".into()));
     // New connections use the new certificate; the existing one stays.
-    b.network.secure(Security::Tls(Tls::read(&TestCa::new().files("b", &["127.0.0.1"])).unwrap()));
+    b.network.secure(Security::Tls(Tls::read(&TestCa::new().issue_certificate("b", &["127.0.0.1"])).unwrap()));
     assert_eq!(a.call_bulk(b.id, ECHO, "still").await, Ok("still".into()));
     assert_eq!(a.network.probe(&by_name, ECHO, "new".into(), TIMEOUT).await, Err(CallError::Unreachable));
 }
@@ -188,15 +188,17 @@ async fn nodes_of_one_authority_connect_with_tls() {
 #[tokio::test]
 async fn a_certificate_may_be_for_the_discovery_name() {
     let ca = TestCa::new();
-    let b = secured(2, &ca.files("b", &["nodes.example"])).start().await;
+    let b = tls_node_config(2, &ca.issue_certificate("b", &["nodes.example"])).start().await;
     let address = b.address.to_string();
-    let files = ca.files("a", &["a.example"]);
+    let files = ca.issue_certificate("a", &["a.example"]);
     for (found_by, answer) in [
         (Some("nodes.example"), Ok("found".into())),
         (Some("others.example"), Err(CallError::Unreachable)),
         (None, Err(CallError::Unreachable)),
     ] {
-        let a = secured(1, &TlsFiles { discovery_name: found_by.map(str::to_owned), ..files.clone() }).start().await;
+        let a = tls_node_config(1, &TlsFiles { discovery_name: found_by.map(str::to_owned), ..files.clone() })
+            .start()
+            .await;
         assert_eq!(a.network.probe(&address, ECHO, "found".into(), TIMEOUT).await, answer, "{found_by:?}");
         // For a host name, the certificate must name that host.
         let by_name = format!("localhost:{}", b.address.port());
@@ -207,11 +209,14 @@ async fn a_certificate_may_be_for_the_discovery_name() {
 #[tokio::test]
 async fn nodes_without_a_certificate_of_the_authority_are_refused() {
     let ca = TestCa::new();
-    let b = secured(2, &ca.files("b", &["127.0.0.1"])).start().await;
+    let b = tls_node_config(2, &ca.issue_certificate("b", &["127.0.0.1"])).start().await;
     // This node trusts the cluster's CA, but has a certificate from another CA.
-    let foreign = TlsFiles { ca: ca.files("c", &["c"]).ca, ..TestCa::new().files("foreign", &["127.0.0.1"]) };
+    let foreign = TlsFiles {
+        ca: ca.issue_certificate("c", &["c"]).ca,
+        ..TestCa::new().issue_certificate("foreign", &["127.0.0.1"])
+    };
     let other = TestCa::new();
-    let foreign_files = other.files("foreign", &["127.0.0.1"]);
+    let foreign_files = other.issue_certificate("foreign", &["127.0.0.1"]);
     let foreign = TlsFiles { certificate: foreign_files.certificate, key: foreign_files.key, ..foreign };
     // This node has no certificate.
     let mut roots = RootCertStore::empty();
@@ -233,8 +238,8 @@ async fn nodes_without_a_certificate_of_the_authority_are_refused() {
 #[tokio::test]
 async fn a_certificate_for_another_host_is_refused() {
     let ca = TestCa::new();
-    let a = secured(1, &ca.files("a", &["127.0.0.1"])).start().await;
-    let b = secured(2, &ca.files("b", &["b.example"])).start().await;
+    let a = tls_node_config(1, &ca.issue_certificate("a", &["127.0.0.1"])).start().await;
+    let b = tls_node_config(2, &ca.issue_certificate("b", &["b.example"])).start().await;
     a.set_peers(&[(b.id, b.address)]);
     assert_eq!(a.call_bulk(b.id, ECHO, "").await, Err(CallError::Unreachable));
 }
@@ -242,11 +247,11 @@ async fn a_certificate_for_another_host_is_refused() {
 #[test]
 fn tls_errors_name_the_file() {
     let ca = TestCa::new();
-    let files = ca.files("a", &["127.0.0.1"]);
+    let files = ca.issue_certificate("a", &["127.0.0.1"]);
     let missing = TlsFiles { key: ca.folder.path().join("missing.key"), ..files.clone() };
     assert!(Tls::read(&missing).unwrap_err().to_string().contains("missing.key"));
     let swapped = TlsFiles { ca: files.key.clone(), ..files.clone() };
     assert!(Tls::read(&swapped).unwrap_err().to_string().contains("a.key"));
-    let stray = TlsFiles { key: ca.files("b", &["127.0.0.1"]).key, ..files };
+    let stray = TlsFiles { key: ca.issue_certificate("b", &["127.0.0.1"]).key, ..files };
     assert!(Tls::read(&stray).unwrap_err().to_string().contains("b.key"), "a key of another certificate");
 }

@@ -38,7 +38,7 @@ async fn each_direction_is_cut_and_restored_independently() {
     let network = SimNetwork::new(1);
     let ((a, a_handler), (b, b_handler)) = (join(&network, 1), join(&network, 2));
     let call = a.call(B, ConnectionClass::Heartbeat, request(WAIT, ""), TIMEOUT);
-    until("the request arrives", || b_handler.received.lock().len() == 1).await;
+    wait_until("the request arrives", || b_handler.received.lock().len() == 1).await;
     network.cut(A, B);
     assert_eq!(call.await, Err(CallError::Unreachable), "it was in flight");
     assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO, ""), TIMEOUT).await, Err(CallError::Unreachable));
@@ -77,7 +77,7 @@ async fn a_duplicated_request_has_one_answer() {
     let ((a, _), (_b, handler)) = (join(&network, 1), join(&network, 2));
     network.set_conditions(A, B, LinkConditions { duplicate: 1.0, ..LinkConditions::default() });
     assert_eq!(a.call(B, ConnectionClass::Bulk, request(ECHO, "x"), TIMEOUT).await, Ok("x".into()));
-    until("both came", || handler.received.lock().len() == 2).await;
+    wait_until("both came", || handler.received.lock().len() == 2).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -97,7 +97,7 @@ async fn a_node_that_left_is_unreachable_until_it_joins_again() {
     let network = SimNetwork::new(1);
     let ((a, a_handler), (_b, b_handler)) = (join(&network, 1), join(&network, 2));
     let call = a.call(B, ConnectionClass::Bulk, request(WAIT, ""), TIMEOUT);
-    until("the request arrives", || b_handler.received.lock().len() == 1).await;
+    wait_until("the request arrives", || b_handler.received.lock().len() == 1).await;
     network.leave(B);
     assert_eq!(call.await, Err(CallError::Unreachable));
     let (_b, _) = join(&network, 2);

@@ -5,7 +5,9 @@ use crate::operator::commands::ClusterCommand;
 use crate::safeguard::Safeguard;
 use crate::simulation::client::SESSION_EXPIRY_SECONDS;
 use crate::simulation::injected_faults::InjectedFault;
-use crate::simulation::scenarios::{TIMEOUT, check, check_with_profile, client_in, node, profile, run, session, until};
+use crate::simulation::scenarios::{
+    TIMEOUT, check, check_with_profile, client_id_in_shard, node, profile, run, session, wait_until,
+};
 use crate::simulation::scripted_client::{Client, with_session_for_hours};
 use crate::simulation::service::is_served;
 use crate::simulation::world::{DAY_MS, FaultProfile, World};
@@ -21,16 +23,16 @@ use std::sync::Arc;
 fn a_slow_clock_does_not_set_the_time_after_a_full_restart() {
     check(InjectedFault::Without(Safeguard::RecordedTime), async |world| {
         let before = world.clock(0);
-        for number in 0..world.count() {
+        for number in 0..world.node_count() {
             world.crash(number, &mut Random(1)).await;
         }
         world.set_clock(0, Wall(before.0 - DAY_MS));
         [0, 1].into_iter().for_each(|number| world.start(number));
         let mut guarantee_holds = true;
         for (node, shard) in world.nodes().iter().zip(0..) {
-            let id = client_in(world, shard);
+            let id = client_id_in_shard(world, shard);
             drop(Client::connect_within(node, &id, with_session_for_hours, TIMEOUT).await);
-            until("it has left", || session(node, &id, Session::attached) == Some(false)).await;
+            wait_until("it has left", || session(node, &id, Session::attached) == Some(false)).await;
             let expires = session(node, &id, Session::expires).flatten().unwrap();
             guarantee_holds &= expires.0 >= before.0 + u64::from(SESSION_EXPIRY_SECONDS) * 1_000;
         }
@@ -43,14 +45,14 @@ fn a_slow_clock_does_not_set_the_time_after_a_full_restart() {
 }
 
 /// Drains the cluster to one voter, crashes all nodes, and starts only the voter, with a clock that is off by `off_ms`.
-/// Returns the voter's slot number.
+/// Returns the voter's index in the world.
 async fn start_only_voter(world: &World, off_ms: i64) -> usize {
     node(world, 0).member.command(ClusterCommand::Drain("n3".to_owned())).await.unwrap();
     task::sleep(10 * SECOND).await;
     let left = [0, 1].map(|group| voters(&node(world, 0), group));
     assert!(left[0].len() == 1 && left[0] == left[1], "{left:?}");
     let voter = world.ids().iter().position(|id| left[0].contains(&id.0)).unwrap();
-    for number in 0..world.count() {
+    for number in 0..world.node_count() {
         world.crash(number, &mut Random(1)).await;
     }
     world.set_clock(voter, Wall(world.clock(voter).0.saturating_add_signed(off_ms)));
@@ -62,7 +64,7 @@ async fn start_only_voter(world: &World, off_ms: i64) -> usize {
 /// Starts the other nodes, whose clocks are correct. Returns whether the session of "client" survives.
 async fn session_survives_when_others_start(world: &World, voter: usize) -> bool {
     task::sleep(10 * SECOND).await;
-    (0..world.count()).filter(|number| *number != voter).for_each(|number| world.start(number));
+    (0..world.node_count()).filter(|number| *number != voter).for_each(|number| world.start(number));
     task::sleep(10 * SECOND).await;
     Client::connect_within(&node(world, voter), "client", with_session_for_hours, TIMEOUT).await.session_present
 }

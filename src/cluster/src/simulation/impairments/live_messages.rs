@@ -1,6 +1,6 @@
 //! Connections, routes, wills and live messages across impaired links.
 
-use super::{SECOND, is_ready, roles};
+use super::{SECOND, is_ready, wait_for_shard_roles};
 use crate::raft::RaftTiming;
 use crate::requests::ClusterRequest;
 use crate::rpc::{LinkConditions, Request};
@@ -9,7 +9,7 @@ use crate::simulation::injected_faults::InjectedFault;
 use crate::simulation::mqtt_client::{MqttConnection, Received};
 use crate::simulation::node::SimulatedNode;
 use crate::simulation::scenarios::{
-    TIMEOUT, check, check_with_profile, is_replication, isolate, node, profile, run, until,
+    TIMEOUT, check, check_with_profile, is_replication, isolate, node, profile, run, wait_until,
 };
 use crate::simulation::scripted_client::{Client, with_session, with_will, without_session};
 use crate::simulation::world::{FaultProfile, World};
@@ -42,8 +42,8 @@ fn a_connect_across_a_cut_link_is_redirected() {
     }));
 }
 
-/// A client without a session that has subscribed to "topic".
-async fn live_subscriber(node: &SimulatedNode) -> Client {
+/// Connects a client without a persistent session, and subscribes it to "topic".
+async fn connect_live_subscriber(node: &SimulatedNode) -> Client {
     let mut subscriber = Client::connect(node, "subscriber", without_session).await.unwrap();
     assert!(subscriber.subscribe("topic", TIMEOUT).await);
     subscriber
@@ -60,11 +60,11 @@ fn is_forward(request: &Request) -> bool {
 fn a_lagging_node_drops_late_messages_from_a_fenced_process() {
     let five = FaultProfile { nodes: 5, shards: 1, ..profile() };
     check_with_profile(five, InjectedFault::Without(Safeguard::AnnounceFences), async |world| {
-        roles(world).await;
+        wait_for_shard_roles(world).await;
         let leads = |node: &Arc<SimulatedNode>| node.groups().unwrap().all().any(|group| group.leads());
         let followers: Vec<_> = world.nodes().into_iter().filter(|node| !leads(node)).collect();
         let (old, new, lagging) = (&followers[0], &followers[1], &followers[2]);
-        let mut subscriber = live_subscriber(lagging).await;
+        let mut subscriber = connect_live_subscriber(lagging).await;
         let mut publisher = Client::connect(old, "publisher", with_session).await.unwrap();
         let (from_node, to_node) = (old.id, lagging.id);
         let lose = |forwarded: bool| {
@@ -94,12 +94,12 @@ fn a_lagging_node_drops_late_messages_from_a_fenced_process() {
 fn a_publisher_waits_for_a_cut_link_only_until_the_cut_is_detected() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let (serving, excluded) = (node(world, 1), node(world, 2));
-        let subscriber = live_subscriber(&excluded).await;
+        let subscriber = connect_live_subscriber(&excluded).await;
         let mut publisher = Client::connect(&serving, "publisher", without_session).await.unwrap();
         let _other = Client::connect(&serving, "other", without_session).await.unwrap();
         world.network.cut(serving.id, excluded.id);
         assert!(publisher.publish("topic", "waits", QoS::AtLeastOnce).await);
-        // Without clients the node is not fenced, so the queue for it stays.
+        // Disconnect the subscriber: a node without clients is not declared dead, so the forward queue for it stays.
         drop(subscriber);
         task::sleep(4 * SECOND).await;
         Client::try_connect_within(&serving, "publisher", without_session, 2 * SECOND).await.is_some()
@@ -113,7 +113,7 @@ fn a_publisher_waits_for_a_cut_link_only_until_the_cut_is_detected() {
 fn a_publisher_waits_for_its_live_messages_while_the_link_is_not_cut() {
     check(InjectedFault::Without(Safeguard::WaitForForwarded), async |world| {
         let (old, new) = (node(world, 1), node(world, 2));
-        let mut subscriber = live_subscriber(&new).await;
+        let mut subscriber = connect_live_subscriber(&new).await;
         let mut publisher = Client::connect(&old, "publisher", with_session).await.unwrap();
         world.lost_requests.set(|_, _, _, request| is_forward(request));
         assert!(publisher.publish("topic", "first", QoS::AtLeastOnce).await);
@@ -158,7 +158,8 @@ fn a_connect_abandoned_while_waiting_for_a_will_publishes_no_will() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let mut subscriber = Client::connect(&node(world, 2), "subscriber", without_session).await.unwrap();
         assert!(subscriber.subscribe("will", TIMEOUT).await);
-        // At the leader, the CONNECT waits for the task that publishes the will. Elsewhere it waits for the local copy.
+        // On the leader, the CONNECT waits for the task that publishes the will. On another node, it waits for that
+        // node's copy of the will.
         for client_node in [node(world, 0), node(world, 1)] {
             world.lost_requests.set(|_, _, _, request| is_forward(request));
             drop(Client::connect(&client_node, "client", with_will(0)).await.unwrap());
@@ -177,7 +178,7 @@ fn a_connect_abandoned_while_waiting_for_a_will_publishes_no_will() {
 fn a_route_that_is_removed_late_is_published_again() {
     check(InjectedFault::Without(Safeguard::RepeatRoutes), async |world| {
         SWITCHED_OFF.with_borrow_mut(|off| off.push(Safeguard::ReplaceSlowLeader));
-        let first = live_subscriber(&node(world, 1)).await;
+        let first = connect_live_subscriber(&node(world, 1)).await;
         let mut second = Client::connect(&node(world, 1), "second", without_session).await.unwrap();
         let control = ShardId(world.profile.shards);
         world.lost_requests.set(move |_, _, class, request| is_replication(request, class, control));
@@ -186,7 +187,7 @@ fn a_route_that_is_removed_late_is_published_again() {
         second.send_subscribe("topic");
         task::sleep(9 * SECOND).await;
         world.lost_requests.clear();
-        assert!(second.suback(TIMEOUT).await);
+        assert!(second.wait_for_suback(TIMEOUT).await);
         task::sleep(TIMEOUT).await;
         let mut publisher = Client::connect(&node(world, 2), "publisher", without_session).await.unwrap();
         assert!(publisher.publish("topic", "routed", QoS::AtLeastOnce).await);
@@ -202,7 +203,7 @@ fn rare_heartbeats_lose_no_live_message_and_find_a_cut_link() {
     let timing = RaftTiming { heartbeat: 6 * SECOND, election_timeout: 20 * SECOND, ..RaftTiming::default() };
     assert!(run(FaultProfile { timing, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
         let (from, to) = (node(world, 1), node(world, 2));
-        let mut subscriber = live_subscriber(&to).await;
+        let mut subscriber = connect_live_subscriber(&to).await;
         let mut publisher = Client::connect(&from, "publisher", without_session).await.unwrap();
         world.set_conditions(
             from.id,
@@ -215,7 +216,7 @@ fn rare_heartbeats_lose_no_live_message_and_find_a_cut_link() {
         }
         subscriber.receive_all().await;
         world.network.cut(from.id, to.id);
-        until("one is set aside", || is_ready(&from) != is_ready(&to)).await;
+        wait_until("one is set aside", || is_ready(&from) != is_ready(&to)).await;
         subscriber.received.len() == 200
     }));
 }
@@ -225,11 +226,11 @@ fn rare_heartbeats_lose_no_live_message_and_find_a_cut_link() {
 #[test]
 fn live_messages_get_through_a_slow_link() {
     assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
-        let (leader, followers, _) = roles(world).await;
+        let (leader, followers, _) = wait_for_shard_roles(world).await;
         let leads_nothing = |from: &Arc<SimulatedNode>| !from.groups().unwrap().control().leads();
         let from = followers.into_iter().map(|number| node(world, number)).find(leads_nothing).unwrap();
         let to = node(world, leader);
-        let mut subscriber = live_subscriber(&to).await;
+        let mut subscriber = connect_live_subscriber(&to).await;
         let mut publisher = Client::connect(&from, "publisher", without_session).await.unwrap();
         world.set_conditions(from.id, to.id, LinkConditions { bytes_per_second: 30_000, ..LinkConditions::default() });
         for _ in 0..12 {
@@ -258,7 +259,7 @@ fn a_route_gets_through_a_slow_link() {
 fn live_messages_are_kept_while_their_link_flaps() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let (from, to) = (node(world, 1), node(world, 2));
-        let mut subscriber = live_subscriber(&to).await;
+        let mut subscriber = connect_live_subscriber(&to).await;
         let mut publisher = Client::connect(&from, "publisher", without_session).await.unwrap();
         world.lost_requests.set(|_, _, _, request| is_forward(request));
         assert!(publisher.publish("topic", "kept", QoS::AtLeastOnce).await);
@@ -266,7 +267,7 @@ fn live_messages_are_kept_while_their_link_flaps() {
             task::sleep(3 * SECOND).await;
             world.network.cut(from.id, to.id);
             task::sleep(SECOND / 2).await;
-            world.heal();
+            world.heal_network();
         }
         world.lost_requests.clear();
         subscriber.receive_all().await;

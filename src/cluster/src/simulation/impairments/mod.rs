@@ -29,9 +29,9 @@ fn voters(node: &SimulatedNode, shard: u16) -> BTreeSet<u64> {
     node.groups().unwrap().get(ShardId(shard)).unwrap().members().voters.into_iter().collect()
 }
 
-/// Waits until the one shard of a larger cluster has its three voters. Returns the numbers of its leader, of its other voters,
-/// and of the other nodes.
-async fn roles(world: &World) -> (usize, Vec<usize>, Vec<usize>) {
+/// Waits until the only shard of a cluster with more than three nodes has its three voters. Returns the node indexes of
+/// its leader, of its other voters, and of its learners.
+async fn wait_for_shard_roles(world: &World) -> (usize, Vec<usize>, Vec<usize>) {
     // Wait until the leaders have moved to their preferred nodes.
     task::sleep(15 * SECOND).await;
     let (ids, first) = (world.ids(), node(world, 0));

@@ -3,7 +3,7 @@
 use super::{REDIRECTED, SECOND, is_ready, large_store_profile, submit_retained};
 use crate::safeguard::Safeguard;
 use crate::simulation::injected_faults::InjectedFault;
-use crate::simulation::scenarios::{TIMEOUT, check, check_with_profile, node, run, until};
+use crate::simulation::scenarios::{TIMEOUT, check, check_with_profile, node, run, wait_until};
 use crate::simulation::scripted_client::{Client, with_session, without_session};
 use crate::simulation::service::is_served;
 use crate::simulation::world::World;
@@ -12,10 +12,10 @@ use nightjar_platform::task;
 use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
 
-/// Pairs of memory and disk watermarks.
+/// These constants are pairs of memory and disk watermarks that cause no shortage, or the named one.
 const NO_SHORTAGE: (u64, u64) = (u64::MAX, 0);
-const NO_DISK: (u64, u64) = (u64::MAX, u64::MAX);
-const NO_MEMORY: (u64, u64) = (1, 0);
+const DISK_SHORTAGE: (u64, u64) = (u64::MAX, u64::MAX);
+const MEMORY_SHORTAGE: (u64, u64) = (1, 0);
 
 /// Sets the watermarks of these nodes, and waits until heartbeats have spread the result.
 async fn set_watermarks(world: &World, numbers: &[usize], (memory, disk): (u64, u64)) {
@@ -32,7 +32,7 @@ fn a_node_short_of_disk_redirects_publishers_while_others_have_space() {
         let mut subscriber = Client::connect(&other, "subscriber", with_session).await.unwrap();
         assert!(subscriber.subscribe("topic", TIMEOUT).await);
         let mut publisher = Client::connect(&short_node, "publisher", with_session).await.unwrap();
-        set_watermarks(world, &[1], NO_DISK).await;
+        set_watermarks(world, &[1], DISK_SHORTAGE).await;
         publisher.send_publish("topic", "stored", QoS::ExactlyOnce, false);
         if publisher.next_reason(TIMEOUT).await != REDIRECTED {
             return false;
@@ -43,7 +43,7 @@ fn a_node_short_of_disk_redirects_publishers_while_others_have_space() {
         let mut publisher = Client::connect(&other, "publisher", with_session).await.unwrap();
         assert!(publisher.publish_again("topic", "stored").await);
 
-        set_watermarks(world, &[0, 2], NO_DISK).await;
+        set_watermarks(world, &[0, 2], DISK_SHORTAGE).await;
         assert!(world.nodes().iter().all(|node| is_ready(node)));
         let mut publisher = Client::connect(&short_node, "publisher", with_session).await.unwrap();
         publisher.send_publish("topic", "refused", QoS::AtLeastOnce, false);
@@ -62,14 +62,14 @@ fn a_node_short_of_memory_redirects_retains_and_subscribes() {
         let mut retainer = Client::connect(&short_node, "retains", without_session).await.unwrap();
         let mut new_subscriber = Client::connect(&short_node, "subscribes", with_session).await.unwrap();
         let mut plain_publisher = Client::connect(&short_node, "stays", without_session).await.unwrap();
-        set_watermarks(world, &[1], NO_MEMORY).await;
+        set_watermarks(world, &[1], MEMORY_SHORTAGE).await;
         retainer.send_retained("topic", "value");
         new_subscriber.send_subscribe("topic");
         let are_redirected =
             [retainer.next_reason(TIMEOUT).await, new_subscriber.next_reason(TIMEOUT).await] == [REDIRECTED; 2];
         assert!(plain_publisher.publish("other", "passes", QoS::AtLeastOnce).await);
 
-        set_watermarks(world, &[0], NO_MEMORY).await;
+        set_watermarks(world, &[0], MEMORY_SHORTAGE).await;
         world.crash(2, &mut Random(1)).await;
         task::sleep(2 * SECOND).await;
         plain_publisher.send_retained("topic", "value");
@@ -88,20 +88,20 @@ fn a_node_short_of_memory_redirects_retains_and_subscribes() {
 async fn reason_with_paused_checkpoints(world: &World, paused: &[usize]) -> Option<ReasonCode> {
     for number in paused.iter().copied() {
         world.stop(number).await;
-        // One message fills the overlay.
+        // With this limit, a single message is enough to trigger a checkpoint.
         world.set_checkpoint_overlay_bytes(number, 20_000);
         world.start(number);
         assert!(is_served(world, number, TIMEOUT).await);
     }
     paused.iter().for_each(|number| world.pause_checkpoints(*number, true));
     let lagging = node(world, 1);
-    // A checkpoint starts with the first message, and blocks.
+    // The first message triggers a checkpoint, which cannot finish while checkpoints are paused.
     submit_retained(&lagging, 100_000);
     task::sleep(SECOND).await;
-    until("a checkpoint begins", || !world.nodes().iter().any(|node| node.store.congested())).await;
+    wait_until("a checkpoint begins", || !world.nodes().iter().any(|node| node.store.congested())).await;
     let mut publisher = Client::connect_within(&lagging, "publisher", without_session, TIMEOUT).await;
     submit_retained(&lagging, 100_000);
-    until("they lag", || paused.iter().all(|number| node(world, *number).store.congested())).await;
+    wait_until("they lag", || paused.iter().all(|number| node(world, *number).store.congested())).await;
     publisher.send_retained("topic", "waits");
     let reason = publisher.next_reason(6 * SECOND).await;
     let advice = lagging.member.status().advice.join("; ");

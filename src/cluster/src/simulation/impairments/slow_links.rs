@@ -1,6 +1,6 @@
 //! Slow, distant and lossy links, and the choice of leaders across them.
 
-use super::{REDIRECTED, SECOND, is_ready, large_store_profile, roles, submit_retained, voters};
+use super::{REDIRECTED, SECOND, is_ready, large_store_profile, submit_retained, voters, wait_for_shard_roles};
 use crate::operator::commands::ClusterCommand;
 use crate::raft::RaftTiming;
 use crate::requests::ClusterRequest;
@@ -8,7 +8,7 @@ use crate::rpc::{ConnectionClass, LinkConditions};
 use crate::safeguard::{SWITCHED_OFF, Safeguard};
 use crate::simulation::injected_faults::InjectedFault;
 use crate::simulation::scenarios::{
-    TIMEOUT, check, check_with_profile, is_replication, node, profile, run, transfer, until,
+    TIMEOUT, check, check_with_profile, is_replication, node, profile, run, transfer, wait_until,
 };
 use crate::simulation::scripted_client::{Client, with_session, without_session};
 use crate::simulation::service::is_served;
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The bandwidth of a slow uplink, in bytes per second.
-const SLOW_UPLINK: u64 = 8_000;
+const SLOW_UPLINK_BYTES_PER_SECOND: u64 = 8_000;
 
 /// A follower's uplink is so slow that heartbeats pass but messages do not. The other nodes still answer SUBSCRIBE, and
 /// accept its clients.
@@ -34,7 +34,7 @@ fn a_very_slow_uplink_does_not_block_other_nodes() {
         let (leader, slow) = (node(world, 0), node(world, 1));
         let mut publisher = Client::connect(&slow, "publisher", with_session).await.unwrap();
         let mut subscriber = Client::connect(&leader, "subscriber", with_session).await.unwrap();
-        world.slow_down_uplink(slow.id, SLOW_UPLINK);
+        world.slow_down_uplink(slow.id, SLOW_UPLINK_BYTES_PER_SECOND);
         publisher.send_retained("large", &"x".repeat(150_000));
         task::sleep(SECOND).await;
         if !subscriber.subscribe("topic", 4 * SECOND).await {
@@ -43,7 +43,7 @@ fn a_very_slow_uplink_does_not_block_other_nodes() {
         assert_eq!(publisher.next_reason(4 * SECOND).await, REDIRECTED);
         assert!(slow.member.status().unready().is_some_and(|why| why.contains("writes are not reaching")));
         assert!(Client::try_connect_within(&leader, "publisher", with_session, 5 * SECOND).await.is_some());
-        world.heal();
+        world.heal_network();
         is_served(world, 1, TIMEOUT).await
     });
 }
@@ -56,10 +56,10 @@ fn a_leader_with_a_very_slow_uplink_is_replaced() {
         FaultProfile { shards: 1, ..large_store_profile() },
         InjectedFault::Without(Safeguard::ReplaceSlowLeader),
         async |world| {
-            let (leader, followers, _) = roles(world).await;
+            let (leader, followers, _) = wait_for_shard_roles(world).await;
             let (slow, other) = (node(world, leader), node(world, followers[0]));
             let mut publisher = Client::connect(&other, "publisher", with_session).await.unwrap();
-            world.slow_down_uplink(slow.id, SLOW_UPLINK);
+            world.slow_down_uplink(slow.id, SLOW_UPLINK_BYTES_PER_SECOND);
             for timeout in [4 * SECOND, SECOND] {
                 publisher.send_retained("large", &"x".repeat(150_000));
                 if publisher.next_reason(timeout).await.is_none_or(ReasonCode::is_error) {
@@ -93,7 +93,7 @@ fn a_slow_leader_that_keeps_missing_a_voter_is_replaced() {
     assert!(run(FaultProfile { shards: 1, ..large_store_profile() }, InjectedFault::None, &async |world: &Arc<
         World,
     >| {
-        let (leader, followers, _) = roles(world).await;
+        let (leader, followers, _) = wait_for_shard_roles(world).await;
         let (slow, missed, other) = (node(world, leader).id, node(world, followers[0]).id, node(world, followers[1]));
         let group = other.groups().unwrap().get(ShardId(0)).unwrap();
         for is_missed in [true, false].into_iter().cycle().take(8) {
@@ -114,7 +114,7 @@ fn a_slow_leader_that_renews_no_leases_is_replaced() {
     assert!(run(FaultProfile { shards: 1, ..large_store_profile() }, InjectedFault::None, &async |world: &Arc<
         World,
     >| {
-        let (leader, followers, _) = roles(world).await;
+        let (leader, followers, _) = wait_for_shard_roles(world).await;
         let slow = node(world, leader).id;
         transfer(world, ShardId(1), leader).await;
         world.lost_requests.set(move |from, to, class, request| {
@@ -154,8 +154,8 @@ fn a_stopping_leader_avoids_a_slow_successor() {
     assert!(run(FaultProfile { shards: 1, ..large_store_profile() }, InjectedFault::None, &async |world: &Arc<
         World,
     >| {
-        let (slow, followers, _) = roles(world).await;
-        world.slow_down_uplink(world.ids()[slow], SLOW_UPLINK);
+        let (slow, followers, _) = wait_for_shard_roles(world).await;
+        world.slow_down_uplink(world.ids()[slow], SLOW_UPLINK_BYTES_PER_SECOND);
         submit_retained(&node(world, followers[0]), 150_000);
         task::sleep(2 * TIMEOUT).await;
         let leads = |number: &usize| node(world, *number).member.leads(ShardId(0));
@@ -171,7 +171,7 @@ fn a_stopping_leader_avoids_a_slow_successor() {
 #[test]
 fn a_slow_commit_of_a_former_leader_keeps_no_lease_alive() {
     assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
-        let (former, followers, _) = roles(world).await;
+        let (former, followers, _) = wait_for_shard_roles(world).await;
         let from_node = world.ids()[former];
         world.lost_requests.set(move |from, _, class, _| from == from_node && class == ConnectionClass::Bulk);
         SWITCHED_OFF.set(vec![Safeguard::ReplaceSlowLeader]);
@@ -197,7 +197,7 @@ fn a_slow_commit_of_a_former_leader_keeps_no_lease_alive() {
 fn no_vote_moves_to_a_node_that_lags() {
     let four = FaultProfile { nodes: 4, shards: 1, ..profile() };
     check_with_profile(four, InjectedFault::Without(Safeguard::CatchUpBeforeVoting), async |world| {
-        let (leader, followers, learners) = roles(world).await;
+        let (leader, followers, learners) = wait_for_shard_roles(world).await;
         let leader = node(world, leader);
         let drained = world.ids()[followers[0]];
         let lagging = world.ids()[learners[0]];
@@ -211,7 +211,7 @@ fn no_vote_moves_to_a_node_that_lags() {
         let name = format!("n{}", learners[0] + 1);
         assert!(!guarantee_holds || advice.contains(&format!("{name} is behind")), "{advice}");
         world.lost_requests.clear();
-        until("the vote moves", || !voters(&leader, 0).contains(&drained.0)).await;
+        wait_until("the vote moves", || !voters(&leader, 0).contains(&drained.0)).await;
         guarantee_holds
     });
 }
@@ -222,19 +222,19 @@ fn no_vote_moves_to_a_node_that_lags() {
 fn a_leader_that_is_slow_to_receive_is_replaced() {
     let fault = InjectedFault::Without(Safeguard::ReplaceAwaitedLeader);
     check_with_profile(FaultProfile { shards: 1, ..large_store_profile() }, fault, async |world| {
-        let (leader, followers, _) = roles(world).await;
+        let (leader, followers, _) = wait_for_shard_roles(world).await;
         let mut publishers = Vec::new();
         for late in followers.into_iter().map(|number| node(world, number)) {
             publishers.push(Client::connect(&late, &late.id.to_string(), with_session).await.unwrap());
             let conditions = LinkConditions { bytes_per_second: 20_000, ..LinkConditions::default() };
             world.set_conditions(late.id, world.ids()[leader], conditions);
         }
-        let begin = world.elapsed();
+        let begin = world.elapsed_ms();
         publishers.iter_mut().for_each(|publisher| publisher.send_retained("large", &"x".repeat(150_000)));
         for publisher in &mut publishers {
             assert!(publisher.next_reason(TIMEOUT).await.is_some_and(|reason| !reason.is_error()));
         }
-        world.elapsed() - begin < 5_000
+        world.elapsed_ms() - begin < 5_000
     });
 }
 
@@ -243,12 +243,12 @@ fn a_leader_that_is_slow_to_receive_is_replaced() {
 fn a_slow_minority_does_not_replace_the_leader() {
     let five = FaultProfile { nodes: 5, shards: 1, ..large_store_profile() };
     assert!(run(five, InjectedFault::None, &async |world: &Arc<World>| {
-        let (leader, followers, _) = roles(world).await;
+        let (leader, followers, _) = wait_for_shard_roles(world).await;
         transfer(world, ShardId(1), leader).await;
         let mut publishers = Vec::new();
         for slow in followers.into_iter().map(|number| node(world, number)) {
             publishers.push(Client::connect(&slow, &slow.id.to_string(), with_session).await.unwrap());
-            world.slow_down_uplink(slow.id, SLOW_UPLINK);
+            world.slow_down_uplink(slow.id, SLOW_UPLINK_BYTES_PER_SECOND);
         }
         publishers.iter_mut().for_each(|publisher| publisher.send_retained("large", &"x".repeat(150_000)));
         for publisher in &mut publishers {
@@ -266,7 +266,7 @@ fn a_leader_whose_last_voter_is_behind_is_not_ready() {
         FaultProfile { shards: 1, ..profile() },
         InjectedFault::Without(Safeguard::GiveUpWhenStalled),
         async |world| {
-            let (number, followers, _) = roles(world).await;
+            let (number, followers, _) = wait_for_shard_roles(world).await;
             transfer(world, ShardId(1), number).await;
             let leader = node(world, number);
             let lagging = world.ids()[followers[0]];
@@ -289,7 +289,7 @@ fn a_leader_that_was_blamed_for_the_links_of_others_comes_back() {
     assert!(run(FaultProfile { shards: 1, ..large_store_profile() }, InjectedFault::None, &async |world: &Arc<
         World,
     >| {
-        let (leader, followers, _) = roles(world).await;
+        let (leader, followers, _) = wait_for_shard_roles(world).await;
         followers.iter().for_each(|number| world.slow_down_uplink(world.ids()[*number], 20_000));
         for _ in 0..3 {
             followers.iter().for_each(|number| submit_retained(&node(world, *number), 150_000));
@@ -310,7 +310,7 @@ fn lose_full_packets(world: &Arc<World>, sender: NodeId) {
             return false;
         }
         let mut stuck_until = stuck_until.lock();
-        let now = crate::simulation::history::elapsed();
+        let now = crate::simulation::history::elapsed_ms();
         let until = stuck_until.entry((to, class)).or_default();
         if request.payload.len() > MTU && now >= *until {
             *until = now + RECONNECT_MS;
@@ -357,14 +357,14 @@ fn a_distant_leader_is_replaced() {
 #[test]
 fn an_intermittently_distant_leader_stays_replaced() {
     assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
-        let (leader, followers, _) = roles(world).await;
+        let (leader, followers, _) = wait_for_shard_roles(world).await;
         let term = || node(world, followers[0]).groups().unwrap().get(ShardId(0)).unwrap().leadership().term;
         let mut terms = Vec::new();
         for _ in 0..2 {
             world.delay_links(node(world, leader).id, Duration::from_millis(60));
             task::sleep(5 * SECOND).await;
             terms.push(term());
-            world.heal();
+            world.heal_network();
             task::sleep(15 * SECOND).await;
         }
         terms == [term(); 2]

@@ -1,10 +1,10 @@
 //! Voters that are missing, lack the data or have a hung disk.
 
-use super::{REDIRECTED, SECOND, is_ready, roles, voters};
+use super::{REDIRECTED, SECOND, is_ready, voters, wait_for_shard_roles};
 use crate::rpc::ConnectionClass;
 use crate::safeguard::Safeguard;
 use crate::simulation::injected_faults::InjectedFault;
-use crate::simulation::scenarios::{TIMEOUT, check, check_with_profile, node, profile, run, transfer, until};
+use crate::simulation::scenarios::{TIMEOUT, check, check_with_profile, node, profile, run, transfer, wait_until};
 use crate::simulation::scripted_client::{Client, without_session};
 use crate::simulation::service::is_served;
 use crate::simulation::world::{FaultProfile, World};
@@ -22,7 +22,7 @@ fn publishers_are_redirected_when_a_shard_has_no_majority() {
     let five = FaultProfile { nodes: 5, shards: 1, ..profile() };
     for does_leader_die in [true, false] {
         check_with_profile(five, InjectedFault::Without(Safeguard::GiveUpWhenStalled), async |world| {
-            let (leader, followers, learners) = roles(world).await;
+            let (leader, followers, learners) = wait_for_shard_roles(world).await;
             let dead = [followers[0], if does_leader_die { leader } else { followers[1] }];
             let stalled = node(world, if does_leader_die { learners[0] } else { leader });
             let other = node(world, learners[1]);
@@ -58,7 +58,7 @@ fn the_vote_of_a_node_whose_disk_hangs_moves() {
     let four = FaultProfile { nodes: 4, shards: 1, ..profile() };
     for does_leader_hang in [false, true] {
         check_with_profile(four, InjectedFault::Without(Safeguard::MoveVotesOfHanging), async |world| {
-            let (leader, followers, learners) = roles(world).await;
+            let (leader, followers, learners) = wait_for_shard_roles(world).await;
             let hanging = if does_leader_hang { leader } else { followers[0] };
             let spare = node(world, learners[0]);
             world.set_disk_latency(hanging, 1_000_000);
@@ -112,11 +112,11 @@ fn a_voter_that_lacks_the_data_is_no_replica() {
             to == lagging && class != ConnectionClass::Heartbeat && request.group < shards
         });
         world.start(1);
-        until("it is up", || node(world, 0).member.status().nodes_up() == 3).await;
+        wait_until("it is up", || node(world, 0).member.status().nodes_up() == 3).await;
         task::sleep(SECOND).await;
         let is_reported = missing() == [usize::from(shards); 3];
         world.lost_requests.clear();
-        until("it has caught up", || missing() == [0; 3]).await;
+        wait_until("it has caught up", || missing() == [0; 3]).await;
         is_reported
     }));
 }
