@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 
 /// How long a shutdown waits beyond `node.shutdown_timeout`. Only a hung disk takes this long.
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(30);
-/// How often a publish checks whether the store has caught up.
-const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(5);
+/// How often a publish that waits because of backpressure checks whether the store accepts messages again.
+const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running broker, from [`Builder::start`](super::Builder::start). Use an [`Arc`] to share it between threads or tasks.
 ///
@@ -43,7 +43,7 @@ impl Broker {
     /// # Errors
     /// When the message is invalid, a quota rejects it, or the broker has stopped.
     pub async fn publish(&self, message: Message) -> Result<(), Error> {
-        self.call(|shared| publish(shared, message)).await
+        self.run_on_event_loop(|shared| publish(shared, message)).await
     }
 
     /// Like [`publish`](Self::publish), but blocks this thread.
@@ -61,7 +61,7 @@ impl Broker {
     /// When the filter is invalid, a limit rejects the subscription, or the broker has stopped.
     pub async fn subscribe(&self, filter: &str) -> Result<Subscription, Error> {
         let (filter, lifecycle) = (filter.to_owned(), self.node.lifecycle.clone());
-        self.call(|shared| Subscription::open(shared.local_listener.clone(), filter, lifecycle)).await
+        self.run_on_event_loop(|shared| Subscription::open(shared.local_listener.clone(), filter, lifecycle)).await
     }
 
     /// Like [`subscribe`](Self::subscribe), but blocks this thread.
@@ -84,7 +84,7 @@ impl Broker {
     /// [`Error::Failed`] if the broker has failed.
     pub async fn stopped(&self) -> Result<(), Error> {
         self.node.lifecycle.reached(Phase::Stopped).await;
-        self.outcome()
+        self.check_failure()
     }
 
     /// Disconnects the clients and stops the broker. Blocks until the broker has released its ports and its data directory.
@@ -94,20 +94,20 @@ impl Broker {
     /// stopped 30 seconds after `node.shutdown_timeout`.
     pub fn shutdown(&self) -> Result<(), Error> {
         let result = self.node.stop(SHUTDOWN_MARGIN);
-        self.outcome()?;
+        self.check_failure()?;
         result.map_err(|error| match error {
             StopError::Node(error) => Error::Failed(error.to_string()),
             StopError::TimedOut(timeout) => Error::ShutdownTimedOut(timeout),
         })
     }
 
-    fn outcome(&self) -> Result<(), Error> {
+    fn check_failure(&self) -> Result<(), Error> {
         self.failure().map_or(Ok(()), |reason| Err(Error::Failed(reason)))
     }
 
-    /// Runs a request on a loop thread, once the broker serves clients. The broker keeps counters and write queues in
-    /// thread-local storage, so its code must not run on a thread of the host.
-    async fn call<T, F>(&self, request: impl FnOnce(Arc<NodeShared>) -> F) -> Result<T, Error>
+    /// Runs a request on one of the broker's event loop threads, once the broker serves clients. The broker keeps
+    /// counters and write queues in thread-local storage, so its code must not run on a thread of the host program.
+    async fn run_on_event_loop<T, F>(&self, request: impl FnOnce(Arc<NodeShared>) -> F) -> Result<T, Error>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Error>> + Send + 'static,
@@ -115,7 +115,7 @@ impl Broker {
         let Running { lifecycle, shared, event_loop, .. } = &self.node;
         lifecycle.reached(Phase::Serving).await;
         let shared = shared.upgrade().filter(|_| lifecycle.phase() == Phase::Serving);
-        let request = request(shared.ok_or_else(|| Error::ended(lifecycle))?);
+        let request = request(shared.ok_or_else(|| Error::stopped_or_failed(lifecycle))?);
         let (sender, result) = oneshot::channel();
         // Cancelling the call aborts the task.
         let _task = {
@@ -127,7 +127,7 @@ impl Broker {
             // The task has panicked, or its runtime has ended. In both cases the broker stops.
             Err(_) => {
                 lifecycle.reached(Phase::Stopping).await;
-                Err(Error::ended(lifecycle))
+                Err(Error::stopped_or_failed(lifecycle))
             }
         }
     }
@@ -135,7 +135,7 @@ impl Broker {
 
 impl Drop for Broker {
     fn drop(&mut self) {
-        // A failure was logged when it happened.
+        // Only a timeout is logged here. A broker failure was already logged when it happened.
         if let Err(error @ Error::ShutdownTimedOut(_)) = self.shutdown() {
             tracing::warn!(%error, "shutdown timed out: the next start will recover the data");
         }
@@ -164,7 +164,7 @@ async fn publish(shared: Arc<NodeShared>, message: Message) -> Result<(), Error>
     (message.qos, message.retain) = (qos, retain);
     drop(payload);
     while shared.store.congested() {
-        task::sleep(BACKPRESSURE_INTERVAL).await;
+        task::sleep(BACKPRESSURE_POLL_INTERVAL).await;
     }
     match Handle::new(Arc::clone(&shared.broker)).publish(message).await {
         reason if reason.is_error() => Err(Error::Rejected(reason)),

@@ -57,7 +57,7 @@ impl Message {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The broker did not start. It holds no port or lock.
+    /// The broker did not start. No port stays bound, and the data directory is not locked.
     #[error(transparent)]
     Start(#[from] node::Error),
     /// An argument is invalid.
@@ -81,8 +81,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// The error for a broker that no longer serves.
-    fn ended(lifecycle: &Lifecycle) -> Self {
+    /// The error for a call to a broker that has stopped or failed.
+    fn stopped_or_failed(lifecycle: &Lifecycle) -> Self {
         lifecycle.failure().map_or(Self::Stopped, Self::Failed)
     }
 }

@@ -15,11 +15,12 @@ use std::io;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-/// Messages that are read ahead for the host. Further messages stay in the broker, within the limits of the session.
-const READ_AHEAD: usize = 16;
+/// The number of messages that are read ahead for the host program. Further messages stay in the broker, within the
+/// limits of the session.
+const READ_AHEAD_MESSAGES: usize = 16;
 /// The Receive Maximum. This many acknowledgements fit into the socket's buffer, so writing one never waits for the broker.
-const WINDOW: u16 = 64;
-const READ_BYTES: usize = 16 << 10;
+const RECEIVE_MAXIMUM: u16 = 64;
+const READ_CHUNK_BYTES: usize = 16 << 10;
 
 /// The messages that match a topic filter, from [`Broker::subscribe`](super::Broker::subscribe). Dropping it unsubscribes.
 ///
@@ -41,7 +42,7 @@ impl Subscription {
     pub async fn recv(&mut self) -> Result<Message, Error> {
         match self.messages.recv().await {
             Some(Ok(message)) => Ok(message),
-            _ if self.lifecycle.phase() >= Phase::Stopping => Err(Error::ended(&self.lifecycle)),
+            _ if self.lifecycle.phase() >= Phase::Stopping => Err(Error::stopped_or_failed(&self.lifecycle)),
             Some(Err(error)) => Err(error),
             None => Err(Error::Disconnected(io::ErrorKind::NotConnected.into())),
         }
@@ -62,15 +63,15 @@ impl Subscription {
         parsed.map_err(|error| invalid(error.to_string()))?;
         listener.limits().check_filter(&filter).map_err(invalid)?;
         let socket = listener.connect().await.map_err(Error::Disconnected)?;
-        let mut connection = Connection { socket, input: Vec::new(), handled: 0 };
+        let mut connection = Connection { socket, input: Vec::new(), consumed_bytes: 0 };
         let early = connection.subscribe(filter).await?;
-        let (sender, messages) = channel(READ_AHEAD);
+        let (sender, messages) = channel(READ_AHEAD_MESSAGES);
         let subscription = Self { messages, lifecycle: lifecycle.clone() };
         task::spawn(async move {
             let error = tokio::select! {
                 Err(error) = connection.forward(early, &sender) => error,
                 () = sender.closed() => return,
-                // Otherwise the shutdown would wait for a host that does not read.
+                // Stop forwarding, or the shutdown would wait for a host program that does not read its messages.
                 () = lifecycle.reached(Phase::Stopping) => return,
             };
             drop(connection);
@@ -85,15 +86,15 @@ impl Subscription {
 struct Connection {
     socket: UnixStream,
     input: Vec<u8>,
-    /// The length of the packets at the start of `input` that were already returned.
-    handled: usize,
+    /// The number of bytes at the start of `input` that belong to packets that were already returned.
+    consumed_bytes: usize,
 }
 
 impl Connection {
     /// Connects and subscribes. Returns the messages that arrive before SUBACK, which MQTT 5 allows (section 3.8.4).
     async fn subscribe(&mut self, filter: String) -> Result<Vec<Publish>, Error> {
         let mut connect = Connect::new(Version::V5, "");
-        (connect.clean_start, connect.keep_alive, connect.properties.receive_maximum) = (true, 0, WINDOW);
+        (connect.clean_start, connect.keep_alive, connect.properties.receive_maximum) = (true, 0, RECEIVE_MAXIMUM);
         self.send(&Packet::Connect(Box::new(connect))).await?;
         let mut early = Vec::new();
         loop {
@@ -115,7 +116,7 @@ impl Connection {
         }
     }
 
-    /// Passes messages to the host, and reads only as fast as the host does.
+    /// Forwards messages to the host program, reading from the broker only as fast as the host receives them.
     async fn forward(
         &mut self,
         early: Vec<Publish>,
@@ -130,7 +131,7 @@ impl Connection {
             let Packet::Publish(Publish { topic, payload, qos, retain, packet_id, .. }) = packet else { continue };
             host.send(Ok(Message { topic, payload, qos, retain })).await.map_err(|_| Error::Stopped)?;
             if qos > QoS::AtMostOnce {
-                // If the broker has closed the connection, the packets that remain to be read give the reason.
+                // Ignore a write error: if the broker has closed the connection, the next reads report the reason.
                 let _ = self.send(&Packet::PubAck(Ack::new(packet_id, ReasonCode::Success))).await;
             }
         }
@@ -146,20 +147,20 @@ impl Connection {
         let malformed = |error| Error::Disconnected(io::Error::new(io::ErrorKind::InvalidData, error));
         loop {
             if let Some(frame) =
-                frame::peek(&self.input[self.handled..], MAX_PACKET_SIZE, Version::V5).map_err(malformed)?
+                frame::peek(&self.input[self.consumed_bytes..], MAX_PACKET_SIZE, Version::V5).map_err(malformed)?
             {
-                self.handled += frame.size;
+                self.consumed_bytes += frame.size;
                 return match decode(&frame, Version::V5).map_err(malformed)? {
                     Packet::Disconnect(disconnect) => Err(Error::Rejected(disconnect.reason)),
                     packet => Ok(packet),
                 };
             }
-            if self.handled > 0 {
-                self.input.drain(..std::mem::take(&mut self.handled));
-                // A large message must not keep its buffer.
-                self.input.shrink_to(4 * READ_BYTES);
+            if self.consumed_bytes > 0 {
+                self.input.drain(..std::mem::take(&mut self.consumed_bytes));
+                // Release the buffer space that a large message needed.
+                self.input.shrink_to(4 * READ_CHUNK_BYTES);
             }
-            self.input.reserve(READ_BYTES);
+            self.input.reserve(READ_CHUNK_BYTES);
             if self.socket.read_buf(&mut self.input).await.map_err(Error::Disconnected)? == 0 {
                 return Err(Error::Disconnected(io::ErrorKind::UnexpectedEof.into()));
             }

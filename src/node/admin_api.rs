@@ -3,7 +3,7 @@
 use crate::node::NodeShared;
 use crate::node::config_watch::ConfigWatch;
 use crate::node::files::Credential;
-use crate::node::peer_rules::Announced;
+use crate::node::peer_rules::AnnouncementProgress;
 use crate::node::reload::{ReloadError, ReloadOutcome};
 use futures_util::future;
 use hyper::body::Bytes;
@@ -65,7 +65,7 @@ impl NodeApi for NodeShared {
     }
 
     fn loops_run(&self) -> bool {
-        self.heartbeats.are_all_within(MAX_LOOP_PAUSE)
+        self.heartbeats.have_all_run_within(MAX_LOOP_PAUSE)
     }
 
     fn reload_others_with_warnings(&self, ask: bool) -> BoxFuture<Vec<(NodeReload, Vec<String>)>> {
@@ -73,7 +73,7 @@ impl NodeApi for NodeShared {
             Some(member) => {
                 let both = future::join(
                     Arc::clone(member).reload_others_with_warnings(ask),
-                    self.peer_rules.announced(Announced::ToAll),
+                    self.peer_rules.wait_until_announced(AnnouncementProgress::ToAll),
                 );
                 Box::pin(async { both.await.0 })
             }
@@ -87,7 +87,7 @@ impl NodeApi for NodeShared {
 
     fn effective_config(&self) -> String {
         let state = self.state.lock();
-        state.loaded.in_force(&state.started)
+        state.loaded.in_force(&state.startup_config)
     }
 
     fn log_level(&self) -> &'static str {
@@ -112,7 +112,7 @@ impl NodeApi for NodeShared {
     }
 
     fn adopt(&self, adopted: AdoptedSocket) {
-        self.state.lock().listeners.adopt(adopted);
+        self.state.lock().listeners.adopt_console(adopted);
     }
 
     fn listeners(&self) -> Vec<ListenerStatus> {
@@ -286,7 +286,7 @@ pub(super) fn start_admin_api(shared: &Arc<NodeShared>, access: AccessSettings) 
         other => other?,
     };
     if let (Some(member), Some(handler)) = (&shared.member, server.take_query_handler()) {
-        member.on_query(super::peers::handler(Arc::downgrade(shared), handler));
+        member.on_query(super::peers::query_handler(Arc::downgrade(shared), handler));
     }
     if let Some(address) = server.address() {
         log_admin_access(&shared.state.lock().loaded.config, address);

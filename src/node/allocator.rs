@@ -18,10 +18,11 @@ pub(super) fn raise_thresholds() {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(THRESHOLD_BYTES)));
 }
 
-/// Returns memory that has stayed free for a while. By itself, glibc shrinks each heap only from its end.
+/// Periodically returns memory that has stayed free to the operating system. By itself, glibc shrinks each heap only
+/// from its end.
 pub(super) async fn trim_periodically() {
     let mut previous = 0;
-    // Gaps that are smaller than a page survive a trim, and must not cause the next one.
+    // Free gaps that are smaller than a page remain after a trim, and must not trigger the next trim.
     let mut fragments = 0;
     while memory::has_glibc_allocator() {
         task::sleep(TRIM_INTERVAL).await;

@@ -2,7 +2,7 @@
 //! it is stored and applied. In a cluster, it is replicated first, and each node then applies it.
 
 use crate::node::cluster_bridges::check_on_other_nodes;
-use crate::node::reload::{Cause, ReloadError, differs_only_in_mode};
+use crate::node::reload::{ReloadCause, ReloadError, differs_only_in_mode};
 use crate::node::{NodeShared, State, build};
 use nightjar_admin::{BridgeChange, BridgeChangeError};
 use nightjar_bridge::internal::BridgeConfig;
@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a change waits for the node that runs the bridge.
+/// How long a bridge change waits until the node that runs the bridge has applied it.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -38,7 +38,7 @@ impl OverridesStore {
         }
     }
 
-    /// The file that is named as the origin of overridden settings.
+    /// The path that is reported as the origin of overridden settings.
     pub(super) fn path(&self) -> PathBuf {
         match self {
             Self::Directory(data) => OverridesFile::path(data),
@@ -68,16 +68,17 @@ impl OverridesStore {
     }
 }
 
-/// An edit of the overrides.
+/// A requested change to the stored overrides of one bridge.
 #[derive(Clone)]
-enum Edit<'a> {
+enum BridgeEdit<'a> {
     Change(BridgeChange),
-    /// The edited bridge replaces the bridge with this name.
+    /// Renames the bridge that has this old name.
     RenameFrom(&'a str),
 }
 
-/// Waits for the node that runs a bridge. After the timeout, the bridge's status and the alerts show what is missing.
-async fn wait_until(is_applied: impl Fn() -> bool) {
+/// Polls until a bridge change has been applied, for at most [`APPLY_TIMEOUT`]. A timeout is not an error, because the
+/// bridge's status and the alerts show the pending change.
+async fn wait_until_applied(is_applied: impl Fn() -> bool) {
     let applied = async move {
         while !is_applied() {
             task::sleep(APPLY_POLL_INTERVAL).await;
@@ -91,11 +92,11 @@ impl NodeShared {
     pub(super) async fn change_bridge(&self, name: &str, change: BridgeChange) -> Result<(), BridgeChangeError> {
         let removes = matches!(change, BridgeChange::Remove);
         if !(removes && self.missing_bridges().contains_key(name)) {
-            self.edit_bridge(name, Edit::Change(change)).await?;
+            self.edit_bridge(name, BridgeEdit::Change(change)).await?;
         }
         if removes {
             // Wait until the bridge has stopped, or the node that runs it would recreate the session.
-            wait_until(|| !self.is_bridge_in_cluster(name)).await;
+            wait_until_applied(|| !self.is_bridge_in_cluster(name)).await;
             self.bridges.purge(name).await;
         }
         Ok(())
@@ -103,39 +104,39 @@ impl NodeShared {
 
     /// Renames a bridge. The queue under the old name remains, and is reported as the queue of a missing bridge.
     pub(super) async fn rename_bridge(&self, old: &str, new: &str) -> Result<(), BridgeChangeError> {
-        self.edit_bridge(new, Edit::RenameFrom(old)).await?;
-        wait_until(|| !self.is_bridge_in_cluster(old)).await;
+        self.edit_bridge(new, BridgeEdit::RenameFrom(old)).await?;
+        wait_until_applied(|| !self.is_bridge_in_cluster(old)).await;
         self.bridges.stopped(old).await;
         Ok(())
     }
 
-    /// The configuration that a bridge would have after a reload, with these changes.
+    /// The configuration that a bridge would have if these changes were applied. Changes nothing.
     pub(super) fn candidate_bridge(
         &self,
         name: &str,
         settings: &Map<String, Value>,
     ) -> Result<BridgeConfig, BridgeChangeError> {
-        let old = self.current_overrides(&self.state.lock()).map_err(invalid_config)?;
-        let mut overrides = BridgeOverrides::parse(&old).map_err(invalid_config)?;
-        overrides.set(name, settings).map_err(invalid_config)?;
+        let old = self.current_overrides(&self.state.lock()).map_err(invalid_config_error)?;
+        let mut overrides = BridgeOverrides::parse(&old).map_err(invalid_config_error)?;
+        overrides.set(name, settings).map_err(invalid_config_error)?;
         let new = OverridesFile { text: overrides.to_text(), ..old };
-        let loaded = self.load(new.clone()).map_err(|errors| invalid_change(errors, &new))?;
+        let loaded = self.load(new.clone()).map_err(|errors| invalid_change_error(errors, &new))?;
         let keys: Vec<String> =
             settings.iter().filter(|(_, value)| !value.is_null()).map(|(key, _)| key.clone()).collect();
         let bridge =
             loaded.config.bridges.iter().find(|bridge| bridge.name == name).ok_or(BridgeChangeError::Unknown)?;
-        check_effect(&loaded, &new, name, &keys).map_err(invalid_config)?;
+        check_change_takes_effect(&loaded, &new, name, &keys).map_err(invalid_config_error)?;
         build::build_bridge(bridge, &loaded.config).map_err(|(key, problem)| {
             BridgeChangeError::InvalidConfig(vec![format!("bridges.{name}.{key}: {problem}")])
         })
     }
 
-    async fn edit_bridge(&self, name: &str, edit: Edit<'_>) -> Result<(), BridgeChangeError> {
+    async fn edit_bridge(&self, name: &str, edit: BridgeEdit<'_>) -> Result<(), BridgeChangeError> {
         match &self.member {
             None => self.change_bridge_standalone(name, edit)?,
             Some(member) => self.change_bridge_in_cluster(member, name, edit).await?,
         }
-        wait_until(|| self.bridges.is_subscribed(name)).await;
+        wait_until_applied(|| self.bridges.is_subscribed(name)).await;
         Ok(())
     }
 
@@ -146,7 +147,7 @@ impl NodeShared {
     /// The names and queue lengths of the bridges that have a session, but that no node has configured.
     pub(super) fn missing_bridges(&self) -> BTreeMap<String, u64> {
         let mut missing = self.bridges.unconfigured();
-        // A starting node has not passed its configuration to the bridges yet.
+        // Also check the config directly, because a starting node has not passed it to `self.bridges` yet.
         missing.retain(|name, _| {
             !self.is_bridge_in_cluster(name)
                 && self.state.lock().loaded.config.bridges.iter().all(|bridge| bridge.name != *name)
@@ -158,14 +159,14 @@ impl NodeShared {
         &self,
         member: &Arc<Member>,
         name: &str,
-        change: Edit<'_>,
+        change: BridgeEdit<'_>,
     ) -> Result<(), BridgeChangeError> {
         loop {
             let after = member.bridge_overrides().number;
             let (new, _) = self.prepare_bridge_change(&self.state.lock(), name, change.clone())?;
             check_on_other_nodes(member, name, &new.text).await?;
             if member.set_bridge_overrides(after, new.text.into()).await? {
-                return self.apply_committed_overrides().map_err(change_error);
+                return self.apply_committed_overrides().map_err(reload_to_change_error);
             }
             // A concurrent change was committed first, so prepare this change again on top of it.
         }
@@ -196,18 +197,19 @@ impl NodeShared {
         Ok(build::build_bridges(&self.load(overrides)?).0)
     }
 
-    fn change_bridge_standalone(&self, name: &str, change: Edit<'_>) -> Result<(), BridgeChangeError> {
+    fn change_bridge_standalone(&self, name: &str, change: BridgeEdit<'_>) -> Result<(), BridgeChangeError> {
         // The lock is held to the end, so changes and reloads run one after the other.
         let mut state = self.state.lock();
-        let removed = matches!(change, Edit::Change(BridgeChange::Remove)).then(|| name.to_owned());
+        let removed = matches!(change, BridgeEdit::Change(BridgeChange::Remove)).then(|| name.to_owned());
         let (new, loaded) = self.prepare_bridge_change(&state, name, change)?;
         let changes = self
-            .apply_config(&mut state, loaded, Cause::BridgeChange { removed: removed.as_slice() }, |state| {
+            .apply_config(&mut state, loaded, ReloadCause::BridgeChange { removed: removed.as_slice() }, |state| {
                 state.overrides.write(new)
             })
-            .map_err(change_error)?
+            .map_err(reload_to_change_error)?
             .changes;
-        // An added or removed bridge is reported as its table.
+        // The list of changes has `bridges.NAME` for an added or removed bridge, and `bridges.NAME.KEY` for a changed
+        // setting.
         let (table, prefix) = (format!("bridges.{name}"), format!("bridges.{name}."));
         // The whole configuration was read again, so edits of the config file since the last reload are applied too.
         let other_keys: Vec<String> =
@@ -228,23 +230,25 @@ impl NodeShared {
         &self,
         state: &State,
         name: &str,
-        change: Edit<'_>,
+        change: BridgeEdit<'_>,
     ) -> Result<(OverridesFile, Loaded), BridgeChangeError> {
-        let old = self.current_overrides(state).map_err(invalid_config)?;
-        let mut overrides = BridgeOverrides::parse(&old).map_err(invalid_config)?;
-        let removes = matches!(change, Edit::Change(BridgeChange::Remove));
+        let old = self.current_overrides(state).map_err(invalid_config_error)?;
+        let mut overrides = BridgeOverrides::parse(&old).map_err(invalid_config_error)?;
+        let removes = matches!(change, BridgeEdit::Change(BridgeChange::Remove));
         let changed_keys = match change {
-            Edit::Change(change) => self.edit_overrides(state, &mut overrides, name, change)?,
-            Edit::RenameFrom(old) => self.rename_overrides(state, &mut overrides, old, name).map(|()| Vec::new())?,
+            BridgeEdit::Change(change) => self.edit_overrides(state, &mut overrides, name, change)?,
+            BridgeEdit::RenameFrom(old) => {
+                self.rename_overrides(state, &mut overrides, old, name).map(|()| Vec::new())?
+            }
         };
         let new = OverridesFile { text: overrides.to_text(), ..old };
         let loaded = if self.member.is_some() { self.load_bridges(state, new.clone()) } else { self.load(new.clone()) };
-        let loaded = loaded.map_err(|errors| invalid_change(errors, &new))?;
+        let loaded = loaded.map_err(|errors| invalid_change_error(errors, &new))?;
         if let Some(error) = bridge_error(state, &loaded, name) {
-            return Err(invalid_change(ConfigErrors(vec![error]), &new));
+            return Err(invalid_change_error(ConfigErrors(vec![error]), &new));
         }
         if !removes {
-            check_effect(&loaded, &new, name, &changed_keys).map_err(invalid_config)?;
+            check_change_takes_effect(&loaded, &new, name, &changed_keys).map_err(invalid_config_error)?;
         }
         Ok((new, loaded))
     }
@@ -261,14 +265,17 @@ impl NodeShared {
         if find(new).is_some() {
             return Err(BridgeChangeError::Conflict("a bridge with the new name already exists".to_owned()));
         }
-        let configured = [old, new].map(|name| self.is_configured(overrides, name));
+        let configured = [old, new].map(|name| self.is_defined_without_overrides(overrides, name));
         overrides.rename(old, new, configured).map_err(BridgeChangeError::Conflict)?;
         if bridge.sink.is_some() || bridge.client_id.is_some() {
             return Ok(());
         }
-        // The default client ID contains the name, and the remote may have messages for that session.
+        // Keep the old default client ID, which contains the bridge's name: the remote broker may hold messages for
+        // that session.
         let client_id = format!("{old}.{}", Handle::new(Arc::clone(&self.broker)).lasting_id());
-        overrides.set(new, &[("client_id".to_owned(), client_id.into())].into_iter().collect()).map_err(invalid_config)
+        overrides
+            .set(new, &[("client_id".to_owned(), client_id.into())].into_iter().collect())
+            .map_err(invalid_config_error)
     }
 
     /// Applies the change to `overrides`. Returns the keys that the change sets.
@@ -292,7 +299,9 @@ impl NodeShared {
                     "a bridge with this name already exists: change its settings instead".to_owned(),
                 ));
             }
-            BridgeChange::Add(_) if overrides.is_removed(name) && self.is_configured(overrides, name) => {
+            BridgeChange::Add(_)
+                if overrides.is_removed(name) && self.is_defined_without_overrides(overrides, name) =>
+            {
                 let why = "the configuration file defines a bridge with this name, which was removed at run time: \
                      reset the bridge to restore it";
                 return Err(BridgeChangeError::Conflict(why.to_owned()));
@@ -300,28 +309,30 @@ impl NodeShared {
             BridgeChange::Add(settings) => {
                 // A new bridge must not inherit overrides from an earlier bridge with the same name.
                 overrides.remove(name, false);
-                overrides.set(name, &settings).map_err(invalid_config)?;
+                overrides.set(name, &settings).map_err(invalid_config_error)?;
                 return Ok(settings.into_iter().map(|(key, _)| key).collect());
             }
             BridgeChange::Set(settings) => {
                 require_bridge()?;
-                overrides.set(name, &settings).map_err(invalid_config)?;
+                overrides.set(name, &settings).map_err(invalid_config_error)?;
                 return Ok(settings.into_iter().filter(|(_, value)| !value.is_null()).map(|(key, _)| key).collect());
             }
             BridgeChange::Reset(Some(key)) => {
                 require_bridge()?;
-                overrides.reset(name, Some(&key)).map_err(invalid_config)?;
+                overrides.reset(name, Some(&key)).map_err(invalid_config_error)?;
             }
-            BridgeChange::Reset(None) if overrides.has(name) && !self.is_configured(overrides, name) => {
+            BridgeChange::Reset(None) if overrides.has(name) && !self.is_defined_without_overrides(overrides, name) => {
                 let why =
                     "this bridge is not in the configuration file, so it cannot be reset: change or remove it instead";
                 return Err(BridgeChangeError::Conflict(why.to_owned()));
             }
-            BridgeChange::Reset(None) if overrides.has(name) => overrides.reset(name, None).map_err(invalid_config)?,
+            BridgeChange::Reset(None) if overrides.has(name) => {
+                overrides.reset(name, None).map_err(invalid_config_error)?
+            }
             BridgeChange::Reset(None) => require_bridge()?,
             BridgeChange::Remove => {
                 require_bridge()?;
-                overrides.remove(name, self.is_configured(overrides, name));
+                overrides.remove(name, self.is_defined_without_overrides(overrides, name));
             }
         }
         Ok(Vec::new())
@@ -331,9 +342,9 @@ impl NodeShared {
         self.source.load(overrides, Config::load)
     }
 
-    /// Whether there is a bridge of this name without its overrides. Returns `true` if the configuration cannot be
-    /// loaded.
-    fn is_configured(&self, overrides: &BridgeOverrides, name: &str) -> bool {
+    /// Whether the configuration defines the bridge `name` even without its run-time overrides. Returns `true` if the
+    /// configuration cannot be loaded.
+    fn is_defined_without_overrides(&self, overrides: &BridgeOverrides, name: &str) -> bool {
         let mut without = overrides.clone();
         without.remove(name, false);
         let loaded = self.load(OverridesFile { path: PathBuf::new(), text: without.to_text() });
@@ -341,33 +352,34 @@ impl NodeShared {
     }
 }
 
-/// The configuration error of the changed bridge, if any. A broken bridge can still be paused and resumed.
+/// The configuration error of the bridge `name`, if any. A change of only `mode` is not checked, so that a broken
+/// bridge can still be paused and resumed.
 pub(super) fn bridge_error(state: &State, loaded: &Loaded, name: &str) -> Option<ConfigError> {
     let new = loaded.config.bridges.iter().find(|bridge| bridge.name == name)?;
     let is_changed = !state.loaded.config.bridges.iter().any(|old| differs_only_in_mode(old, new));
     is_changed.then(|| build::build_bridges(loaded).1.remove(name))?
 }
 
-/// Omits the line numbers in `unsaved`, because that file does not exist yet.
-fn invalid_change(mut errors: ConfigErrors, unsaved: &OverridesFile) -> BridgeChangeError {
+/// Converts validation errors for the API. Omits their locations in `unsaved`, because that file is not written yet.
+fn invalid_change_error(mut errors: ConfigErrors, unsaved: &OverridesFile) -> BridgeChangeError {
     let is_new = |origin: &mut Origin| matches!(origin, Origin::File { path, .. } if *path == unsaved.path);
     errors.0.iter_mut().for_each(|error| drop(error.origin.take_if(is_new)));
-    invalid_config(errors)
+    invalid_config_error(errors)
 }
 
-fn invalid_config(errors: ConfigErrors) -> BridgeChangeError {
+fn invalid_config_error(errors: ConfigErrors) -> BridgeChangeError {
     BridgeChangeError::InvalidConfig(errors.lines())
 }
 
-fn change_error(error: ReloadError) -> BridgeChangeError {
+fn reload_to_change_error(error: ReloadError) -> BridgeChangeError {
     match error {
-        ReloadError::Mistakes(errors) => invalid_config(errors),
+        ReloadError::Mistakes(errors) => invalid_config_error(errors),
         other => BridgeChangeError::Failed(other.to_string()),
     }
 }
 
 /// Checks that the change has an effect: the bridge exists and its settings come from the overrides.
-fn check_effect(
+fn check_change_takes_effect(
     loaded: &Loaded,
     overrides: &OverridesFile,
     name: &str,
@@ -379,13 +391,13 @@ fn check_effect(
         return Err(ConfigErrors(vec![ConfigError { origin: None, key, problem }]));
     }
     let errors: Vec<ConfigError> =
-        changed_keys.iter().filter_map(|field| check_origin(loaded, overrides, name, field)).collect();
+        changed_keys.iter().filter_map(|field| shadowed_override_error(loaded, overrides, name, field)).collect();
     if errors.is_empty() { Ok(()) } else { Err(ConfigErrors(errors)) }
 }
 
 /// The error for a setting that comes from a source with higher precedence, such as the command line. An override would
 /// have no effect.
-fn check_origin(loaded: &Loaded, overrides: &OverridesFile, name: &str, field: &str) -> Option<ConfigError> {
+fn shadowed_override_error(loaded: &Loaded, overrides: &OverridesFile, name: &str, field: &str) -> Option<ConfigError> {
     let key = format!("bridges.{name}.{field}");
     let origin = loaded.origins.get(&key)?;
     let is_override = matches!(origin, Origin::File { path, .. } if *path == overrides.path);

@@ -37,12 +37,12 @@ impl BridgeHost for NodeBridgeHost {
 
     fn place(&self) -> Option<u32> {
         let shared = self.0.upgrade().filter(|shared| shared.member.is_none())?;
-        let data = shared.state.lock().started.node.data.clone();
+        let data = shared.state.lock().startup_config.node.data.clone();
         nightjar_platform::place::of(&data)
     }
 }
 
-/// Access to the node for its bridges.
+/// Creates the handle through which bridges access this node.
 pub(super) fn bridge_host(shared: &Weak<NodeShared>) -> Arc<dyn BridgeHost> {
     Arc::new(NodeBridgeHost(Weak::clone(shared)))
 }
@@ -75,7 +75,7 @@ impl NodeShared {
         })
     }
 
-    /// The bridge settings that come from overrides, each as bridge and key.
+    /// The bridge settings that were overridden at run time, as pairs of bridge name and setting name.
     fn overridden_settings(&self) -> Vec<(String, String)> {
         let state = self.state.lock();
         let path = state.overrides.path();
@@ -90,7 +90,7 @@ impl NodeShared {
     }
 }
 
-/// The rules as they were written. A rule that was written twice is listed once.
+/// The bridge's topic rules as the configuration spells them. A duplicate rule is listed once.
 fn rule_lines(bridge_config: &BridgeConfig) -> Vec<String> {
     let mut written = bridge_config.bridge.topics.iter();
     let mut line = |rule: &TopicRule| written.find(|line| line.parse().as_ref() == Ok(rule)).cloned();
@@ -115,7 +115,7 @@ fn bridge_status(snapshot: &BridgeSnapshot, changed: &[(String, String)], time: 
     BridgeStatus {
         name: settings.name.clone(),
         state: activity.state.name(),
-        // A bridge that was just added has no state yet.
+        // A bridge that was just added has no time of its last state change yet, so use the current time.
         since: Time(if activity.since == Wall::default() { time } else { activity.since }),
         mode: match settings.mode {
             Mode::Running => "running",
@@ -185,7 +185,7 @@ fn queue_wait_reason(bridge: &BridgeSnapshot) -> String {
     }
 }
 
-/// Maps a topic in both directions.
+/// Shows how the bridge's rules would map `topic`, both outbound and inbound.
 pub(super) fn map_topic(bridge_config: &BridgeConfig, topic: &str) -> MappedTopic {
     let lines = rule_lines(bridge_config);
     let mapped = |direction| {

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The file in the data directory with the last key set of the identity provider.
+/// The file in the data directory that caches the identity provider's latest JSON Web Key Set.
 const KEY_CACHE_FILE: &str = "jwks-cache.json";
 
 /// The parts of a node that a configuration describes.
@@ -33,7 +33,7 @@ pub(crate) struct Parts {
     pub(crate) listeners: Vec<(Arc<str>, ListenerSettings)>,
     /// HTTPS, proxies and single sign-on of the admin API.
     pub(crate) admin: AccessSettings,
-    /// New certificates for the listeners in use whose files have changed.
+    /// Reloaded certificates for the open listeners whose certificate files have changed.
     pub(crate) renewals: Vec<Renewal>,
     /// The bridges.
     pub(crate) bridges: Vec<BridgeConfig>,
@@ -70,7 +70,7 @@ pub(crate) fn load(sources: &Sources, clock: &Clock) -> Result<Loaded, ConfigErr
     Err(errors)
 }
 
-/// Builds the parts.
+/// Builds the parts of a node from the loaded configuration, without starting them.
 ///
 /// # Errors
 /// Returns all errors in the configuration and in the files that it names.
@@ -224,8 +224,8 @@ impl Parts {
     }
 }
 
-/// Loads the TLS configuration of a listener or the admin API. Reuses the current configuration if its settings are
-/// equal, and then also returns a renewal if its files have changed.
+/// Loads the TLS configuration of a listener or the admin API. If the settings are unchanged, reuses the current
+/// configuration, and also returns a [`Renewal`] if its files have changed.
 fn open_tls(
     settings: TlsSettings,
     previous: Option<&Previous<'_>>,
@@ -233,7 +233,8 @@ fn open_tls(
     if settings.pairs.is_empty() {
         return Ok((None, None));
     }
-    // TLS settings in use keep their sessions for resumption, unless one of their files has changed.
+    // Reusing the current TLS configuration lets clients resume their TLS sessions, unless one of its files has
+    // changed.
     let in_use = previous.and_then(|previous| previous.tls.iter().find(|tls| *tls.settings() == settings));
     match in_use {
         Some(tls) => tls.load_if_changed().map(|renewal| (Some(Arc::clone(tls)), renewal)),
@@ -286,7 +287,7 @@ fn listener_settings(
     }
 }
 
-/// Parses and checks the settings of a bridge. An error has the key and the problem.
+/// Parses and checks the settings of a bridge. An error has the name of the setting and the error message.
 pub(super) fn build_bridge(
     bridge: &nightjar_config::internal::Bridge,
     config: &Config,
@@ -313,7 +314,7 @@ pub(super) fn build_bridge(
     Ok(BridgeConfig { bridge: bridge.clone(), rules: Arc::new(rules), selector, limits })
 }
 
-/// Reads the access rules. An error has the key of the file and all problems in it.
+/// Reads the access rules. An error has the setting that names the rules file, and all errors in that file.
 fn read_policy(settings: &nightjar_config::internal::Access) -> Result<Policy, (&'static str, Vec<String>)> {
     fn read<T>(
         key: &'static str,

@@ -20,9 +20,9 @@ use tokio::sync::{oneshot, watch};
 
 /// A node that is not ready logs what it is waiting for after this time, and checks for changes at the same interval.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the listeners stay closed while this node catches up with changes to users.
-const USERS_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the listeners stay closed while bridges have no sessions, and how often that is checked.
+/// The maximum time that the listeners stay closed while this node catches up with the cluster's user changes.
+const USER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum time that the listeners stay closed while the bridges' sessions are being created.
 const BRIDGE_SESSIONS_TIMEOUT_MS: u64 = 10_000;
 const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -38,7 +38,7 @@ pub(super) struct Membership {
 pub(super) fn settings(config: &Config) -> Result<Option<ClusterSettings>, TlsProblem> {
     let cluster = &config.cluster;
     let (Some(listen), Some(address)) = (cluster.listen, cluster.advertised()) else { return Ok(None) };
-    let security = security(cluster)?;
+    let security = load_security(cluster)?;
     let first = match &cluster.dns {
         Some(name) => {
             InitialMembers::Dns { name: name.clone(), count: usize::try_from(cluster.members).unwrap_or(usize::MAX) }
@@ -65,7 +65,7 @@ pub(super) fn settings(config: &Config) -> Result<Option<ClusterSettings>, TlsPr
     }))
 }
 
-/// The settings that [`ClusterSettings`] does not have.
+/// The cluster options that are passed separately from [`ClusterSettings`].
 pub(super) fn member_options(config: &Config) -> nightjar_cluster::MemberOptions {
     let (cluster, mut options) = (&config.cluster, nightjar_cluster::MemberOptions::default());
     options.grace_period = cluster.grace_period;
@@ -76,7 +76,7 @@ pub(super) fn member_options(config: &Config) -> nightjar_cluster::MemberOptions
 }
 
 /// Loads the credentials for connections between nodes.
-fn security(cluster: &nightjar_config::internal::Cluster) -> Result<Security, TlsProblem> {
+fn load_security(cluster: &nightjar_config::internal::Cluster) -> Result<Security, TlsProblem> {
     let tls = if let Some(path) = &cluster.secret_file {
         Tls::from_secret_file(path)?
     } else if let Some(secret) = &cluster.secret {
@@ -131,14 +131,14 @@ pub(super) fn cluster_handle(member: Option<&Arc<Member>>) -> Option<Arc<dyn Clu
 }
 
 impl Membership {
-    /// Starts the thread.
+    /// Starts the thread that runs this node's cluster member.
     pub(super) fn start(member: Arc<Member>, opened: RecoveredStore, broker: &Arc<Broker>) -> Result<Self, Error> {
         let (error_sender, error) = oneshot::channel();
         let (runner, broker) = (Arc::clone(&member), Arc::clone(broker));
         let thread = task::thread("cluster", move || {
             if let Err(error) = runner.run(opened, &broker) {
                 tracing::error!(%error, "this node is no longer a member of the cluster");
-                // This fails if the node is stopping.
+                // Sending fails only if the node is stopping, and then nobody waits for the error.
                 let _ = error_sender.send(error);
             }
         })?;
@@ -190,7 +190,7 @@ pub(super) fn apply_bridge_assignment(
     Ok(())
 }
 
-/// Waits until the membership fails, and returns the error. Never returns on a standalone node.
+/// Waits until the cluster member's thread fails, and returns the error. Never returns on a standalone node.
 pub(super) async fn wait_for_failure(error: Option<oneshot::Receiver<std::io::Error>>) -> std::io::Error {
     match error {
         Some(error) => match error.await {
@@ -202,7 +202,7 @@ pub(super) async fn wait_for_failure(error: Option<oneshot::Receiver<std::io::Er
 }
 
 /// Describes what the node is waiting for before it can serve clients.
-pub(super) fn waiting_for(status: &Status) -> String {
+pub(super) fn describe_wait(status: &Status) -> String {
     status.waiting_for.clone().unwrap_or_else(|| "waiting for a majority of the cluster's nodes".to_owned())
 }
 
@@ -222,7 +222,7 @@ pub(super) async fn prepare_bridges(
             Ok(Err(_)) => return std::future::pending().await,
             Err(_) => {
                 let status = member.status();
-                let (nodes, up, what) = (status.nodes.len(), status.nodes_up(), waiting_for(&status));
+                let (nodes, up, what) = (status.nodes.len(), status.nodes_up(), describe_wait(&status));
                 if last_logged != what {
                     tracing::warn!(nodes, up, "{what}; not accepting clients yet");
                     last_logged = what;
@@ -243,11 +243,11 @@ pub(super) async fn prepare_bridges(
     while !names.iter().all(has_session) && shared.clock.tick().since(started) < BRIDGE_SESSIONS_TIMEOUT_MS {
         task::sleep(SESSION_POLL_INTERVAL).await;
     }
-    if !handle.catch_up_with_users(USERS_TIMEOUT).await {
+    if !handle.catch_up_with_users(USER_CATCH_UP_TIMEOUT).await {
         tracing::warn!("this node has not caught up with the cluster: its users, groups and roles may be outdated");
     }
     shared.peer_rules.announce();
-    shared.peer_rules.announced(super::peer_rules::Announced::ToReachable).await;
+    shared.peer_rules.wait_until_announced(super::peer_rules::AnnouncementProgress::ToReachable).await;
     shared.create_initial_administrator().await;
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Validates and applies the run-time bridge changes of a cluster.
 //!
-//! Only the bridges change. The operator has not seen the files of the other nodes, so edits there must neither take effect
-//! nor block the change.
+//! Only the bridges change. The operator has not reviewed the config files on the other nodes, so pending edits in
+//! those files must neither take effect nor block the bridge change.
 
 use super::bridge_changes::bridge_error;
 use super::build::build_bridges;
@@ -18,7 +18,8 @@ use nightjar_config::{ConfigError, ConfigErrors, OverridesFile};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-const NEW_SETTINGS_PROTOCOL: u16 = 5;
+/// The first cluster protocol version whose nodes accept the bridge settings that `setting_of_protocol_5` detects.
+const EXTENDED_BRIDGE_SETTINGS_PROTOCOL: u16 = 5;
 
 /// Whether `key` is a bridge setting. Also matches the misspelled table `[bridge.NAME]`.
 fn is_bridge_key(key: &str) -> bool {
@@ -26,7 +27,7 @@ fn is_bridge_key(key: &str) -> bool {
 }
 
 impl NodeShared {
-    /// The configuration in effect, with the bridges that the files and these overrides describe.
+    /// Returns the configuration in effect, with only its bridges reloaded from the config files and `overrides`.
     pub(super) fn load_bridges(&self, state: &State, overrides: OverridesFile) -> Result<Loaded, ConfigErrors> {
         let new = self.source.load(overrides, |sources| {
             let (loaded, mut errors) = Config::load_partly(sources)?;
@@ -78,8 +79,8 @@ impl NodeShared {
         state.watcher.replace_bridges(watcher);
         state.files.digests.extend(files.digests);
         state.loaded = loaded;
-        state.status.record_bridges(&broken);
-        state.update_values(&FileContents::from_files([]), self.clock.tick());
+        state.status.record_bridge_reload(&broken);
+        state.update_compared_values(&FileContents::from_files([]), self.clock.tick());
         Ok(ReloadOutcome { changes, warnings: Vec::new() })
     }
 }
@@ -90,7 +91,7 @@ pub(super) async fn check_on_other_nodes(
     name: &str,
     text: &str,
 ) -> Result<(), BridgeChangeError> {
-    if member.status().protocol < NEW_SETTINGS_PROTOCOL
+    if member.status().protocol < EXTENDED_BRIDGE_SETTINGS_PROTOCOL
         && let Ok(overrides) = BridgeOverrides::parse(&OverridesFile { path: PathBuf::new(), text: text.to_owned() })
         && let Some(setting) = overrides.setting_of_protocol_5()
     {
@@ -99,7 +100,7 @@ pub(super) async fn check_on_other_nodes(
         )));
     }
     let request = serde_json::json!({"kind": "check_bridge", "bridge": name, "overrides": text});
-    let nodes = peers::reachable(member);
+    let nodes = peers::reachable_peers(member);
     let responses = join_all(nodes.iter().map(|node| peers::send_request(member, node, &request))).await;
     let mut errors = Vec::new();
     for (node, response) in nodes.iter().zip(responses) {

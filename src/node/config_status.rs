@@ -13,26 +13,27 @@ use nightjar_transport::FileVersions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// Finding new included files requires parsing the configuration, so only one in this many polls does it.
-const POLLS_PER_LISTING: u32 = 5;
+/// Listing the included files requires parsing the configuration, so the list is refreshed only once in this many
+/// polls.
+const POLLS_PER_FILE_LISTING: u32 = 5;
 
 #[derive(Default)]
 pub(super) struct ConfigStatus {
     values: BTreeMap<String, ComparedValue>,
-    changed_at: Tick,
+    values_changed_at: Tick,
     reload_error: Option<String>,
     /// The bridges that the last successful reload skipped because of errors.
     broken_bridges: BrokenBridges,
-    not_applied: Option<(Tick, String)>,
-    /// The files of the configuration, and their versions when they were last compared.
-    listed: Vec<PathBuf>,
+    unapplied_edits: Option<(Tick, String)>,
+    /// The config file, its includes and its secret files, as of the last listing.
+    config_files: Vec<PathBuf>,
     versions: Option<FileVersions>,
-    polls: u32,
+    poll_count: u32,
 }
 
 impl ConfigStatus {
     /// Records that new bridge settings have taken effect. The next poll compares everything again.
-    pub(super) fn record_bridges(&mut self, broken: &BrokenBridges) {
+    pub(super) fn record_bridge_reload(&mut self, broken: &BrokenBridges) {
         (self.broken_bridges, self.versions) = (broken.clone(), None);
     }
 
@@ -43,11 +44,12 @@ impl ConfigStatus {
 
 impl State {
     pub(super) fn is_witness(&self) -> bool {
-        self.started.cluster.role == NodeRole::Witness
+        self.startup_config.cluster.role == NodeRole::Witness
     }
 
-    /// Computes the values that other nodes compare. `live` has newer contents of the files that need no reload.
-    pub(super) fn update_values(&mut self, live: &FileContents, now: Tick) {
+    /// Updates the setting values that are compared with those of other nodes. `live` has the current contents of the
+    /// files that take effect without a reload.
+    pub(super) fn update_compared_values(&mut self, live: &FileContents, now: Tick) {
         let compared = |(key, SharedValue { shown, exact }): (String, SharedValue)| {
             let file_digest = live.digests.get(&key).or(self.files.digests.get(&key)).copied();
             let digest = exact.map_or(0, |exact| file_digest.unwrap_or_else(|| digest([exact.as_str()])));
@@ -59,9 +61,9 @@ impl State {
                 },
             )
         };
-        let values = self.loaded.config.shared_values(&self.started).into_iter().map(compared).collect();
+        let values = self.loaded.config.shared_values(&self.startup_config).into_iter().map(compared).collect();
         if values != self.status.values {
-            (self.status.values, self.status.changed_at) = (values, now);
+            (self.status.values, self.status.values_changed_at) = (values, now);
         }
     }
 }
@@ -69,11 +71,11 @@ impl State {
 impl NodeShared {
     /// Records that the configuration in `state` has just taken effect.
     pub(super) fn record_applied(&self, state: &mut State, broken_bridges: &BrokenBridges) {
-        (state.status.reload_error, state.status.not_applied) = (None, None);
-        state.status.record_bridges(broken_bridges);
+        (state.status.reload_error, state.status.unapplied_edits) = (None, None);
+        state.status.record_bridge_reload(broken_bridges);
         if self.member.is_some() {
-            state.update_values(&FileContents::from_files([]), self.clock.tick());
-            self.peer_rules.set_own(state, &self.broker.access());
+            state.update_compared_values(&FileContents::from_files([]), self.clock.tick());
+            self.peer_rules.set_own_rules(state, &self.broker.access());
         }
     }
 
@@ -82,23 +84,23 @@ impl NodeShared {
         let (status, now) = (&state.status, self.clock.tick());
         let is_server = !state.is_witness();
         let broken = status.broken_bridges.values().next().filter(|_| is_server).map(ToString::to_string);
-        // A rejected automatic reload has its own alert.
+        // Omit the error of a rejected automatic reload, because a separate alert reports it.
         let is_rejected = state.config_watch.as_ref().is_some_and(|watch| watch.error().is_some());
         ConfigReport {
             values: is_server.then(|| status.values.clone()),
-            stable_ms: now.since(status.changed_at),
+            stable_ms: now.since(status.values_changed_at),
             may_differ: state.loaded.config.cluster.may_differ.clone(),
             error: status.reload_error.clone().or(broken),
-            not_applied: status.not_applied.as_ref().map(|(_, text)| text.clone()),
+            not_applied: status.unapplied_edits.as_ref().map(|(_, text)| text.clone()),
             not_applied_ms: status
-                .not_applied
+                .unapplied_edits
                 .as_ref()
                 .filter(|_| !is_rejected)
                 .map_or(0, |(since, _)| now.since(*since)),
         }
     }
 
-    /// Compares the files with the configuration in effect if they have changed.
+    /// If the config files have changed, records which of their edits are not in effect yet.
     pub(super) fn poll_config_status(&self) {
         let state = &mut *self.state.lock();
         let named = named_files(&state.loaded.config);
@@ -110,11 +112,11 @@ impl NodeShared {
             return;
         }
         let status = &mut state.status;
-        if status.polls.is_multiple_of(POLLS_PER_LISTING) {
-            status.listed = self.source.files();
+        if status.poll_count.is_multiple_of(POLLS_PER_FILE_LISTING) {
+            status.config_files = self.source.files();
         }
-        status.polls = status.polls.wrapping_add(1);
-        paths.extend(&status.listed);
+        status.poll_count = status.poll_count.wrapping_add(1);
+        paths.extend(&status.config_files);
         let versions = FileVersions::of(paths);
         if status.versions.replace(versions.clone()) == Some(versions) {
             return;
@@ -125,14 +127,17 @@ impl NodeShared {
         }
         let now = self.clock.tick();
         let edits = self.edited_settings(state).map_or_else(|errors| errors.to_string(), |keys| keys.join(", "));
-        let since = state.status.not_applied.take().map_or(now, |(since, _)| since);
+        let since = state.status.unapplied_edits.take().map_or(now, |(since, _)| since);
         if edits.is_empty() {
             state.status.reload_error = None;
         } else {
-            state.status.not_applied = Some((since, shorten(edits)));
+            state.status.unapplied_edits = Some((since, shorten(edits)));
         }
         if self.member.is_some() {
-            state.update_values(&FileContents::from_files(named.into_iter().filter(NamedFile::is_live)), now);
+            state.update_compared_values(
+                &FileContents::from_files(named.into_iter().filter(NamedFile::applies_without_reload)),
+                now,
+            );
         }
     }
 
@@ -141,11 +146,13 @@ impl NodeShared {
         let Changes { applied, needs_restart, fixed } = state.loaded.config.changes(&loaded.config);
         let mut edited = [applied, needs_restart, fixed].concat();
         let files = FileContents::from_files(
-            named_files(&loaded.config).into_iter().filter(|file| !file.is_live() && !is_special_file(&file.path)),
+            named_files(&loaded.config)
+                .into_iter()
+                .filter(|file| !file.applies_without_reload() && !is_special_file(&file.path)),
         );
         edited.extend(files.changed_since(&state.files, &edited));
         if edited.is_empty() && state.status.reload_error.is_some() {
-            // The cause may be in a file that is not compared, such as a certificate.
+            // The last reload may have failed because of a file that is not compared here, such as a certificate.
             build_parts(&loaded, &self.clock, Some(&Previous { access: &self.broker.access(), tls: Vec::new() }))?;
         }
         Ok(edited)

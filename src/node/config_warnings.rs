@@ -32,7 +32,8 @@ pub(crate) fn filter_warning(bridge: &str, filter: &str, rules: &[impl AsRef<str
     })
 }
 
-/// Warnings about rules that can never match, or about settings that need rules if there are none.
+/// Warnings about access rules that can never match, and about settings that need access rules when none are
+/// configured.
 pub(super) fn rule_warnings(config: &Config, policy: &Policy, auth: &Auth) -> Vec<String> {
     let mut warnings = Vec::new();
     if config.access.rules.is_none()

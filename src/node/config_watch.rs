@@ -4,7 +4,7 @@
 //! therefore stricter than a manual one: it rejects files that look incomplete, and changes that turn off a protection.
 
 use super::files::{FileContents, named_files};
-use super::reload::{Cause, ReloadError, ReloadOutcome};
+use super::reload::{ReloadCause, ReloadError, ReloadOutcome};
 use super::watcher::ChangeDetector;
 use super::{ConfigSource, NodeShared, State};
 use nightjar_config::internal::Config;
@@ -16,19 +16,19 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use zeroize::Zeroizing;
 
-/// The subject of the alert.
-const SETTING: &str = "node.watch_config";
+/// The setting that the alert about a rejected automatic reload names as its subject.
+const ALERT_SUBJECT: &str = "node.watch_config";
 const CONFIRM_HINT: &str = "if this is intended, run `nightjar ctl reload`";
 
 /// The state of the automatic reload.
 pub(super) struct ConfigWatch {
-    /// The files as they were when they were last applied.
-    applied: FileTexts,
+    /// The contents of the watched files at the last successful reload, or at startup.
+    applied_texts: FileTexts,
     /// The files that the rejected configuration names. Fixing one of them may make it valid.
-    candidates: Vec<PathBuf>,
+    rejected_config_files: Vec<PathBuf>,
     changes: ChangeDetector,
-    /// The versions at the previous poll.
-    previous: Option<FileVersions>,
+    /// The metadata of the watched files at the previous poll.
+    previous_versions: Option<FileVersions>,
     /// Why the files were rejected. Cleared when they are applied or restored.
     error: Option<String>,
 }
@@ -53,7 +53,7 @@ impl FileTexts {
         Self(source.files().into_iter().chain(named).map(read).collect())
     }
 
-    /// An error for each file that looks like an incomplete write over its version in `before`.
+    /// An error for each file that looks partly written, compared with its contents in `before`.
     fn incomplete_since(&self, before: &Self) -> Vec<ConfigError> {
         let check = |(path, now): (&PathBuf, &Option<FileText>)| {
             let symptom = now.as_ref()?.truncation_symptom(before.0.get(path)?.as_ref()?)?;
@@ -83,39 +83,50 @@ impl FileText {
 }
 
 impl ConfigWatch {
-    /// The first polls compare the files with the active configuration, which finds changes that were made during the start.
+    /// Starts watching. The first polls compare the files with the active configuration, to find edits made during
+    /// startup.
     pub(super) fn new(source: &ConfigSource, config: &Config) -> Self {
-        let applied = FileTexts::read(source, config);
-        Self { applied, candidates: Vec::new(), changes: ChangeDetector::default(), previous: None, error: None }
+        let applied_texts = FileTexts::read(source, config);
+        Self {
+            applied_texts,
+            rejected_config_files: Vec::new(),
+            changes: ChangeDetector::default(),
+            previous_versions: None,
+            error: None,
+        }
     }
 
     /// Records the files of a successful reload, whether automatic or manual.
     pub(super) fn set_applied(&mut self, texts: FileTexts) {
-        (self.applied, self.candidates, self.error) = (texts, Vec::new(), None);
+        (self.applied_texts, self.rejected_config_files, self.error) = (texts, Vec::new(), None);
     }
 
     /// The subject and the cause of the alert, if the changed files were rejected.
     pub(super) fn error(&self) -> Option<(String, String)> {
-        self.error.clone().map(|error| (SETTING.to_owned(), error))
+        self.error.clone().map(|error| (ALERT_SUBJECT.to_owned(), error))
     }
 
     /// An error for each file of `config` that looks incomplete.
     pub(super) fn incomplete_files(&self, source: &ConfigSource, config: &Config) -> Vec<ConfigError> {
-        FileTexts::read(source, config).incomplete_since(&self.applied)
+        FileTexts::read(source, config).incomplete_since(&self.applied_texts)
     }
 
-    fn versions(&self, source: &ConfigSource) -> FileVersions {
-        // Listed at every poll, because a new file may match an include pattern.
+    fn read_versions(&self, source: &ConfigSource) -> FileVersions {
+        // List the config files at every poll, because a new file may match an include pattern.
         let current = source.files();
-        FileVersions::of(self.applied.0.keys().chain(&self.candidates).chain(&current).collect::<BTreeSet<_>>())
+        FileVersions::of(
+            self.applied_texts.0.keys().chain(&self.rejected_config_files).chain(&current).collect::<BTreeSet<_>>(),
+        )
     }
 
-    /// Returns the versions of the files if they should be loaded now.
+    /// Records the current file metadata, and returns it if the files have changed, are stable and should be loaded
+    /// now.
     fn poll(&mut self, versions: FileVersions) -> Option<FileVersions> {
-        let is_stable = self.previous.replace(versions.clone()).as_ref() == Some(&versions);
+        let is_stable = self.previous_versions.replace(versions.clone()).as_ref() == Some(&versions);
         let is_due = self.changes.poll(versions.clone(), self.error.is_some());
         if is_due && !is_stable {
-            // The detector has stopped waiting for files that keep changing. Resetting it keeps the change pending.
+            // The files are still changing, although the detector has stopped waiting. Reset it, so that a later poll
+            // loads them.
             self.changes = ChangeDetector::default();
         }
         (is_due && is_stable).then_some(versions)
@@ -131,14 +142,14 @@ impl NodeShared {
             return;
         }
         let Some(watch) = &mut state.config_watch else { return };
-        let Some(versions) = watch.poll(watch.versions(&self.source)) else { return };
-        let Some(result) = self.reload_changed(&mut state, &versions).transpose() else { return };
+        let Some(versions) = watch.poll(watch.read_versions(&self.source)) else { return };
+        let Some(result) = self.reload_changed_files(&mut state, &versions).transpose() else { return };
         if let (Err(error), Some(watch)) = (&result, &mut state.config_watch) {
-            if watch.versions(&self.source) != versions {
+            if watch.read_versions(&self.source) != versions {
                 // The files changed while they were read. The next polls load them again.
                 return;
             }
-            watch.candidates = self.candidate_files();
+            watch.rejected_config_files = self.candidate_files();
             let error = error.to_string();
             if watch.error.replace(error.clone()) == Some(error) {
                 return;
@@ -149,8 +160,13 @@ impl NodeShared {
         self.audit_reload("node.watch_config", result.as_ref());
     }
 
-    /// Reloads from files that have these `versions`. Returns `None` if they describe the active configuration.
-    fn reload_changed(&self, state: &mut State, versions: &FileVersions) -> Result<Option<ReloadOutcome>, ReloadError> {
+    /// Reloads the configuration from files whose metadata is `versions`. Returns `None` if nothing differs from the
+    /// active configuration.
+    fn reload_changed_files(
+        &self,
+        state: &mut State,
+        versions: &FileVersions,
+    ) -> Result<Option<ReloadOutcome>, ReloadError> {
         let (loaded, overrides) = self.read_config(state)?;
         let texts = FileTexts::read(&self.source, &loaded.config);
         let is_unchanged = loaded.config == state.loaded.config
@@ -161,7 +177,7 @@ impl NodeShared {
             watch.set_applied(texts);
             return Ok(None);
         }
-        let mut errors = texts.incomplete_since(&watch.applied);
+        let mut errors = texts.incomplete_since(&watch.applied_texts);
         if errors.is_empty() {
             let refuse = |(key, what)| ConfigError {
                 origin: None,
@@ -174,14 +190,16 @@ impl NodeShared {
             return Err(ConfigErrors(errors).into());
         }
         let commit = |state: &mut State| {
-            // All files have been read by now. The checks above hold only if none was written meanwhile.
-            if state.config_watch.as_ref().is_some_and(|watch| watch.versions(&self.source) != *versions) {
+            // The checks above are valid only if no file was written while the files were being read.
+            if state.config_watch.as_ref().is_some_and(|watch| watch.read_versions(&self.source) != *versions) {
                 let problem = "the files changed while they were read".to_owned();
-                return Err(ConfigErrors(vec![ConfigError { origin: None, key: SETTING.to_owned(), problem }]).into());
+                return Err(
+                    ConfigErrors(vec![ConfigError { origin: None, key: ALERT_SUBJECT.to_owned(), problem }]).into()
+                );
             }
             state.overrides.write(overrides)
         };
-        self.apply_config(state, loaded, Cause::Reload, commit).map(Some)
+        self.apply_config(state, loaded, ReloadCause::Reload, commit).map(Some)
     }
 
     /// The files that the configuration on disk names, as far as it can be read.

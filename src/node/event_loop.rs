@@ -11,7 +11,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::watch;
 
-/// Runs a loop thread: its runtime, its sockets and its connections.
+/// Runs one event loop thread, which accepts and serves client connections on its own tokio runtime.
 pub(super) fn run_loop(
     broker: &Arc<Broker>,
     number: usize,

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use zeroize::Zeroizing;
 
-/// A group of files that rotate together, and that the watcher loads as a unit.
+/// A group of credential files, such as a certificate and its key, that are rotated and reloaded together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Credential {
     Listener(String),
@@ -36,7 +36,7 @@ impl Credential {
 pub(super) struct NamedFile {
     pub(super) setting: String,
     pub(super) path: PathBuf,
-    /// `None` if the file is not watched.
+    /// The credential that the file belongs to, or `None` if the credential watcher ignores the file.
     pub(super) credential: Option<Credential>,
 }
 
@@ -96,8 +96,9 @@ pub(super) fn named_files(config: &Config) -> Vec<NamedFile> {
 }
 
 impl NamedFile {
-    /// Whether a change takes effect without a reload. A bridge reads its secrets whenever it connects.
-    pub(super) fn is_live(&self) -> bool {
+    /// Whether a change to the file takes effect without a reload: credentials are watched, and a bridge reads its
+    /// secret files whenever it connects.
+    pub(super) fn applies_without_reload(&self) -> bool {
         self.credential.is_some() || self.setting.starts_with("bridges.")
     }
 }
@@ -113,7 +114,7 @@ pub(super) fn digest<'a>(lines: impl IntoIterator<Item = &'a str>) -> u64 {
 pub(super) struct FileContents {
     /// The digest of each setting's files.
     pub(super) digests: BTreeMap<String, u64>,
-    /// The setting and the text of the access rules.
+    /// The setting that names the access rules file, and the text of the rules.
     pub(super) rules: Option<(String, Arc<str>)>,
 }
 

@@ -21,13 +21,13 @@ use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::watch;
 
-/// Maximum number of concurrent dashboard consoles.
+/// The maximum number of concurrent connections from the dashboard's MQTT console.
 const MAX_CONSOLES: usize = 16;
 
 /// Maximum number of commands that wait for a loop thread.
 pub(super) const MAX_PENDING_COMMANDS: usize = 64;
 
-/// Effectively disables the write timeout, which the settings cannot do.
+/// A timeout so long that it never expires. The write timeout cannot be turned off in any other way.
 const NO_WRITE_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 
 /// A command to a loop thread.
@@ -52,9 +52,9 @@ struct OpenListener {
 pub(super) struct OpenListeners {
     threads: Vec<Sender<LoopCommand>>,
     listeners: Vec<OpenListener>,
-    /// Whether the first listeners were opened.
+    /// Whether the initial listeners have been opened.
     are_open: bool,
-    /// The listener of the dashboard's consoles.
+    /// The internal listener for connections from the dashboard's MQTT console.
     console: Option<Arc<Listener>>,
 }
 
@@ -72,7 +72,7 @@ struct PlannedListener {
 /// Sockets that are bound for a listener but do not accept yet, and a second handle to each for the loop threads.
 struct NewSockets {
     bound: Vec<Bound>,
-    for_threads: Vec<Bound>,
+    clones_for_threads: Vec<Bound>,
     claim: Option<AddressClaim>,
 }
 
@@ -84,7 +84,7 @@ struct AddressClaim {
 }
 
 impl AddressClaim {
-    fn take(address: SocketAddr) -> io::Result<Self> {
+    fn acquire(address: SocketAddr) -> io::Result<Self> {
         static CLAIMS: Mutex<Vec<Weak<SocketAddr>>> = Mutex::new(Vec::new());
         let mut claims = CLAIMS.lock();
         claims.retain(|claim| claim.strong_count() > 0);
@@ -119,7 +119,7 @@ impl LocalListener {
         (config.limits.write_timeout, config.limits.min_transfer_rate) = (NO_WRITE_TIMEOUT, 1);
         (config.mqtt.server_keep_alive, config.mqtt.max_keep_alive) = (None, None);
         (config.mqtt.allow_empty_client_id, config.mqtt.temporary_refusal) = (true, TemporaryRefusal::ReasonCode);
-        operator_settings(
+        unrestricted_listener_settings(
             ListenAddress::Unix("embedded".into()),
             usize::MAX,
             Arc::new(Limits::for_clients(&config, None)),
@@ -165,7 +165,7 @@ impl OpenListeners {
         Self { threads, listeners: Vec::new(), are_open: false, console: None }
     }
 
-    /// Whether the first listeners were opened. In a cluster they open when the node has a quorum.
+    /// Whether the initial listeners have been opened. A cluster node opens them once it has a quorum.
     pub(super) fn are_open(&self) -> bool {
         self.are_open
     }
@@ -188,7 +188,7 @@ impl OpenListeners {
         let prepare = |(name, settings): (Arc<str>, ListenerSettings)| {
             let (unix_mode, address) = (unix_mode(&name), &settings.address);
             let is_unchanged = self.listeners().any(|open| open.name == name && open.settings().address == *address);
-            let sockets = (!is_unchanged).then(|| self.sockets_at(address, unix_mode)).transpose();
+            let sockets = (!is_unchanged).then(|| self.reuse_or_bind_sockets(address, unix_mode)).transpose();
             let failed = |source| Error::Listen { name: Arc::clone(&name), address: address.clone(), source };
             let sockets = sockets.map_err(failed)?;
             Ok(PlannedListener { name, settings, unix_mode, sockets })
@@ -196,14 +196,14 @@ impl OpenListeners {
         wanted.into_iter().map(prepare).collect::<Result<_, _>>().map(ListenerChange)
     }
 
-    /// The sockets of the listener that currently has this address, or newly bound sockets.
-    fn sockets_at(&self, address: &ListenAddress, unix_mode: u32) -> io::Result<NewSockets> {
+    /// Reuses the sockets of the listener that currently has `address`, or binds new sockets.
+    fn reuse_or_bind_sockets(&self, address: &ListenAddress, unix_mode: u32) -> io::Result<NewSockets> {
         let handles = |sockets: &[Bound]| sockets.iter().map(Bound::try_clone).collect::<io::Result<Vec<_>>>();
         let is_any_port = matches!(address, ListenAddress::Ip(address) if address.port() == 0);
         let former = self.listeners.iter().find(|open| open.listener.settings().address == *address && !is_any_port);
         let claim = match (former, address) {
             (Some(former), _) => former.claim.clone(),
-            (None, ListenAddress::Ip(ip)) => Some(AddressClaim::take(*ip)?),
+            (None, ListenAddress::Ip(ip)) => Some(AddressClaim::acquire(*ip)?),
             (None, ListenAddress::Unix(_)) => None,
         };
         let bound = match (former, address) {
@@ -213,7 +213,7 @@ impl OpenListeners {
             }
             (None, _) => bind(address, self.threads.len(), unix_mode)?,
         };
-        Ok(NewSockets { for_threads: handles(&bound)?, bound, claim })
+        Ok(NewSockets { clones_for_threads: handles(&bound)?, bound, claim })
     }
 
     /// Whether this node listens on the port of `address` already, perhaps at another address.
@@ -224,7 +224,7 @@ impl OpenListeners {
         })
     }
 
-    /// Applies the changes. The caller must handle the clients of removed listeners.
+    /// Opens, updates and closes the listeners as planned. The caller must handle the clients of removed listeners.
     pub(super) fn apply(&mut self, ListenerChange(wanted): ListenerChange) {
         self.are_open = true;
         let mut before = std::mem::take(&mut self.listeners);
@@ -258,9 +258,13 @@ impl OpenListeners {
     }
 
     /// Makes the loop threads accept connections for `listener`.
-    fn open(&self, listener: Arc<Listener>, NewSockets { bound, for_threads, claim }: NewSockets) -> OpenListener {
+    fn open(
+        &self,
+        listener: Arc<Listener>,
+        NewSockets { bound, clones_for_threads, claim }: NewSockets,
+    ) -> OpenListener {
         let (in_use_sender, in_use) = watch::channel(());
-        for (socket, thread) in for_threads.into_iter().zip(&self.threads) {
+        for (socket, thread) in clones_for_threads.into_iter().zip(&self.threads) {
             // This fails only if the thread has ended or its queue is full; then the node is stopping.
             let _ = thread.try_send(LoopCommand::Accept(socket, Arc::clone(&listener), in_use_sender.clone()));
         }
@@ -271,10 +275,11 @@ impl OpenListeners {
         OpenListener { listener, sockets: bound, claim, _in_use: in_use }
     }
 
-    /// Serves a console of the dashboard.
-    pub(super) fn adopt(&self, adopted: AdoptedSocket) {
+    /// Passes a connection from the dashboard's MQTT console to the first event loop thread.
+    pub(super) fn adopt_console(&self, adopted: AdoptedSocket) {
         if let (Some(thread), Some(console)) = (self.threads.first(), &self.console) {
-            // If the queue of the thread is full the connection is closed, and the page shows that it is disconnected.
+            // If the thread's command queue is full, the connection is closed and the dashboard shows it as
+            // disconnected.
             let _ = thread.try_send(LoopCommand::Adopt(adopted, Arc::clone(console)));
         }
     }
@@ -283,14 +288,15 @@ impl OpenListeners {
     pub(super) fn adopt_bridge(&self, pair: UnixStream, listener: &Arc<Listener>) {
         let number = listener.name.bytes().fold(0_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
         if let Some(thread) = self.threads.get(number % self.threads.len().max(1)) {
-            // If the queue of the thread is full the connection is closed, and the bridge tries again.
+            // If the thread's command queue is full, the connection is closed and the bridge reconnects.
             let _ = thread.try_send(LoopCommand::Adopt(AdoptedSocket::Pair(pair), Arc::clone(listener)));
         }
     }
 
-    /// Sets the limits of consoles.
+    /// Sets the limits for connections from the dashboard's MQTT console.
     pub(super) fn set_console_limits(&mut self, limits: Arc<Limits>) {
-        let settings = operator_settings(ListenAddress::Ip(([127, 0, 0, 1], 0).into()), MAX_CONSOLES, limits);
+        let settings =
+            unrestricted_listener_settings(ListenAddress::Ip(([127, 0, 0, 1], 0).into()), MAX_CONSOLES, limits);
         match &self.console {
             Some(console) => console.replace(settings),
             None => self.console = Some(Listener::new("admin".into(), settings)),
@@ -306,7 +312,11 @@ impl OpenListeners {
 }
 
 /// The settings of a listener that has no socket, and whose clients have all permissions.
-fn operator_settings(address: ListenAddress, max_connections: usize, limits: Arc<Limits>) -> ListenerSettings {
+fn unrestricted_listener_settings(
+    address: ListenAddress,
+    max_connections: usize,
+    limits: Arc<Limits>,
+) -> ListenerSettings {
     ListenerSettings {
         address,
         anonymous: true,
@@ -324,12 +334,12 @@ fn operator_settings(address: ListenAddress, max_connections: usize, limits: Arc
 
 fn remove_socket_file(address: &ListenAddress) {
     if let ListenAddress::Unix(path) = address {
-        // The file may have been removed by hand.
+        // Ignore errors, because the operator may have removed the socket file already.
         let _ = fs::remove_file(path);
     }
 }
 
-/// Binds a socket for each of `threads`.
+/// Binds one socket for each of the `threads` event loop threads.
 fn bind(address: &ListenAddress, threads: usize, mode: u32) -> io::Result<Vec<Bound>> {
     let mut sockets = Vec::with_capacity(threads);
     match address {
@@ -338,7 +348,8 @@ fn bind(address: &ListenAddress, threads: usize, mode: u32) -> io::Result<Vec<Bo
             for _ in 0..threads {
                 let shared = sockets.first().filter(|_| !can_reuse_port());
                 let socket = shared.map_or_else(|| Bound::tcp(address), Bound::try_clone)?;
-                // All sockets get the port that the system chose for the first.
+                // If the configured port is 0, the other sockets must use the port that the system chose for the first
+                // one.
                 address = socket.address().unwrap_or(address);
                 sockets.push(socket);
             }

@@ -93,7 +93,7 @@ const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum time that clients have to disconnect, even if stopping the bridges used up the shutdown timeout.
 const MIN_DISCONNECT_TIME: Duration = Duration::from_secs(1);
 /// How long the listeners stay closed while the initial administrator is being created.
-const ADMINISTRATOR_TIMEOUT: Duration = Duration::from_secs(10);
+const CREATE_ADMINISTRATOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a node did not start, or failed later.
 #[derive(Debug, Error)]
@@ -124,7 +124,7 @@ struct Node {
     shared: Arc<NodeShared>,
     /// The bound address of the first TCP listener.
     address: Option<SocketAddr>,
-    /// The bridges and listeners that start when the node is ready for clients.
+    /// The bridges and listeners to start once the node is ready for clients.
     pending_start: Option<(Vec<BridgeConfig>, ListenerChange)>,
 }
 
@@ -134,10 +134,10 @@ struct Resources {
     store: Option<Store>,
     broker: Option<Arc<Broker>>,
     shared: Option<Arc<NodeShared>>,
-    stop_loops: watch::Sender<bool>,
-    loops: Vec<JoinHandle<()>>,
-    backlog_reader: Option<JoinHandle<()>>,
-    presence: Option<JoinHandle<()>>,
+    loop_stop_signal: watch::Sender<bool>,
+    loop_threads: Vec<JoinHandle<()>>,
+    backlog_reader_thread: Option<JoinHandle<()>>,
+    presence_thread: Option<JoinHandle<()>>,
     membership: Option<cluster::Membership>,
 }
 
@@ -183,7 +183,7 @@ impl NodeShared {
                 tracing::error!(%why, "cannot create the initial administrator from auth.admin_password");
             }
         });
-        if task::timeout(ADMINISTRATOR_TIMEOUT, creation).await.is_err() {
+        if task::timeout(CREATE_ADMINISTRATOR_TIMEOUT, creation).await.is_err() {
             tracing::warn!("the initial administrator is not stored yet: accepting clients without dynamic security");
         }
     }
@@ -192,7 +192,7 @@ impl NodeShared {
 struct State {
     loaded: Loaded,
     /// The configuration at startup. Its values still apply to the settings that a reload cannot change.
-    started: Config,
+    startup_config: Config,
     /// The settings that have changed since startup and take effect at the next restart.
     needs_restart: Vec<String>,
     files: files::FileContents,
@@ -222,7 +222,7 @@ impl Node {
         if let Some(member) = &member {
             member.set_options(cluster::member_options(config));
         }
-        private_files::protect(&config.node.data);
+        private_files::restrict_to_owner(&config.node.data);
         let (store, cluster) = (opened.store().clone(), cluster::cluster_handle(member.as_ref()));
         resources.store = Some(store.clone());
         let broker = Broker::new(store.clone(), clock.clone(), parts.limits, parts.access, cluster);
@@ -240,22 +240,22 @@ impl Node {
         let mut listeners = OpenListeners::new(commands);
         // The sockets are bound before any thread starts, so an address in use is reported early.
         let listener_change = listeners.prepare(parts.listeners, |name| unix_mode(config, name))?;
-        let stopped = resources.stop_loops.subscribe();
+        let stopped = resources.loop_stop_signal.subscribe();
         match &member {
             Some(member) => {
                 resources.membership = Some(cluster::Membership::start(Arc::clone(member), opened, &broker)?)
             }
             None => {
                 opened.start_standalone(broker.effect_applier())?;
-                detach_all(&broker, &store, stopped.clone())?;
+                detach_sessions_after_crash(&broker, &store, stopped.clone())?;
             }
         }
         broker.publish_presence(config.sys.presence);
-        resources.presence = {
+        resources.presence_thread = {
             let broker = Arc::clone(&broker);
             Some(task::thread("presence", move || broker.run_presence())?)
         };
-        resources.backlog_reader = {
+        resources.backlog_reader_thread = {
             let broker = Arc::clone(&broker);
             Some(task::thread("feeder", move || broker.run_backlog_reader())?)
         };
@@ -265,7 +265,7 @@ impl Node {
             let (broker, prepared, stopped) = (Arc::clone(&broker), prepared.clone(), stopped.clone());
             let (sys_interval, heartbeats) = (config.sys.interval, heartbeats.clone());
             let body = move || run_loop(&broker, number, heartbeats, sys_interval, inbox, prepared, stopped);
-            resources.loops.push(task::thread(&format!("loop-{number}"), body)?);
+            resources.loop_threads.push(task::thread(&format!("loop-{number}"), body)?);
         }
         drop(prepared);
         let next_loop =
@@ -276,10 +276,10 @@ impl Node {
         }
         listeners.set_console_limits(Arc::new(Limits::for_clients(config, None)));
         let overrides = OverridesStore::new(&loaded.config);
-        let (started, needs_restart) = (loaded.config.clone(), Vec::new());
+        let (startup_config, needs_restart) = (loaded.config.clone(), Vec::new());
         let state = Mutex::new(State {
             status: Default::default(),
-            started,
+            startup_config,
             needs_restart,
             loaded,
             files,
@@ -359,7 +359,7 @@ impl Node {
         let mut prepared = std::pin::pin!(prepared);
         let mut assignment = member.as_ref().map(|member| member.bridge_assignment());
         let mut override_changes = member.as_ref().map(|member| member.bridge_override_changes());
-        // Overrides that were committed before the listeners opened are applied afterwards.
+        // Mark the overrides as changed, to apply any that the cluster committed before the listeners opened.
         override_changes.iter_mut().for_each(watch::Receiver::mark_changed);
         let mut membership_end =
             std::pin::pin!(cluster::wait_for_failure(membership.as_mut().map(|membership| membership.take_error())));
@@ -384,7 +384,7 @@ impl Node {
                 }
                 new_assignment = cluster::next_bridge_assignment(&mut assignment) => cluster::apply_bridge_assignment(&self.shared, membership.as_deref(), new_assignment)?,
                 () = cluster::wait_for_override_change(&mut override_changes), if change.is_none() => {
-                    // The result is logged.
+                    // Errors are ignored here, because `apply_committed_overrides` logs them.
                     let _ = self.shared.apply_committed_overrides();
                 }
                 error = &mut membership_end => return Err(error.into()),
@@ -399,7 +399,8 @@ impl Node {
 }
 
 impl Resources {
-    /// Stops the node. Clients have `client_time` to disconnect, and the last checkpoint has `checkpoint_time`.
+    /// Stops the node. Waits up to `client_time` for clients to disconnect, and up to `checkpoint_time` for the last
+    /// checkpoint.
     fn stop(self, client_time: Duration, checkpoint_time: Duration) {
         let clock = Clock::machine();
         let started = clock.tick();
@@ -420,14 +421,14 @@ impl Resources {
         }
         // The supervisor has already reported any panic.
         let join = |thread: JoinHandle<()>| drop(thread.join());
-        self.stop_loops.send_replace(true);
-        self.loops.into_iter().for_each(join);
+        self.loop_stop_signal.send_replace(true);
+        self.loop_threads.into_iter().for_each(join);
         if let Some(broker) = &self.broker {
             broker.flush_events();
             broker.stop_backlog_reader();
-            self.backlog_reader.into_iter().for_each(join);
+            self.backlog_reader_thread.into_iter().for_each(join);
             broker.stop_presence();
-            self.presence.into_iter().for_each(join);
+            self.presence_thread.into_iter().for_each(join);
         }
         if let Some(membership) = self.membership {
             membership.member.stop();
@@ -439,9 +440,13 @@ impl Resources {
     }
 }
 
-/// Detaches the sessions that a crash left attached. On a full disk this waits for space, and the node meanwhile serves the
-/// requests that need none.
-fn detach_all(broker: &Arc<Broker>, store: &Store, mut stopped: watch::Receiver<bool>) -> Result<(), Error> {
+/// Marks the sessions that were connected at the time of a crash as disconnected. On a full disk, this continues in the
+/// background, so that the node can serve the requests that need no disk space.
+fn detach_sessions_after_crash(
+    broker: &Arc<Broker>,
+    store: &Store,
+    mut stopped: watch::Receiver<bool>,
+) -> Result<(), Error> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let broker = Arc::clone(broker);
     let detach = async move {

@@ -20,13 +20,14 @@ impl Mounts {
     }
 
     /// Returns a warning for each mounted file in `paths` that was deleted on the host, or renamed since `self` was read.
-    pub(super) fn warnings<'p>(&self, paths: impl IntoIterator<Item = &'p PathBuf>) -> Vec<String> {
+    pub(super) fn stale_mount_warnings<'p>(&self, paths: impl IntoIterator<Item = &'p PathBuf>) -> Vec<String> {
         let current = Self::read();
         let is_stale = |path: &PathBuf| {
             let (Ok(point), Ok(file)) = (fs::canonicalize(path), fs::metadata(path)) else { return false };
             let point = point.to_string_lossy();
             current.0.get(&*point).is_some_and(|now| {
-                // Some editors keep the old file as a backup.
+                // Some editors rename the old file to a backup name instead of deleting it, and the mount follows that
+                // file.
                 let was_renamed =
                     self.0.get(&*point).is_some_and(|then| then.id == now.id && then.source != now.source);
                 was_renamed || now.source.ends_with("//deleted") || file.nlink() == 0

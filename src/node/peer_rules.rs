@@ -17,59 +17,62 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// How often the node looks for peers that lack its rules.
+/// How often this node checks for peers that have not received its access rules.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The poll interval while a reload is waiting.
+/// The shorter poll interval while a reload waits for the peers to receive the new access rules.
 const WAITING_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The polls after which an unreachable peer's rules are forgotten. They must outlast a restart, but a lost node must
-/// not keep messages queued under a revoked permission.
-const MAX_POLLS_DOWN: u32 = 300;
-/// A reload or a start does not wait longer than this for a stalled peer.
+/// The number of polls after which an unreachable peer's access rules are forgotten. The rules must outlast a restart
+/// of the peer, but a lost peer must not keep messages queued under a revoked permission.
+const MAX_POLLS_WHILE_DOWN: u32 = 300;
+/// The maximum time that a reload or startup waits for the peers to receive this node's access rules.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longer rules are not sent. A peer whose rules differ then queues everything.
-const MAX_TEXT_BYTES: usize = 2 << 20;
+/// Access rules above this size are not sent. A peer with different rules then assumes that this node allows
+/// everything.
+const MAX_SENT_RULES_BYTES: usize = 2 << 20;
 
 #[derive(Default)]
 pub(super) struct PeerRules {
     known: Mutex<KnownRules>,
     wake: Notify,
-    announced: watch::Sender<Announced>,
+    progress: watch::Sender<AnnouncementProgress>,
 }
 
 /// Which peers have been sent this node's current rules.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Announced {
+pub(super) enum AnnouncementProgress {
     #[default]
     NotYet,
     ToReachable,
-    /// Unreachable peers have the rules too. A node that has just started can acknowledge messages before this node
-    /// hears from it.
+    /// Even the peers that currently seem unreachable have the rules. This matters because a peer that has just started
+    /// can acknowledge messages before this node notices it.
     ToAll,
 }
 
 #[derive(Default)]
 struct KnownRules {
-    /// This node's rules in the form that is sent to peers. Null on a witness, which delivers nothing.
-    own: Value,
+    /// This node's access rules in the form that is sent to peers. Null on a witness node, which delivers no messages.
+    own_rules: Value,
     peers: BTreeMap<String, Peer>,
-    /// The differing rules that the broker has, by digest.
-    parsed: BTreeMap<u64, Arc<Policy>>,
+    /// The parsed access rules of the peers whose rules differ from this node's, by digest. The broker has the same
+    /// set.
+    parsed_policies: BTreeMap<u64, Arc<Policy>>,
 }
 
 #[derive(Default)]
 struct Peer {
     rules: Value,
-    /// The number of requests from this peer. A response is outdated if a request has arrived meanwhile.
-    requests: u64,
-    has_ours: bool,
-    polls_down: u32,
+    /// The number of requests received from this peer. The rules in the peer's response are outdated if this number has
+    /// changed while waiting for it.
+    requests_received: u64,
+    has_our_rules: bool,
+    polls_while_down: u32,
 }
 
 /// Parses a peer's rules. The peer is assumed to allow everything if its rules cannot be parsed, or if its tokens or
 /// listeners can bypass the rules and this node's cannot.
-fn parse(rules: &Value, own: &Value) -> Policy {
+fn parse_peer_rules(rules: &Value, own_rules: &Value) -> Policy {
     let parsed = match rules["setting"].as_str().zip(rules["text"].as_str()) {
-        _ if rules["grants_more"] == true && own["grants_more"] == false => None,
+        _ if rules["grants_more"] == true && own_rules["grants_more"] == false => None,
         Some(("access.rules", text)) => Rules::parse("", text).map(Policy::Rules).ok(),
         Some(("access.mosquitto_acl", text)) => Acl::parse("", text).map(Policy::Mosquitto).ok(),
         _ => None,
@@ -78,43 +81,45 @@ fn parse(rules: &Value, own: &Value) -> Policy {
 }
 
 impl KnownRules {
-    fn apply(&mut self, broker: &Broker) {
+    fn update_broker_policies(&mut self, broker: &Broker) {
         let differing =
-            self.peers.values().map(|peer| &peer.rules).filter(|rules| rules["digest"] != self.own["digest"]);
+            self.peers.values().map(|peer| &peer.rules).filter(|rules| rules["digest"] != self.own_rules["digest"]);
         let wanted: BTreeMap<u64, &Value> =
             differing.filter_map(|rules| Some((rules["digest"].as_u64()?, rules))).collect();
-        if !wanted.keys().eq(self.parsed.keys()) {
-            self.parsed =
-                wanted.into_iter().map(|(digest, rules)| (digest, Arc::new(parse(rules, &self.own)))).collect();
-            broker.set_other_policies(self.parsed.values().cloned().collect());
+        if !wanted.keys().eq(self.parsed_policies.keys()) {
+            self.parsed_policies = wanted
+                .into_iter()
+                .map(|(digest, rules)| (digest, Arc::new(parse_peer_rules(rules, &self.own_rules))))
+                .collect();
+            broker.set_other_policies(self.parsed_policies.values().cloned().collect());
         }
     }
 }
 
 impl PeerRules {
-    pub(super) fn set_own(&self, state: &State, access: &Access) {
+    pub(super) fn set_own_rules(&self, state: &State, access: &Access) {
         let (setting, text) = state.files.rules.as_ref().map_or(("", ""), |(setting, text)| (setting, text));
-        let sent = Some(text).filter(|text| text.len() <= MAX_TEXT_BYTES);
+        let sent = Some(text).filter(|text| text.len() <= MAX_SENT_RULES_BYTES);
         let grants_more = access.auth.may_grant() || !access.exempt_listeners.is_empty();
         let digest = digest([setting, text, &grants_more.to_string()]);
-        let own = json!({"digest": digest, "setting": setting, "text": sent, "grants_more": grants_more});
+        let own_rules = json!({"digest": digest, "setting": setting, "text": sent, "grants_more": grants_more});
         let mut known = self.known.lock();
-        if !state.is_witness() && known.own != own {
-            known.own = own;
-            known.peers.values_mut().for_each(|peer| peer.has_ours = false);
+        if !state.is_witness() && known.own_rules != own_rules {
+            known.own_rules = own_rules;
+            known.peers.values_mut().for_each(|peer| peer.has_our_rules = false);
             self.announce();
         }
     }
 
-    /// Starts an exchange without waiting for the next poll.
+    /// Starts sending this node's access rules to the peers without waiting for the next poll.
     pub(super) fn announce(&self) {
-        self.announced.send_replace(Announced::NotYet);
+        self.progress.send_replace(AnnouncementProgress::NotYet);
         self.wake.notify_one();
     }
 
-    /// Waits until these peers have this node's rules.
-    pub(super) fn announced(&self, wanted: Announced) -> impl Future<Output = ()> + Send + use<> {
-        let mut announced = self.announced.subscribe();
+    /// Waits until the peers that `wanted` selects have this node's access rules, or until [`ANNOUNCE_TIMEOUT`].
+    pub(super) fn wait_until_announced(&self, wanted: AnnouncementProgress) -> impl Future<Output = ()> + Send + use<> {
+        let mut announced = self.progress.subscribe();
         async move {
             let _ =
                 task::timeout(ANNOUNCE_TIMEOUT, async { announced.wait_for(|to| *to >= wanted).await.is_ok() }).await;
@@ -122,67 +127,68 @@ impl PeerRules {
     }
 
     /// Records the rules that a peer has sent, and returns this node's.
-    pub(super) fn exchange(&self, broker: &Broker, node: &str, rules: &Value) -> Value {
+    pub(super) fn exchange_rules(&self, broker: &Broker, node: &str, rules: &Value) -> Value {
         let mut known = self.known.lock();
         let peer = known.peers.entry(node.to_owned()).or_default();
         peer.rules = rules.clone();
-        peer.requests += 1;
-        known.apply(broker);
-        known.own.clone()
+        peer.requests_received += 1;
+        known.update_broker_policies(broker);
+        known.own_rules.clone()
     }
 
     /// Sends this node's rules to the peers that lack them. Never returns.
     pub(super) async fn run(&self, member: Option<&Arc<Member>>, broker: &Broker) {
         let Some(member) = member else { return std::future::pending().await };
         loop {
-            let interval = if self.announced.receiver_count() > 0 { WAITING_POLL_INTERVAL } else { POLL_INTERVAL };
+            let interval = if self.progress.receiver_count() > 0 { WAITING_POLL_INTERVAL } else { POLL_INTERVAL };
             let _ = task::timeout(interval, self.wake.notified()).await;
             let others = member.status().nodes.into_iter().filter(|node| !node.this);
             let (nodes, unreachable): (Vec<_>, Vec<_>) = others.partition(|node| node.up);
             let digest = {
                 let mut known = self.known.lock();
                 known.peers.retain(|id, peer| {
-                    peer.polls_down = if nodes.iter().any(|node| node.id == *id) { 0 } else { peer.polls_down + 1 };
-                    peer.polls_down < MAX_POLLS_DOWN
+                    peer.polls_while_down =
+                        if nodes.iter().any(|node| node.id == *id) { 0 } else { peer.polls_while_down + 1 };
+                    peer.polls_while_down < MAX_POLLS_WHILE_DOWN
                 });
-                known.apply(broker);
-                known.own["digest"].clone()
+                known.update_broker_policies(broker);
+                known.own_rules["digest"].clone()
             };
             tokio::select! {
-                _ = join_all(nodes.iter().map(|node| self.send(member, broker, node))) => {}
-                // A stalled peer must not keep newer rules from the others.
+                _ = join_all(nodes.iter().map(|node| self.send_rules(member, broker, node))) => {}
+                // Start over if the rules have changed, so that a stalled peer does not delay them for the other peers.
                 () = self.wake.notified() => {
                     self.wake.notify_one();
                     continue;
                 }
             }
             let known = self.known.lock();
-            let has_ours = |node: &NodeStatus| known.peers.get(&node.id).is_some_and(|peer| peer.has_ours);
-            self.announced.send_replace(match known.own["digest"] == digest {
-                false => Announced::NotYet,
-                true if unreachable.iter().all(has_ours) => Announced::ToAll,
-                true => Announced::ToReachable,
+            let has_our_rules = |node: &NodeStatus| known.peers.get(&node.id).is_some_and(|peer| peer.has_our_rules);
+            self.progress.send_replace(match known.own_rules["digest"] == digest {
+                false => AnnouncementProgress::NotYet,
+                true if unreachable.iter().all(has_our_rules) => AnnouncementProgress::ToAll,
+                true => AnnouncementProgress::ToReachable,
             });
         }
     }
 
-    async fn send(&self, member: &Arc<Member>, broker: &Broker, node: &NodeStatus) {
-        let (requests, own) = {
+    async fn send_rules(&self, member: &Arc<Member>, broker: &Broker, node: &NodeStatus) {
+        let (requests_received, own_rules) = {
             let mut known = self.known.lock();
             let peer = known.peers.entry(node.id.clone()).or_default();
-            if peer.has_ours {
+            if peer.has_our_rules {
                 return;
             }
-            (peer.requests, known.own.clone())
+            (peer.requests_received, known.own_rules.clone())
         };
-        let request = json!({"kind": "rules", "node": member.status().node, "rules": own});
+        let request = json!({"kind": "rules", "node": member.status().node, "rules": own_rules});
         let Some(rules) = peers::send_request(member, node, &request).await else { return };
         let known = &mut *self.known.lock();
         let peer = known.peers.entry(node.id.clone()).or_default();
-        peer.has_ours = known.own["digest"] == own["digest"];
-        if peer.requests == requests {
+        peer.has_our_rules = known.own_rules["digest"] == own_rules["digest"];
+        if peer.requests_received == requests_received {
             peer.rules = rules;
         }
-        known.apply(broker);
+        known.update_broker_policies(broker);
     }
 }

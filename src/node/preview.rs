@@ -16,7 +16,8 @@ impl NodeShared {
         let Changes { applied, needs_restart, fixed } =
             state.changes(&loaded.config, &FileContents::read(&loaded.config));
         let protections = state.loaded.config.removed_protections(&loaded);
-        // Without the TLS settings in use, the new listeners have the new CAs and revocation lists.
+        // Do not reuse the current TLS configurations, so that the previewed listeners load the new CAs and revocation
+        // lists.
         let previous = super::build::Previous { access: &self.broker.access(), tls: Vec::new() };
         let parts = build_parts(&loaded, &self.clock, Some(&previous))?;
         let bridges =

@@ -6,22 +6,22 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 /// The broker's own files and directories. Other files in the data directory are not changed.
-const OWN_NAMES: [&str; 8] =
+const BROKER_FILE_NAMES: [&str; 8] =
     ["admin.token", "backups", "bridges.toml", "cluster", "damaged", "lock", "reserve", "reserve-for-start"];
 /// The name prefixes of the broker's numbered files.
 const NUMBERED_PREFIXES: [&str; 3] = ["journal-", "snapshot-", "spare-"];
 
 /// Removes group and other permissions from the broker's files in `data`. The store protects its database files itself.
-pub(super) fn protect(data: &Path) {
+pub(super) fn restrict_to_owner(data: &Path) {
     let is_own =
-        |name: &str| OWN_NAMES.contains(&name) || NUMBERED_PREFIXES.iter().any(|start| name.starts_with(start));
+        |name: &str| BROKER_FILE_NAMES.contains(&name) || NUMBERED_PREFIXES.iter().any(|start| name.starts_with(start));
     let entries = fs::read_dir(data).into_iter().flatten().flatten();
     entries
         .filter(|entry| entry.file_name().to_str().is_some_and(is_own))
-        .for_each(|entry| protect_recursively(&entry.path()));
+        .for_each(|entry| restrict_to_owner_recursively(&entry.path()));
 }
 
-fn protect_recursively(path: &Path) {
+fn restrict_to_owner_recursively(path: &Path) {
     // Skip symlinks, whose targets may be outside the data directory.
     let Some(found) = fs::symlink_metadata(path).ok().filter(|found| !found.is_symlink()) else { return };
     let mode = found.permissions().mode();
@@ -31,6 +31,10 @@ fn protect_recursively(path: &Path) {
         tracing::warn!(file = %path.display(), %error, "cannot restrict this file's permissions to its owner");
     }
     if found.is_dir() {
-        fs::read_dir(path).into_iter().flatten().flatten().for_each(|entry| protect_recursively(&entry.path()));
+        fs::read_dir(path)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .for_each(|entry| restrict_to_owner_recursively(&entry.path()));
     }
 }

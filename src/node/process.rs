@@ -1,7 +1,7 @@
 //! Runs a node as the whole process: signals, systemd, resource limits, the allocator and the exit code.
 
 use super::running::log_panic;
-use super::systemd::{self, Starting, Watchdog};
+use super::systemd::{self, StartupNotifier, Watchdog};
 use super::{ConfigSource, Error, Phase, Running, StopError, allocator, cluster};
 use nightjar_config::Sources;
 use nightjar_config::internal::Loaded;
@@ -20,7 +20,7 @@ const FAULT_EXIT_CODE: i32 = 70;
 
 /// Runs a node until SIGTERM or SIGINT. SIGHUP reloads the configuration from `sources`. A fault ends the process.
 pub(crate) fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
-    // For threads that are not the node's, such as the log writer.
+    // This handles panics in threads that do not belong to the node, such as the log writer.
     supervisor::set_handler(|source, panic| {
         log_panic(source, panic);
         exit_after_fault();
@@ -31,7 +31,7 @@ pub(crate) fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     // Signal handlers come first: an early SIGHUP, sent by a log rotation, must not end the process.
     let signals = runtime.block_on(async { Signals::new() })?;
-    let starting = Starting::begin(|| "recovering the data".to_owned())?;
+    let starting = StartupNotifier::begin(|| "recovering the data".to_owned())?;
     let node = Running::start(ConfigSource::Layers(sources.clone()), loaded, exit_after_fault)?;
     drop(starting);
     allocator::raise_thresholds();
@@ -39,7 +39,7 @@ pub(crate) fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
     let outcome = runtime.block_on(wait_for_stop(&node, signals));
     systemd::notify_stopping();
     match node.stop(STOP_MARGIN) {
-        // Like a crash, which loses nothing that was acknowledged.
+        // Exiting before the node has stopped is as safe as a crash: no acknowledged message is lost.
         Err(StopError::TimedOut(deadline)) => {
             tracing::warn!(deadline = %format_args!("{}s", deadline.as_secs_f64()), "shutdown timed out: the next start will recover the data");
             node.lifecycle.failure().map_or(outcome, |failure| Err(std::io::Error::other(failure).into()))
@@ -55,7 +55,8 @@ pub(crate) fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
     }
 }
 
-/// Exiting is faster than any stop. Like a crash, it loses nothing that was acknowledged.
+/// Exits the process without an orderly shutdown, which would be slower. As in a crash, no acknowledged message is
+/// lost.
 fn exit_after_fault() {
     nightjar_telemetry::flush();
     std::process::exit(FAULT_EXIT_CODE);
@@ -69,7 +70,7 @@ async fn wait_for_stop(node: &Running, mut signals: Signals) -> Result<(), Error
     let mut status = task::interval(STATUS_INTERVAL);
     // A cluster node serves clients when it has a quorum.
     let mut waiting = match shared.member.clone() {
-        Some(member) => Some(Starting::begin(move || cluster::waiting_for(&member.status()))?),
+        Some(member) => Some(StartupNotifier::begin(move || cluster::describe_wait(&member.status()))?),
         None => None,
     };
     if waiting.is_none() {
@@ -95,7 +96,8 @@ async fn wait_for_stop(node: &Running, mut signals: Signals) -> Result<(), Error
                     if waiting.is_none() {
                         systemd::notify_reloading();
                     }
-                    // The result is logged. The threads that a reload starts must belong to the node.
+                    // `reload` logs its result. It runs in the node's scope, so that panics in the threads that it
+                    // starts stop the node.
                     node.scope.run("reload", || shared.audit_reload("SIGHUP", shared.reload().as_ref()));
                     if waiting.is_none() {
                         systemd::notify_ready();

@@ -45,9 +45,9 @@ pub(super) struct ReloadOutcome {
     pub(super) warnings: Vec<String>,
 }
 
-/// Why a configuration is applied.
+/// What caused a new configuration to be applied.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Cause<'a> {
+pub(super) enum ReloadCause<'a> {
     Reload,
     /// A run-time change of a bridge on a standalone broker. Broken bridges must not block it.
     BridgeChange {
@@ -56,8 +56,8 @@ pub(super) enum Cause<'a> {
 }
 
 impl State {
-    /// A bridge change also applies pending edits of the files. No operator has confirmed those edits, so they get the
-    /// checks of an automatic reload.
+    /// Checks the pending edits of the config files, which a run-time bridge change would apply too. No operator has
+    /// confirmed those edits, so they must pass the checks of an automatic reload.
     pub(super) fn check_unconfirmed_edits(&self, source: &ConfigSource, new: &Loaded) -> Result<(), ConfigErrors> {
         let is_override = |key: &String| {
             let mut origins = [&self.loaded, new].into_iter().filter_map(|loaded| loaded.origins.get(key));
@@ -77,7 +77,7 @@ impl State {
     /// Compares the configuration in effect with another one. A setting that needs a restart is listed until the restart.
     pub(super) fn changes(&self, new: &Config, files: &FileContents) -> Changes {
         let applied = self.loaded.config.changes(new).applied;
-        let mut changes = Changes { applied, ..self.started.changes(new) };
+        let mut changes = Changes { applied, ..self.startup_config.changes(new) };
         let known = [&changes.applied[..], &changes.needs_restart].concat();
         changes.applied.extend(files.changed_since(&self.files, &known));
         changes
@@ -99,7 +99,7 @@ pub(super) fn reload_for_peer(shared: Weak<NodeShared>) -> BoxFuture<Result<Vec<
         let reloading = Arc::clone(&shared);
         let reload = move || reloading.reload().map_err(|why| why.to_string());
         let outcome = task::blocking("reload", reload).await.map_err(|error| error.to_string())??;
-        shared.peer_rules.announced(super::peer_rules::Announced::ToAll).await;
+        shared.peer_rules.wait_until_announced(super::peer_rules::AnnouncementProgress::ToAll).await;
         let pending = outcome.changes.needs_restart.iter().map(|key| format!("{key} takes effect after a restart"));
         Ok(outcome.warnings.into_iter().chain(pending).collect())
     })
@@ -126,9 +126,10 @@ impl NodeShared {
         result
     }
 
-    /// Adds a reload to the audit log. The admin API records those that it has requested.
+    /// Records a reload in the audit log. Not needed for reloads through the admin API, which records those itself.
     pub(super) fn audit_reload(&self, trigger: &str, result: Result<&ReloadOutcome, &ReloadError>) {
-        // The errors quote the configuration, so only the broker's log has them.
+        // Omit the errors from the audit log, because they quote the configuration. They appear only in the broker's
+        // log.
         let outcome =
             result.map(|outcome| outcome.changes.applied.join(" ")).map_err(|_| "see the node's log".to_owned());
         if let Some(admin) = &*self.admin.lock() {
@@ -163,7 +164,7 @@ impl NodeShared {
 
     fn reload_all(&self, state: &mut State) -> Result<ReloadOutcome, ReloadError> {
         let (loaded, overrides) = self.read_config(state)?;
-        self.apply_config(state, loaded, Cause::Reload, |state| state.overrides.write(overrides))
+        self.apply_config(state, loaded, ReloadCause::Reload, |state| state.overrides.write(overrides))
     }
 
     /// Reads the configuration, and returns it with the bridge overrides that it includes.
@@ -177,14 +178,14 @@ impl NodeShared {
         &self,
         state: &mut State,
         loaded: Loaded,
-        cause: Cause<'_>,
+        cause: ReloadCause<'_>,
         save_overrides: impl FnOnce(&mut State) -> Result<(), ReloadError>,
     ) -> Result<ReloadOutcome, ReloadError> {
         if !state.listeners.are_open() {
             // The node is about to open its first listeners, which could conflict with those of the new configuration.
             return Err(ReloadError::NotOpen);
         }
-        if cause != Cause::Reload {
+        if cause != ReloadCause::Reload {
             state.check_unconfirmed_edits(&self.source, &loaded)?;
         }
         let files = FileContents::read(&loaded.config);
@@ -194,7 +195,7 @@ impl NodeShared {
         let previous =
             Previous { access: &access, tls: state.listeners.tls().into_iter().chain(self.admin_tls()).collect() };
         let (watcher, mut new) = Watcher::start(&loaded.config, || {
-            build_parts_with(&loaded, &self.clock, Some(&previous), cause != Cause::Reload)
+            build_parts_with(&loaded, &self.clock, Some(&previous), cause != ReloadCause::Reload)
         })?;
         let mut warnings = [self.mount_warnings(&loaded.config), std::mem::take(&mut new.warnings)].concat();
         warnings.extend(super::stream_warnings::stream_warnings(&state.loaded.config, &loaded.config));
@@ -224,7 +225,7 @@ impl NodeShared {
         new.apply(&self.broker);
         warnings.extend(self.broker.role_warnings());
         self.broker.drop_revoked();
-        let removed = if let Cause::BridgeChange { removed } = cause { removed } else { &[] };
+        let removed = if let ReloadCause::BridgeChange { removed } = cause { removed } else { &[] };
         self.replace_bridges(&loaded.config, bridges, &broken, removed);
         if let Some((member, cluster)) = self.member.as_ref().zip(new_cluster) {
             member.secure(cluster.security);
@@ -251,7 +252,8 @@ impl NodeShared {
         broken: &BrokenBridges,
         removed: &[String],
     ) {
-        // A bridge keeps running, and can be paused, although one of its files cannot be read at present.
+        // If a running bridge is broken only because one of its files is unreadable, keep it running and apply its new
+        // `mode`.
         bridges.extend(broken.keys().filter_map(|name| {
             let old = self.bridges.inspect(name)?.config;
             let bridge = config.bridges.iter().find(|new| differs_only_in_mode(&old.bridge, new))?.clone();
@@ -270,6 +272,6 @@ impl NodeShared {
     pub(super) fn mount_warnings(&self, config: &Config) -> Vec<String> {
         let mut paths = self.source.files();
         paths.extend(named_files(config).into_iter().map(|file| file.path));
-        self.mounts.warnings(&paths)
+        self.mounts.stale_mount_warnings(&paths)
     }
 }

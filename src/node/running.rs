@@ -1,6 +1,7 @@
 //! Runs a node on its own thread, which starts it, serves and stops it. The program and the embedding API both use this.
 //!
-//! Nothing here changes the state of the process. The caller's thread only waits, so it may belong to any async runtime.
+//! Nothing here changes process-wide state, such as signal handlers. The caller's thread only waits, so it may belong
+//! to any async runtime.
 
 use super::{ConfigSource, Error, FINAL_CHECKPOINT_TIMEOUT, Node, NodeShared, Resources};
 use nightjar_config::internal::{Config, Loaded};
@@ -32,11 +33,11 @@ pub(crate) enum Phase {
 #[derive(Debug, Default)]
 struct Status {
     phase: Phase,
-    /// The first reason why the node could not continue.
+    /// The reason for the node's first failure, if it has failed.
     failure: Option<String>,
 }
 
-/// The phase of a node. Clones share it.
+/// A shared handle to a node's current [`Phase`] and its failure reason.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lifecycle(watch::Sender<Status>);
 
@@ -98,7 +99,7 @@ struct NodeThread {
     outcome: Receiver<Result<(), Error>>,
 }
 
-type Started = (Arc<NodeShared>, Option<SocketAddr>);
+type StartedNode = (Arc<NodeShared>, Option<SocketAddr>);
 
 impl Running {
     /// Starts a node. Returns when a standalone node accepts clients, or when a cluster node begins to wait for a quorum.
@@ -144,7 +145,7 @@ impl Running {
                 }
                 scope.run("thread node", || resources.stop(client_time, checkpoint_time));
                 lifecycle.advance(Phase::Stopped);
-                // The caller may have stopped waiting.
+                // Sending fails if the caller has timed out and stopped waiting.
                 let _ = outcome_sender.send(result);
             }
         })?;
@@ -163,14 +164,14 @@ impl Running {
     /// Stops the node, and waits for at most `margin` beyond the shutdown timeout. Later calls return `Ok`.
     pub(crate) fn stop(&self, margin: Duration) -> Result<(), StopError> {
         self.lifecycle.advance(Phase::Stopping);
-        // The lock makes a concurrent call wait too.
+        // The lock is held while waiting, so a concurrent call also waits for the node to stop.
         let mut thread = self.thread.lock();
         thread.take().map_or(Ok(()), |thread| thread.join(stop_timeout(self.shutdown_timeout) + margin))
     }
 }
 
-/// The shutdown timeout, but at least its default. A lower setting must not shorten the time for the rest of the
-/// shutdown.
+/// The time allowed for stopping the node: `node.shutdown_timeout`, but at least its default. A low setting must
+/// shorten only the clients' time to disconnect.
 fn stop_timeout(shutdown_timeout: Duration) -> Duration {
     shutdown_timeout.max(Config::default().node.shutdown_timeout)
 }
@@ -182,7 +183,7 @@ impl NodeThread {
             Err(RecvTimeoutError::Timeout) => return Err(StopError::TimedOut(timeout)),
             Err(RecvTimeoutError::Disconnected) => Err(io::Error::other("the shutdown failed").into()),
         };
-        // The thread has nothing left to do.
+        // The thread has sent its result, so this join returns promptly.
         let _ = self.handle.join();
         result.map_err(StopError::Node)
     }
@@ -199,7 +200,7 @@ fn start_and_serve(
     fatal: Fatal,
     resources: &mut Resources,
     lifecycle: &Lifecycle,
-    started: SyncSender<Started>,
+    started: SyncSender<StartedNode>,
 ) -> Result<(), Error> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let mut node = Node::start(source, loaded, fatal, resources)?;
@@ -209,7 +210,7 @@ fn start_and_serve(
             lifecycle.reached(Phase::Serving).await;
         }
         if lifecycle.phase() < Phase::Stopping {
-            // The caller waits for this.
+            // This unblocks `Running::start`.
             let _ = started.send((shared, address));
         }
         lifecycle.reached(Phase::Stopping).await;

@@ -9,12 +9,12 @@ use std::path::PathBuf;
 pub(crate) enum ConfigSource {
     /// A config file, environment variables and flags.
     Layers(Sources),
-    /// A value from the program that embeds the node. A reload reads only the files that it names.
+    /// A configuration that the embedding program passed in. A reload rereads only the files that its settings name.
     Fixed(Box<Config>),
 }
 
 impl ConfigSource {
-    /// Returns the configuration with these bridge overrides. `read` loads it from layers.
+    /// Returns the configuration with these bridge overrides applied. `read` is called to load a `Layers` source.
     pub(super) fn load(
         &self,
         overrides: OverridesFile,

@@ -3,11 +3,11 @@
 use nightjar_config::internal::{Config, Stream};
 use nightjar_policy::covers;
 
-/// Warns about each stream that `new` stops, narrows, or whose limits it lowers.
+/// Warns about each stream that `new` removes, or whose topic filters or retention limits `new` reduces.
 pub(super) fn stream_warnings(old: &Config, new: &Config) -> Vec<String> {
     let warnings_for = |old: &Stream| {
         let problems = match new.streams.iter().find(|new| new.name == old.name) {
-            Some(new) => losses(old, new),
+            Some(new) => data_loss_warnings(old, new),
             None => vec!["recording stops, and the messages are kept until the stream is removed".to_owned()],
         };
         problems.iter().map(|problem| format!("streams.{}: {problem}", old.name)).collect::<Vec<_>>()
@@ -15,7 +15,7 @@ pub(super) fn stream_warnings(old: &Config, new: &Config) -> Vec<String> {
     old.streams.iter().flat_map(warnings_for).collect()
 }
 
-fn losses(old: &Stream, new: &Stream) -> Vec<String> {
+fn data_loss_warnings(old: &Stream, new: &Stream) -> Vec<String> {
     let dropped = old.topics.iter().filter(|old| !new.topics.iter().any(|new| covers(new, old)));
     let dropped = dropped.map(|filter| format!("the stream no longer records all of {}", filter.escape_debug()));
     let is_shorter = new.max_age.is_some_and(|new| old.max_age.is_none_or(|old| new < old));

@@ -13,7 +13,7 @@ use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// How often a loop records that it runs.
+/// How often each event loop records a heartbeat to show that it is still running.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Notifies systemd. Does nothing without systemd.
@@ -24,35 +24,35 @@ fn notify(states: &[NotifyState<'_>]) {
 }
 
 /// The timeout extension that a starting node requests from systemd, and the interval between requests.
-const START_EXTENSION: Duration = Duration::from_secs(60);
+const START_TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
 const EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Tells systemd that the node is still starting, until this is dropped. Recovery may take longer than systemd waits.
-pub(super) struct Starting {
-    running: Option<(SyncSender<()>, JoinHandle<()>)>,
+pub(super) struct StartupNotifier {
+    thread: Option<(SyncSender<()>, JoinHandle<()>)>,
 }
 
-impl Starting {
+impl StartupNotifier {
     /// Starts the notifications. `status` describes what the node is doing.
     pub(super) fn begin(status: impl Fn() -> String + Send + 'static) -> std::io::Result<Self> {
         let (guard, ended) = sync_channel(0);
         let thread = task::thread("starting", move || {
-            let extension = u32::try_from(START_EXTENSION.as_micros()).unwrap_or(u32::MAX);
+            let extension = u32::try_from(START_TIMEOUT_EXTENSION.as_micros()).unwrap_or(u32::MAX);
             loop {
-                notify(&[NotifyState::ExtendTimeoutUsec(extension), NotifyState::Status(&one_line(&status()))]);
+                notify(&[NotifyState::ExtendTimeoutUsec(extension), NotifyState::Status(&first_line(&status()))]);
                 if ended.recv_timeout(EXTENSION_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
             }
         })?;
-        Ok(Self { running: Some((guard, thread)) })
+        Ok(Self { thread: Some((guard, thread)) })
     }
 }
 
-impl Drop for Starting {
-    /// Waits for the thread, whose status must not replace the next one.
+impl Drop for StartupNotifier {
+    /// Stops and joins the notifier thread, so that its "starting" status cannot overwrite a later status.
     fn drop(&mut self) {
-        if let Some((guard, thread)) = self.running.take() {
+        if let Some((guard, thread)) = self.thread.take() {
             drop(guard);
             let _ = thread.join();
         }
@@ -60,18 +60,18 @@ impl Drop for Starting {
 }
 
 /// The first line of `text`. systemd would read a second line as another message.
-fn one_line(text: &str) -> String {
+fn first_line(text: &str) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
 /// Reports why the node failed to start or to continue.
 pub fn notify_failed(why: &str) {
-    notify(&[NotifyState::Status(&one_line(why))]);
+    notify(&[NotifyState::Status(&first_line(why))]);
 }
 
 /// Reports that a started node is serving clients, or why it is not.
 pub(super) fn notify_serving(obstacle: Option<&str>) {
-    notify(&[NotifyState::Status(&one_line(obstacle.unwrap_or("serving")))]);
+    notify(&[NotifyState::Status(&first_line(obstacle.unwrap_or("serving")))]);
 }
 
 /// Reports that the node is ready for clients.
@@ -115,14 +115,14 @@ impl LoopHeartbeats {
     }
 
     /// Whether every loop has run within `span`.
-    pub(super) fn are_all_within(&self, span: Duration) -> bool {
+    pub(super) fn have_all_run_within(&self, span: Duration) -> bool {
         let now = self.clock.tick().0;
         let span = millis(span);
         self.last_ticks.iter().all(|beat| now.saturating_sub(beat.load(Ordering::Relaxed)) <= span)
     }
 }
 
-/// Answers the watchdog of systemd, if one is configured.
+/// Sends keep-alive notifications to the systemd watchdog, if one is configured.
 pub(super) struct Watchdog {
     /// The interval within which systemd expects a notification.
     deadline: Option<Duration>,
@@ -150,10 +150,10 @@ impl Watchdog {
         }
     }
 
-    /// Whether all loops run, and the journal writes everything submitted so far within `timeout` or is known to be
-    /// stalled.
+    /// Whether all event loops are running, and the journal either writes all pending data within `timeout` or is known
+    /// to be stalled.
     async fn is_alive(&self, timeout: Duration) -> bool {
-        if !self.heartbeats.are_all_within(timeout.max(HEARTBEAT_INTERVAL * 4)) {
+        if !self.heartbeats.have_all_run_within(timeout.max(HEARTBEAT_INTERVAL * 4)) {
             return false;
         }
         // A full disk is reported elsewhere and resolves by itself. A restart would not help.
@@ -161,7 +161,8 @@ impl Watchdog {
             return true;
         }
         let lacks_quorum = || self.member.as_ref().is_some_and(|member| !member.has_quorum());
-        // Without a majority nothing becomes durable, and a restart would not help either.
+        // Without a cluster majority nothing becomes durable, but a restart would not help, so the node counts as
+        // alive.
         lacks_quorum()
             || task::timeout(timeout, self.store.wait(self.store.submitted())).await.is_ok()
             || lacks_quorum()
@@ -177,13 +178,13 @@ mod tests {
     async fn a_blocked_loop_is_detected() {
         let clock = Clock::manual(Wall(0));
         let beats = LoopHeartbeats::new(clock.clone(), 2);
-        assert!(beats.are_all_within(Duration::from_secs(1)));
+        assert!(beats.have_all_run_within(Duration::from_secs(1)));
         clock.advance(Duration::from_secs(2));
-        assert!(!beats.are_all_within(Duration::from_secs(1)));
+        assert!(!beats.have_all_run_within(Duration::from_secs(1)));
         for number in 0..2 {
-            // The first time is recorded before the first wait.
+            // A single poll is enough, because `run` records a heartbeat before it first waits.
             let _ = task::timeout(Duration::ZERO, beats.clone().run(number)).await;
         }
-        assert!(beats.are_all_within(Duration::from_secs(1)));
+        assert!(beats.have_all_run_within(Duration::from_secs(1)));
     }
 }

@@ -21,7 +21,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Files that keep changing are loaded after this many polls, which keeps the delay below the documented ten seconds.
 const MAX_UNSETTLED_POLLS: u32 = 4;
 /// A failed load is retried after this many polls, because its cause may be temporary, such as a lack of file descriptors.
-const RETRY_POLLS: u32 = 15;
+const POLLS_BEFORE_RETRY: u32 = 15;
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// The watched credentials of one configuration.
@@ -30,7 +30,7 @@ pub(super) struct Watcher(BTreeMap<Credential, WatchedCredential>);
 #[derive(Default)]
 struct WatchedCredential {
     paths: Vec<PathBuf>,
-    /// The subset of `paths` with the node's own certificates.
+    /// The subset of `paths` that contains this node's own certificates, whose expiry is monitored.
     certificates: Vec<PathBuf>,
     changes: ChangeDetector,
     /// The error that was last logged, until a load succeeds.
@@ -46,27 +46,27 @@ struct WatchedCredential {
 /// Delays a load until the files have stopped changing. A partly written CA bundle can be valid, and would disconnect clients.
 #[derive(Default)]
 pub(super) struct ChangeDetector {
-    seen: Option<FileVersions>,
-    /// Polls since the first change that has not been loaded.
+    last_versions: Option<FileVersions>,
+    /// The number of polls that found changed files since the last load.
     unsettled_polls: u32,
     /// Polls since the last load.
-    idle_polls: u32,
+    polls_since_load: u32,
 }
 
 impl ChangeDetector {
-    /// Whether the files should be loaded now.
+    /// Records the current file metadata, and returns whether the files should be loaded now.
     pub(super) fn poll(&mut self, versions: FileVersions, has_failed: bool) -> bool {
-        let is_stable = self.seen.as_ref() == Some(&versions);
-        self.seen = Some(versions);
+        let is_stable = self.last_versions.as_ref() == Some(&versions);
+        self.last_versions = Some(versions);
         let is_due = if is_stable {
-            self.idle_polls = self.idle_polls.saturating_add(1);
-            self.unsettled_polls > 0 || has_failed && self.idle_polls >= RETRY_POLLS
+            self.polls_since_load = self.polls_since_load.saturating_add(1);
+            self.unsettled_polls > 0 || has_failed && self.polls_since_load >= POLLS_BEFORE_RETRY
         } else {
             self.unsettled_polls += 1;
             self.unsettled_polls >= MAX_UNSETTLED_POLLS
         };
         if is_due {
-            (self.unsettled_polls, self.idle_polls) = (0, 0);
+            (self.unsettled_polls, self.polls_since_load) = (0, 0);
         }
         is_due
     }
@@ -85,7 +85,7 @@ impl Watcher {
             }
             watched.paths.push(file.path);
         }
-        all.values_mut().for_each(|watched| watched.changes.seen = Some(FileVersions::of(&watched.paths)));
+        all.values_mut().for_each(|watched| watched.changes.last_versions = Some(FileVersions::of(&watched.paths)));
         let loaded = load()?;
         for (credential, watched) in &mut all {
             watched.read_validities();
@@ -97,18 +97,18 @@ impl Watcher {
         Ok((Self(all), loaded))
     }
 
-    /// Takes the credentials of the bridges from `new`. Changes to the other credentials stay pending.
+    /// Replaces the watched bridge credentials with those of `new`. Pending changes to other credentials are kept.
     pub(super) fn replace_bridges(&mut self, new: Self) {
         let is_bridge = |credential: &Credential| matches!(credential, Credential::Bridge(_));
         self.0.retain(|credential, _| !is_bridge(credential));
         self.0.extend(new.0.into_iter().filter(|(credential, _)| is_bridge(credential)));
     }
 
-    /// The validity of the most urgent certificate of each configuration section.
+    /// For each configuration section, the validity period of the certificate that needs renewal most urgently.
     pub(super) fn validities(&self, now: Wall) -> BTreeMap<String, Validity> {
         self.0
             .iter()
-            .filter_map(|(credential, watched)| Some((credential.section(), watched.most_urgent(now)?)))
+            .filter_map(|(credential, watched)| Some((credential.section(), watched.most_urgent_validity(now)?)))
             .collect()
     }
 
@@ -144,12 +144,12 @@ impl WatchedCredential {
         }
     }
 
-    fn most_urgent(&self, now: Wall) -> Option<Validity> {
+    fn most_urgent_validity(&self, now: Wall) -> Option<Validity> {
         self.validities.iter().copied().min_by_key(|validity| (!validity.needs_renewal(now), validity.until))
     }
 
     /// Records the result of a load. Each error is logged once.
-    fn record(&mut self, credential: &Credential, result: Result<(), String>) {
+    fn record_load_result(&mut self, credential: &Credential, result: Result<(), String>) {
         let section = credential.section();
         match &result {
             Ok(()) => {
@@ -166,7 +166,9 @@ impl WatchedCredential {
 
     /// Logs when a certificate starts to need renewal, when it expires, and once a day after either.
     fn log_expiry(&mut self, credential: &Credential, now: Wall) {
-        let Some(validity) = self.most_urgent(now).filter(|validity| validity.needs_renewal(now)) else { return };
+        let Some(validity) = self.most_urgent_validity(now).filter(|validity| validity.needs_renewal(now)) else {
+            return;
+        };
         let (today, has_expired) = (now.0 / DAY_MILLIS, validity.until <= now);
         if self.expiry_logged.replace((today, has_expired)) == Some((today, has_expired)) {
             return;
@@ -185,15 +187,17 @@ impl WatchedCredential {
 }
 
 impl NodeShared {
-    /// Loads the credentials that have changed, and logs those that expire.
+    /// Loads the credential files that have changed, and logs certificates that have expired or will expire soon.
     pub(super) fn poll_credentials(&self) {
-        // The lock keeps a concurrent reload from being overwritten with the files of the previous configuration.
+        // Hold the lock throughout, so that credentials of the old configuration cannot overwrite those of a concurrent
+        // reload.
         let State { watcher, listeners, loaded, .. } = &mut *self.state.lock();
         let (config, now) = (&loaded.config, self.clock.now());
         for (credential, watched) in &mut watcher.0 {
             let mut tls = None;
             if let Credential::Listener(name) = credential {
-                // A cluster node opens its listeners when it has a quorum. Their changes stay pending until then.
+                // A cluster node opens its listeners only once it has a quorum. Changes to their certificates stay
+                // pending until then.
                 let Some(listener) = listeners.listeners().find(|listener| *listener.name == **name) else { continue };
                 tls = listener.tls();
                 if let Some(end) = tls.as_ref().and_then(|tls| tls.take_ended_revocation_list(now)) {
@@ -210,9 +214,9 @@ impl NodeShared {
                     Credential::Admin => self.load_admin(),
                 };
                 if result.is_ok() {
-                    log_warnings(&self.mounts.warnings(&watched.paths));
+                    log_warnings(&self.mounts.stale_mount_warnings(&watched.paths));
                 }
-                watched.record(credential, result);
+                watched.record_load_result(credential, result);
             }
             watched.log_expiry(credential, now);
         }
@@ -263,15 +267,16 @@ mod tests {
     fn files_are_loaded_when_they_settle_and_failures_are_retried() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("ca.pem");
-        let mut detector = ChangeDetector { seen: Some(FileVersions::of([&path])), ..ChangeDetector::default() };
+        let mut detector =
+            ChangeDetector { last_versions: Some(FileVersions::of([&path])), ..ChangeDetector::default() };
         let mut poll = |has_failed| detector.poll(FileVersions::of([&path]), has_failed);
-        assert!((0..2 * RETRY_POLLS).all(|_| !poll(false)));
+        assert!((0..2 * POLLS_BEFORE_RETRY).all(|_| !poll(false)));
         std::fs::write(&path, "").unwrap();
         assert_eq!([poll(false), poll(false), poll(false)], [false, true, false]);
         for count in 1..=MAX_UNSETTLED_POLLS {
             std::fs::write(&path, "x".repeat(count as usize)).unwrap();
             assert_eq!(poll(false), count == MAX_UNSETTLED_POLLS);
         }
-        assert_eq!((0..2 * RETRY_POLLS).filter(|_| poll(true)).count(), 2);
+        assert_eq!((0..2 * POLLS_BEFORE_RETRY).filter(|_| poll(true)).count(), 2);
     }
 }

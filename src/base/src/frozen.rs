@@ -6,9 +6,9 @@ use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Keys and values up to this length share blocks of memory.
-const MAX_SHARED_BYTES: usize = 1024;
-const BLOCK_BYTES: usize = 32 * MAX_SHARED_BYTES;
+/// Keys and values up to this length are copied into shared memory blocks, instead of keeping their own allocations.
+const MAX_BYTES_IN_SHARED_BLOCK: usize = 1024;
+const BLOCK_BYTES: usize = 32 * MAX_BYTES_IN_SHARED_BLOCK;
 
 /// A row's key, and its new value; `None` removes the row.
 pub type ChangedRow<'a> = (&'a [u8], Option<&'a [u8]>);
@@ -21,7 +21,7 @@ pub type ChangedRow<'a> = (&'a [u8], Option<&'a [u8]>);
 #[derive(Debug, Default)]
 pub struct ChangedRows {
     rows: BTreeMap<Bytes, Option<Bytes>>,
-    block: BytesMut,
+    current_block: BytesMut,
 }
 
 impl ChangedRows {
@@ -38,14 +38,14 @@ impl ChangedRows {
     }
 
     fn store_bytes(&mut self, bytes: Vec<u8>) -> Bytes {
-        if bytes.len() > MAX_SHARED_BYTES {
+        if bytes.len() > MAX_BYTES_IN_SHARED_BLOCK {
             return bytes.into();
         }
-        if self.block.capacity() < bytes.len() {
-            self.block = BytesMut::with_capacity(BLOCK_BYTES);
+        if self.current_block.capacity() < bytes.len() {
+            self.current_block = BytesMut::with_capacity(BLOCK_BYTES);
         }
-        self.block.extend_from_slice(&bytes);
-        self.block.split().freeze()
+        self.current_block.extend_from_slice(&bytes);
+        self.current_block.split().freeze()
     }
 }
 
@@ -57,29 +57,29 @@ impl FromIterator<Change> for ChangedRows {
     }
 }
 
-/// The changes of all freezes that have not been written to the tables yet. Cheap to clone.
+/// The row changes that were frozen for checkpoints but are not written to the tables yet. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct FrozenRows {
-    /// Oldest first.
-    freezes: Vec<Arc<ChangedRows>>,
+    /// One set of changes for each time that the state was frozen, oldest first.
+    change_sets: Vec<Arc<ChangedRows>>,
 }
 
 impl FrozenRows {
-    /// Adds the changes of another freeze.
+    /// Adds a newly frozen set of changes, which takes precedence over the earlier sets.
     pub fn push(&mut self, changes: ChangedRows) {
-        self.freezes.push(Arc::new(changes));
+        self.change_sets.push(Arc::new(changes));
     }
 
     /// The row's new value: `None` if the row is unchanged, and `Some(None)` if it is removed.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.freezes.iter().rev().find_map(|changes| changes.get(key))
+        self.change_sets.iter().rev().find_map(|changes| changes.get(key))
     }
 
-    /// The newest change of each row, ordered by key within a freeze.
+    /// The newest change of each row. The rows are ordered by key only within each frozen set.
     pub fn iter(&self) -> impl Iterator<Item = ChangedRow<'_>> + Clone {
-        self.freezes.iter().enumerate().flat_map(|(at, changes)| {
-            let newer = &self.freezes[at + 1..];
+        self.change_sets.iter().enumerate().flat_map(|(at, changes)| {
+            let newer = &self.change_sets[at + 1..];
             let is_newest = move |key: &[u8]| !newer.iter().any(|changes| changes.rows.contains_key(key));
             changes.rows.iter().filter(move |(key, _)| is_newest(key)).map(|(key, value)| (&key[..], value.as_deref()))
         })
@@ -88,7 +88,7 @@ impl FrozenRows {
     /// The number of changed rows.
     #[must_use]
     pub fn len(&self) -> usize {
-        match &self.freezes[..] {
+        match &self.change_sets[..] {
             [] => 0,
             [changes] => changes.rows.len(),
             _ => self.iter().count(),
@@ -98,7 +98,7 @@ impl FrozenRows {
     /// Whether there are no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.freezes.iter().all(|changes| changes.rows.is_empty())
+        self.change_sets.iter().all(|changes| changes.rows.is_empty())
     }
 
     /// The newest change of each row, ordered by key.
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn values_of_every_length_survive_block_boundaries() {
         let change = |at: usize| Change { key: at.to_be_bytes().into(), value: Some(vec![at as u8; at]) };
-        let changes: Vec<Change> = (0..=2 * MAX_SHARED_BYTES).map(change).collect();
+        let changes: Vec<Change> = (0..=2 * MAX_BYTES_IN_SHARED_BLOCK).map(change).collect();
         assert_eq!(changes.iter().rev().cloned().collect::<FrozenRows>().to_changes(), changes);
     }
 }

@@ -29,7 +29,8 @@ impl JsonSize {
         size
     }
 
-    /// The approximate bytes of the parsed tree, without its strings. An object allocates a whole B-tree node.
+    /// The approximate memory in bytes of the parsed JSON, without its strings. Each object allocates a whole B-tree
+    /// node.
     #[must_use]
     pub fn memory(self) -> u64 {
         128 * self.values as u64 + 512 * self.objects as u64

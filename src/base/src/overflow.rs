@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// What a full queue does with a new message.
 ///
-/// Operations and rows encode the variant by its index, so new variants must be appended.
+/// Log operations and table rows store the variant's index, so new variants must be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Overflow {
     /// Drops the oldest waiting entry.

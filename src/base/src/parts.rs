@@ -15,7 +15,8 @@ pub fn key(base: &[u8], part: u16) -> Vec<u8> {
     key
 }
 
-/// Writes `bytes` as the row `base`, which had `old` parts. Returns the new number of parts.
+/// Adds the changes that store `bytes` under the key `base`, replacing a value of `old` parts. Returns the new number
+/// of parts.
 ///
 /// # Panics
 /// When `bytes` are longer than 65,535 parts.
@@ -35,7 +36,7 @@ pub fn put(changes: &mut Vec<Change>, base: &[u8], bytes: Vec<u8>, old: u16) -> 
     parts
 }
 
-/// Removes the row `base`, which has `parts` parts.
+/// Adds the changes that remove the value under the key `base`, which is split into `parts` parts.
 pub fn remove(changes: &mut Vec<Change>, base: &[u8], parts: u16) {
     changes.extend((0..parts).map(|part| Change { key: key(base, part), value: None }));
 }
@@ -43,7 +44,7 @@ pub fn remove(changes: &mut Vec<Change>, base: &[u8], parts: u16) {
 /// A callback that receives the base key, the reassembled value and the number of parts of each row.
 pub type Taker<'a> = &'a mut dyn FnMut(&[u8], &[u8], u16) -> Result<(), TablesError>;
 
-/// Calls `each` with every row of `from <= key < to`, in order.
+/// Calls `each` with every reassembled row in the range `from <= key < to`, in key order.
 ///
 /// # Errors
 /// When the tables cannot be read, a part is missing, or `each` returns an error.
@@ -59,7 +60,7 @@ pub fn scan(tables: &dyn Tables, from: &[u8], to: &[u8], each: Taker<'_>) -> Res
     })?;
     match failure {
         Some(error) => Err(error),
-        None => row.finish(each),
+        None => row.emit_row(each),
     }
 }
 
@@ -77,8 +78,8 @@ pub fn scan_readable(
         if skipped_base.as_deref() == Some(base) {
             return ControlFlow::Continue(());
         }
-        if row.parts > 0 && base != row.base {
-            row.finish(each).unwrap_or_else(&mut *damaged);
+        if row.part_count > 0 && base != row.base_key {
+            row.emit_row(each).unwrap_or_else(&mut *damaged);
             row = PartialRow::default();
         }
         if let Err(error) = row.add_part(key, value, each) {
@@ -87,15 +88,15 @@ pub fn scan_readable(
         }
         ControlFlow::Continue(())
     });
-    row.finish(each).and(read).unwrap_or_else(damaged);
+    row.emit_row(each).and(read).unwrap_or_else(damaged);
 }
 
 /// A row that is being reassembled from its parts.
 #[derive(Default)]
 struct PartialRow {
-    base: Vec<u8>,
+    base_key: Vec<u8>,
     value: Vec<u8>,
-    parts: u16,
+    part_count: u16,
 }
 
 impl PartialRow {
@@ -103,23 +104,23 @@ impl PartialRow {
         let Some((base, part)) = key.split_last_chunk::<2>() else {
             return Err(TablesError::corrupt(key, "the key is too short"));
         };
-        if self.parts == 0 || base != self.base {
-            self.finish(each)?;
-            self.base.clear();
-            self.base.extend_from_slice(base);
+        if self.part_count == 0 || base != self.base_key {
+            self.emit_row(each)?;
+            self.base_key.clear();
+            self.base_key.extend_from_slice(base);
             self.value.clear();
-            self.parts = 0;
+            self.part_count = 0;
         }
-        if u16::from_be_bytes(*part) != self.parts {
-            return Err(TablesError::corrupt(key, format_args!("the preceding part {} is missing", self.parts)));
+        if u16::from_be_bytes(*part) != self.part_count {
+            return Err(TablesError::corrupt(key, format_args!("the preceding part {} is missing", self.part_count)));
         }
         self.value.extend_from_slice(value);
-        self.parts = self.parts.checked_add(1).ok_or_else(|| TablesError::corrupt(key, "too many parts"))?;
+        self.part_count = self.part_count.checked_add(1).ok_or_else(|| TablesError::corrupt(key, "too many parts"))?;
         Ok(())
     }
 
-    fn finish(&self, each: Taker<'_>) -> Result<(), TablesError> {
-        if self.parts == 0 { Ok(()) } else { each(&self.base, &self.value, self.parts) }
+    fn emit_row(&self, each: Taker<'_>) -> Result<(), TablesError> {
+        if self.part_count == 0 { Ok(()) } else { each(&self.base_key, &self.value, self.part_count) }
     }
 }
 

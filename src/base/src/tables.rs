@@ -16,7 +16,7 @@ pub trait Tables {
     /// When the store cannot be read.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError>;
 
-    /// Calls `each` with the rows of `from <= key < to`, in order, until it returns `Break`.
+    /// Calls `each` with the rows in the range `from <= key < to`, in key order, until `each` returns `Break`.
     ///
     /// # Errors
     /// When the store cannot be read.
@@ -42,7 +42,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// Borrows the change.
+    /// The key and the value of this change as borrowed slices.
     #[must_use]
     pub fn as_row(&self) -> ChangedRow<'_> {
         (&self.key, self.value.as_deref())

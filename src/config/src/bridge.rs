@@ -89,13 +89,13 @@ impl From<QueueOverflow> for nightjar_base::Overflow {
     }
 }
 
-/// The setting `queue_overflow` of a bridge. `None` is the default.
+/// A bridge's `queue_overflow` setting. `None` means `"default"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BridgeOverflow(pub Option<Overflow>);
 
 impl BridgeOverflow {
-    /// The effective policy, given `session.queue_overflow`. Only `refuse` is inherited, because released bridges
-    /// ignore `drop_newest`.
+    /// The effective policy, given `session.queue_overflow`. A bridge inherits only `refuse` from that setting, because
+    /// bridges in earlier releases did not inherit `drop_newest`.
     #[must_use]
     pub fn resolve(self, session_policy: Overflow) -> Overflow {
         self.0.unwrap_or(if session_policy == Overflow::Refuse { Overflow::Refuse } else { Overflow::DropOldest })
@@ -120,7 +120,7 @@ macro_rules! bridge {
         pub struct Bridge {
             /// The bridge's name in the configuration, the log and its state topic.
             pub name: String,
-            /// The settings of a sink. If they are present, `address` is empty.
+            /// The sink settings, if this bridge is a sink (HTTP, PostgreSQL or Kafka). `address` is then empty.
             pub sink: Option<Sink>,
             $( $(#[doc = $doc])+ pub $field: $type, )+
         }
@@ -143,7 +143,7 @@ macro_rules! bridge {
                 }
             }
 
-            /// Whether `found` is a valid value of a setting.
+            /// Whether `found` is a valid value for the bridge or sink setting named `field`.
             pub(super) fn accepts(field: &str, found: &RawValue) -> bool {
                 let checks: &[(&str, fn(&RawValue) -> bool)] =
                     &[$((stringify!($field), |found| ValueType::<$type>::read(&$kind, found).is_some())),+];
@@ -159,7 +159,7 @@ macro_rules! bridge {
                         about: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
                         value: ValueType::<$type>::show(&kind, &self.$field),
-                        role: $crate::comparison::Role::SHARED$(.$role($($what)?))*,
+                        role: $crate::comparison::SettingRole::SHARED$(.$role($($what)?))*,
                     }
                 } ),+]
             }
@@ -344,12 +344,12 @@ pub struct ShownSetting {
     pub is_secret: bool,
     /// Whether the value is the default.
     pub is_default: bool,
-    /// The possible values.
+    /// A description of the values that the setting accepts.
     pub expected: String,
 }
 
 impl Bridge {
-    /// The settings that apply to this kind of remote.
+    /// The settings that apply to this kind of bridge (MQTT or sink), in the form that the dashboard displays.
     #[must_use]
     pub fn shown_settings(&self) -> Vec<ShownSetting> {
         let default = Self { name: self.name.clone(), ..Self::defaults(self.preset, self.sink.is_some()) };
@@ -365,17 +365,18 @@ impl Bridge {
         self.describe().into_iter().map(show).collect()
     }
 
-    /// All settings with their values, for any kind of remote.
+    /// All settings with their values, including those that do not apply to this kind of bridge (MQTT or sink).
     pub(super) fn describe_all(&self) -> Vec<SettingInfo> {
         let mut settings = self.describe_bridge_keys();
         settings.extend(self.sink.clone().unwrap_or_else(Sink::defaults).describe(&self.name));
         settings
     }
 
-    /// The settings that apply to this kind of remote, with their values.
+    /// The settings that apply to this kind of bridge (MQTT or sink), with their values.
     pub(super) fn describe(&self) -> Vec<SettingInfo> {
         let mut settings = self.describe_all();
-        settings.retain(|setting| sink::applies(&setting.key, self.sink.as_ref().map(|sink| sink.address.kind)));
+        settings
+            .retain(|setting| sink::setting_applies_to(&setting.key, self.sink.as_ref().map(|sink| sink.address.kind)));
         if let Some((sink, address)) =
             self.sink.as_ref().zip(settings.iter_mut().find(|setting| setting.key.ends_with(".address")))
         {
@@ -393,16 +394,17 @@ impl Bridge {
                 reader.report(&key(field), format!("missing: expected {expected}"));
             }
         }
-        let is_sink = reader.raw(&key("address")).and_then(SinkAddress::find).is_some();
+        let is_sink = reader.raw_value(&key("address")).and_then(SinkAddress::extract_url).is_some();
         Self::read_fields(name, reader, Self::defaults(preset, is_sink))
     }
 
-    /// The default settings for a preset and a kind of remote.
+    /// The default settings of an MQTT bridge or a sink that uses `preset`.
     pub(super) fn defaults(preset: Preset, is_sink: bool) -> Self {
         let mut default = preset.settings();
         if is_sink {
-            // Most sensors publish with QoS 0, and their readings should outlast a restart of the database.
-            (default.max_inflight, default.queue_qos0) = (sink::MAX_INFLIGHT, true);
+            // Sinks queue QoS 0 messages, because most sensors use QoS 0 and a database restart should not lose their
+            // readings.
+            (default.max_inflight, default.queue_qos0) = (sink::DEFAULT_MAX_INFLIGHT, true);
         }
         default
     }
@@ -411,7 +413,7 @@ impl Bridge {
     pub(super) fn check(&self, reader: &mut Reader) {
         let key = |field: &str| format!("bridges.{}.{field}", self.name);
         if self.address.is_empty()
-            && reader.raw(&key("address")).is_some_and(|found| SinkAddress::find(found).is_none())
+            && reader.raw_value(&key("address")).is_some_and(|found| SinkAddress::extract_url(found).is_none())
         {
             reader.report(&key("address"), format!("expected {}", BridgeAddresses.expected()));
         }
@@ -430,7 +432,7 @@ impl Bridge {
         }
         // MQTT 3 does not allow a password without a user name [MQTT-3.1.2-22].
         let has_password = self.password.is_some() || self.password_file.is_some();
-        let is_invalid_sink = reader.raw(&key("address")).and_then(SinkAddress::find).is_some();
+        let is_invalid_sink = reader.raw_value(&key("address")).and_then(SinkAddress::extract_url).is_some();
         if has_password && self.username.is_none() && self.version != Version::V5 && !is_invalid_sink {
             reader.report(
                 &key("username"),

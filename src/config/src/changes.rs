@@ -4,8 +4,8 @@ use crate::effective::all_settings;
 use crate::internal::Config;
 use std::collections::BTreeMap;
 
-/// Prefixes of keys that need a restart.
-const RESTART_KEYS: &[&str] = &[
+/// Prefixes of the settings whose changes take effect only after a restart.
+const RESTART_KEY_PREFIXES: &[&str] = &[
     "node.",
     "store.",
     "cluster.",
@@ -17,17 +17,18 @@ const RESTART_KEYS: &[&str] = &[
     "log.file",
     "limits.backlog",
 ];
-/// Exceptions to [`RESTART_KEYS`]. A reload applies them as long as connections between nodes stay encrypted.
+/// Exceptions to [`RESTART_KEY_PREFIXES`]: a reload applies these settings, as long as connections between nodes stay
+/// encrypted.
 const NODE_CREDENTIAL_KEYS: &[&str] =
     &["cluster.ca", "cluster.certificate", "cluster.key", "cluster.secret", "cluster.secret_file"];
 
 pub(super) fn needs_restart(key: &str) -> bool {
-    RESTART_KEYS.iter().any(|fixed| key.starts_with(fixed))
+    RESTART_KEY_PREFIXES.iter().any(|fixed| key.starts_with(fixed))
         && !NODE_CREDENTIAL_KEYS.contains(&key)
         && key != "cluster.may_differ"
 }
 
-/// When a change takes effect, for a setting that a reload cannot change.
+/// A phrase that says when a change of `key` takes effect, or `None` if a reload applies the change.
 pub(super) fn effective_when(key: &str) -> Option<&'static str> {
     match key {
         "store.shards" => Some("when the data directory is created"),
@@ -39,20 +40,20 @@ pub(super) fn effective_when(key: &str) -> Option<&'static str> {
 /// The differences between two configurations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Keys that a reload can change.
+    /// Changed settings that a reload can apply.
     pub applied: Vec<String>,
-    /// Keys that need a restart.
+    /// Changed settings that take effect only after a restart.
     pub needs_restart: Vec<String>,
-    /// Keys that are fixed once the data directory or the cluster has been created.
+    /// Changed settings that cannot take effect once the data directory or the cluster has been created.
     pub fixed: Vec<String>,
 }
 
 impl Config {
-    /// Compares with the configuration `new`.
+    /// Lists the settings that differ between this configuration and `new`.
     #[must_use]
     pub fn changes(&self, new: &Self) -> Changes {
         let values = |config: &Self| -> BTreeMap<String, _> {
-            let mut masked = config.masked_values();
+            let mut masked = config.secret_texts_by_key();
             all_settings(config)
                 .into_iter()
                 .map(|setting| (setting.key.clone(), (setting.value, masked.remove(&setting.key))))

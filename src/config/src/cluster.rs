@@ -15,7 +15,7 @@ use std::time::Duration;
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
-/// The maximum number of nodes, since node slots are limited.
+/// The maximum number of nodes in a cluster, which has a limited number of node slots.
 const MAX_NODES: usize = 64;
 
 /// What a node does in its cluster.
@@ -144,8 +144,8 @@ impl Cluster {
             reader.report("store.durability", problem.to_owned());
         }
         check_listen_address(listen, config, reader);
-        check_packets(config, reader);
-        self.check_members(listen, reader);
+        check_packet_size_limits(config, reader);
+        self.check_node_discovery(listen, reader);
         self.check_security(reader);
         if self.election * 2 < self.heartbeat * 5 {
             reader.report("cluster.election", "expected at least 2.5 times the value of cluster.heartbeat".to_owned());
@@ -155,7 +155,8 @@ impl Cluster {
     /// Reports cluster settings that are set without `listen`, because they would have no effect.
     fn check_standalone(&self, reader: &mut Reader) {
         for (setting, default) in self.describe().into_iter().zip(Self::default().describe()) {
-            // A file that lists every setting may contain the default of an earlier release.
+            // A config file that spells out every default may still have the `cluster.replicas` default of an earlier
+            // release.
             let is_earlier_default = setting.key == "cluster.replicas" && self.replicas == OLD_DEFAULT_REPLICAS;
             if setting.value != default.value && !is_earlier_default {
                 reader.report(&setting.key, "expected cluster.listen to be set as well".to_owned());
@@ -163,7 +164,7 @@ impl Cluster {
         }
     }
 
-    fn check_members(&self, listen: SocketAddr, reader: &mut Reader) {
+    fn check_node_discovery(&self, listen: SocketAddr, reader: &mut Reader) {
         // Other nodes cannot connect to a wildcard address or to port 0.
         let is_reachable = !listen.ip().to_canonical().is_unspecified() && listen.port() != 0;
         let is_known = is_reachable || self.advertise.is_some();
@@ -202,7 +203,7 @@ impl Cluster {
             ("cluster.certificate", self.certificate.is_some()),
             ("cluster.key", self.key.is_some()),
         ];
-        // An invalid path counts as set, because its error was already reported.
+        // A setting with an invalid path counts as set, so that it is not also reported as missing.
         let files = files.map(|(key, is_set)| (key, is_set || reader.has_error(key)));
         let has_some = files.iter().any(|(_, is_set)| *is_set);
         let secrets = [("cluster.secret_file", self.secret_file.is_some()), ("cluster.secret", self.secret.is_some())];
@@ -235,7 +236,7 @@ impl Cluster {
     }
 }
 
-/// Checks that the address is not used by a listener or the admin API.
+/// Checks that `cluster.listen` does not use the address of an MQTT listener or the admin API.
 fn check_listen_address(listen: SocketAddr, config: &Config, reader: &mut Reader) {
     if listen.port() == 0 {
         return;
@@ -249,8 +250,8 @@ fn check_listen_address(listen: SocketAddr, config: &Config, reader: &mut Reader
     }
 }
 
-/// Checks that every accepted packet can be sent to the other nodes.
-fn check_packets(config: &Config, reader: &mut Reader) {
+/// Checks that the largest packet that clients may send is small enough to be replicated to the other nodes.
+fn check_packet_size_limits(config: &Config, reader: &mut Reader) {
     let (mqtt, listeners) = (&config.mqtt, config.listeners.iter());
     let global_limits = [
         ("mqtt.max_packet_size".to_owned(), mqtt.max_packet_size),
@@ -279,13 +280,13 @@ fn is_host_name(text: &str) -> bool {
     let labels = text.strip_suffix('.').unwrap_or(text);
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(plain);
-    // If the last label has only digits, it is a malformed IP address.
+    // A name whose last label has only digits is a malformed IP address, not a host name.
     let is_number = labels.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
     labels.len() <= 253 && labels.split('.').all(is_label) && !is_number
 }
 
 /// Normalizes a host and port. Nodes are identified by this text, so there must be only one spelling.
-fn host_port(text: &str) -> Option<String> {
+fn normalize_host_port(text: &str) -> Option<String> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         let is_connectable = address.port() != 0 && !address.ip().to_canonical().is_unspecified();
         return is_connectable.then(|| address.to_string());
@@ -300,7 +301,7 @@ struct HostPort;
 
 impl ValueType<String> for HostPort {
     fn read(&self, found: &RawValue) -> Option<String> {
-        host_port(found.text()?)
+        normalize_host_port(found.text()?)
     }
 
     fn show(&self, value: &String) -> String {
@@ -317,7 +318,7 @@ struct HostPorts;
 
 impl ValueType<Vec<String>> for HostPorts {
     fn read(&self, found: &RawValue) -> Option<Vec<String>> {
-        StringList::split(found)?.iter().map(|text| host_port(text)).collect()
+        StringList::split(found)?.iter().map(|text| normalize_host_port(text)).collect()
     }
 
     fn show(&self, value: &Vec<String>) -> String {
@@ -330,24 +331,25 @@ impl ValueType<Vec<String>> for HostPorts {
     }
 }
 
-/// The value of `cluster.secret`. The node checks each secret in it when it derives its certificate.
+/// The value type of `cluster.secret`. The individual secrets are validated later, when the node derives its
+/// certificate.
 struct SharedSecret;
 
 impl SharedSecret {
-    const TEXT: SecretString = SecretString(32);
+    const STRING_TYPE: SecretString = SecretString(32);
 }
 
 impl ValueType<Secret> for SharedSecret {
     fn read(&self, found: &RawValue) -> Option<Secret> {
-        Self::TEXT.read(found)
+        Self::STRING_TYPE.read(found)
     }
 
     fn show(&self, value: &Secret) -> String {
-        Self::TEXT.show(value)
+        Self::STRING_TYPE.show(value)
     }
 
     fn expected(&self) -> String {
-        format!("{}, such as the output of `openssl rand -hex 32`", Self::TEXT.expected())
+        format!("{}, such as the output of `openssl rand -hex 32`", Self::STRING_TYPE.expected())
     }
 }
 
@@ -356,8 +358,8 @@ struct NodeName;
 
 impl ValueType<String> for NodeName {
     fn read(&self, found: &RawValue) -> Option<String> {
-        let is_name = |text: &&str| (1..=128).contains(&text.len()) && !text.chars().any(char::is_control);
-        found.text().filter(is_name).map(str::to_owned)
+        let is_valid_table_name = |text: &&str| (1..=128).contains(&text.len()) && !text.chars().any(char::is_control);
+        found.text().filter(is_valid_table_name).map(str::to_owned)
     }
 
     fn show(&self, value: &String) -> String {
@@ -397,11 +399,11 @@ mod tests {
             ("[::ffff:0.0.0.0]:7883", None),
             ("nödel:1", None),
         ] {
-            assert_eq!(host_port(written).as_deref(), read, "{written}");
+            assert_eq!(normalize_host_port(written).as_deref(), read, "{written}");
         }
-        assert!(host_port(&format!("{}:1", "a".repeat(64))).is_none());
-        assert!(host_port(&format!("{}:1", "a.".repeat(127))).is_some());
-        assert!(host_port(&format!("{}:1", "a.".repeat(128))).is_none());
+        assert!(normalize_host_port(&format!("{}:1", "a".repeat(64))).is_none());
+        assert!(normalize_host_port(&format!("{}:1", "a.".repeat(127))).is_some());
+        assert!(normalize_host_port(&format!("{}:1", "a.".repeat(128))).is_none());
     }
 
     #[test]

@@ -9,18 +9,18 @@ use crate::value::network::Secret;
 use std::collections::BTreeMap;
 use zeroize::Zeroizing;
 
-/// How a setting is compared. The setting's row declares the role after `=>`.
+/// How a setting is treated when two configurations are compared. The settings tables declare it after `=>`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Role {
-    /// The nodes of a cluster normally have different values.
+pub(crate) struct SettingRole {
+    /// Whether each node of a cluster normally has its own value for this setting.
     is_per_node: bool,
-    /// The protection that is lost when the setting returns to its default. Settings of one table with the same text
-    /// are alternatives.
+    /// The security protection that is lost when the setting returns to its default, such as "TLS". Settings of one
+    /// table with the same text provide the same protection, so any of them keeps it.
     protects: Option<&'static str>,
 }
 
-impl Role {
-    /// The default role: the value is equal on all nodes and is not a protection.
+impl SettingRole {
+    /// The default: the setting should be equal on all nodes, and provides no security protection.
     pub(crate) const SHARED: Self = Self { is_per_node: false, protects: None };
 
     pub(crate) const fn per_node(self) -> Self {
@@ -31,22 +31,23 @@ impl Role {
         Self { protects: Some(what), ..self }
     }
 
-    /// The sentences that describe this role in the manual.
+    /// The sentences that the manual adds to the description of a setting with this role.
     pub(crate) fn describe(self) -> String {
         let protection = self.protects.map(|_| " This is a [protection](#automatic-reload).");
         protection.into_iter().chain(self.is_per_node.then_some(" Each node may have its own value.")).collect()
     }
 }
 
-/// A value that differs from the default.
+/// The non-default value of a setting, in the form that cluster nodes compare with each other.
 pub struct SharedValue {
     /// The value with its secrets masked.
     pub shown: String,
-    /// A text that differs whenever the value does. `None` if only the presence of a value is compared.
+    /// The value including its secrets, for detecting differences. `None` if nodes compare only whether the setting is
+    /// set.
     pub exact: Option<Zeroizing<String>>,
 }
 
-/// The full key with the setting name that the manual uses.
+/// Converts `section.name` to the spelling that the manual uses, which differs for renamed settings.
 fn manual_key(key: &str) -> String {
     format!("{}.{}", table_of(key), manual_name(key))
 }
@@ -56,8 +57,8 @@ fn table_of(key: &str) -> &str {
 }
 
 impl Config {
-    /// The parts of values that are masked when they are shown, by key.
-    pub(crate) fn masked_values(&self) -> BTreeMap<String, Zeroizing<String>> {
+    /// The secret text of each value that is masked for display, by key.
+    pub(crate) fn secret_texts_by_key(&self) -> BTreeMap<String, Zeroizing<String>> {
         let reveal = |secret: &Option<Secret>| secret.as_ref().map(|secret| secret.reveal().to_owned());
         let sections = [
             ("auth.jwt_secret", reveal(&self.auth.jwt_secret)),
@@ -92,7 +93,7 @@ impl Config {
     }
 
     /// The keys, shown values and roles of the settings that differ from their defaults.
-    fn non_default_settings(&self) -> Vec<(String, String, Role)> {
+    fn non_default_settings(&self) -> Vec<(String, String, SettingRole)> {
         let listeners =
             self.listeners.iter().map(|listener| Listener { name: listener.name.clone(), ..Listener::default() });
         let mut defaults = all_settings(&Self { listeners: listeners.collect(), ..Self::default() });
@@ -112,11 +113,12 @@ impl Config {
         changed.map(|setting| (setting.key, setting.value, setting.role)).collect()
     }
 
-    /// The values that should be equal on all nodes, with one entry for each named table. Defaults are omitted, so
-    /// releases with different settings agree. Settings that need a restart have their values from `started`.
+    /// The values that should be equal on all nodes, plus one entry for each listener, bridge and stream. Defaults are
+    /// omitted, so that releases with different sets of settings still agree. Settings that need a restart have their
+    /// values from `started`, the configuration at startup.
     #[must_use]
     pub fn shared_values(&self, started: &Self) -> BTreeMap<String, SharedValue> {
-        let masked = self.masked_values();
+        let masked = self.secret_texts_by_key();
         let reloaded = self.non_default_settings().into_iter().filter(|(key, ..)| !needs_restart(key));
         let in_effect =
             reloaded.chain(started.non_default_settings().into_iter().filter(|(key, ..)| needs_restart(key)));
@@ -131,7 +133,8 @@ impl Config {
         shared.chain(tables).collect()
     }
 
-    /// The keys and descriptions of the protections that `new` turns off, as a missing line or include would.
+    /// The keys and descriptions of the security protections that `new` turns off by omission, for example because a
+    /// line or an included file is missing.
     #[must_use]
     pub fn removed_protections(&self, new: &Loaded) -> Vec<(String, &'static str)> {
         let protections = |config: &Self| -> Vec<_> {
@@ -148,7 +151,8 @@ impl Config {
             let is_table_gone = table.contains('.') && !new.config.has_table(table);
             !is_table_gone && !remaining.iter().any(|(other, kept)| (table_of(other), kept) == (table, what))
         });
-        // The last two protections depend on several settings.
+        // Authentication and the rejection of anonymous clients each depend on several settings, so check them
+        // separately.
         if self.has_authentication() && !new.config.has_authentication() {
             removed.push(("auth".to_owned(), "authentication"));
         }

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 /// All keys except those of listeners, bridges and streams.
-pub(super) fn keys() -> Vec<String> {
+pub(super) fn section_keys() -> Vec<String> {
     fn keys_of<S: Section>() -> impl Iterator<Item = String> {
         S::KEYS.iter().map(|key| format!("{}.{key}", S::KEY))
     }
@@ -71,8 +71,9 @@ pub(super) fn stream_table(stream: &Stream) -> Table {
     Table { name: format!("streams.{}", stream.name), about: stream::ABOUT.to_owned(), settings: stream.describe() }
 }
 
-/// The values set by presets, by key.
-fn preset_values(config: &Config) -> BTreeMap<String, &'static str> {
+/// The name of the preset that supplies each bridge setting, by key. Omits settings that the preset leaves at their
+/// defaults.
+fn preset_names_by_key(config: &Config) -> BTreeMap<String, &'static str> {
     let preset_keys = |bridge: &Bridge| {
         let named = |settings: Bridge| Bridge { name: bridge.name.clone(), ..settings }.describe();
         let plain = named(Bridge::default());
@@ -90,14 +91,15 @@ impl Loaded {
         self.in_force(&self.config)
     }
 
-    /// Like [`Self::effective`], but settings that need a restart have their values from `started`.
+    /// Like [`Self::effective`], but settings that need a restart have their values from `started`, the configuration
+    /// at startup.
     #[must_use]
     pub fn in_force(&self, started: &Config) -> String {
         let Changes { needs_restart, fixed, .. } = started.changes(&self.config);
         let old = tables(started).into_iter().flat_map(|table| table.settings);
         let old: BTreeMap<String, String> = old.map(|setting| (setting.key, setting.value)).collect();
         let mut text = String::new();
-        let presets = preset_values(&self.config);
+        let presets = preset_names_by_key(&self.config);
         for table in tables(&self.config) {
             let _ = writeln!(text, "{}[{}]", if text.is_empty() { "" } else { "\n" }, table.name);
             for setting in table.settings {
@@ -118,7 +120,7 @@ impl Loaded {
 }
 
 /// Keys with secret values. Each can also be given as a file with `KEY_file`.
-pub(super) const SECRETS: &[&str] =
+pub(super) const SECRET_KEYS: &[&str] =
     &["auth.jwt_secret", "auth.http_token", "auth.admin_password", "admin.token", "admin.read_token"];
 
 /// Whether the value of `key` is secret.
@@ -129,12 +131,13 @@ pub(super) fn is_secret(key: &str) -> bool {
             !name.is_empty() && matches!(field, "password" | "headers" | "token" | "signing_secret")
         })
     };
-    // `cluster.secret` is not in `SECRETS`, because its file is a setting of its own that the broker watches.
-    SECRETS.contains(&key) || key == "cluster.secret" || key.strip_prefix("bridges.").is_some_and(is_bridge_secret)
+    // `cluster.secret` is not in `SECRET_KEYS`, because `cluster.secret_file` is a separate setting whose file the broker
+    // watches.
+    SECRET_KEYS.contains(&key) || key == "cluster.secret" || key.strip_prefix("bridges.").is_some_and(is_bridge_secret)
 }
 
 impl Config {
-    /// The tables of the listeners, bridges and streams.
+    /// The table names of all listeners, bridges and streams, such as `bridges.hub`.
     pub(super) fn named_tables(&self) -> impl Iterator<Item = String> {
         let listeners = self.listeners.iter().map(|listener| format!("listeners.{}", listener.name));
         let bridges = self.bridges.iter().map(|bridge| format!("bridges.{}", bridge.name));

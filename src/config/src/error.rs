@@ -18,7 +18,7 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    /// Order of reporting: file, environment, flags.
+    /// The key that sorts errors by source: first the config file, then the environment, then flags.
     pub(super) fn sort_key(&self) -> (u8, usize, String) {
         match &self.origin {
             Some(Origin::File { line, .. }) => (0, line.unwrap_or(0), self.key.clone()),
@@ -41,7 +41,7 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// All errors. They are displayed as their [`lines`](Self::lines).
+/// All errors in a configuration. `Display` prints their [`lines`](Self::lines).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigErrors(pub Vec<ConfigError>);
 
@@ -60,7 +60,8 @@ impl ConfigErrors {
         let mut counts: HashMap<&str, usize> = HashMap::new();
         self.0.iter().for_each(|error| *counts.entry(&error.key).or_default() += 1);
         let file = |error: &ConfigError| match &error.origin {
-            // Errors that share a key are in the file that the setting names, not in the file that contains the setting.
+            // Several errors for one setting come from the file that the setting points to, such as a rules file. Group
+            // those by setting, and all others by config file.
             Some(Origin::File { path, .. }) if error.key.is_empty() || counts[error.key.as_str()] == 1 => {
                 path.display().to_string()
             }
@@ -76,7 +77,7 @@ impl fmt::Display for ConfigErrors {
     }
 }
 
-/// A longer key is not a typo, and comparing it would be slow.
+/// Longer keys get no spelling suggestion: they are not typos, and comparing them would be slow.
 const MAX_COMPARED_BYTES: usize = 200;
 
 /// Finds the key that was probably intended: a key with a small edit distance, or the same name in another section.

@@ -1,6 +1,6 @@
 //! Reads config files with includes, variables, and secrets in separate files.
 
-use super::effective::{SECRETS, is_secret};
+use super::effective::{SECRET_KEYS, is_secret};
 use super::mosquitto;
 use super::names::released_key;
 use super::reader::{Origin, RawConfig};
@@ -16,9 +16,9 @@ use std::path::{Path, PathBuf};
 /// The error for an invalid `${…}` in a secret. It does not quote the value.
 const SECRET_VARIABLE_ERROR: &str = "expected ${NAME} to name a variable that is set; write $${ for a literal ${";
 /// The top-level key that lists additional files.
-const INCLUDE: &str = "include";
+const INCLUDE_KEY: &str = "include";
 /// The secrets that are sent in an HTTP header, which cannot contain surrounding whitespace.
-const BEARER_TOKENS: [&str; 3] = ["auth.http_token", "admin.token", "admin.read_token"];
+const BEARER_TOKEN_KEYS: [&str; 3] = ["auth.http_token", "admin.token", "admin.read_token"];
 
 /// Reads a config file and the files that it includes.
 ///
@@ -30,13 +30,13 @@ pub(super) fn read(
     raw: &mut RawConfig,
 ) -> Result<(), Vec<ConfigError>> {
     read_file(path, environment, raw).map_err(|error| vec![error])?;
-    let Some((found, origin)) = raw.values.remove(INCLUDE) else { return Ok(()) };
+    let Some((found, origin)) = raw.values.remove(INCLUDE_KEY) else { return Ok(()) };
     let patterns = match found {
         RawValue::List(list) => list,
         RawValue::Text(pattern) | RawValue::Untyped(pattern) => vec![pattern],
         other => {
             let problem = format!("expected a list of files, such as [\"conf.d/*.toml\"], found {}", other.describe());
-            raw.errors.push(ConfigError { origin: Some(origin), key: INCLUDE.to_owned(), problem });
+            raw.errors.push(ConfigError { origin: Some(origin), key: INCLUDE_KEY.to_owned(), problem });
             return Ok(());
         }
     };
@@ -46,7 +46,7 @@ pub(super) fn read(
         let files = match matching_files(&directory.join(pattern)) {
             Ok(files) => files,
             Err(problem) => {
-                errors.push(ConfigError { origin: Some(origin.clone()), key: INCLUDE.to_owned(), problem });
+                errors.push(ConfigError { origin: Some(origin.clone()), key: INCLUDE_KEY.to_owned(), problem });
                 continue;
             }
         };
@@ -54,9 +54,9 @@ pub(super) fn read(
             if let Err(error) = read_file(&file, environment, raw) {
                 errors.push(error);
             }
-            if let Some((_, origin)) = raw.values.remove(INCLUDE) {
+            if let Some((_, origin)) = raw.values.remove(INCLUDE_KEY) {
                 let problem = "an included file cannot include other files".to_owned();
-                errors.push(ConfigError { origin: Some(origin), key: INCLUDE.to_owned(), problem });
+                errors.push(ConfigError { origin: Some(origin), key: INCLUDE_KEY.to_owned(), problem });
             }
         }
     }
@@ -87,7 +87,8 @@ fn read_file(path: &Path, environment: &[(OsString, OsString)], raw: &mut RawCon
         problem,
     })?;
     raw.files.push(path.to_owned());
-    raw.substituted.extend(text.split("${").skip(1).filter_map(|rest| Some(rest.split_once([':', '}'])?.0.to_owned())));
+    raw.substituted_variables
+        .extend(text.split("${").skip(1).filter_map(|rest| Some(rest.split_once([':', '}'])?.0.to_owned())));
     for (key, found, line) in parse(path, &text)? {
         let origin = origin(line);
         match reject_emqx_placeholders(&key, &found).and_then(|()| substitute_variables(found, environment)) {
@@ -102,14 +103,14 @@ fn read_file(path: &Path, environment: &[(OsString, OsString)], raw: &mut RawCon
     Ok(())
 }
 
-/// Parses a file into its values, each with its line.
+/// Parses a config file into its keys and values, each with its line number.
 pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<(String, RawValue, Option<usize>)>, ConfigError> {
     let tree = File::from_str(text, FileFormat::Toml).collect().map_err(|error| {
         let problem = error.to_string();
         let line = line_in_message(&problem);
         let hint = line.and_then(|line| text.lines().nth(line.checked_sub(1)?));
-        let hint = hint.and_then(|line| invisible_character(line).or_else(|| unquoted_unit(line)));
-        let problem = if mosquitto::is_conf(text) {
+        let hint = hint.and_then(|line| invisible_character_hint(line).or_else(|| unquoted_unit_hint(line)));
+        let problem = if mosquitto::is_mosquitto_conf(text) {
             mosquitto::CONF_HINT.to_owned()
         } else {
             without_excerpt(&problem) + &hint.unwrap_or_default()
@@ -136,7 +137,8 @@ fn reject_emqx_placeholders(key: &str, found: &RawValue) -> Result<(), String> {
     Ok(())
 }
 
-/// Substitutes environment variables in `${NAME}` and `${NAME:-DEFAULT}`. The result can be of any type.
+/// Substitutes environment variables in `${NAME}` and `${NAME:-DEFAULT}`. The result is untyped text, so it can also be
+/// read as a number or a boolean.
 fn substitute_variables(found: RawValue, environment: &[(OsString, OsString)]) -> Result<RawValue, String> {
     match found {
         RawValue::Text(text) if text.contains("${") => substitute(&text, environment).map(RawValue::Untyped),
@@ -181,12 +183,12 @@ fn substitute(text: &str, environment: &[(OsString, OsString)]) -> Result<String
 
 /// Reads secrets from the files that settings refer to, and trims bearer tokens from any source.
 pub(super) fn read_secret_files(raw: &mut RawConfig) {
-    for key in BEARER_TOKENS {
+    for key in BEARER_TOKEN_KEYS {
         if let Some((RawValue::Text(token) | RawValue::Untyped(token), _)) = raw.values.get_mut(key) {
             *token = token.trim().to_owned();
         }
     }
-    for key in SECRETS {
+    for key in SECRET_KEYS {
         let Some((found, origin)) = raw.values.remove(&format!("{key}_file")) else { continue };
         let path = match found {
             RawValue::Text(path) | RawValue::Untyped(path) => PathBuf::from(path),
@@ -196,7 +198,7 @@ pub(super) fn read_secret_files(raw: &mut RawConfig) {
                 continue;
             }
         };
-        let read = if BEARER_TOKENS.contains(key) { access::read_secret } else { access::read_password };
+        let read = if BEARER_TOKEN_KEYS.contains(key) { access::read_secret } else { access::read_password };
         match read(&path) {
             Ok(secret) => {
                 raw.files.push(path);
@@ -211,7 +213,8 @@ pub(super) fn read_secret_files(raw: &mut RawConfig) {
 }
 
 impl Config {
-    /// Warnings about passwords and keys with whitespace that is probably unintended. Each begins with its setting.
+    /// Warnings about passwords and keys with whitespace that is probably unintended. Each warning begins with the name
+    /// of the setting.
     #[must_use]
     pub fn secret_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -228,7 +231,7 @@ impl Config {
     }
 }
 
-/// Flattens a tree into `section.key` and value. Empty tables are kept.
+/// Flattens nested TOML tables into pairs of `section.key` and value. Empty tables are kept.
 fn flatten(prefix: &str, tree: Map<String, Value>, flat: &mut Vec<(String, RawValue)>) {
     for (name, value) in tree {
         let key = if prefix.is_empty() { name } else { format!("{prefix}.{name}") };
@@ -267,7 +270,7 @@ fn line_of(lines: &HashMap<String, usize>, key: &str) -> Option<usize> {
     std::iter::once(key).chain(tables).find_map(|key| lines.get(key).copied())
 }
 
-/// The line of each key and table header. The parser reports lines only for errors.
+/// The line number of each key and table header. The TOML parser reports line numbers only for errors.
 fn key_lines(text: &str) -> HashMap<String, usize> {
     let mut table = String::new();
     let mut lines = HashMap::new();
@@ -300,8 +303,8 @@ fn without_excerpt(message: &str) -> String {
     lines.join(": ")
 }
 
-/// Names a character that makes a line invalid although the line looks correct.
-fn invisible_character(line: &str) -> Option<String> {
+/// A hint for a syntax error, if `line` contains an invisible character such as a zero-width space.
+fn invisible_character_hint(line: &str) -> Option<String> {
     line.chars().find_map(|character| {
         let name = match character {
             '\u{feff}' => "a byte-order mark",
@@ -314,7 +317,7 @@ fn invisible_character(line: &str) -> Option<String> {
 }
 
 /// Suggests quotes for a value such as `1.5MiB`, which the parser reports as an invalid number.
-fn unquoted_unit(line: &str) -> Option<String> {
+fn unquoted_unit_hint(line: &str) -> Option<String> {
     let value = line.split_once('=')?.1.split('#').next()?.trim();
     let has_unit = value.starts_with(|first: char| first.is_ascii_digit()) && value.ends_with(char::is_alphabetic);
     has_unit.then(|| r#"; write a size or duration in quotes, such as "1.5MiB" or "30s""#.to_owned())

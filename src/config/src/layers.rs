@@ -12,13 +12,14 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 /// Prefix of all environment variables for the broker.
-const PREFIX: &str = "NIGHTJAR_";
-/// Path of the config file, like `--config`.
-const CONFIG_FILE: &str = "NIGHTJAR_CONFIG";
-/// The token that `nightjar ctl` uses. It may be set for a whole container, so the broker must ignore it.
-const CTL_TOKEN: &str = "NIGHTJAR_ADMIN_TOKEN";
+const VARIABLE_PREFIX: &str = "NIGHTJAR_";
+/// The environment variable with the path of the config file, like `--config`.
+const CONFIG_FILE_VARIABLE: &str = "NIGHTJAR_CONFIG";
+/// The environment variable with the token of `nightjar ctl`. It may be set for a whole container, so the broker must
+/// ignore it.
+const CTL_TOKEN_VARIABLE: &str = "NIGHTJAR_ADMIN_TOKEN";
 /// Variables that look like typos of newer settings. Earlier releases ignored them, so deployments may use them.
-const FORMERLY_IGNORED: [&str; 3] = ["NIGHTJAR_ROLE", "NIGHTJAR_SECRET", "NIGHTJAR_SECRET_FILE"];
+const FORMERLY_IGNORED_VARIABLES: [&str; 3] = ["NIGHTJAR_ROLE", "NIGHTJAR_SECRET", "NIGHTJAR_SECRET_FILE"];
 
 /// The sources of a configuration. The default has none, which gives the built-in configuration.
 #[derive(Clone, Debug, Default)]
@@ -35,7 +36,7 @@ pub struct Sources {
     pub listen: Vec<String>,
     /// `--anonymous`: every listener accepts clients without credentials.
     pub anonymous: bool,
-    /// Replaces the run-time overrides in the data directory.
+    /// Bridge overrides to use instead of the file `bridges.toml` in the data directory.
     pub overrides: Option<OverridesFile>,
 }
 
@@ -43,7 +44,7 @@ impl Sources {
     /// The path of the config file, if there is one.
     #[must_use]
     pub fn file(&self) -> Option<PathBuf> {
-        let named = || self.environment.iter().find(|(name, _)| name == CONFIG_FILE);
+        let named = || self.environment.iter().find(|(name, _)| name == CONFIG_FILE_VARIABLE);
         self.file.clone().or_else(|| named().map(|(_, path)| PathBuf::from(path)))
     }
 
@@ -58,7 +59,7 @@ impl Sources {
 pub(super) fn collect_values(sources: &Sources) -> Result<RawConfig, ConfigErrors> {
     let mut raw = RawConfig::default();
     if let Some(path) = sources.file() {
-        // Without the file's content the other sources cannot be checked.
+        // Stop if the config file is unreadable, because the other sources cannot be validated without it.
         files::read(&path, &sources.environment, &mut raw).map_err(ConfigErrors)?;
     }
     apply_environment(&sources.environment, &mut raw);
@@ -67,8 +68,8 @@ pub(super) fn collect_values(sources: &Sources) -> Result<RawConfig, ConfigError
     }
     apply_set_flags(&sources.set, &mut raw);
     apply_flags(sources, &mut raw);
-    // Overrides come last, because any source may set the data directory. The environment and flags still take
-    // precedence.
+    // The bridge overrides are read last, because they are in the data directory, which any source may set. The
+    // environment and flags still take precedence over them.
     overlay::apply_overrides(sources.overrides.as_ref(), &mut raw);
     files::read_secret_files(&mut raw);
     Ok(raw)
@@ -77,10 +78,12 @@ pub(super) fn collect_values(sources: &Sources) -> Result<RawConfig, ConfigError
 fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
     let mut ours = Map::new();
     for (name, value) in variables {
-        let Some(name) = name.to_str().filter(|name| name.starts_with(PREFIX)) else { continue };
-        if let Some((table, field)) = misspelled_table(name).filter(|_| !raw.substituted.contains(name)) {
+        let Some(name) = name.to_str().filter(|name| name.starts_with(VARIABLE_PREFIX)) else { continue };
+        if let Some((table, field)) =
+            detect_misspelled_table(name).filter(|_| !raw.substituted_variables.contains(name))
+        {
             let problem = format!(
-                "no such setting: separate the parts with two underscores, as in {PREFIX}{table}S__NAME__{field}"
+                "no such setting: separate the parts with two underscores, as in {VARIABLE_PREFIX}{table}S__NAME__{field}"
             );
             raw.errors.push(ConfigError {
                 origin: Some(Origin::Environment(name.to_owned())),
@@ -88,7 +91,7 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
                 problem,
             });
         }
-        if name == CONFIG_FILE || is_foreign_variable(name) {
+        if name == CONFIG_FILE_VARIABLE || is_foreign_variable(name) {
             continue;
         }
         match value.to_str() {
@@ -104,15 +107,17 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
     let values = source.collect().expect("only a value that is no text is an error, and those were left out");
     for (key, value) in values {
         let ValueKind::String(text) = value.kind else { continue };
-        let name = format!("{PREFIX}{}", key.replace('.', "__").to_uppercase());
+        let name = format!("{VARIABLE_PREFIX}{}", key.replace('.', "__").to_uppercase());
         raw.values.insert(released_key(key), (RawValue::Untyped(text), Origin::Environment(name)));
     }
 }
 
-/// Detects a variable for a named table that lacks double underscores. Returns the kind of table and an example
-/// setting.
-fn misspelled_table(name: &str) -> Option<(&'static str, &'static str)> {
-    let rest = name.strip_prefix(PREFIX).filter(|rest| !rest.contains("__") && !is_service_link(name))?;
+/// Detects an environment variable for a listener, bridge or stream that lacks the `__` separators. Returns the kind of
+/// table and an example setting for the error message.
+fn detect_misspelled_table(name: &str) -> Option<(&'static str, &'static str)> {
+    let rest = name
+        .strip_prefix(VARIABLE_PREFIX)
+        .filter(|rest| !rest.contains("__") && !is_kubernetes_service_variable(name))?;
     let section = rest.split('_').next()?.strip_suffix('S')?;
     // Earlier releases ignored `NIGHTJAR_STREAMS_*`, so only a variable that ends in a setting counts as a typo.
     if section == "STREAM" && super::stream::KEYS.iter().any(|key| rest.to_lowercase().ends_with(key)) {
@@ -124,19 +129,22 @@ fn misspelled_table(name: &str) -> Option<(&'static str, &'static str)> {
 /// Whether the variable does not belong to the broker. Settings have `__` between section and key. A variable without
 /// it is ignored, unless it looks like a typo: a section, a key, or both with a single underscore.
 fn is_foreign_variable(name: &str) -> bool {
-    let rest = name.strip_prefix(PREFIX).unwrap_or(name).to_lowercase();
+    let rest = name.strip_prefix(VARIABLE_PREFIX).unwrap_or(name).to_lowercase();
     let is_typo = || {
-        super::effective::keys().iter().filter_map(|key| key.split_once('.')).any(|(section, key)| {
+        super::effective::section_keys().iter().filter_map(|key| key.split_once('.')).any(|(section, key)| {
             rest == section || rest == key || rest.strip_prefix(section).is_some_and(|key| key.starts_with('_'))
         })
     };
     !name.contains("__")
-        && (name == CTL_TOKEN || FORMERLY_IGNORED.contains(&name) || is_service_link(name) || !is_typo())
+        && (name == CTL_TOKEN_VARIABLE
+            || FORMERLY_IGNORED_VARIABLES.contains(&name)
+            || is_kubernetes_service_variable(name)
+            || !is_typo())
 }
 
 /// Kubernetes sets variables for every service in each container. A service `nightjar` causes `NIGHTJAR_PORT=tcp://…`,
 /// `NIGHTJAR_SERVICE_HOST` and others, a service `nightjar-cluster` causes `NIGHTJAR_CLUSTER_PORT` and others.
-fn is_service_link(name: &str) -> bool {
+fn is_kubernetes_service_variable(name: &str) -> bool {
     !name.contains("__")
         && (name.ends_with("_PORT")
             || name.ends_with("_SERVICE_HOST")
@@ -195,8 +203,9 @@ fn a_misspelled_variable_for_a_named_table_is_an_error_unless_a_file_uses_it() {
         ("STREAMS_PLANT_TOPICS", 1),
         ("STREAMS_OTHER", 0),
     ] {
-        let mut raw = RawConfig { substituted: ["NIGHTJAR_BRIDGES_USED".to_owned()].into(), ..RawConfig::default() };
-        apply_environment(&[(format!("{PREFIX}{name}").into(), "x".into())], &mut raw);
+        let mut raw =
+            RawConfig { substituted_variables: ["NIGHTJAR_BRIDGES_USED".to_owned()].into(), ..RawConfig::default() };
+        apply_environment(&[(format!("{VARIABLE_PREFIX}{name}").into(), "x".into())], &mut raw);
         assert_eq!(raw.errors.len(), errors, "{name}");
     }
 }
@@ -216,7 +225,7 @@ mod tests {
             "NIGHTJAR_CLUSTER_SERVICE_HOST",
             "NIGHTJAR_CLUSTER_PORT_7883_TCP",
         ] {
-            assert!(is_service_link(name), "{name}");
+            assert!(is_kubernetes_service_variable(name), "{name}");
         }
         for name in ["NIGHTJAR_CMD", "NIGHTJAR_CRASH_ROUNDS", "NIGHTJAR_ADMIN_TOKEN"] {
             assert!(is_foreign_variable(name), "{name}");

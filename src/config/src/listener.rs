@@ -96,7 +96,8 @@ macro_rules! listener {
         pub struct Listener {
             /// The listener's name in the configuration and the log.
             pub name: String,
-            /// Whether the listener accepts any clients without credentials. `anonymous_clients` says which.
+            /// Whether the listener accepts any clients without credentials. `anonymous_clients` tells whether they
+            /// must be local.
             pub anonymous: bool,
             $( $(#[doc = $doc])+ pub $field: $type, )+
         }
@@ -130,7 +131,7 @@ macro_rules! listener {
                         about: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
                         value: ValueType::<$type>::show(&kind, &self.$field),
-                        role: $crate::comparison::Role::SHARED$(.$role($($what)?))*,
+                        role: $crate::comparison::SettingRole::SHARED$(.$role($($what)?))*,
                     }
                 } ),+]
             }
@@ -232,7 +233,8 @@ impl Listener {
         Self::read_fields(name, reader)
     }
 
-    /// Derives `anonymous` if it was not set.
+    /// Applies the default of `anonymous`, unless it was set: only a local address without authentication allows
+    /// anonymous clients.
     pub(super) fn apply_anonymous_default(&mut self, reader: &Reader, authentication: bool) {
         if !reader.has(&format!("listeners.{}.anonymous", self.name)) {
             let is_open = self.address.is_local() && !authentication;
@@ -241,7 +243,7 @@ impl Listener {
         }
     }
 
-    /// Which clients the listener accepts, for the log.
+    /// A phrase for the log that says which clients the listener accepts.
     #[must_use]
     pub fn open_to(&self) -> &'static str {
         match self.anonymous_clients {
@@ -272,7 +274,7 @@ impl Listener {
     /// Checks settings that depend on each other.
     pub(super) fn check(&self, reader: &mut Reader) {
         let key = |field: &str| format!("listeners.{}.{field}", self.name);
-        // An invalid value was already reported, and must not also count as missing.
+        // A setting that was already reported as invalid must not also be reported as missing.
         let [bad_certificate, bad_key, bad_ca, bad_proxy_protocol, bad_proxies] =
             ["certificate", "key", "client_ca", "proxy_protocol", "trusted_proxies"]
                 .map(|field| reader.is_invalid(&key(field)));

@@ -3,7 +3,7 @@
 use crate::changes::effective_when;
 use crate::effective::{Table, bridge_table, stream_table, tables};
 use crate::internal::{Bridge, Config, Stream};
-use crate::names::{manual_name, older_names};
+use crate::names::{manual_name, old_names_section};
 use std::fmt::Write as _;
 
 impl Config {
@@ -15,12 +15,13 @@ impl Config {
              # Sizes and durations have units: \"64KiB\", \"2MB\"; \"500ms\", \"30s\", \"7d\".\n",
         );
         for table in documented_tables() {
-            // There are no bridges or streams by default.
+            // Comment out the example bridge and stream, because the default configuration has neither.
             let off = if table.name.starts_with("bridges.") || table.name.starts_with("streams.") { "#" } else { "" };
-            let _ = write!(text, "\n{}{off}[{}]\n", comment(&table.about), table.name);
+            let _ = write!(text, "\n{}{off}[{}]\n", toml_comment(&table.about), table.name);
             for setting in table.settings {
                 let about = format!("{}\nExpected: {}.", setting.about.trim(), setting.expected);
-                let _ = write!(text, "{}{off}{} = {}\n\n", comment(&about), manual_name(&setting.key), setting.value);
+                let _ =
+                    write!(text, "{}{off}{} = {}\n\n", toml_comment(&about), manual_name(&setting.key), setting.value);
             }
             text.truncate(text.trim_end().len());
             text.push('\n');
@@ -41,18 +42,18 @@ impl Config {
         let _ = write!(text, "\n{}\n", links.collect::<Vec<_>>().join(" · "));
         for table in &tables {
             let name = name(table);
-            let _ = write!(text, "\n## `[{name}]`\n\n{}\n", paragraph(&table.about));
+            let _ = write!(text, "\n## `[{name}]`\n\n{}\n", manual_paragraph(&table.about));
             for setting in &table.settings {
                 let (key, value, expected) = (manual_name(&setting.key), &setting.value, &setting.expected);
                 let when =
                     effective_when(&setting.key).map_or_else(String::new, |when| format!(". Takes effect {when}"));
-                let about = paragraph(&setting.about) + &setting.role.describe();
+                let about = manual_paragraph(&setting.about) + &setting.role.describe();
                 // Links and scripts depend on this heading, which has the full name of the setting.
                 let _ =
                     write!(text, "\n### `{name}.{key}`\n\n{about}\n\nDefault: `{value}`. Values: {expected}{when}.\n");
             }
         }
-        text + &older_names()
+        text + &old_names_section()
     }
 }
 
@@ -66,7 +67,7 @@ fn documented_tables() -> Vec<Table> {
 }
 
 /// Formats doc lines as a paragraph of the manual, and turns page names into links.
-fn paragraph(text: &str) -> String {
+fn manual_paragraph(text: &str) -> String {
     let text = join_lines(text);
     let mut parts = text.split("docs/");
     let first = parts.next().unwrap_or_default().to_owned();
@@ -82,7 +83,7 @@ fn join_lines(text: &str) -> String {
 }
 
 /// Wraps text into TOML comment lines of at most 100 characters.
-fn comment(text: &str) -> String {
+fn toml_comment(text: &str) -> String {
     let mut lines = String::new();
     for paragraph in text
         .split("\nExpected")

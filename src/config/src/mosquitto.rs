@@ -50,20 +50,20 @@ const OPTIONS: &[(&str, &str)] = &[
     ("use_identity_as_username", "listeners.NAME.identity"),
 ];
 
-/// The error for a file that [`is_conf`] recognizes.
+/// The error for a file that [`is_mosquitto_conf`] recognizes.
 pub(super) const CONF_HINT: &str = "this looks like a mosquitto configuration file, but Nightjar reads TOML; \
     convert the file with `nightjar import mosquitto --conf FILE`";
 
-fn setting_for(option: &str) -> Option<&'static str> {
+fn setting_for_option(option: &str) -> Option<&'static str> {
     OPTIONS.iter().find(|(known, _)| *known == option).map(|(_, setting)| *setting)
 }
 
 /// Whether `text`, which is not valid TOML, has mosquitto's `option value` syntax.
-pub(super) fn is_conf(text: &str) -> bool {
+pub(super) fn is_mosquitto_conf(text: &str) -> bool {
     let lines = || text.lines().map(str::trim);
     let is_option = |line: &str| {
         line.split_once(char::is_whitespace)
-            .is_some_and(|(name, value)| setting_for(name).is_some() && !value.trim_start().starts_with('='))
+            .is_some_and(|(name, value)| setting_for_option(name).is_some() && !value.trim_start().starts_with('='))
     };
     // A file with a table header is TOML with a forgotten `=`, which the parser's error explains better.
     lines().any(is_option) && !lines().any(|line| line.starts_with('['))
@@ -72,8 +72,9 @@ pub(super) fn is_conf(text: &str) -> bool {
 /// The error for an unknown key that ends in the name of a mosquitto option.
 pub(super) fn option_hint(key: &str) -> Option<String> {
     let option = key.rsplit('.').next()?;
-    let setting = setting_for(option)?;
-    // These tables have their own ports and certificates, so a pointer to a listener setting would mislead.
+    let setting = setting_for_option(option)?;
+    // `[admin]`, `[cluster]` and bridges have their own ports and certificates, so do not suggest a listener setting
+    // for them.
     let applies = match key.split('.').next()? {
         "admin" | "cluster" => false,
         "bridge" | "bridges" => setting.starts_with("bridges."),

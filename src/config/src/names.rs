@@ -1,6 +1,6 @@
 //! Settings that were renamed after their release. Both names are accepted, and the manual shows the new name.
 
-/// Section, old name, new name.
+/// The renamed settings, each as its section, its old name and its new name.
 const ALIASES: &[(&str, &str, &str)] = &[
     ("auth", "session_of_other_user", "foreign_session"),
     ("bridges", "home_interval", "primary_check_interval"),
@@ -35,8 +35,8 @@ pub(super) fn manual_name(key: &str) -> &str {
         .map_or(name, |(_, _, new_name)| new_name)
 }
 
-/// The manual's section about old names.
-pub(super) fn older_names() -> String {
+/// Generates the manual's section that lists the old names of renamed settings.
+pub(super) fn old_names_section() -> String {
     let table = |section: &str| if section == "bridges" { "bridges.NAME" } else { section }.to_owned();
     let row = |(section, released_name, new_name): &(&str, &str, &str)| {
         format!("\n**`{0}.{released_name}`**: `{0}.{new_name}`\n", table(section))

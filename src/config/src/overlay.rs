@@ -6,7 +6,7 @@
 use super::bridge::{Bridge, KEYS};
 use super::files;
 use super::names::released_name;
-use super::reader::{Origin, RawConfig, is_name, unknown_setting};
+use super::reader::{Origin, RawConfig, is_valid_table_name, unknown_setting_message};
 use super::sections::Node;
 use crate::SinkAddress;
 use crate::error::{ConfigError, ConfigErrors};
@@ -24,9 +24,9 @@ use std::path::{Path, PathBuf};
 /// The file's name in the data directory.
 const FILE_NAME: &str = "bridges.toml";
 /// The key that marks a removed bridge.
-const REMOVED: &str = "removed";
-/// The key that names the table of the config file from which a renamed bridge takes its settings.
-const RENAMED_FROM: &str = "renamed_from";
+const REMOVED_KEY: &str = "removed";
+/// The key that stores a renamed bridge's original name, under which the config file has its settings.
+const RENAMED_FROM_KEY: &str = "renamed_from";
 
 const FILE_HEADER: &str = "\
 # Bridge changes made at run time with `nightjar ctl bridge`, the API or the dashboard.\n\
@@ -35,9 +35,9 @@ const FILE_HEADER: &str = "\
 /// The text of an overrides file, and its path.
 #[derive(Clone, Debug)]
 pub struct OverridesFile {
-    /// The path.
+    /// The path of the overrides file.
     pub path: PathBuf,
-    /// The content.
+    /// The TOML text of the overrides file.
     pub text: String,
 }
 
@@ -55,7 +55,7 @@ impl OverridesFile {
     pub fn read(data: &Path) -> Result<Self, ConfigErrors> {
         let path = Self::path(data);
         match fs::metadata(&path) {
-            // An invalid data directory is reported elsewhere.
+            // Treat a missing or invalid data directory as having no overrides. An invalid one is reported elsewhere.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 Ok(Self { path, text: String::new() })
             }
@@ -97,7 +97,7 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
         Err(error) => return raw.errors.push(error),
     };
     let renamed = values.iter().filter_map(|(key, found, _)| match split_key(key)? {
-        (name, RENAMED_FROM) => Some(inherited_settings(raw, found.text()?, name)),
+        (name, RENAMED_FROM_KEY) => Some(inherited_settings(raw, found.text()?, name)),
         _ => None,
     });
     let inherited_settings: Vec<_> = renamed.flatten().collect();
@@ -115,9 +115,9 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
         match (split_key(key), found) {
             (None, RawValue::Table) if key == "bridges" => {}
             (None, _) => report("expected only bridge tables in this file, such as [bridges.hub]".to_owned()),
-            (Some((name, REMOVED)), RawValue::Flag(true)) => removed.push(name),
-            (Some((_, REMOVED)), RawValue::Flag(false)) | (Some((_, RENAMED_FROM)), _) => {}
-            (Some((_, REMOVED)), other) => report(format!("expected true or false, found {}", other.describe())),
+            (Some((name, REMOVED_KEY)), RawValue::Flag(true)) => removed.push(name),
+            (Some((_, REMOVED_KEY)), RawValue::Flag(false)) | (Some((_, RENAMED_FROM_KEY)), _) => {}
+            (Some((_, REMOVED_KEY)), other) => report(format!("expected true or false, found {}", other.describe())),
             // Ignore overrides of a bridge that is no longer in the config file.
             (Some((name, _)), _) if !configured.contains(name) && !added(name) => {}
             _ => {
@@ -150,7 +150,7 @@ fn split_key(key: &str) -> Option<(&str, &str)> {
     Some(rest.rsplit_once('.').unwrap_or((rest, "")))
 }
 
-/// The overrides of one bridge; none by default.
+/// The run-time changes to one bridge. The default value changes nothing.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct BridgeOverride {
     removed: bool,
@@ -173,7 +173,7 @@ impl BridgeOverrides {
             let Some((name, field)) = split_key(&key) else { continue };
             let changed = overrides.0.entry(name.to_owned()).or_default();
             match (field, found) {
-                (REMOVED, found) => changed.removed = found == RawValue::Flag(true),
+                (REMOVED_KEY, found) => changed.removed = found == RawValue::Flag(true),
                 ("", _) => {}
                 (field, found) => drop(changed.settings.insert(field.to_owned(), found)),
             }
@@ -188,7 +188,7 @@ impl BridgeOverrides {
         for (name, BridgeOverride { removed, settings }) in &self.0 {
             let _ = write!(text, "\n[bridges.{name}]\n");
             if *removed {
-                let _ = writeln!(text, "{REMOVED} = true");
+                let _ = writeln!(text, "{REMOVED_KEY} = true");
             }
             for (field, found) in settings {
                 let _ = writeln!(text, "{field} = {}", to_toml(found));
@@ -233,14 +233,13 @@ impl BridgeOverrides {
         if errors.is_empty() { Ok(()) } else { Err(ConfigErrors(errors)) }
     }
 
-    /// A setting that releases before cluster protocol 5 would reject.
+    /// The name of an overridden setting that releases before cluster protocol 5 would reject, if there is one.
     #[doc(hidden)]
     #[must_use]
     pub fn setting_of_protocol_5(&self) -> Option<&str> {
         let is_new = |(field, value): &(&String, &RawValue)| match field.as_str() {
-            "address" => {
-                SinkAddress::find(value).is_some_and(|url| url.parse().is_ok_and(|url: SinkAddress| url.is_extended))
-            }
+            "address" => SinkAddress::extract_url(value)
+                .is_some_and(|url| url.parse().is_ok_and(|url: SinkAddress| url.needs_protocol_5)),
             "token" | "signing_secret" | "exclude" | "filter" | "time" | "body" | "each" | "measurement" | "tags"
             | "fields" | "kafka_key" | "sasl_mechanism" | "compression" => true,
             _ => false,
@@ -248,7 +247,7 @@ impl BridgeOverrides {
         self.0.values().flat_map(|bridge| &bridge.settings).find(is_new).map(|(field, _)| field.as_str())
     }
 
-    /// Removes the override of one setting of a bridge, or of all.
+    /// Removes the override of the setting `field` of a bridge, or all of the bridge's overrides if `field` is `None`.
     ///
     /// # Errors
     /// When there is no such setting.
@@ -269,15 +268,15 @@ impl BridgeOverrides {
         Ok(())
     }
 
-    /// The new name of a renamed bridge of the config file.
+    /// The new name of the bridge that the config file calls `old`, if it was renamed at run time.
     #[doc(hidden)]
     pub fn new_name(&self, old: &str) -> Option<&str> {
         let is_renamed =
-            |changed: &BridgeOverride| changed.settings.get(RENAMED_FROM).and_then(RawValue::text) == Some(old);
+            |changed: &BridgeOverride| changed.settings.get(RENAMED_FROM_KEY).and_then(RawValue::text) == Some(old);
         self.0.iter().find(|(_, changed)| is_renamed(changed)).map(|(name, _)| name.as_str())
     }
 
-    /// Renames a bridge. `configured` says whether the config file has the old and the new name.
+    /// Renames a bridge. `configured` tells whether the config file defines a bridge named `old`, and one named `new`.
     ///
     /// # Errors
     /// When the new name is invalid, or belongs to another bridge of the config file.
@@ -285,13 +284,13 @@ impl BridgeOverrides {
     pub fn rename(&mut self, old: &str, new: &str, configured: [bool; 2]) -> Result<(), String> {
         check_setting(new, "address")?;
         let mut renamed = self.0.get(old).cloned().unwrap_or_default();
-        let earlier = renamed.settings.remove(RENAMED_FROM);
+        let earlier = renamed.settings.remove(RENAMED_FROM_KEY);
         match configured[0].then(|| RawValue::Text(old.to_owned())).or(earlier) {
             Some(table) if table.text() == Some(new) => {}
             _ if configured[1] => {
                 return Err("the configuration file defines another bridge with the new name".to_owned());
             }
-            table => renamed.settings.extend(table.map(|table| (RENAMED_FROM.to_owned(), table))),
+            table => renamed.settings.extend(table.map(|table| (RENAMED_FROM_KEY.to_owned(), table))),
         }
         self.remove(old, configured[0]);
         self.0.insert(new.to_owned(), renamed);
@@ -310,14 +309,14 @@ impl BridgeOverrides {
 
 /// Checks that `field` is a setting of `bridge`. The error says what is wrong.
 fn check_setting(bridge: &str, field: &str) -> Result<(), String> {
-    if !is_name(bridge) {
+    if !is_valid_table_name(bridge) {
         return Err("the name of a bridge may contain only lower-case letters, digits, \"-\" and \"_\"".to_owned());
     }
     if KEYS.contains(&field) {
         return Ok(());
     }
     let known: Vec<String> = KEYS.iter().map(|known| format!("bridges.{bridge}.{known}")).collect();
-    Err(unknown_setting(&format!("bridges.{bridge}.{field}"), &known))
+    Err(unknown_setting_message(&format!("bridges.{bridge}.{field}"), &known))
 }
 
 /// Converts a JSON value to a config file value. Returns `None` for `null`.
@@ -351,7 +350,7 @@ fn to_toml(found: &RawValue) -> String {
     match found {
         RawValue::Flag(flag) => flag.to_string(),
         RawValue::Number(number) => number.to_string(),
-        // With a decimal point or exponent, so that it stays a fraction.
+        // `{:?}` always prints a decimal point or an exponent, so the number is not read back as an integer.
         RawValue::Fraction(number) => format!("{number:?}"),
         RawValue::Text(text) | RawValue::Untyped(text) => quote(text),
         RawValue::List(list) => format!("[{}]", list.iter().map(|text| quote(text)).collect::<Vec<_>>().join(", ")),

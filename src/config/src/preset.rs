@@ -72,7 +72,7 @@ impl Preset {
                 // AWS accepts packets of 146 KiB, but only with a payload of at most 128 KiB.
                 max_packet_size: 128 << 10,
                 max_qos: 1,
-                // The quota is one retained message per second and topic. The margin absorbs network jitter.
+                // AWS allows one retained message per second and topic. The extra 100 ms absorb network jitter.
                 retained_interval: Some(Duration::from_millis(1_100)),
                 wildcard_replay: false,
                 max_topic_levels: 8,
@@ -96,7 +96,8 @@ impl Preset {
                 session_expiry: Some(Duration::from_secs(3_600)),
                 // Event Grid rejects a CONNECT with user properties.
                 identify: false,
-                // Event Grid allows 1,000 messages in flight but only 64 KiB, and the bridge's window counts messages.
+                // Event Grid allows 1,000 messages but only 64 KiB in flight. The bridge limits only the count, so keep
+                // it low.
                 max_inflight: 16,
                 receive_maximum: 100,
                 publish_rate: 900,
@@ -139,7 +140,8 @@ impl Preset {
             Self::ThingsBoard => Bridge {
                 // ThingsBoard disconnects a device that has more than 100 unprocessed packets of any type.
                 max_inflight: 90,
-                // Despite its name, `max_payload_size` limits the Remaining Length. The fixed header adds four bytes.
+                // ThingsBoard's `max_payload_size` limits the Remaining Length, not the payload. The fixed header adds
+                // four bytes.
                 max_packet_size: (64 << 10) + 4,
                 max_qos: 1,
                 retain_available: false,

@@ -44,23 +44,23 @@ pub(super) struct RawConfig {
     pub(super) errors: Vec<ConfigError>,
     /// The configuration and secret files that were read.
     pub(super) files: Vec<PathBuf>,
-    /// The environment variables that these files substitute.
-    pub(super) substituted: BTreeSet<String>,
+    /// The names of the environment variables that the config files use in `${NAME}`.
+    pub(super) substituted_variables: BTreeSet<String>,
 }
 
-/// Reads values by key.
+/// Reads typed settings from the merged sources by key, and collects the errors.
 pub(super) struct Reader {
     raw: RawConfig,
     /// Keys whose value could not be read. Later checks see their defaults, not what the operator wrote.
-    invalid: BTreeSet<String>,
+    invalid_keys: BTreeSet<String>,
 }
 
 impl Reader {
     /// Creates a reader. Unknown keys are errors.
     pub(super) fn new(raw: RawConfig) -> Self {
-        let mut reader = Self { raw, invalid: BTreeSet::new() };
+        let mut reader = Self { raw, invalid_keys: BTreeSet::new() };
         reader.report_unknown_keys();
-        reader.invalid =
+        reader.invalid_keys =
             reader.raw.errors.iter().map(|error| error.key.clone()).filter(|key| !reader.has(key)).collect();
         reader
     }
@@ -86,12 +86,12 @@ impl Reader {
         };
         let problem = format!("expected {}, found {shown}", kind.expected());
         self.report(key, problem);
-        self.invalid.insert(key.to_owned());
+        self.invalid_keys.insert(key.to_owned());
         default
     }
 
     /// The value of `key` as it was written.
-    pub(super) fn raw(&self, key: &str) -> Option<&RawValue> {
+    pub(super) fn raw_value(&self, key: &str) -> Option<&RawValue> {
         self.raw.values.get(key).map(|(found, _)| found)
     }
 
@@ -107,28 +107,28 @@ impl Reader {
 
     /// Whether `key`, or `key_file` for a secret, was set to a value that could not be read.
     pub(super) fn is_invalid(&self, key: &str) -> bool {
-        self.invalid.contains(key)
-            || (effective::SECRETS.contains(&key) && self.invalid.contains(&format!("{key}_file")))
+        self.invalid_keys.contains(key)
+            || (effective::SECRET_KEYS.contains(&key) && self.invalid_keys.contains(&format!("{key}_file")))
     }
 
-    /// The names of all tables in `kind`, which is `listeners`, `bridges` or `streams`.
-    pub(super) fn names(&self, kind: &str) -> BTreeSet<String> {
+    /// The names of the tables under `kind`, which is `listeners`, `bridges` or `streams`.
+    pub(super) fn table_names(&self, kind: &str) -> BTreeSet<String> {
         let name = |key: &String| Some(key.strip_prefix(kind)?.strip_prefix('.')?.rsplit_once('.')?.0.to_owned());
-        self.raw.values.keys().filter_map(name).filter(|name| is_name(name)).collect()
+        self.raw.values.keys().filter_map(name).filter(|name| is_valid_table_name(name)).collect()
     }
 
     /// The names of the tables in `kind` that contain no settings.
-    pub(super) fn empty_tables(&self, kind: &str) -> BTreeSet<String> {
+    pub(super) fn empty_table_names(&self, kind: &str) -> BTreeSet<String> {
         let name = |key: &String| Some(key.strip_prefix(kind)?.strip_prefix('.')?.to_owned());
-        self.raw.values.keys().filter_map(name).filter(|name| is_name(name)).collect()
+        self.raw.values.keys().filter_map(name).filter(|name| is_valid_table_name(name)).collect()
     }
 
-    /// Records an error of `key`, unless its value was already reported as invalid.
+    /// Records an error for the setting `key`, unless its value was already reported as invalid.
     pub(super) fn report(&mut self, key: &str, problem: String) {
-        if self.invalid.contains(key) {
+        if self.invalid_keys.contains(key) {
             return;
         }
-        // A key that is not set takes the origin of another setting in its table.
+        // If `key` is not set, point the error at another setting in the same table.
         let table = key.rsplit_once('.').map_or(key, |(table, _)| table);
         let within = |known: &&String| known.strip_prefix(table).is_some_and(|rest| rest.starts_with('.'));
         let written = if self.has(key) { Some(key) } else { self.raw.values.keys().find(within).map(String::as_str) };
@@ -144,7 +144,7 @@ impl Reader {
     }
 
     fn report_unknown_keys(&mut self) {
-        let known = effective::keys();
+        let known = effective::section_keys();
         let mut unknown = Vec::new();
         for (key, (found, origin)) in &self.raw.values {
             // If a secret was written as a table, the table's keys may contain the secret and must not be quoted.
@@ -154,7 +154,8 @@ impl Reader {
                 continue;
             }
             if let Some(problem) = check_key(key, found, &known, unknown.len() < MAX_SUGGESTIONS) {
-                // mosquitto has no tables or lists, so `[[listener]]` is a misspelled table rather than its option.
+                // Suggest a mosquitto option only for a scalar value: `[[listener]]` is a misspelled table, not
+                // mosquitto's `listener` option.
                 let is_scalar = !matches!(found, RawValue::Table | RawValue::List(_));
                 let problem = mosquitto::option_hint(key).filter(|_| is_scalar).unwrap_or(problem);
                 unknown.push(ConfigError { origin: Some(origin.clone()), key: key.clone(), problem });
@@ -223,7 +224,7 @@ const NAMED_TABLES: &[NamedTables] = &[
 ];
 
 fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Option<String> {
-    let unknown = |known: &[String]| unknown_setting(key, if suggest { known } else { &[] });
+    let unknown = |known: &[String]| unknown_setting_message(key, if suggest { known } else { &[] });
     if known.iter().any(|known| known == key) {
         return None;
     }
@@ -231,7 +232,8 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
     let is_section = known.iter().any(|known| known.strip_prefix(key).is_some_and(|rest| rest.starts_with('.')));
     if is_section || named.is_some_and(|named| named.kind == key) {
         let wanted = named.map_or("a table of settings", |named| named.expected);
-        // A string is not quoted, because it may be a secret that was meant for a setting of the section.
+        // The error does not show a string value, because it may be a secret that was meant for a setting of the
+        // section.
         let shown = if found.text().is_some() { "a string".to_owned() } else { found.describe() };
         return (*found != RawValue::Table).then(|| format!("expected {wanted}, found {shown}"));
     }
@@ -241,7 +243,7 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
             let rest = key.strip_prefix(named.kind.trim_end_matches('s'))?;
             Some(match rest.strip_prefix('.') {
                 Some(rest) => match rest.rsplit_once('.') {
-                    Some((name, field)) if is_name(name) && named.keys.contains(&field) => {
+                    Some((name, field)) if is_valid_table_name(name) && named.keys.contains(&field) => {
                         format!("no such setting; did you mean {}.{rest}?", named.kind)
                     }
                     Some((_, field)) => named.unnamed_table_error(field),
@@ -254,7 +256,7 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
     };
     let rest = &key[named.kind.len() + 1..];
     if let Some((name, field)) = rest.rsplit_once('.') {
-        if !is_name(name) {
+        if !is_valid_table_name(name) {
             return Some(format!(
                 "the name of {} may contain only lower-case letters, digits, \"-\" and \"_\"",
                 named.singular
@@ -267,24 +269,25 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
         return Some(unknown(&known));
     }
     // `[listeners.main]` without settings is a listener with all defaults.
-    if is_name(rest) && *found == RawValue::Table {
+    if is_valid_table_name(rest) && *found == RawValue::Table {
         return None;
     }
     Some(named.unnamed_table_error(rest))
 }
 
 pub(super) fn is_key_or_table(name: &str) -> bool {
-    check_key(&crate::names::released_key(name.to_owned()), &RawValue::Table, &effective::keys(), false).is_none()
+    check_key(&crate::names::released_key(name.to_owned()), &RawValue::Table, &effective::section_keys(), false)
+        .is_none()
 }
 
-pub(super) fn unknown_setting(key: &str, known: &[String]) -> String {
+pub(super) fn unknown_setting_message(key: &str, known: &[String]) -> String {
     match closest_key(key, known) {
         Some(closest_key) => format!("no such setting; did you mean {closest_key}?"),
         None => "no such setting".to_owned(),
     }
 }
 
-pub(super) fn is_name(name: &str) -> bool {
+pub(super) fn is_valid_table_name(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
     !name.is_empty() && name.bytes().all(plain)
 }

@@ -94,12 +94,12 @@ impl std::str::FromStr for Remote {
 impl fmt::Display for Remote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = SCHEMES.iter().find(|(.., scheme)| *scheme == self.scheme).map_or("mqtt", |(name, ..)| name);
-        // The query is masked, because it may contain a token.
+        // The URL's query string is masked, because it may contain a token.
         f.write_str(&shown_address(&format!("{name}://{}{}", self.authority(), self.path)))
     }
 }
 
-/// One or several addresses.
+/// The value type for one or several addresses of remote brokers.
 pub(super) struct Remotes;
 
 impl ValueType<Vec<Remote>> for Remotes {

@@ -86,8 +86,8 @@ impl Config {
         if errors.0.is_empty() { Ok(loaded) } else { Err(errors) }
     }
 
-    /// Reads the configuration and returns it with its errors, so that the caller can look for more. Invalid settings
-    /// keep their defaults.
+    /// Like [`Self::load`], but returns the configuration together with its errors, so that the caller can check for
+    /// further errors. Invalid settings keep their defaults.
     ///
     /// # Errors
     /// When a config file cannot be read.
@@ -103,7 +103,7 @@ impl Config {
 
     fn read(reader: &mut Reader) -> Self {
         let mut listeners: Vec<Listener> =
-            reader.names("listeners").iter().map(|name| Listener::read(name, reader)).collect();
+            reader.table_names("listeners").iter().map(|name| Listener::read(name, reader)).collect();
         if listeners.is_empty() {
             listeners.push(Listener::default());
         }
@@ -113,7 +113,7 @@ impl Config {
         Self {
             node: Node::read(reader),
             listeners,
-            bridges: reader.names("bridges").iter().map(|name| Bridge::read(name, reader)).collect(),
+            bridges: reader.table_names("bridges").iter().map(|name| Bridge::read(name, reader)).collect(),
             streams: Stream::read_all(reader),
             store: Store::read(reader),
             session: Session::read(reader),
@@ -137,7 +137,8 @@ impl Config {
 
     /// Checks settings that depend on each other.
     fn check(&self, reader: &mut Reader) {
-        // A method with an invalid value was already reported, and must not also count as missing.
+        // An authentication method whose setting is invalid was already reported, and must not also be reported as
+        // missing.
         let authentication = self.has_authentication() || Auth::has_invalid_method(reader);
         for (position, listener) in self.listeners.iter().enumerate() {
             listener.check(reader);
@@ -200,7 +201,7 @@ impl Config {
         if self.limits.outbox_high > self.limits.outbox_max {
             reader.report("limits.outbox_high", "expected at most the value of limits.outbox_max".to_owned());
         }
-        // The journal is freed by whole segments, so it needs several.
+        // Journal space is freed in whole segments, so the budget must hold several segments.
         if self.store.journal_budget < self.store.segment_size.saturating_mul(4) {
             reader.report("store.journal_budget", "expected at least four times store.segment_size".to_owned());
         }

@@ -36,11 +36,11 @@ pub(super) struct SettingInfo {
     pub(super) key: String,
     /// The setting's description.
     pub(super) about: String,
-    /// The possible values.
+    /// A description of the values that the setting accepts.
     pub(super) expected: String,
     /// The value, as TOML.
     pub(super) value: String,
-    pub(super) role: crate::comparison::Role,
+    pub(super) role: crate::comparison::SettingRole,
 }
 
 /// One section of the config file.
@@ -90,7 +90,7 @@ macro_rules! section {
                         about: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
                         value: ValueType::<$type>::show(&kind, &self.$field),
-                        role: $crate::comparison::Role::SHARED$(.$role($($what)?))*,
+                        role: $crate::comparison::SettingRole::SHARED$(.$role($($what)?))*,
                     }
                 } ),+]
             }

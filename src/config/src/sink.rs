@@ -8,15 +8,15 @@ use crate::value::network::{Secret, SecretString, StringList};
 use crate::value::{AnyString, Count, FilePath, Flag, OneOf, OrKeyword, RawValue, Size, ValueType, quote};
 use std::path::PathBuf;
 
-/// The default of `max_inflight` for sinks: one batch is read while another is written.
-pub(super) const MAX_INFLIGHT: u16 = 2 * FULL_BATCH;
-const FULL_BATCH: u16 = 1_000;
+/// The default of `max_inflight` for sinks: two batches, so that one is read from the queue while the other is written.
+pub(super) const DEFAULT_MAX_INFLIGHT: u16 = 2 * BULK_BATCH_MESSAGES;
+const BULK_BATCH_MESSAGES: u16 = 1_000;
 const DEFAULT_CONNECTIONS: u8 = 8;
 /// PostgreSQL truncates longer identifiers.
 const MAX_IDENTIFIER_BYTES: usize = 63;
 
 /// The settings of MQTT bridges that also apply to sinks, apart from those that start with `queue_` or `retry_`.
-const SHARED_KEYS: &[&str] = &[
+const KEYS_SHARED_WITH_MQTT_BRIDGES: &[&str] = &[
     "address",
     "topics",
     "exclude",
@@ -133,7 +133,7 @@ macro_rules! sink {
                 }
             }
 
-            /// Whether `found` is a valid value of a setting.
+            /// Whether `found` is a valid value for the sink setting named `field`.
             pub(super) fn accepts(field: &str, found: &RawValue) -> bool {
                 $( (field == stringify!($field) && ValueType::<$type>::read(&$kind, found).is_some()) )||+
             }
@@ -145,7 +145,7 @@ macro_rules! sink {
                     about: concat!($($doc, "\n"),+).to_owned(),
                     expected: ValueType::<$type>::expected(&$kind),
                     value: ValueType::<$type>::show(&$kind, &self.$field),
-                    role: $crate::comparison::Role::SHARED$(.$role($($what)?))*,
+                    role: $crate::comparison::SettingRole::SHARED$(.$role($($what)?))*,
                 } ),+]
             }
         }
@@ -220,7 +220,7 @@ impl Sink {
     #[must_use]
     pub fn batch_size(&self) -> usize {
         let is_bulk = self.address.kind != SinkKind::Http || self.format == SinkFormat::Influx;
-        self.batch_messages.unwrap_or(if is_bulk { FULL_BATCH } else { 1 }).into()
+        self.batch_messages.unwrap_or(if is_bulk { BULK_BATCH_MESSAGES } else { 1 }).into()
     }
 
     /// The number of connections, with `"auto"` resolved.
@@ -235,12 +235,12 @@ impl Sink {
         Self::new("http://localhost".parse().expect("the URL is valid"))
     }
 
-    /// Reads the settings of the bridge `name`. Returns `None` if it has no valid address of a sink.
+    /// Reads the sink settings of the bridge `name`. Returns `None` unless its `address` is a valid sink URL.
     pub(super) fn read(name: &str, reader: &mut Reader) -> Option<Self> {
         let key = format!("bridges.{name}.address");
-        let Some(url) = reader.raw(&key).and_then(SinkAddress::find) else {
+        let Some(url) = reader.raw_value(&key).and_then(SinkAddress::extract_url) else {
             let found = Self::read_fields(name, reader, Self::defaults()).describe(name);
-            if reader.raw(&key).is_some_and(|address| Bridge::accepts("address", address)) {
+            if reader.raw_value(&key).is_some_and(|address| Bridge::accepts("address", address)) {
                 report_inapplicable(None, found, Self::defaults().describe(name), reader);
             }
             return None;
@@ -259,7 +259,7 @@ impl Sink {
             SinkKind::Postgres => self.postgres_problems(bridge),
             SinkKind::Kafka => self.kafka_problems(bridge),
         };
-        // VictoriaMetrics answers JSON at these paths with success, and discards it.
+        // VictoriaMetrics reports success for a JSON body at these paths, but discards the data.
         let path = self.address.resource.split('?').next().unwrap_or_default();
         let format = format!("bridges.{}.format", bridge.name);
         if self.address.kind == SinkKind::Http
@@ -313,7 +313,7 @@ impl Sink {
             ),
             (token_header.is_some() && !has_token, "token_header", "requires token_file or token"),
             (
-                token_header.is_some_and(|(name, prefix)| !is_header(name, prefix)),
+                token_header.is_some_and(|(name, prefix)| !is_valid_custom_header(name, prefix)),
                 "token_header",
                 "expected a header name and optionally a prefix, such as \"X-API-Key\" or \"Authorization: Bearer\"",
             ),
@@ -396,8 +396,8 @@ impl Sink {
     }
 }
 
-/// Whether the setting `key` applies to a sink of this kind, or with `None` to an MQTT bridge.
-pub(super) fn applies(key: &str, kind: Option<SinkKind>) -> bool {
+/// Whether the setting `key` applies to a sink of this `kind`, or to an MQTT bridge if `kind` is `None`.
+pub(super) fn setting_applies_to(key: &str, kind: Option<SinkKind>) -> bool {
     let field = key.rsplit('.').next().unwrap_or(key);
     match field {
         "batch_messages" | "batch_bytes" | "time" | "body" | "each" => kind.is_some(),
@@ -406,13 +406,16 @@ pub(super) fn applies(key: &str, kind: Option<SinkKind>) -> bool {
         "table" | "statement" => kind == Some(SinkKind::Postgres),
         _ if KEYS.contains(&field) => kind == Some(SinkKind::Http),
         _ => {
-            kind.is_none() || SHARED_KEYS.contains(&field) || field.starts_with("queue_") || field.starts_with("retry_")
+            kind.is_none()
+                || KEYS_SHARED_WITH_MQTT_BRIDGES.contains(&field)
+                || field.starts_with("queue_")
+                || field.starts_with("retry_")
         }
     }
 }
 
-/// Reports the settings that this kind of remote would ignore. Default values are accepted, so that a run-time change
-/// can neutralize a setting of the configuration file.
+/// Reports the settings that this kind of bridge or sink would ignore. Default values are accepted, so that a run-time
+/// change can reset a setting that the config file sets.
 fn report_inapplicable(
     kind: Option<SinkKind>,
     found: Vec<SettingInfo>,
@@ -426,13 +429,13 @@ fn report_inapplicable(
         Some(SinkKind::Kafka) => "a Kafka sink",
     };
     for (setting, SettingInfo { value: default, .. }) in found.into_iter().zip(defaults) {
-        if setting.value != default && !applies(&setting.key, kind) {
+        if setting.value != default && !setting_applies_to(&setting.key, kind) {
             reader.report(&setting.key, format!("does not apply to {remote}: remove it, or set it to {default}"));
         }
     }
 }
 
-fn is_header(name: &str, value: &str) -> bool {
+fn is_valid_custom_header(name: &str, value: &str) -> bool {
     let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     !name.is_empty()
         && name.bytes().all(is_token)
@@ -445,7 +448,8 @@ struct Headers;
 
 impl ValueType<Vec<String>> for Headers {
     fn read(&self, found: &RawValue) -> Option<Vec<String>> {
-        let is_valid = |line: &String| line.split_once(':').is_some_and(|(name, value)| is_header(name, value));
+        let is_valid =
+            |line: &String| line.split_once(':').is_some_and(|(name, value)| is_valid_custom_header(name, value));
         StringList::split(found).filter(|lines| lines.iter().all(is_valid))
     }
 

@@ -32,12 +32,12 @@ const SCHEMES: &[(&str, SinkKind, u16, bool)] = &[
 /// Whether PostgreSQL's SCRAM authentication also verifies the TLS connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ChannelBinding {
-    /// Never, which suits proxies that terminate TLS.
+    /// Never uses channel binding, which suits proxies that terminate TLS.
     #[default]
     Disable,
-    /// If the server supports it.
+    /// Uses channel binding if the server supports it.
     Prefer,
-    /// Always.
+    /// Requires channel binding.
     Require,
 }
 
@@ -67,8 +67,8 @@ pub struct SinkAddress {
     /// The parameter `channel_binding` of a PostgreSQL URL.
     #[doc(hidden)]
     pub channel_binding: ChannelBinding,
-    /// Releases before cluster protocol 5 reject this URL.
-    pub(crate) is_extended: bool,
+    /// Whether the URL uses syntax that releases before cluster protocol 5 reject.
+    pub(crate) needs_protocol_5: bool,
     shown: String,
 }
 
@@ -92,18 +92,18 @@ impl SinkAddress {
 
     /// The `name=value` pairs in the query of an HTTP address, still percent-encoded.
     pub fn query(&self) -> impl Iterator<Item = (&str, &str)> {
-        parameters(self.resource.split_once('?').map_or("", |(_, query)| query))
+        query_parameters(self.resource.split_once('?').map_or("", |(_, query)| query))
     }
 
-    /// The value of `address`, if it is a single URL with the scheme of a sink.
-    pub(super) fn find(found: &RawValue) -> Option<String> {
+    /// The URL in the `address` setting `found`, if it is a single URL with the scheme of a sink.
+    pub(super) fn extract_url(found: &RawValue) -> Option<String> {
         // A URL may contain commas, so it is not split like a list.
         let whole = found.text().filter(|text| split_scheme(text).is_some());
         let [text] = whole.map(|text| [text.to_owned()]).or_else(|| StringList::split(found)?.try_into().ok())?;
         split_scheme(&text).is_some().then_some(text)
     }
 
-    /// A text that differs whenever the masked parts do.
+    /// The parts of the address that are masked for display, as text for detecting changes.
     pub(super) fn masked_parts(&self) -> String {
         let Self { resource, tls, user, password, options, channel_binding, .. } = self;
         format!("{:?}", (resource, tls, user, password.as_deref(), options, channel_binding))
@@ -120,18 +120,18 @@ impl SinkAddress {
             }
             (SinkKind::Kafka, None) => return Err("the URL must not contain a user: set username".into()),
         }
-        self.user = Some(decode(user)?).filter(|user| !user.is_empty());
-        self.password = password.map(decode).transpose()?.map(Into::into);
+        self.user = Some(percent_decode(user)?).filter(|user| !user.is_empty());
+        self.password = password.map(percent_decode).transpose()?.map(Into::into);
         Ok(())
     }
 
     fn read_postgres(&mut self, resource: &str) -> Result<(), String> {
         let (path, query) = resource.split_once('?').unwrap_or((resource, ""));
-        self.resource = decode(path.trim_start_matches('/'))?;
-        self.is_extended = !self.other_hosts.is_empty()
+        self.resource = percent_decode(path.trim_start_matches('/'))?;
+        self.needs_protocol_5 = !self.other_hosts.is_empty()
             || self.password.is_some()
-            || parameters(query).any(|(name, _)| name != "sslmode");
-        for parameter in parameters(query) {
+            || query_parameters(query).any(|(name, _)| name != "sslmode");
+        for parameter in query_parameters(query) {
             match parameter {
                 ("sslmode", "disable") => self.tls = false,
                 ("sslmode", "require" | "verify-ca" | "verify-full") | ("ssl", "true") => self.tls = true,
@@ -140,10 +140,11 @@ impl SinkAddress {
                 ("channel_binding", "prefer") => self.channel_binding = ChannelBinding::Prefer,
                 ("channel_binding", "require") => self.channel_binding = ChannelBinding::Require,
                 ("channel_binding", _) => return Err("expected channel_binding=require, prefer or disable".into()),
-                ("user", user) => self.user = Some(decode(user)?),
-                ("password", password) => self.password = Some(decode(password)?.into()),
-                ("options", options) => self.options = Some(decode(options)?),
-                // The sink has its own name and timeout, and always selects a writable server.
+                ("user", user) => self.user = Some(percent_decode(user)?),
+                ("password", password) => self.password = Some(percent_decode(password)?.into()),
+                ("options", options) => self.options = Some(percent_decode(options)?),
+                // Ignore these parameters: the sink sets its own application name and timeout, and always selects a
+                // writable server.
                 ("application_name" | "connect_timeout", _)
                 | ("target_session_attrs", "any" | "read-write" | "primary")
                 | ("sslrootcert", "system") => {}
@@ -174,7 +175,7 @@ impl SinkAddress {
                         letters, digits, `.`, `_` and `-`"
                 .into());
         }
-        (self.resource, self.is_extended) = (topic.to_owned(), true);
+        (self.resource, self.needs_protocol_5) = (topic.to_owned(), true);
         Ok(())
     }
 }
@@ -188,7 +189,7 @@ pub fn mask_http_paths(text: &str) -> String {
         let (scheme, rest) = word.split_once("://")?;
         let (authority, path) = rest.split_once('/')?;
         let is_mqtt_or_database = ["mqtt", "ws", "postgres", "kafka"].iter().any(|known| scheme.starts_with(known));
-        // A misspelt scheme is masked too.
+        // A URL with a misspelled scheme is masked too, because it may be meant as an HTTP URL.
         (!is_mqtt_or_database && !path.is_empty()).then(|| format!("{scheme}://{authority}/***"))
     };
     text.split('"').map(|word| mask(word).unwrap_or_else(|| word.to_owned())).collect::<Vec<_>>().join("\"")
@@ -228,7 +229,7 @@ impl std::str::FromStr for SinkAddress {
             password: None,
             options: None,
             channel_binding: ChannelBinding::default(),
-            is_extended: false,
+            needs_protocol_5: false,
             shown: shown_address(text),
         };
         credentials.map_or(Ok(()), |credentials| address.read_credentials(credentials))?;
@@ -259,21 +260,21 @@ fn split_scheme(text: &str) -> Option<((SinkKind, u16, bool), &str)> {
     Some(((*kind, *port, *tls), rest))
 }
 
-fn parameters(query: &str) -> impl Iterator<Item = (&str, &str)> {
+fn query_parameters(query: &str) -> impl Iterator<Item = (&str, &str)> {
     query.split('&').filter(|pair| !pair.is_empty()).map(|pair| pair.split_once('=').unwrap_or((pair, "")))
 }
 
-fn decode(text: &str) -> Result<String, String> {
+fn percent_decode(text: &str) -> Result<String, String> {
     let decoded = percent_decode_str(text).decode_utf8().ok().filter(|decoded| !decoded.contains('\0'));
     decoded.map(Into::into).ok_or_else(|| "a percent-encoded part of the URL is not valid UTF-8 text".to_owned())
 }
 
-/// The `address` of a bridge. The URL of a sink is accepted, and results in no MQTT addresses.
+/// The value type of a bridge's `address`. A sink URL is also valid, and yields an empty list of MQTT addresses.
 pub(super) struct BridgeAddresses;
 
 impl ValueType<Vec<Remote>> for BridgeAddresses {
     fn read(&self, found: &RawValue) -> Option<Vec<Remote>> {
-        if SinkAddress::find(found).is_some() { Some(Vec::new()) } else { Remotes.read(found) }
+        if SinkAddress::extract_url(found).is_some() { Some(Vec::new()) } else { Remotes.read(found) }
     }
 
     fn show(&self, value: &Vec<Remote>) -> String {

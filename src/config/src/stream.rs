@@ -1,8 +1,8 @@
 //! Settings of streams: `[streams.NAME]`.
 
-use crate::comparison::Role;
+use crate::comparison::SettingRole;
 use crate::overlay::to_raw_value;
-use crate::reader::{Origin, RawConfig, Reader, is_name, unknown_setting};
+use crate::reader::{Origin, RawConfig, Reader, is_valid_table_name, unknown_setting_message};
 use crate::sections::SettingInfo;
 use crate::value::network::StringList;
 use crate::value::{DurationRange, OrKeyword, RawValue, Size, ValueType};
@@ -28,9 +28,9 @@ const FILTERS: StringList = StringList {
     },
     description: "1 to 64 topic filters that have at most 1,024 bytes each and do not begin with `$`",
 };
-const AGE: OrKeyword<DurationRange> =
+const MAX_AGE_RANGE: OrKeyword<DurationRange> =
     OrKeyword("unlimited", DurationRange(Duration::from_secs(1), Duration::from_secs(3_650 * DAY_SECONDS)));
-const BYTES: Size<u64> = Size(4 << 10..=1 << 40);
+const MAX_BYTES_RANGE: Size<u64> = Size(4 << 10..=1 << 40);
 
 macro_rules! stream {
     ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr; )+) => {
@@ -64,7 +64,7 @@ macro_rules! stream {
                     about: concat!($($doc, "\n"),+).to_owned(),
                     expected: ValueType::<$type>::expected(&$kind),
                     value: ValueType::<$type>::show(&$kind, &self.$field),
-                    role: Role::SHARED,
+                    role: SettingRole::SHARED,
                 } ),+]
             }
         }
@@ -76,19 +76,20 @@ stream! {
     topics: Vec<String> = Vec::new(), FILTERS;
     /// Maximum age of a message. Older messages are deleted, even if the stream is smaller than `max_bytes`. A lowered
     /// limit [applies after one hour](streams.md#retention).
-    max_age: Option<Duration> = Some(Duration::from_secs(7 * DAY_SECONDS)), AGE;
+    max_age: Option<Duration> = Some(Duration::from_secs(7 * DAY_SECONDS)), MAX_AGE_RANGE;
     /// Maximum size of the stream. Beyond it, the oldest messages are deleted, even if they are newer than `max_age`. A
     /// lowered limit [applies after one hour](streams.md#retention).
-    max_bytes: u64 = 1 << 30, BYTES;
+    max_bytes: u64 = 1 << 30, MAX_BYTES_RANGE;
 }
 
 fn key(name: &str, field: &str) -> String {
     format!("streams.{name}.{field}")
 }
 
-/// `is_name` excludes `/`, `@`, `+`, `#` and `.`, which would make `$stream/NAME@START/FILTER` or a key ambiguous.
+/// Validates a stream name. It must not contain `/`, `@`, `+`, `#` or `.`, which would make `$stream/NAME@START/FILTER`
+/// or a setting's key ambiguous.
 fn check_name(name: &str) -> Result<(), String> {
-    if is_name(name) && name.len() <= MAX_NAME_BYTES {
+    if is_valid_table_name(name) && name.len() <= MAX_NAME_BYTES {
         return Ok(());
     }
     Err(format!(
@@ -111,12 +112,12 @@ impl Stream {
             if !KEYS.contains(&field.as_str()) {
                 let known: Vec<String> = KEYS.iter().map(|known| key(name, known)).collect();
                 let full: String = full.chars().take(200).collect();
-                let problem = unknown_setting(&full, &known);
+                let problem = unknown_setting_message(&full, &known);
                 return Err(format!("{}: {problem} (a stream has {})", full.escape_debug(), KEYS.join(", ")));
             }
             let found = to_raw_value(value).map_err(|problem| format!("{full}: {problem}"))?;
             let found = found.ok_or_else(|| format!("{full}: found null: give a value, or omit the setting"))?;
-            // The reader requires an origin, which the error omits.
+            // The reader requires an origin for each value. This placeholder never appears in the returned error.
             raw.values.insert(full, (found, Origin::Flag("")));
         }
         let mut reader = Reader::new(raw);
@@ -129,9 +130,9 @@ impl Stream {
 
     /// Reads and checks all streams. They are sorted by name.
     pub(super) fn read_all(reader: &mut Reader) -> Vec<Self> {
-        let names = reader.names("streams");
-        // Ignoring such a table would let the operator believe that something is recorded.
-        for name in reader.empty_tables("streams").difference(&names) {
+        let names = reader.table_names("streams");
+        // Report an empty `[streams.NAME]` table, or the operator would believe that the stream records messages.
+        for name in reader.empty_table_names("streams").difference(&names) {
             reader.report(&format!("streams.{name}"), format!("missing `topics`: expected {}", FILTERS.expected()));
         }
         let mut streams = Vec::new();

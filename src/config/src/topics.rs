@@ -1,4 +1,4 @@
-//! The values of the settings that change how topics are treated.
+//! Value types of the topic-related settings: shared subscriptions, mount points, topic policies and client events.
 
 use crate::HttpFormat;
 use crate::internal::{Config, Listener, Mqtt};
@@ -101,7 +101,7 @@ pub(crate) const PREFIXES: StringList = StringList {
     description: "first topic levels, such as \"$queue\"",
 };
 
-/// Shows a list in the same way as other lists of strings.
+/// Formats `items` as a TOML array of strings.
 pub(crate) fn show_list(items: impl Iterator<Item = String>) -> String {
     PREFIXES.show(&items.collect())
 }
@@ -140,30 +140,31 @@ pub struct TopicPolicy {
     pub expiry: Option<Duration>,
 }
 
-const EXPIRY: DurationRange = DurationRange(Duration::from_secs(1), Duration::from_secs(u32::MAX as u64));
+const EXPIRY_RANGE: DurationRange = DurationRange(Duration::from_secs(1), Duration::from_secs(u32::MAX as u64));
 
 impl TopicPolicy {
-    /// Reads the options from the end, because a filter may contain spaces.
+    /// Parses `FILTER [retain] [expiry=DURATION]`. The options are read from the end, because a filter may contain
+    /// spaces.
     fn parse(text: &str) -> Option<Self> {
         let (mut filter, mut retain, mut expiry) = (text.trim(), false, None);
         while let Some((rest, option)) = filter.rsplit_once(char::is_whitespace) {
             match option.strip_prefix("expiry=") {
-                Some(time) => expiry = Some(EXPIRY.read(&RawValue::Text(time.to_owned()))?),
+                Some(time) => expiry = Some(EXPIRY_RANGE.read(&RawValue::Text(time.to_owned()))?),
                 None if option == "retain" => retain = true,
                 None => break,
             }
             filter = rest.trim_end();
         }
-        // Without quotes, a misspelled option would become part of the filter.
+        // A filter with spaces must be quoted. Otherwise a misspelled option would become part of the filter.
         let quoted = filter.strip_prefix('"').and_then(|filter| filter.strip_suffix('"'));
         let filter = quoted.or(Some(filter).filter(|filter| !filter.contains(char::is_whitespace)))?;
         let is_valid = topic::validate_filter(filter).is_ok() && !topic::is_shared(filter);
         (is_valid && (retain || expiry.is_some())).then(|| Self { filter: filter.to_owned(), retain, expiry })
     }
 
-    fn text(&self) -> String {
+    fn to_text(&self) -> String {
         let quotes = if self.filter.contains(char::is_whitespace) { "\"" } else { "" };
-        let expiry = self.expiry.map(|time| format!(" expiry={}", EXPIRY.show(&time).trim_matches('"')));
+        let expiry = self.expiry.map(|time| format!(" expiry={}", EXPIRY_RANGE.show(&time).trim_matches('"')));
         let retain = if self.retain { " retain" } else { "" };
         format!("{quotes}{}{quotes}{retain}{}", self.filter, expiry.unwrap_or_default())
     }
@@ -178,7 +179,7 @@ impl ValueType<Vec<TopicPolicy>> for TopicPolicies {
     }
 
     fn show(&self, value: &Vec<TopicPolicy>) -> String {
-        show_list(value.iter().map(TopicPolicy::text))
+        show_list(value.iter().map(TopicPolicy::to_text))
     }
 
     fn expected(&self) -> String {
@@ -201,8 +202,8 @@ pub fn is_mount_point(text: &str) -> bool {
 }
 
 impl Config {
-    /// The mount points of the selected listeners. Empty if their clients, or a bridge with a user, are expected to use
-    /// topics outside these mount points.
+    /// The mount points of the selected listeners. Empty if some topics may be outside them: a selected listener has no
+    /// mount point, authentication can assign mount points, or an MQTT bridge has a `local_user`.
     pub fn mount_points(&self, is_selected: impl Fn(&Listener) -> bool) -> Vec<String> {
         let has_others = self.auth.jwt_mount_point_claim.is_some()
             || self.auth.http_mount_point_field.is_some()
@@ -251,7 +252,7 @@ mod tests {
     #[test]
     fn topic_policies_survive_a_round_trip() {
         for text in ["a/# retain", "+/b expiry=10m", "\"hall 1/#\" retain expiry=1h"] {
-            assert_eq!(TopicPolicy::parse(text).map(|policy| policy.text()).as_deref(), Some(text));
+            assert_eq!(TopicPolicy::parse(text).map(|policy| policy.to_text()).as_deref(), Some(text));
         }
         let wrong = ["a/#", "retain", "a/b retian expiry=1s", "a/#/b retain", "a expiry=10", "$share/g/a retain"];
         assert_eq!(wrong.map(TopicPolicy::parse), [const { None }; 6]);

@@ -43,7 +43,7 @@ pub fn explain(path: &Path, needed: &str, error: &io::Error) -> String {
             }
             _ => "does not exist".to_owned(),
         },
-        io::ErrorKind::PermissionDenied => permission_denied(path, needed),
+        io::ErrorKind::PermissionDenied => permission_denied_message(path, needed),
         io::ErrorKind::ReadOnlyFilesystem => format!("the file system is read-only; Nightjar needs {needed} access"),
         _ if fs::metadata(path).is_ok_and(|found| found.file_type().is_fifo() || found.file_type().is_socket()) => {
             format!("{error}; this is not a regular file")
@@ -52,8 +52,9 @@ pub fn explain(path: &Path, needed: &str, error: &io::Error) -> String {
     }
 }
 
-/// Names the process's user, and the owner of `path` or of its nearest visible parent.
-fn permission_denied(path: &Path, needed: &str) -> String {
+/// The message for a permission error. It names the process's user, and the owner of `path` or of its nearest visible
+/// parent.
+fn permission_denied_message(path: &Path, needed: &str) -> String {
     let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     let existing = nearest_existing(path);
     let mut line = format!("permission denied: Nightjar runs as user {user}, group {group} and needs {needed} access");

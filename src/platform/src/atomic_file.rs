@@ -23,7 +23,7 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// # Errors
 /// Returns any I/O error.
 pub fn create_private(path: &Path) -> io::Result<File> {
-    // The file exists only if a crash has left it behind.
+    // Ignore the error: normally there is no file to remove, unless a crash has left one behind.
     let _ = fs::remove_file(path);
     fs::OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)
 }

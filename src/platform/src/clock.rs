@@ -70,7 +70,7 @@ impl Clock {
         self.start_time.store(start_time.0, Ordering::Relaxed);
     }
 
-    /// Whether the start time was set.
+    /// Whether [`Self::set_start_time`] was called, so that wall-clock time is derived from ticks.
     #[must_use]
     pub fn is_synchronized(&self) -> bool {
         self.start_time.load(Ordering::Relaxed) > 0

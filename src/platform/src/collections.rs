@@ -15,12 +15,12 @@ pub use simulated::{FastState, RandomState};
 mod simulated {
     use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-    /// SipHash.
+    /// The default hasher, SipHash, with fixed keys in a simulation and random keys elsewhere.
     pub type RandomState = Keys<std::hash::RandomState, BuildHasherDefault<DefaultHasher>>;
     /// A faster hash, with less resistance to chosen keys.
     pub type FastState = Keys<foldhash::fast::RandomState, foldhash::fast::FixedState>;
 
-    /// Fixed keys in a simulation, and random ones elsewhere.
+    /// A hasher builder that uses `F` (fixed keys) in a simulation, and `R` (random keys) elsewhere.
     #[derive(Clone, Debug)]
     pub enum Keys<R, F> {
         Random(R),

@@ -46,7 +46,7 @@ pub fn clear_lost_blocks(file: &File, path: &Path, report: &mut dyn FnMut(u64, u
     #[cfg(target_os = "linux")]
     if os::is_linux() {
         use rustix::fs::{FallocateFlags, fallocate};
-        // Not every file system lists extents.
+        // An error ends the loop, because not every file system can list a file's extents.
         for extent in fiemap::Fiemap::new(file).map_while(Result::ok) {
             let (offset, bytes) = (extent.fe_logical, extent.fe_length);
             if extent.fe_flags.contains(fiemap::FiemapExtentFlags::DELALLOC) && file.read_at(&mut [0], offset).is_err()

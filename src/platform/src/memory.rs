@@ -47,7 +47,7 @@ pub fn has_glibc_allocator() -> bool {
     cfg!(target_env = "gnu") && os::is_linux() && !has_jemalloc()
 }
 
-/// Records that the program's global allocator is [`Allocator`]. A library cannot find that out.
+/// Records that the program's global allocator is [`Allocator`]. This crate cannot detect that by itself.
 #[doc(hidden)]
 pub fn declare_allocator() {
     HAS_JEMALLOC.store(cfg!(all(feature = "jemalloc", target_os = "linux", target_env = "gnu")), Ordering::Relaxed);
@@ -90,7 +90,8 @@ pub fn freed_bytes() -> u64 {
     {
         use malloc_info::info::TotalType::{Fast, Rest};
         let free = info.total.iter().filter(|total| matches!(total.r#type, Fast | Rest));
-        // glibc still lists trimmed pages as free. They become resident again as the process grows back.
+        // Subtract the pages that a trim has released: glibc still lists them as free, but they are not resident until
+        // the process grows again.
         let trimmed = PEAK_BEFORE_TRIM.load(Ordering::Relaxed).saturating_sub(resident_bytes().0);
         return free.map(|total| total.size as u64).sum::<u64>().saturating_sub(trimmed);
     }
@@ -213,7 +214,7 @@ mod tests {
     }
 
     /// The available memory on a machine with 1 GiB and these files.
-    fn available(files: &[(&str, &str)]) -> u64 {
+    fn available_with_files(files: &[(&str, &str)]) -> u64 {
         let root = tempfile::tempdir().unwrap();
         for (path, content) in [("proc/meminfo", "MemTotal:  1048576 kB\n")].iter().chain(files) {
             let path = root.path().join(path);
@@ -240,13 +241,19 @@ mod tests {
         let own = format!("{slice}/nightjar.service");
         let (max, high, parent_limit) =
             (format!("{own}/memory.max"), format!("{own}/memory.high"), format!("{slice}/memory.max"));
-        assert_eq!(available(&[CGROUP_V2_MOUNTS, group]), 1 << 30);
-        assert_eq!(available(&[CGROUP_V2_MOUNTS, group, (&max, "max\n"), (&high, "max\n")]), 1 << 30);
-        assert_eq!(available(&[CGROUP_V2_MOUNTS, group, (&max, "3000000\n"), (&high, "max\n")]), 3_000_000);
-        assert_eq!(available(&[CGROUP_V2_MOUNTS, group, (&max, "3000000\n"), (&high, "2000000\n")]), 2_000_000);
-        assert_eq!(available(&[CGROUP_V2_MOUNTS, group, (&max, "3000000\n"), (&parent_limit, "1000000\n")]), 1_000_000);
+        assert_eq!(available_with_files(&[CGROUP_V2_MOUNTS, group]), 1 << 30);
+        assert_eq!(available_with_files(&[CGROUP_V2_MOUNTS, group, (&max, "max\n"), (&high, "max\n")]), 1 << 30);
+        assert_eq!(available_with_files(&[CGROUP_V2_MOUNTS, group, (&max, "3000000\n"), (&high, "max\n")]), 3_000_000);
+        assert_eq!(
+            available_with_files(&[CGROUP_V2_MOUNTS, group, (&max, "3000000\n"), (&high, "2000000\n")]),
+            2_000_000
+        );
+        assert_eq!(
+            available_with_files(&[CGROUP_V2_MOUNTS, group, (&max, "3000000\n"), (&parent_limit, "1000000\n")]),
+            1_000_000
+        );
         let neighbour = format!("{slice}/other.service/memory.max");
-        assert_eq!(available(&[CGROUP_V2_MOUNTS, group, (&neighbour, "5\n")]), 1 << 30);
+        assert_eq!(available_with_files(&[CGROUP_V2_MOUNTS, group, (&neighbour, "5\n")]), 1 << 30);
     }
 
     #[test]
@@ -254,12 +261,20 @@ mod tests {
         let group = ("proc/self/cgroup", "5:cpuset:/other\n4:cpu,memory:/a/b\n0::/\n");
         let limit = "sys/fs/cgroup/memory/a/b/memory.limit_in_bytes";
         let parent_limit = "sys/fs/cgroup/memory/a/memory.limit_in_bytes";
-        assert_eq!(available(&[CGROUP_V1_MOUNTS, group, (limit, "9223372036854771712\n")]), 1 << 30);
+        assert_eq!(available_with_files(&[CGROUP_V1_MOUNTS, group, (limit, "9223372036854771712\n")]), 1 << 30);
         assert_eq!(
-            available(&[CGROUP_V1_MOUNTS, group, (limit, "3000000\n"), (parent_limit, "9223372036854771712\n")]),
+            available_with_files(&[
+                CGROUP_V1_MOUNTS,
+                group,
+                (limit, "3000000\n"),
+                (parent_limit, "9223372036854771712\n")
+            ]),
             3_000_000
         );
-        assert_eq!(available(&[CGROUP_V1_MOUNTS, group, (limit, "3000000\n"), (parent_limit, "2000000\n")]), 2_000_000);
+        assert_eq!(
+            available_with_files(&[CGROUP_V1_MOUNTS, group, (limit, "3000000\n"), (parent_limit, "2000000\n")]),
+            2_000_000
+        );
     }
 
     #[test]
@@ -267,8 +282,8 @@ mod tests {
         let mount = "36 32 0:33 /docker/4f /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n";
         let limit = ("sys/fs/cgroup/memory/memory.limit_in_bytes", "4000000\n");
         let group = ("proc/self/cgroup", "4:memory:/docker/4f\n");
-        assert_eq!(available(&[("proc/self/mountinfo", mount), group, limit]), 4_000_000);
+        assert_eq!(available_with_files(&[("proc/self/mountinfo", mount), group, limit]), 4_000_000);
         let limit = ("sys/fs/cgroup/memory.max", "5000000\n");
-        assert_eq!(available(&[CGROUP_V2_MOUNTS, ("proc/self/cgroup", "0::/\n"), limit]), 5_000_000);
+        assert_eq!(available_with_files(&[CGROUP_V2_MOUNTS, ("proc/self/cgroup", "0::/\n"), limit]), 5_000_000);
     }
 }

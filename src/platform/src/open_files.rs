@@ -2,8 +2,9 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// `OPEN_MAX` on macOS. Its hard limit is usually unlimited, but a higher soft limit may be refused or not honoured.
-const PORTABLE_LIMIT: u64 = 10_240;
+/// The file descriptor limit to request on systems other than Linux: `OPEN_MAX` of macOS. The hard limit there is
+/// usually unlimited, but a higher soft limit may be refused or not honoured.
+const PORTABLE_OPEN_FILES_LIMIT: u64 = 10_240;
 
 /// Raises this process's limit as far as the system allows without privileges. Never lowers it.
 pub fn raise_limit() {
@@ -11,7 +12,7 @@ pub fn raise_limit() {
     let raised = if crate::os::is_linux() {
         maximum
     } else {
-        current.map(|current| current.max(PORTABLE_LIMIT).min(maximum.unwrap_or(u64::MAX)))
+        current.map(|current| current.max(PORTABLE_OPEN_FILES_LIMIT).min(maximum.unwrap_or(u64::MAX)))
     };
     // On failure, the limit is unchanged.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: raised, maximum });

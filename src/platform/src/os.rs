@@ -8,13 +8,13 @@ use std::sync::LazyLock;
 static IS_PORTABLE_FORCED: LazyLock<bool> =
     LazyLock::new(|| std::env::var_os("NIGHTJAR_PORTABLE").is_some_and(|value| value == "1"));
 
-/// Whether Linux's own interfaces are used.
+/// Whether to use Linux-specific interfaces: true on Linux, unless `NIGHTJAR_PORTABLE=1` selects the fallbacks.
 #[inline]
 pub(crate) fn is_linux() -> bool {
     cfg!(target_os = "linux") && !*IS_PORTABLE_FORCED
 }
 
-/// The path of `name` in `/proc`, if Linux's own interfaces are used.
+/// The path of `name` in `/proc`, or `None` if the portable fallbacks are in use.
 pub(crate) fn proc_path(name: &str) -> Option<PathBuf> {
     is_linux().then(|| Path::new("/proc").join(name))
 }

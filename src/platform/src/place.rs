@@ -14,6 +14,7 @@ pub fn of(folder: &Path) -> Option<u32> {
     let created = found.created().ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok()).unwrap_or_default();
     let machine = std::fs::read("/etc/machine-id").unwrap_or_default();
     let hash = fnv1a(machine.iter().chain(&found.ino().to_le_bytes()).chain(&created.as_nanos().to_le_bytes()));
-    // Only half of the hash is used, because clients may see it and machine-id(5) is confidential.
+    // Return only half of the hash, because clients may see the result and it is derived from the confidential
+    // machine-id(5).
     Some((hash >> 32) as u32)
 }

@@ -45,7 +45,8 @@ fn find_in_proc(proc: &Path, name: &str, file: (u64, u64)) -> Option<u32> {
         read("comm").strip_suffix(b"\n") == Some(name.as_bytes())
             && read("cmdline").split(|byte| *byte == 0).any(|argument| {
                 let path = Path::new(OsStr::from_bytes(argument));
-                // The root directory of another user's process is hidden, so ours is tried too.
+                // `/proc/PID/root` is unreadable for another user's process, so also try the path in our own root
+                // directory.
                 let found = match path.strip_prefix("/") {
                     Ok(below) => file_identity(&directory.join("root").join(below)).or_else(|| file_identity(path)),
                     Err(_) => file_identity(&directory.join("cwd").join(path)),

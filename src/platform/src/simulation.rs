@@ -20,27 +20,27 @@ use tokio::runtime::Builder;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The part of a simulation that is not a task: its clocks and its checks.
+/// Callbacks through which a test advances its simulated clocks and runs its checks, outside any task.
 pub trait Observer {
-    /// Time has advanced. No task has run since.
+    /// Called when simulated time has advanced by `millis`, before any task runs at the new time.
     fn time_passed(&self, millis: u64);
 
     /// Called when all tasks are waiting. Returns whether to call this again within a millisecond, even if no task
     /// runs.
     fn idle(&self) -> bool;
 
-    /// A thread or task has panicked, whether supervised or not.
+    /// Called when a thread or task has panicked, whether supervised or not.
     fn panicked(&self, report: String);
 }
 
 thread_local! {
     /// When the simulation on this thread started; `None` if there is none.
-    static START: Cell<Option<Instant>> = const { Cell::new(None) };
+    static START_INSTANT: Cell<Option<Instant>> = const { Cell::new(None) };
     static ELAPSED_MS: Cell<u64> = const { Cell::new(0) };
-    static RANDOM: Cell<u64> = const { Cell::new(0) };
-    static POLLS: Cell<u64> = const { Cell::new(0) };
-    /// The value of `POLLS` when no socket had an event and the observer had nothing to do.
-    static SETTLED_AT: Cell<u64> = const { Cell::new(0) };
+    static RANDOM_STATE: Cell<u64> = const { Cell::new(0) };
+    static POLL_COUNT: Cell<u64> = const { Cell::new(0) };
+    /// The value of `POLL_COUNT` when the simulation was last idle, with no runnable task and no socket event.
+    static POLL_COUNT_WHEN_IDLE: Cell<u64> = const { Cell::new(0) };
     static OBSERVER: RefCell<Option<Arc<dyn Observer>>> = const { RefCell::new(None) };
 }
 
@@ -52,7 +52,7 @@ pub fn run<F: Future>(seed: u64, main: F) -> F::Output {
     struct ResetOnDrop;
     impl Drop for ResetOnDrop {
         fn drop(&mut self) {
-            START.set(None);
+            START_INSTANT.set(None);
             drop(OBSERVER.take());
         }
     }
@@ -63,17 +63,17 @@ pub fn run<F: Future>(seed: u64, main: F) -> F::Output {
     builder.enable_all().start_paused(true).on_thread_unpark(advance_time).on_thread_park({
         let idle = Arc::clone(&idle);
         move || {
-            if POLLS.get() != SETTLED_AT.get() {
+            if POLL_COUNT.get() != POLL_COUNT_WHEN_IDLE.get() {
                 idle.notify_one();
             }
         }
     });
     seed_runtime(&mut builder, seed);
     builder.build().expect("a runtime without threads can be built").block_on(async {
-        START.set(Some(Instant::now()));
-        [&ELAPSED_MS, &POLLS, &SETTLED_AT].into_iter().for_each(|counter| counter.set(0));
-        RANDOM.set(seed);
-        tokio::spawn(settle(idle));
+        START_INSTANT.set(Some(Instant::now()));
+        [&ELAPSED_MS, &POLL_COUNT, &POLL_COUNT_WHEN_IDLE].into_iter().for_each(|counter| counter.set(0));
+        RANDOM_STATE.set(seed);
+        tokio::spawn(hold_time_until_idle(idle));
         let mut main = pin!(main);
         poll_fn(|context| {
             count_poll();
@@ -101,7 +101,7 @@ pub fn observe(observer: Arc<dyn Observer>) {
 /// How often tasks and threads have been polled. Two runs that differ in any way almost certainly differ in this number.
 #[must_use]
 pub fn polls() -> u64 {
-    POLLS.get()
+    POLL_COUNT.get()
 }
 
 /// The simulated time since the start.
@@ -113,13 +113,13 @@ pub fn elapsed() -> Duration {
 /// Whether a simulation runs on this thread.
 #[inline]
 pub(crate) fn is_running() -> bool {
-    START.get().is_some()
+    START_INSTANT.get().is_some()
 }
 
 /// The next number of the seeded sequence (splitmix64).
 pub(crate) fn random() -> u64 {
-    let state = RANDOM.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
-    RANDOM.set(state);
+    let state = RANDOM_STATE.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
+    RANDOM_STATE.set(state);
     let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
@@ -130,11 +130,11 @@ fn observer() -> Option<Arc<dyn Observer>> {
 }
 
 fn count_poll() {
-    POLLS.set(POLLS.get() + 1);
+    POLL_COUNT.set(POLL_COUNT.get() + 1);
 }
 
 fn advance_time() {
-    let Some(start) = START.get() else { return };
+    let Some(start) = START_INSTANT.get() else { return };
     let now = nightjar_base::millis(start.elapsed());
     let passed = now - ELAPSED_MS.replace(now);
     if let Some(observer) = observer().filter(|_| passed > 0) {
@@ -142,15 +142,16 @@ fn advance_time() {
     }
 }
 
-/// Keeps time from advancing until nothing can run. By itself, tokio would advance it even though a socket has become ready.
-async fn settle(idle: Arc<Notify>) {
+/// Keeps simulated time from advancing while any task can run. By itself, tokio would advance it even though a socket
+/// has become ready.
+async fn hold_time_until_idle(idle: Arc<Notify>) {
     loop {
         let is_busy = observer().is_some_and(|observer| observer.idle());
-        let before = POLLS.get();
+        let before = POLL_COUNT.get();
         // This polls the sockets, and runs the tasks that they wake.
         tokio::task::yield_now().await;
-        if POLLS.get() == before + 1 {
-            SETTLED_AT.set(POLLS.get());
+        if POLL_COUNT.get() == before + 1 {
+            POLL_COUNT_WHEN_IDLE.set(POLL_COUNT.get());
             if is_busy {
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 continue;
@@ -183,7 +184,7 @@ mod tests {
     use parking_lot::Mutex;
 
     /// The events of three threads that sleep for random times, and of a `select!` among ready branches.
-    fn events(seed: u64) -> Vec<(u64, u64)> {
+    fn record_events(seed: u64) -> Vec<(u64, u64)> {
         run(seed, async {
             let events = Arc::new(Mutex::new(Vec::new()));
             let threads = (0..3).map(|number| {
@@ -208,9 +209,9 @@ mod tests {
 
     #[test]
     fn the_seed_decides_the_order_of_events() {
-        assert_eq!(events(1).len(), 60);
-        assert_eq!(events(1), events(1));
-        assert_ne!(events(1), events(2));
+        assert_eq!(record_events(1).len(), 60);
+        assert_eq!(record_events(1), record_events(1));
+        assert_ne!(record_events(1), record_events(2));
     }
 
     #[test]

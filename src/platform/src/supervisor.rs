@@ -18,15 +18,16 @@ thread_local! {
     static SCOPE: RefCell<Option<Scope>> = const { RefCell::new(None) };
 }
 
-/// Sets the handler for threads outside any [`Scope`]. Only the first call has an effect. If the handler returns, the panic
-/// continues.
+/// Sets the panic handler for threads outside any [`Scope`]. Only the first call has an effect. If the handler returns,
+/// the panic continues to unwind.
 pub fn set_handler(handler: PanicHandler) {
     let _ = HANDLER.set(handler);
 }
 
 type ScopeHandler = dyn Fn(&str, &str) + Send + Sync;
 
-/// The threads of one node, which may share its process with other nodes and with a host program.
+/// Groups the threads of one node under one panic handler. A node may share its process with other nodes and with a
+/// host program.
 ///
 /// A thread inherits the scope of the thread that starts it. A task has the scope of the thread that polls it.
 #[derive(Clone)]
@@ -77,11 +78,11 @@ pub(crate) fn inherit_scope<T>(body: impl FnOnce() -> T) -> impl FnOnce() -> T {
 /// Runs `work`, and reports a panic under `name`.
 #[inline]
 pub(crate) fn supervise<T>(name: &dyn Display, work: impl FnOnce() -> T) -> T {
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| report(name, panic))
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| report_and_resume_panic(name, panic))
 }
 
 #[cold]
-fn report(name: &dyn Display, panic: Box<dyn Any + Send>) -> ! {
+fn report_and_resume_panic(name: &dyn Display, panic: Box<dyn Any + Send>) -> ! {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     let message = formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
     match (Scope::current(), HANDLER.get()) {

@@ -16,7 +16,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// The niceness of background threads. Such a thread gets about a tenth of a core when it competes with a busy thread.
-const LOW_PRIORITY: i32 = 10;
+const BACKGROUND_NICENESS: i32 = 10;
 
 pub use tokio::task::JoinHandle as Task;
 pub use tokio::time::{Interval, Sleep, error::Elapsed};
@@ -63,7 +63,7 @@ pub fn scoped_thread<'scope>(
 pub fn lower_priority() {
     if crate::os::is_linux() {
         // Lowering a priority needs no privilege, so this cannot fail.
-        let _ = rustix::process::setpriority_process(None, LOW_PRIORITY);
+        let _ = rustix::process::setpriority_process(None, BACKGROUND_NICENESS);
     }
 }
 
@@ -138,7 +138,7 @@ pub async fn sleep(duration: Duration) {
     tokio::time::sleep(duration).await;
 }
 
-/// A sleep that starts now and not when it is first polled.
+/// A sleep whose duration counts from this call, not from its first poll.
 pub fn timer(duration: Duration) -> Sleep {
     tokio::time::sleep(duration)
 }

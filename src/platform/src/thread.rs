@@ -1,7 +1,7 @@
 //! Threads and blocking primitives that also work in a simulation.
 //!
-//! Outside a simulation, each item is a thin wrapper around its namesake in `std` or `parking_lot`. Code that waits by other
-//! means, or while it holds a lock, stops a simulation.
+//! Outside a simulation, each item is a thin wrapper around its namesake in `std` or `parking_lot`. A simulation hangs
+//! if code blocks by other means, or waits while it holds a lock.
 
 #[cfg(feature = "simulation")]
 use crate::simulation::{self, coroutine};

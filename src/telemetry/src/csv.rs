@@ -1,4 +1,4 @@
-//! Writes CSV (RFC 4180) that spreadsheets do not execute.
+//! Writes CSV (RFC 4180), escaping cells that a spreadsheet would evaluate as formulas.
 
 /// One line with these cells. Text that a spreadsheet would take for a formula gets a leading apostrophe.
 #[doc(hidden)]

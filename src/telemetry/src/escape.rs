@@ -3,13 +3,14 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use std::fmt::{self, Write as _};
 
-/// Longer text is truncated. A client identifier can have 65535 bytes.
-const MAX_CHARS: usize = 200;
+/// The maximum number of characters that [`escape`] prints. A client identifier can have 65535 bytes.
+const MAX_SHOWN_CHARS: usize = 200;
 
 /// All ASCII characters except the unreserved ones of RFC 3986, section 2.3.
 const ENCODED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Text in quotes on one line, without anything that a terminal or a log reader would interpret.
+/// Displays text in quotes on one line, escaping anything that a terminal or a log reader would interpret. The second
+/// field is the maximum number of characters to print.
 #[derive(Clone, Copy, Debug)]
 pub struct Escaped<'a>(&'a str, usize);
 
@@ -17,7 +18,7 @@ pub struct Escaped<'a>(&'a str, usize);
 /// controls. Long text is truncated and followed by its length.
 #[must_use]
 pub fn escape(text: &str) -> Escaped<'_> {
-    Escaped(text, MAX_CHARS)
+    Escaped(text, MAX_SHOWN_CHARS)
 }
 
 /// Like [`escape`], without truncation. Use it for text that only administrators can supply and that must be logged in
@@ -117,7 +118,7 @@ mod tests {
         let shown = escape(&"x".repeat(65_535)).to_string();
         assert!(shown.len() < 300);
         assert!(shown.ends_with("... (65535 bytes)"));
-        assert!(!escape(&"ä".repeat(MAX_CHARS)).to_string().contains("..."));
+        assert!(!escape(&"ä".repeat(MAX_SHOWN_CHARS)).to_string().contains("..."));
     }
 
     proptest! {

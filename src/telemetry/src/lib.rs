@@ -113,7 +113,7 @@ fn is_stderr_journald() -> bool {
 /// The current log level, and the handle that changes it at run time.
 static LEVEL: OnceLock<(reload::Handle<Targets, Registry>, Mutex<Level>)> = OnceLock::new();
 
-/// The current log level, or `None` before [`setup`].
+/// The current log level, or `None` before logging is set up.
 #[must_use]
 pub fn level() -> Option<Level> {
     LEVEL.get().map(|(_, level)| *level.lock())
@@ -123,13 +123,13 @@ pub fn level() -> Option<Level> {
 pub fn set_level(new: Level) {
     if let Some((handle, level)) = LEVEL.get() {
         *level.lock() = new;
-        // This fails only if the subscriber was dropped, and then there is no log.
+        // This fails only if the `tracing` subscriber was dropped, and then nothing is logged anyway.
         let _ = handle.modify(|current| *current = filter(new));
     }
 }
 
-/// The filter for a log level. openraft logs events two levels higher than other crates do, and logs its shutdown as an
-/// error. The cluster crate itself logs the events that an operator needs.
+/// The `tracing` filter for a log level. openraft is filtered more strictly, because it logs at higher severities than
+/// other crates and logs its shutdown as an error. The cluster crate itself logs the events that an operator needs.
 fn filter(level: Level) -> Targets {
     let (nightjar, raft) = match level {
         Level::Error => (LevelFilter::ERROR, LevelFilter::OFF),

@@ -22,7 +22,7 @@ pub(super) fn is_inside(folder: &Path, file: &Path) -> bool {
 
 impl LogFile {
     pub(super) fn open(path: &Path, is_private: bool) -> io::Result<Self> {
-        // The log contains user names and addresses.
+        // Other users must not read the log, because it contains user names and addresses.
         let mode = if is_private { 0o600 } else { 0o640 };
         let file = OpenOptions::new().create(true).append(true).mode(mode).open(path)?;
         let found = file.metadata()?;
@@ -33,14 +33,14 @@ impl LogFile {
         Ok(Self { path: path.to_owned(), file, id: (found.dev(), found.ino()), is_private })
     }
 
-    fn is_current(&self) -> bool {
+    fn is_still_at_path(&self) -> bool {
         std::fs::metadata(&self.path).is_ok_and(|found| (found.dev(), found.ino()) == self.id)
     }
 }
 
 impl Write for LogFile {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        if !self.is_current()
+        if !self.is_still_at_path()
             && let Ok(new) = Self::open(&self.path, self.is_private)
         {
             *self = new;

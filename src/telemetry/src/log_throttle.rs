@@ -18,29 +18,29 @@ use std::time::Duration;
 /// ```
 #[derive(Debug)]
 pub struct LogThrottle {
-    period: u64,
+    period_ms: u64,
     /// The earliest tick at which the next event is allowed.
-    next_at: AtomicU64,
-    held_back: AtomicU64,
+    next_allowed_at: AtomicU64,
+    suppressed_count: AtomicU64,
 }
 
 impl LogThrottle {
     /// Creates a throttle that allows one event per `period`.
     #[must_use]
     pub const fn new(period: Duration) -> Self {
-        Self { period: millis(period), next_at: AtomicU64::new(0), held_back: AtomicU64::new(0) }
+        Self { period_ms: millis(period), next_allowed_at: AtomicU64::new(0), suppressed_count: AtomicU64::new(0) }
     }
 
     /// Returns `Some` if the event may be logged, with the number of events suppressed since the last logged event.
     pub fn admit(&self, now: Tick) -> Option<u64> {
-        let open_at = self.next_at.load(Ordering::Relaxed);
-        let next = now.0.saturating_add(self.period);
+        let open_at = self.next_allowed_at.load(Ordering::Relaxed);
+        let next = now.0.saturating_add(self.period_ms);
         let first = now.0 >= open_at
-            && self.next_at.compare_exchange(open_at, next, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+            && self.next_allowed_at.compare_exchange(open_at, next, Ordering::Relaxed, Ordering::Relaxed).is_ok();
         if first {
-            return Some(self.held_back.swap(0, Ordering::Relaxed));
+            return Some(self.suppressed_count.swap(0, Ordering::Relaxed));
         }
-        self.held_back.fetch_add(1, Ordering::Relaxed);
+        self.suppressed_count.fetch_add(1, Ordering::Relaxed);
         None
     }
 }

@@ -17,13 +17,13 @@ use tracing_subscriber::fmt::MakeWriter;
 const MAX_QUEUED_LINES: usize = 8_192;
 /// Audit lines may fill the queue to this multiple of its limit, because one request may contain thousands of commands.
 const AUDIT_QUEUE_FACTOR: usize = 32;
-/// The poll interval of [`written`], and the maximum number of polls.
+/// How often [`written`] checks whether the queued lines have been written.
 const WRITTEN_POLL_INTERVAL: Duration = Duration::from_millis(1);
-const WRITTEN_POLLS: usize = 500;
+const MAX_WRITTEN_POLLS: usize = 500;
 /// How long lines are collected before they are written together. Waking the thread and writing for each line would
 /// cost more than the connection that the line is about.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
-/// How long a flush waits for a reader that has stopped reading.
+/// The maximum time that a flush waits, in case the reader of the log has stopped reading.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 static LOG: OnceLock<Sender> = OnceLock::new();
@@ -46,15 +46,15 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Queue {
     text: Vec<u8>,
-    lines: usize,
-    /// Lines that did not fit and were not reported yet.
-    lost: u64,
-    /// The total number of lines ever queued. `written` is the number of these that were written.
-    accepted: u64,
-    written: u64,
-    /// A flush is waiting for the queue.
+    line_count: usize,
+    /// The number of lines that were dropped because the queue was full, and whose loss is not logged yet.
+    lost_lines: u64,
+    /// The total number of lines ever queued.
+    total_lines_queued: u64,
+    total_lines_written: u64,
+    /// Whether a flush is waiting, so that the queued lines should be written without the batching delay.
     is_flushing: bool,
-    /// A flush has timed out, and nothing was written since.
+    /// Whether a flush has timed out, and nothing was written since.
     has_timed_out: bool,
 }
 
@@ -76,14 +76,14 @@ pub fn flush() {
     }
 }
 
-/// Like [`flush`], for a task.
+/// The async version of [`flush`].
 pub async fn written() {
     let Some(Sender(log)) = LOG.get() else { return };
-    let wanted = log.queue.lock().accepted;
-    for _ in 0..WRITTEN_POLLS {
+    let wanted = log.queue.lock().total_lines_queued;
+    for _ in 0..MAX_WRITTEN_POLLS {
         {
             let mut queue = log.queue.lock();
-            if queue.written >= wanted {
+            if queue.total_lines_written >= wanted {
                 return;
             }
             queue.is_flushing = true;
@@ -110,18 +110,18 @@ fn run(mut out: Box<dyn Write + Send>, shared: &Shared, format_lost: FormatLost)
     let mut text = Vec::new();
     loop {
         let mut queue = shared.queue.lock();
-        while queue.lines == 0 && queue.lost == 0 {
+        while queue.line_count == 0 && queue.lost_lines == 0 {
             shared.wakeup.wait(&mut queue);
         }
         if !queue.is_flushing {
             shared.wakeup.wait_for(&mut queue, BATCH_DELAY);
         }
         std::mem::swap(&mut text, &mut queue.text);
-        let lost = std::mem::take(&mut queue.lost);
-        let accepted = queue.accepted;
-        queue.lines = 0;
+        let lost = std::mem::take(&mut queue.lost_lines);
+        let accepted = queue.total_lines_queued;
+        queue.line_count = 0;
         drop(queue);
-        // An error of the log itself cannot be reported anywhere.
+        // Ignore write errors, because there is nowhere to report a failure of the log itself.
         let _ = out.write_all(&text);
         if lost > 0 {
             let priority = if shared.with_priorities { priority(Level::WARN) } else { "" };
@@ -130,8 +130,8 @@ fn run(mut out: Box<dyn Write + Send>, shared: &Shared, format_lost: FormatLost)
         let _ = out.flush();
         text.clear();
         let mut queue = shared.queue.lock();
-        (queue.written, queue.is_flushing, queue.has_timed_out) =
-            (accepted, queue.accepted > accepted && queue.is_flushing, false);
+        (queue.total_lines_written, queue.is_flushing, queue.has_timed_out) =
+            (accepted, queue.total_lines_queued > accepted && queue.is_flushing, false);
         shared.written.notify_all();
     }
 }
@@ -149,22 +149,22 @@ pub(super) fn priority(level: Level) -> &'static str {
 impl Sender {
     fn push(&self, line: &[u8], is_audit: bool) {
         let mut queue = self.0.queue.lock();
-        if queue.lines >= self.0.max_lines * if is_audit { AUDIT_QUEUE_FACTOR } else { 1 } {
-            queue.lost += 1;
+        if queue.line_count >= self.0.max_lines * if is_audit { AUDIT_QUEUE_FACTOR } else { 1 } {
+            queue.lost_lines += 1;
             return;
         }
         queue.text.extend_from_slice(line);
-        queue.lines += 1;
-        queue.accepted += 1;
-        if queue.lines == 1 {
+        queue.line_count += 1;
+        queue.total_lines_queued += 1;
+        if queue.line_count == 1 {
             self.0.wakeup.notify_one();
         }
     }
 
     fn flush(&self) {
         let mut queue = self.0.queue.lock();
-        let wanted = queue.accepted;
-        while queue.written < wanted && !queue.has_timed_out {
+        let wanted = queue.total_lines_queued;
+        while queue.total_lines_written < wanted && !queue.has_timed_out {
             queue.is_flushing = true;
             self.0.wakeup.notify_one();
             if self.0.written.wait_for(&mut queue, FLUSH_TIMEOUT).timed_out() {
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
     use std::sync::Mutex;
 
-    /// A writer that blocks while the gate is locked.
+    /// A writer that blocks while the test holds its `gate` lock, like a stalled reader of the log.
     #[derive(Clone, Default)]
     struct GatedWriter {
         gate: Arc<Mutex<()>>,

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use tungstenite::protocol::Role;
 
 /// The first byte of a TLS handshake record, and the first byte of a CONNECT packet.
-const TLS_HANDSHAKE: u8 = 0x16;
-const CONNECT: u8 = 0x10;
+const TLS_HANDSHAKE_FIRST_BYTE: u8 = 0x16;
+const CONNECT_FIRST_BYTE: u8 = 0x10;
 /// The maximum number of bytes that are read and discarded after a rejected request, and the size of each read.
 const MAX_DRAINED_BYTES: usize = 64 * 1024;
 const DRAIN_BUFFER_BYTES: usize = 2048;
@@ -156,7 +156,7 @@ impl AcceptError {
     }
 
     /// Classifies an error that precedes the client's first byte. A port probe ends with a close or a reset.
-    fn before_first_byte(self) -> Self {
+    fn classify_before_first_byte(self) -> Self {
         match self {
             Self::Closed => Self::HealthCheck,
             Self::Io(error) if error.kind() == io::ErrorKind::ConnectionReset => Self::HealthCheck,
@@ -184,19 +184,19 @@ pub async fn accept_within(
         NewSocket::Unix(stream) => RawSocket::Unix(stream),
         NewSocket::WebSocket(stream, _, rest) => {
             let mut layers = Layers::new(None);
-            layers.upgrade(Role::Server, options.max_first_frame, &rest);
+            layers.upgrade_to_websocket(Role::Server, options.max_first_frame, &rest);
             let socket = Socket::layered(RawSocket::Tcp(stream), layers);
             return Ok(Accepted { socket, remote, kind: TransportKind::WebSocket, tls: None, is_local: false });
         }
     };
-    let direct = remote;
+    let socket_peer = remote;
     let mut common_name = None;
     let mut is_relayed = false;
     if options.proxy_protocol {
-        if !is_trusted(&direct, options) {
+        if !is_trusted(&socket_peer, options) {
             return Err(AcceptError::Untrusted);
         }
-        match proxy::read_header(&raw).await.map_err(AcceptError::before_first_byte)? {
+        match proxy::read_header(&raw).await.map_err(AcceptError::classify_before_first_byte)? {
             ProxyHeader::Client { address, common_name: name } => {
                 remote = ClientAddress::Ip(address);
                 common_name = name;
@@ -206,15 +206,16 @@ pub async fn accept_within(
         }
     }
     let layered = LayeredHandshake::new(raw, may_hold);
-    let mut pending = PendingConnection { layered, options, remote, direct, tls: None, is_relayed };
+    let mut pending = PendingConnection { layered, options, remote, socket_peer, tls: None, is_relayed };
     let first = match read_ahead.is_some() && options.tls.is_none() {
         true => pending.read_first_byte().await,
         false => peek_first_byte(&pending.layered.raw).await,
     };
-    let first = first.map_err(AcceptError::before_first_byte)?;
+    let first = first.map_err(AcceptError::classify_before_first_byte)?;
     if options.tls.is_some() {
-        if first != TLS_HANDSHAKE {
-            // A client with plain MQTT could not read an alert, but an HTTP client can read a response.
+        if first != TLS_HANDSHAKE_FIRST_BYTE {
+            // Explain the mistake to an HTTP client. A plain MQTT client could not read a TLS alert, so it gets no
+            // response.
             if first.is_ascii_alphabetic() {
                 pending.refuse_http("this port speaks TLS: use https:// or wss://").await;
             }
@@ -222,7 +223,7 @@ pub async fn accept_within(
         }
         // The future is boxed because it is large, and this function's state is copied for each connection.
         Box::pin(pending.tls_handshake()).await?;
-    } else if first == TLS_HANDSHAKE {
+    } else if first == TLS_HANDSHAKE_FIRST_BYTE {
         return Err(AcceptError::TlsOnPlain);
     }
     if let Some(name) = common_name {
@@ -242,7 +243,7 @@ fn is_trusted(remote: &ClientAddress, options: &Options) -> bool {
             let ip = ip.to_canonical();
             options.trusted.iter().any(|net| net.contains(&ip))
         }
-        // Access to a Unix socket is controlled by the file system.
+        // A peer on a Unix socket is trusted, because file permissions control access to the socket.
         None => true,
     }
 }
@@ -265,7 +266,7 @@ struct PendingConnection<'o> {
     options: &'o Options,
     remote: ClientAddress,
     /// The peer of the socket itself, which may be a proxy.
-    direct: ClientAddress,
+    socket_peer: ClientAddress,
     tls: Option<TlsInfo>,
     /// Whether the peer acts for another party: a client behind a proxy, or a web page from another site.
     is_relayed: bool,
@@ -275,18 +276,19 @@ impl PendingConnection<'_> {
     async fn tls_handshake(&mut self) -> Result<(), AcceptError> {
         let Some(tls) = &self.options.tls else { return Ok(()) };
         let hello = self.layered.read_hello().await?;
-        let (connection, loaded) = tls.connection(client_hello::max_record_content(&hello))?;
-        match self.layered.handshake(connection.into(), &hello).await {
+        let (connection, loaded) = tls.new_connection(client_hello::max_record_content(&hello))?;
+        match self.layered.run_tls_handshake(connection.into(), &hello).await {
             Err(HandshakeError::Tls(error)) => return Err(AcceptError::from_tls_error(take_refused_name(), error)),
             done => done?,
         }
         let Some(connection) = self.layered.layers.tls() else { return Ok(()) };
         let name = || certificate::display_name(connection.peer_certificates()?.first()?);
-        self.tls = Some(tls.info(connection, &loaded).map_err(|error| AcceptError::from_tls_error(name(), error))?);
+        self.tls =
+            Some(tls.handshake_info(connection, &loaded).map_err(|error| AcceptError::from_tls_error(name(), error))?);
         Ok(())
     }
 
-    /// Returns the first decoded byte from the layers that are established so far.
+    /// Returns the first byte of the application protocol, after TLS decryption if TLS is established.
     async fn read_first_byte(&mut self) -> Result<u8, AcceptError> {
         while self.layered.layers.inbox().is_empty() {
             self.layered.receive_more().await?;
@@ -300,7 +302,7 @@ impl PendingConnection<'_> {
         if first.is_ascii_alphabetic() {
             return self.upgrade_websocket().await.map(|()| true);
         }
-        if first & 0xf0 != CONNECT {
+        if first & 0xf0 != CONNECT_FIRST_BYTE {
             return Err(AcceptError::NotConnect);
         }
         if !self.options.mqtt {
@@ -339,9 +341,9 @@ impl PendingConnection<'_> {
                 }
                 Request::Upgrade { response: answer, length, forwarded, is_relayed } => {
                     let rest = self.layered.layers.take_inbox().split_off(length);
-                    self.layered.layers.pass_down(answer.as_bytes())?;
+                    self.layered.layers.queue_output(answer.as_bytes())?;
                     self.layered.flush().await?;
-                    self.layered.layers.upgrade(Role::Server, self.options.max_first_frame, &rest);
+                    self.layered.layers.upgrade_to_websocket(Role::Server, self.options.max_first_frame, &rest);
                     self.apply_forwarded_addresses(&forwarded);
                     self.is_relayed |= is_relayed;
                     return Ok(());
@@ -354,7 +356,7 @@ impl PendingConnection<'_> {
     /// of its peer, so the client is the last entry that is not a trusted proxy. Earlier entries come from the client
     /// and cannot be trusted.
     fn apply_forwarded_addresses(&mut self, hops: &[Option<IpAddr>]) {
-        if self.options.proxy_protocol || !self.options.trusts_proxy(&self.direct) {
+        if self.options.proxy_protocol || !self.options.trusts_proxy(&self.socket_peer) {
             return;
         }
         for hop in hops.iter().rev() {
@@ -368,7 +370,7 @@ impl PendingConnection<'_> {
 
     async fn send_response(&mut self, answer: &str) {
         // Errors do not matter, since the connection ends.
-        if self.layered.layers.pass_down(answer.as_bytes()).is_ok() && self.layered.flush().await.is_ok() {
+        if self.layered.layers.queue_output(answer.as_bytes()).is_ok() && self.layered.flush().await.is_ok() {
             self.layered.layers.close(&self.layered.raw);
             // Closing a socket with unread data resets it, which may discard the response. Read only a limited amount,
             // since the client may send faster than we read.

@@ -103,7 +103,7 @@ pub enum Acceptor {
     Unix(UnixListener),
 }
 
-/// A connection from which no MQTT bytes were read.
+/// A newly accepted connection, from which no MQTT bytes have been read yet.
 #[derive(Debug)]
 pub enum NewSocket {
     /// TCP, with the peer's address.

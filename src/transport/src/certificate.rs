@@ -77,10 +77,10 @@ pub(super) fn complete_chain(chain: &mut Vec<CertificateDer<'static>>, authoriti
     }
 }
 
-/// The names that a server certificate may have.
+/// The names in a server certificate that the host name is checked against.
 pub(super) struct ServerNames {
     /// Whether the certificate has subject alternative names, in which case the common name is ignored.
-    pub(super) has_alternative: bool,
+    pub(super) has_alternative_names: bool,
     /// The subject's common name.
     pub(super) common: Option<String>,
     /// The alternative names.
@@ -90,9 +90,9 @@ pub(super) struct ServerNames {
 /// The names in a server certificate.
 pub(super) fn server_names(der: &CertificateDer<'_>) -> Result<ServerNames, String> {
     let certificate = parse(der)?;
-    let has_alternative = !matches!(certificate.subject_alternative_name(), Ok(None));
+    let has_alternative_names = !matches!(certificate.subject_alternative_name(), Ok(None));
     let common = certificate.subject().iter_common_name().last().and_then(|name| name.as_str().ok().map(str::to_owned));
-    Ok(ServerNames { has_alternative, common, alternatives: names(&certificate) })
+    Ok(ServerNames { has_alternative_names, common, alternatives: names(&certificate) })
 }
 
 impl ServerNames {
@@ -144,7 +144,7 @@ pub(super) fn end_point_hash(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
     Some(ring::digest::digest(algorithm, der).as_ref().to_vec())
 }
 
-/// The alternative names.
+/// The certificate's subject alternative names, as text.
 fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
     let convert = |name: &GeneralName<'_>| match name {
@@ -186,7 +186,7 @@ pub(super) fn id_and_expiry(der: &CertificateDer<'_>) -> Option<(CertificateId, 
     Some((CertificateId { issuer, serial }, wall_time(certificate.validity().not_after.timestamp())))
 }
 
-/// The certificates that a list revokes.
+/// The IDs of the certificates that a revocation list (CRL) revokes.
 pub(super) fn revoked_ids(list: &CertificateRevocationList<'_>) -> Vec<CertificateId> {
     let issuer = list.issuer().as_raw().to_vec();
     let convert = |entry: &x509_parser::revocation_list::RevokedCertificate<'_>| CertificateId {

@@ -36,7 +36,8 @@ impl CertificateNames {
         let mut components: Vec<String> =
             subject.iter().map(|rdn| rdn.iter().map(format_attribute).collect::<Vec<_>>().join("+")).collect();
         components.reverse();
-        let common_name = subject.iter_common_name().next().and_then(text).filter(|name| !name.is_empty());
+        let common_name =
+            subject.iter_common_name().next().and_then(decode_attribute_value).filter(|name| !name.is_empty());
         Some(Self { subject: Some(components.join(",")), common_name })
     }
 }
@@ -44,14 +45,14 @@ impl CertificateNames {
 fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     let oid = attribute.attr_type().to_id_string();
     let name = SHORT_NAMES.iter().find(|(known, _)| *known == oid).map(|(_, name)| *name);
-    match (name, text(attribute)) {
+    match (name, decode_attribute_value(attribute)) {
         (Some(name), Some(value)) => format!("{name}={}", escape(&value)),
         _ => format!("{}=#{}", name.unwrap_or(&oid), hex(&attribute.attr_value().to_der_vec().unwrap_or_default())),
     }
 }
 
 /// Decodes a value, including the string types of older CAs.
-fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+fn decode_attribute_value(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let value = attribute.attr_value();
     match value.tag() {
         Tag::T61String => Some(value.data.iter().copied().map(char::from).collect()),

@@ -30,13 +30,15 @@ impl ResolvesServerCert for CertificateResolver {
         let host = hello.server_name().map(str::to_ascii_lowercase);
         let rank = |certificate: &&ServerCertificate| {
             let matches_host = host.as_deref().is_some_and(|host| certificate.matches(host));
-            // A client without a known host name expects the names of the first certificate.
+            // If the client sends no known host name, prefer a certificate that covers the names of the first
+            // certificate.
             let has_expected_names = matches_host || default.names.iter().all(|name| certificate.names.contains(name));
             // rustls does not expose the negotiated version here, but it prefers TLS 1.3.
             let (tls13, tls12) = self.usable_versions(&certificate.certified, &hello);
             Reverse((matches_host, tls13 || tls12, has_expected_names, tls13, tls12))
         };
-        // Unlike `max_by_key`, this returns the first of equal elements.
+        // `min_by_key` with a reversed rank returns the first of equally good certificates. `max_by_key` would return
+        // the last.
         self.certificates.iter().min_by_key(rank).map(|certificate| Arc::clone(&certificate.certified))
     }
 }
@@ -73,7 +75,7 @@ impl CertificateResolver {
 }
 
 impl ServerCertificate {
-    /// A wildcard matches one label (RFC 6125 section 6.4.3).
+    /// Whether the certificate is valid for `host`. A wildcard matches one label (RFC 6125 section 6.4.3).
     fn matches(&self, host: &str) -> bool {
         let parent = host.split_once('.').map(|(_, parent)| parent);
         self.names.iter().any(|name| name == host || parent.is_some() && name.strip_prefix("*.") == parent)

@@ -1,18 +1,18 @@
 //! Reads the client's record size limit from the ClientHello, because rustls does not expose it.
 
 /// Bytes of a record's header.
-const RECORD_HEADER: usize = 5;
+const RECORD_HEADER_BYTES: usize = 5;
 /// The largest record, with its header (RFC 8446 section 5.1).
-const MAX_RECORD_BYTES: usize = RECORD_HEADER + (1 << 14);
-/// `max_fragment_length` (RFC 6066 section 4) and `record_size_limit` (RFC 8449 section 4).
-const MAX_FRAGMENT_LENGTH: u16 = 1;
-const RECORD_SIZE_LIMIT: u16 = 28;
+const MAX_RECORD_BYTES: usize = RECORD_HEADER_BYTES + (1 << 14);
+/// The TLS extension types `max_fragment_length` (RFC 6066 section 4) and `record_size_limit` (RFC 8449 section 4).
+const MAX_FRAGMENT_LENGTH_EXTENSION: u16 = 1;
+const RECORD_SIZE_LIMIT_EXTENSION: u16 = 28;
 
 /// The number of bytes that the first TLS record still lacks, given the `bytes` received so far.
 pub(super) fn missing_bytes(bytes: &[u8]) -> usize {
     let length = match bytes {
-        [_, _, _, high, low, ..] => RECORD_HEADER + usize::from(u16::from_be_bytes([*high, *low])),
-        _ => RECORD_HEADER,
+        [_, _, _, high, low, ..] => RECORD_HEADER_BYTES + usize::from(u16::from_be_bytes([*high, *low])),
+        _ => RECORD_HEADER_BYTES,
     };
     length.min(MAX_RECORD_BYTES).saturating_sub(bytes.len())
 }
@@ -20,9 +20,9 @@ pub(super) fn missing_bytes(bytes: &[u8]) -> usize {
 /// The maximum record content size that the client requests. `None` if it sets no limit, or if this is not a
 /// ClientHello.
 pub(super) fn max_record_content(record: &[u8]) -> Option<usize> {
-    // The headers of record and message, the version, and the random bytes.
-    let (head, mut rest) = record.split_at_checked(RECORD_HEADER + 4 + 2 + 32)?;
-    if head[0] != 22 || head[RECORD_HEADER] != 1 {
+    // Split off the record header, the handshake header, the version and the random bytes.
+    let (head, mut rest) = record.split_at_checked(RECORD_HEADER_BYTES + 4 + 2 + 32)?;
+    if head[0] != 22 || head[RECORD_HEADER_BYTES] != 1 {
         return None;
     }
     // Skip the session ID, the cipher suites and the compression methods.
@@ -33,9 +33,9 @@ pub(super) fn max_record_content(record: &[u8]) -> Option<usize> {
     while let [high, low, later @ ..] = extensions {
         extensions = later;
         match (u16::from_be_bytes([*high, *low]), take_field(&mut extensions, 2)?) {
-            (MAX_FRAGMENT_LENGTH, [code @ 1..=4]) => return Some(256 << code),
+            (MAX_FRAGMENT_LENGTH_EXTENSION, [code @ 1..=4]) => return Some(256 << code),
             // In TLS 1.3, the limit includes one byte for the content type.
-            (RECORD_SIZE_LIMIT, [high, low]) => {
+            (RECORD_SIZE_LIMIT_EXTENSION, [high, low]) => {
                 let limit = usize::from(u16::from_be_bytes([*high, *low]));
                 return (limit >= 64).then_some(limit - 1);
             }

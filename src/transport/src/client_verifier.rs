@@ -39,7 +39,7 @@ pub(super) struct ClientVerifier {
     /// CA.
     rustls_verifier: Option<Arc<dyn ClientCertVerifier>>,
     is_required: bool,
-    hints: Vec<DistinguishedName>,
+    root_hint_subjects: Vec<DistinguishedName>,
     trusted: Vec<CertificateDer<'static>>,
     /// The CAs among the trusted certificates.
     roots: Arc<RootCertStore>,
@@ -66,20 +66,21 @@ impl ClientVerifier {
         let RevocationLists { revoked, expiry: crl_expiry, unknown_issuer: unknown_crl_issuer, for_rustls } =
             settings.crl.as_deref().map(read).transpose()?.unwrap_or_default();
         remove_revoked_authorities(&mut trusted, &revoked, &algorithms);
-        let roots = Arc::new(chain::authorities(&trusted).map_err(|error| problem("client_ca", ca_path, error))?);
+        let roots = Arc::new(chain::ca_root_store(&trusted).map_err(|error| problem("client_ca", ca_path, error))?);
         let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
         if !for_rustls.is_empty() {
-            // Not every CA has a CRL. Revoked CAs are removed before rustls sees the chain.
+            // rustls checks only the leaf, because revoked CAs are removed from the chain beforehand. An unknown status
+            // is allowed, because not every CA has a CRL.
             builder =
                 builder.with_crls(for_rustls).only_check_end_entity_revocation().allow_unknown_revocation_status();
         }
         let rustls_verifier = builder.build().map_err(|error| problem("client_ca", ca_path, error));
         let rustls_verifier = if roots.is_empty() { None } else { Some(rustls_verifier?) };
-        let (is_required, hints) = (settings.client_required, roots.subjects());
+        let (is_required, root_hint_subjects) = (settings.client_required, roots.subjects());
         let verifier = Self {
             rustls_verifier,
             is_required,
-            hints,
+            root_hint_subjects,
             trusted,
             roots,
             revoked,
@@ -91,13 +92,13 @@ impl ClientVerifier {
     }
 
     /// The trusted authorities.
-    pub(super) fn trusted(&self) -> HashSet<CertificateDer<'static>> {
+    pub(super) fn trusted_certificates(&self) -> HashSet<CertificateDer<'static>> {
         self.trusted.iter().cloned().collect()
     }
 
     /// The certificates in `others` that form the valid chain for `leaf`. Clients may also send unneeded or expired
     /// ones.
-    pub(super) fn path(
+    pub(super) fn verified_intermediates(
         &self,
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
@@ -112,7 +113,7 @@ impl ClientVerifier {
             let path = leaf.verify_for_usage(self.algorithms.all, &self.roots.roots, &others, now, usage, None, None);
             Some(path.ok()?.intermediate_certificates().map(|certificate| certificate.der().into_owned()).collect())
         };
-        verify_with_webpki().map_or_else(|| Ok(self.fallback_verifier(now).path(leaf, &others)?), Ok)
+        verify_with_webpki().map_or_else(|| Ok(self.fallback_verifier(now).verified_intermediates(leaf, &others)?), Ok)
     }
 
     fn fallback_verifier(&self, now: UnixTime) -> ChainVerifier<'_> {
@@ -166,7 +167,7 @@ fn remove_revoked_authorities(
         let is_issued_by_removed = |der: &mut CertificateDer<'static>| {
             X509Certificate::from_der(der).is_ok_and(|(_, parsed)| {
                 let (content, signature) = (parsed.tbs_certificate.as_ref(), &parsed.signature_value.data);
-                is_signed(&Signed { der, content, signature }, parsed.issuer().as_raw(), &removed, algorithms)
+                is_signed_by_any(&Signed { der, content, signature }, parsed.issuer().as_raw(), &removed, algorithms)
             })
         };
         removed = trusted.extract_if(.., is_issued_by_removed).collect();
@@ -179,7 +180,7 @@ impl ClientCertVerifier for ClientVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.hints
+        &self.root_hint_subjects
     }
 
     fn verify_client_cert(
@@ -251,12 +252,13 @@ impl RevocationLists {
             }
             let signed =
                 Signed { der: &der, content: list.tbs_cert_list.as_ref(), signature: &list.signature_value.data };
-            if !is_signed(&signed, list.issuer().as_raw(), trusted, algorithms) {
+            if !is_signed_by_any(&signed, list.issuer().as_raw(), trusted, algorithms) {
                 if list.version().is_none() {
                     let text = format!("no certificate in client_ca has signed the CRL issued by {}", list.issuer());
                     return Err(problem("crl", path, text));
                 }
-                // The issuer may be an intermediate CA that clients send. rustls then checks the CRL.
+                // Accept the CRL: its issuer may be an intermediate CA that clients send, and rustls then verifies its
+                // signature.
                 unknown_issuer = Some(list.issuer().to_string());
             }
             if list.version().is_some() {
@@ -269,7 +271,7 @@ impl RevocationLists {
 }
 
 /// Whether a certificate in `authorities` has the subject `issuer` and has signed `signed`.
-fn is_signed(
+fn is_signed_by_any(
     signed: &Signed<'_>,
     issuer: &[u8],
     authorities: &[CertificateDer<'static>],

@@ -33,14 +33,15 @@ const CA_NAME: &str = "Nightjar cluster secret v1";
 const HKDF_SALT: &[u8] = b"nightjar cluster secret";
 const HKDF_INFO: &[u8] = b"ed25519 ca key v1";
 
-const MIN_LENGTH: usize = 32;
-const MAX_LENGTH: usize = 1024;
+const MIN_SECRET_LENGTH: usize = 32;
+const MAX_SECRET_LENGTH: usize = 1024;
 /// A rotation needs two secrets. Each further secret can add a signature check to a handshake.
 const MAX_SECRETS: usize = 8;
 const MAX_FILE_BYTES: u64 = 1 << 20;
-/// With these limits, fewer than one in 100 million results of `openssl rand -hex 32` is refused.
+/// The minimum number of different characters in a secret. This check and the pattern check together refuse fewer than
+/// one in 100 million results of `openssl rand -hex 32`.
 const MIN_DISTINCT_CHARACTERS: usize = 8;
-const PATTERN_LENGTH: usize = 10;
+const MIN_REJECTED_PATTERN_LENGTH: usize = 10;
 const PLACEHOLDER_WORDS: [&str; 5] = ["secret", "change", "example", "password", "nightjar"];
 const HOW_TO_GENERATE: &str = "generate a secret with `openssl rand -hex 32`, and use it on every node";
 
@@ -73,8 +74,8 @@ impl NodeCredentials {
     /// If the file cannot be read or its text is not acceptable. The message names the file.
     pub fn read(path: &Path) -> Result<Self, String> {
         let is_missing = matches!(path.try_exists(), Ok(false));
-        // The usual message would print the secret as a file name.
-        if is_missing && path.to_str().is_some_and(looks_generated) {
+        // The path may be the secret itself, set by mistake. The usual "file not found" error would print it.
+        if is_missing && path.to_str().is_some_and(looks_like_secret) {
             return Err("expected the path of a file, found what looks like a secret: use cluster.secret".to_owned());
         }
         let text = access::read_text_limited(path, MAX_FILE_BYTES).map(Zeroizing::new);
@@ -147,8 +148,8 @@ fn parse(text: &str) -> Result<Vec<&str>, String> {
     let mut secrets = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         for secret in line.split_whitespace().take_while(|word| !word.starts_with('#')) {
-            if let Some(defect) = defect(secret) {
-                return Err(format!("the secret in line {number} {defect}; {HOW_TO_GENERATE}"));
+            if let Some(rejection_reason) = rejection_reason(secret) {
+                return Err(format!("the secret in line {number} {rejection_reason}; {HOW_TO_GENERATE}"));
             }
             secrets.push(secret);
             if secrets.len() > MAX_SECRETS {
@@ -164,20 +165,23 @@ fn parse(text: &str) -> Result<Vec<&str>, String> {
 
 /// Why a secret is not acceptable. Anyone who reaches the cluster port receives a certificate, and can test guesses
 /// against it offline. No check can prove that a text is random, so this only catches common mistakes.
-fn defect(secret: &str) -> Option<String> {
+fn rejection_reason(secret: &str) -> Option<String> {
     let bytes = secret.as_bytes();
     if !bytes.iter().all(u8::is_ascii_graphic) {
         return Some("contains an invisible or non-ASCII character".to_owned());
     }
-    if !(MIN_LENGTH..=MAX_LENGTH).contains(&bytes.len()) {
-        return Some(format!("has {} characters, expected {MIN_LENGTH} to {MAX_LENGTH} without spaces", bytes.len()));
+    if !(MIN_SECRET_LENGTH..=MAX_SECRET_LENGTH).contains(&bytes.len()) {
+        return Some(format!(
+            "has {} characters, expected {MIN_SECRET_LENGTH} to {MAX_SECRET_LENGTH} without spaces",
+            bytes.len()
+        ));
     }
     let contains = |word: &str| bytes.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()));
     let is_sequence = |part: &[u8]| part.is_sorted_by(|a, b| a + 1 == *b) || part.is_sorted_by(|a, b| *a == b + 1);
     let mut seen = BTreeSet::new();
     let reason = if bytes.iter().collect::<BTreeSet<_>>().len() < MIN_DISTINCT_CHARACTERS {
         "it has too few different characters"
-    } else if bytes.windows(PATTERN_LENGTH).any(|part| is_sequence(part) || !seen.insert(part)) {
+    } else if bytes.windows(MIN_REJECTED_PATTERN_LENGTH).any(|part| is_sequence(part) || !seen.insert(part)) {
         "it contains a sequence or a repetition"
     } else if PLACEHOLDER_WORDS.into_iter().any(contains) {
         "it looks like a placeholder"
@@ -188,6 +192,6 @@ fn defect(secret: &str) -> Option<String> {
 }
 
 /// Whether `text` is a secret in hex or padded Base64, rather than a path.
-fn looks_generated(text: &str) -> bool {
-    defect(text).is_none() && (text.ends_with('=') || text.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+fn looks_like_secret(text: &str) -> bool {
+    rejection_reason(text).is_none() && (text.ends_with('=') || text.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }

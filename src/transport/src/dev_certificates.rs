@@ -19,7 +19,7 @@ const AUTHORITY_VALID_DAYS: u64 = 20 * 365;
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// The date `days` after `now`, minus one day to tolerate clock differences.
-fn date(now: Wall, days: u64) -> OffsetDateTime {
+fn date_after_days(now: Wall, days: u64) -> OffsetDateTime {
     let days_since_epoch = (now.0 / DAY_MILLIS).saturating_sub(1) + days;
     OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::days(days_since_epoch.cast_signed()))
 }
@@ -166,7 +166,7 @@ impl Authority {
     }
 
     fn sign_revocation_list(&self, serials: impl Iterator<Item = SerialNumber>) -> Result<String, Error> {
-        let (today, later) = (date(self.now, 0), date(self.now, VALID_DAYS));
+        let (today, later) = (date_after_days(self.now, 0), date_after_days(self.now, VALID_DAYS));
         let revoke = |serial_number| RevokedCertParams {
             serial_number,
             revocation_time: today,
@@ -187,7 +187,7 @@ impl Authority {
 
 fn authority_params(name: &str, now: Wall) -> Result<CertificateParams, Error> {
     let mut params = certificate_params(name, &[], now)?;
-    params.not_after = date(now, AUTHORITY_VALID_DAYS);
+    params.not_after = date_after_days(now, AUTHORITY_VALID_DAYS);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
@@ -197,7 +197,7 @@ fn certificate_params(name: &str, names: &[String], now: Wall) -> Result<Certifi
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    (params.not_before, params.not_after) = (date(now, 0), date(now, VALID_DAYS));
+    (params.not_before, params.not_after) = (date_after_days(now, 0), date_after_days(now, VALID_DAYS));
     Ok(params)
 }
 
@@ -216,8 +216,8 @@ mod tests {
             (47_540, (2100, 2, 28)),
             (47_541, (2100, 3, 1)),
         ] {
-            assert_eq!(date(Wall(DAY_MILLIS + 1), days), rcgen::date_time_ymd(year, month, day), "{days}");
+            assert_eq!(date_after_days(Wall(DAY_MILLIS + 1), days), rcgen::date_time_ymd(year, month, day), "{days}");
         }
-        assert_eq!(date(Wall(u64::MAX), VALID_DAYS).year(), 9999);
+        assert_eq!(date_after_days(Wall(u64::MAX), VALID_DAYS).year(), 9999);
     }
 }

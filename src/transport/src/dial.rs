@@ -14,9 +14,9 @@ use tungstenite::protocol::Role;
 
 /// The limit for unsent data in the kernel. It is enough for fast links, and drains within seconds on slow links.
 const MAX_UNSENT_BYTES: u32 = 64 * 1024;
-/// Limits for the head of an HTTP response.
+/// The maximum size of the status line and headers of an HTTP response.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
-const MAX_FIELDS: usize = 64;
+const MAX_HEADER_FIELDS: usize = 64;
 
 /// The address of a remote broker, and the layers to use.
 #[derive(Clone, Debug)]
@@ -45,7 +45,7 @@ pub enum DialError {
     #[error("the remote closed the connection during the transport handshake")]
     Closed,
     /// TLS failed.
-    #[error("TLS: {}", describe(.0))]
+    #[error("TLS: {}", describe_tls_error(.0))]
     Tls(#[from] rustls::Error),
     /// `server_name` is not a valid host name.
     #[error("TLS: {0:?} is not a valid host name")]
@@ -56,7 +56,7 @@ pub enum DialError {
 }
 
 /// Describes a TLS error, with advice for common causes. Messages from [`DialTls`]'s verifier are shown unchanged.
-fn describe(error: &rustls::Error) -> String {
+fn describe_tls_error(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::Other(why)) => why.0.to_string(),
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
@@ -122,7 +122,7 @@ async fn handshake(stream: net::TcpStream, target: &Target) -> Result<Socket, Di
     if let Some(tls) = &target.tls {
         let name = ServerName::try_from(target.server_name.clone())
             .map_err(|_| DialError::Name(target.server_name.clone()))?;
-        layered.handshake(tls.connection(name)?, &[]).await?;
+        layered.run_tls_handshake(tls.new_connection(name)?, &[]).await?;
     }
     if let Some(path) = &target.path {
         upgrade_websocket(&mut layered, target, path).await?;
@@ -139,21 +139,21 @@ async fn upgrade_websocket(layered: &mut LayeredHandshake<'_>, target: &Target, 
          Sec-WebSocket-Key: {key}\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Protocol: {}\r\n\r\n",
         target.authority, target.subprotocol
     );
-    layered.layers.pass_down(request.as_bytes())?;
+    layered.layers.queue_output(request.as_bytes())?;
     layered.flush().await?;
     loop {
         if let Some(length) = parse_response(layered.layers.inbox(), &key).map_err(DialError::WebSocket)? {
             let rest = layered.layers.take_inbox().split_off(length);
-            layered.layers.upgrade(Role::Client, target.max_frame, &rest);
+            layered.layers.upgrade_to_websocket(Role::Client, target.max_frame, &rest);
             return Ok(());
         }
         layered.receive_more().await?;
     }
 }
 
-/// The length of a response that accepts the upgrade; `None` while it is incomplete.
+/// Parses the server's response to a WebSocket upgrade. Returns its length in bytes, or `None` while it is incomplete.
 fn parse_response(bytes: &[u8], key: &str) -> Result<Option<usize>, String> {
-    let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
+    let mut fields = [httparse::EMPTY_HEADER; MAX_HEADER_FIELDS];
     let mut answer = httparse::Response::new(&mut fields);
     let length = match answer.parse(bytes) {
         Ok(httparse::Status::Complete(length)) => length,

@@ -39,7 +39,7 @@ pub struct DialTlsSettings {
 pub struct DialTls(Arc<ClientConfig>);
 
 impl DialTls {
-    /// Reads the files.
+    /// Loads the CA, certificate and key files, and builds the TLS client configuration.
     ///
     /// # Errors
     /// Returns the problem with the first unusable file.
@@ -82,9 +82,9 @@ impl DialTls {
     }
 
     /// The client side of a connection to the server `name`.
-    pub(super) fn connection(&self, name: ServerName<'static>) -> Result<Connection, rustls::Error> {
+    pub(super) fn new_connection(&self, name: ServerName<'static>) -> Result<Connection, rustls::Error> {
         let mut connection = ClientConnection::new(Arc::clone(&self.0), name)?;
-        // The caller limits the amount of data.
+        // rustls needs no buffer limit, because the caller limits how much data it writes at a time.
         connection.set_buffer_limit(None);
         Ok(connection.into())
     }
@@ -94,7 +94,7 @@ impl DialTls {
 fn load_roots(ca: Option<&Path>) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), TlsProblem> {
     if let Some(path) = ca {
         let trusted = certificates("ca", path)?;
-        let roots = chain::authorities(&trusted).map_err(|error| problem("ca", path, error))?;
+        let roots = chain::ca_root_store(&trusted).map_err(|error| problem("ca", path, error))?;
         return Ok((roots, trusted));
     }
     let mut roots = RootCertStore::empty();
@@ -132,7 +132,7 @@ enum TrustPolicy {
 #[error("{0}")]
 struct RejectionReason(String);
 
-fn rejection(why: String) -> rustls::Error {
+fn rejection_error(why: String) -> rustls::Error {
     CertificateError::Other(OtherError(Arc::new(RejectionReason(why)))).into()
 }
 
@@ -148,17 +148,17 @@ impl RemoteVerifier {
         let algorithms = self.provider.signature_verification_algorithms;
         let chain = ChainVerifier { trusted, purpose: Purpose::Server, now, algorithms }.verify(leaf, others);
         if chain.is_err() && certificate::is_self_issued(leaf) && !trusted.contains(leaf) {
-            return Err(rejection(format!(
+            return Err(rejection_error(format!(
                 "the server certificate is self-signed: add it to `ca`, or set `fingerprint = \"{}\"`",
                 hex(&certificate::fingerprint(leaf))
             )));
         }
         chain?;
-        let names = certificate::server_names(leaf).map_err(rejection)?;
-        if names.has_alternative {
+        let names = certificate::server_names(leaf).map_err(rejection_error)?;
+        if names.has_alternative_names {
             let verified = verify_server_name(&ParsedCertificate::try_from(leaf)?, name);
             return match names.overly_broad_wildcard(&name.to_str()) {
-                Some(wildcard) if verified.is_err() => Err(rejection(format!(
+                Some(wildcard) if verified.is_err() => Err(rejection_error(format!(
                     "the server certificate is for {wildcard:?}, which matches no host: a wildcard must \
                      be followed by at least two labels; `fingerprint = \"{}\"` accepts it",
                     hex(&certificate::fingerprint(leaf))
@@ -172,7 +172,7 @@ impl RemoteVerifier {
             return Ok(());
         }
         let fingerprint = hex(&certificate::fingerprint(leaf));
-        Err(rejection(if common_name {
+        Err(rejection_error(if common_name {
             format!(
                 "the server certificate is for {common:?}, not for {name:?}; `fingerprint = \
                      \"{fingerprint}\"` accepts it"
@@ -200,7 +200,7 @@ impl ServerCertVerifier for RemoteVerifier {
             TrustPolicy::Fingerprint(wanted) => {
                 let found = certificate::fingerprint(leaf);
                 if found != *wanted {
-                    return Err(rejection(format!(
+                    return Err(rejection_error(format!(
                         "the server certificate has a different fingerprint: {}",
                         hex(&found)
                     )));

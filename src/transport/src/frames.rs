@@ -10,10 +10,10 @@ use nightjar_platform::entropy;
 /// The state of the frame that is being written.
 #[derive(Debug, Default)]
 pub(super) struct Framer {
-    /// Bytes that the current frame still needs.
-    remaining: usize,
+    /// The number of payload bytes that are still missing from the current frame.
+    remaining_bytes: usize,
     /// Control frames that wait until the current frame is complete.
-    held_control: Vec<u8>,
+    pending_control_frames: Vec<u8>,
     /// Clients must mask what they send (RFC 6455 section 5.1). The key of the current frame, rotated after each write.
     mask: Option<[u8; 4]>,
 }
@@ -26,39 +26,39 @@ impl Framer {
 
     /// Where to write control frames: to `outbox`, or to the queue behind an incomplete frame.
     pub(super) fn control_output<'a>(&'a mut self, outbox: &'a mut Vec<u8>) -> &'a mut Vec<u8> {
-        if self.remaining > 0 { &mut self.held_control } else { outbox }
+        if self.remaining_bytes > 0 { &mut self.pending_control_frames } else { outbox }
     }
 
     /// Whether a frame is incomplete.
     pub(super) fn is_within_frame(&self) -> bool {
-        self.remaining > 0
+        self.remaining_bytes > 0
     }
 
-    /// Frames `payload`, which continues the stream of the previous call, and appends it to `out`. Returns the number
-    /// of bytes consumed. The rest is the start of a packet whose length is not known yet.
+    /// Wraps `payload`, which continues the MQTT byte stream of the previous call, in frames and appends them to `out`.
+    /// Returns the number of bytes consumed. Any remaining bytes begin a packet whose length is not known yet.
     pub(super) fn frame_payload(&mut self, payload: &[u8], out: &mut Vec<u8>) -> usize {
         let mut at = 0;
         while at < payload.len() {
-            if self.remaining == 0 {
+            if self.remaining_bytes == 0 {
                 let Some(size) = needed(&payload[at..]) else { break };
                 write_header(size, self.mask.is_some(), out);
                 if let Some(mask) = &mut self.mask {
                     entropy::fill(mask);
                     out.extend_from_slice(mask);
                 }
-                self.remaining = size;
+                self.remaining_bytes = size;
             }
-            let part = self.remaining.min(payload.len() - at);
+            let part = self.remaining_bytes.min(payload.len() - at);
             let start = out.len();
             out.extend_from_slice(&payload[at..at + part]);
             if let Some(mask) = &mut self.mask {
                 out[start..].iter_mut().zip(mask.iter().cycle()).for_each(|(byte, mask)| *byte ^= mask);
                 mask.rotate_left(part % 4);
             }
-            self.remaining -= part;
+            self.remaining_bytes -= part;
             at += part;
-            if self.remaining == 0 {
-                out.append(&mut self.held_control);
+            if self.remaining_bytes == 0 {
+                out.append(&mut self.pending_control_frames);
             }
         }
         at
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     /// A QoS 0 PUBLISH with `length` bytes after its fixed header.
-    fn packet(length: usize) -> Vec<u8> {
+    fn publish_packet(length: usize) -> Vec<u8> {
         let mut packet = vec![0x30];
         let mut rest = length;
         loop {
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn each_packet_is_one_frame() {
-        let packets: Vec<Vec<u8>> = [0, 5, 123, 124, 200, 70_000].into_iter().map(packet).collect();
+        let packets: Vec<Vec<u8>> = [0, 5, 123, 124, 200, 70_000].into_iter().map(publish_packet).collect();
         let all = packets.concat();
         let mut expected = Vec::new();
         for packet in &packets {

@@ -6,8 +6,8 @@ use super::socket::RawSocket;
 use rustls::Connection;
 use std::io;
 
-/// Bytes read at a time.
-const READ_BYTES: usize = 2048;
+/// The size of each read from the socket during a handshake.
+const READ_CHUNK_BYTES: usize = 2048;
 
 /// Why a handshake failed.
 #[derive(Debug)]
@@ -29,18 +29,18 @@ impl From<io::Error> for HandshakeError {
     }
 }
 
-/// A socket with the layers that are established so far.
+/// A socket during its handshakes, with the TLS and WebSocket layers that are established so far.
 pub(super) struct LayeredHandshake<'a> {
     pub(super) raw: RawSocket,
     pub(super) layers: Layers,
     may_hold: MayHold<'a>,
     /// The number of bytes received so far.
-    received: usize,
+    received_bytes: usize,
 }
 
 impl<'a> LayeredHandshake<'a> {
     pub(super) fn new(raw: RawSocket, may_hold: MayHold<'a>) -> Self {
-        Self { raw, layers: Layers::new(None), may_hold, received: 0 }
+        Self { raw, layers: Layers::new(None), may_hold, received_bytes: 0 }
     }
 
     /// Reads the first record of a TLS client.
@@ -65,10 +65,10 @@ impl<'a> LayeredHandshake<'a> {
     }
 
     /// Runs the TLS handshake. `received` is the input that was already read. There must be no other layer yet.
-    pub(super) async fn handshake(&mut self, tls: Connection, received: &[u8]) -> Result<(), HandshakeError> {
+    pub(super) async fn run_tls_handshake(&mut self, tls: Connection, received: &[u8]) -> Result<(), HandshakeError> {
         self.layers = Layers::new(Some(Box::new(tls)));
         if !received.is_empty() {
-            self.pass_up(received)?;
+            self.process_input(received)?;
         }
         loop {
             self.flush().await?;
@@ -90,8 +90,8 @@ impl<'a> LayeredHandshake<'a> {
     /// Reads from the socket and passes the input through the layers.
     async fn receive(&mut self) -> Result<(), HandshakeError> {
         self.raw.readable().await?;
-        // Allocated after the wait, so that waiting connections have no buffer.
-        let mut buffer = [0; READ_BYTES];
+        // The buffer is created after the wait, so that it does not enlarge the future of a waiting connection.
+        let mut buffer = [0; READ_CHUNK_BYTES];
         let count = match self.raw.receive(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
             other => other?,
@@ -99,14 +99,14 @@ impl<'a> LayeredHandshake<'a> {
         if count == 0 {
             return Err(HandshakeError::Closed);
         }
-        self.received += count;
-        if !(self.may_hold)(self.received) {
+        self.received_bytes += count;
+        if !(self.may_hold)(self.received_bytes) {
             return Err(HandshakeError::Full);
         }
-        self.pass_up(&buffer[..count])
+        self.process_input(&buffer[..count])
     }
 
-    fn pass_up(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
+    fn process_input(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
         if let Err(error) = self.layers.receive(bytes) {
             // Send the alert that explains the error, if possible.
             let _ = self.layers.flush(&self.raw);

@@ -9,18 +9,18 @@ use std::net::{IpAddr, SocketAddr};
 /// Size limit for the request head. Browsers include the site's cookies, each of which may have 4 KiB.
 pub(super) const MAX_HEAD_BYTES: usize = 32 * 1024;
 /// Maximum number of header fields.
-const MAX_FIELDS: usize = 64;
+const MAX_HEADER_FIELDS: usize = 64;
 /// The maximum number of logged characters of a rejected origin.
-const MAX_SHOWN_ORIGIN: usize = 128;
+const MAX_SHOWN_ORIGIN_CHARS: usize = 128;
 
 /// Accepted subprotocols in order of preference: the standard's, that of MQTT 3.1, and non-standard ones of other
 /// brokers.
 const SUBPROTOCOLS: [&str; 5] = ["mqtt", "mqttv3.1", "mqtt-v5", "mqtt-v3.1.1", "mqtt-v3"];
 
-/// Fields in which proxies name the client or themselves, besides `X-Forwarded-For`.
-const CLIENT_FIELDS: [&str; 3] = ["forwarded", "via", "x-real-ip"];
-/// Other fields that proxies add.
-const OTHER_PROXY_FIELDS: [&str; 2] = ["x-forwarded-host", "x-forwarded-proto"];
+/// HTTP headers, besides `X-Forwarded-For`, in which a proxy names the client or itself.
+const PROXY_CLIENT_HEADERS: [&str; 3] = ["forwarded", "via", "x-real-ip"];
+/// Other HTTP headers that proxies add.
+const OTHER_PROXY_HEADERS: [&str; 2] = ["x-forwarded-host", "x-forwarded-proto"];
 
 /// The result of parsing a request.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,22 +31,22 @@ pub(super) enum Request {
     /// entries, nearest proxy last, with `None` for an invalid address. `is_relayed` is set if the request comes from
     /// another machine through a proxy, or from a web page of another site.
     Upgrade { response: String, length: usize, forwarded: Vec<Option<IpAddr>>, is_relayed: bool },
-    /// Any other request: the response, the reason, and the origin if that is the reason.
+    /// A refused request, with the HTTP response to send and the reason. `origin` is set if the origin was not allowed.
     Refused { response: String, why: &'static str, origin: Option<String> },
 }
 
 /// Parses the start of an HTTP request. `websocket` has the restrictions, or is `None` if WebSocket is disabled.
 pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Request {
-    let mut fields = [httparse::EMPTY_HEADER; MAX_FIELDS];
+    let mut fields = [httparse::EMPTY_HEADER; MAX_HEADER_FIELDS];
     let mut request = httparse::Request::new(&mut fields);
     let length = match request.parse(bytes) {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) if bytes.len() < MAX_HEAD_BYTES => return Request::Partial,
-        Ok(httparse::Status::Partial) => return refuse(431, "the request's header is too long"),
-        Err(_) => return refuse(400, "malformed HTTP request; this port speaks MQTT"),
+        Ok(httparse::Status::Partial) => return refused_request(431, "the request's header is too long"),
+        Err(_) => return refused_request(400, "malformed HTTP request; this port speaks MQTT"),
     };
     let Some(websocket) = websocket else {
-        return refuse(400, "this port speaks MQTT, not HTTP; WebSocket is disabled on this listener");
+        return refused_request(400, "this port speaks MQTT, not HTTP; WebSocket is disabled on this listener");
     };
     let field = |name: &str| {
         let mut all = request.headers.iter().filter(move |field| field.name.eq_ignore_ascii_case(name));
@@ -62,28 +62,31 @@ pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Requ
         values.flat_map(|value| value.split(',')).any(|one| one.trim().eq_ignore_ascii_case(token))
     };
     if !has("upgrade", "websocket") || !has("connection", "upgrade") {
-        return refuse(400, "this port speaks MQTT and MQTT over WebSocket; the request is not a WebSocket upgrade");
+        return refused_request(
+            400,
+            "this port speaks MQTT and MQTT over WebSocket; the request is not a WebSocket upgrade",
+        );
     }
     if request.method != Some("GET") || request.version != Some(1) {
-        return refuse(400, "a WebSocket handshake requires GET and HTTP/1.1");
+        return refused_request(400, "a WebSocket handshake requires GET and HTTP/1.1");
     }
     if field("sec-websocket-version") != Some("13") {
-        return refuse(426, "only WebSocket version 13 is supported");
+        return refused_request(426, "only WebSocket version 13 is supported");
     }
     let key = field("sec-websocket-key").filter(|key| STANDARD.decode(key).is_ok_and(|key| key.len() == 16));
-    let Some(key) = key else { return refuse(400, "Sec-WebSocket-Key is missing, or is not 16 bytes") };
+    let Some(key) = key else { return refused_request(400, "Sec-WebSocket-Key is missing, or is not 16 bytes") };
     let path = request.path.unwrap_or("/").split(['?', '#']).next().unwrap_or("/");
     if websocket.paths.as_ref().is_some_and(|paths| !paths.iter().any(|allowed| allowed == path)) {
-        return refuse(404, "WebSocket is not enabled at this path");
+        return refused_request(404, "WebSocket is not enabled at this path");
     }
-    // Only browsers send this field reliably.
+    // Only browsers send the `Origin` header reliably.
     let origin = field("origin");
     let has_origin = request.headers.iter().any(|field| field.name.eq_ignore_ascii_case("origin"));
     let is_named = |origin: &str, all: &Vec<String>| all.iter().any(|one| is_same_origin(one, origin));
     if let Some(origin) = origin.filter(|origin| websocket.origins.as_ref().is_some_and(|all| !is_named(origin, all))) {
         let why = "this origin is not allowed";
-        let origin = Some(origin.chars().take(MAX_SHOWN_ORIGIN).collect());
-        return Request::Refused { response: refusal(403, why), why, origin };
+        let origin = Some(origin.chars().take(MAX_SHOWN_ORIGIN_CHARS).collect());
+        return Request::Refused { response: error_response(403, why), why, origin };
     }
     // A client that offers only unknown subprotocols is accepted without one. Browsers then close the connection
     // themselves, and other clients speak MQTT regardless of the name.
@@ -91,7 +94,7 @@ pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Requ
     let mut answer = String::from("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n");
     let _ = write!(answer, "Sec-WebSocket-Accept: {}\r\n", tungstenite::handshake::derive_accept_key(key.as_bytes()));
     if let Some(subprotocol) = subprotocol {
-        // [MQTT-6.0.0-4]
+        // The response must name the selected subprotocol [MQTT-6.0.0-4].
         let _ = write!(answer, "Sec-WebSocket-Protocol: {subprotocol}\r\n");
     }
     answer.push_str("\r\n");
@@ -105,8 +108,8 @@ pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Requ
         request.headers.iter().any(|field| is_listed(field) && !is_loopback(&parse_hop(field.value)))
     };
     let is_forwarded = !forwarded.iter().all(is_loopback)
-        || has_any(&CLIENT_FIELDS)
-        || (forwarded.is_empty() && has_any(&OTHER_PROXY_FIELDS));
+        || has_any(&PROXY_CLIENT_HEADERS)
+        || (forwarded.is_empty() && has_any(&OTHER_PROXY_HEADERS));
     // An origin that the operator has allowed explicitly does not count as another site.
     let is_foreign_page = websocket.origins.is_none() && has_origin && !origin.is_some_and(is_local_origin);
     Request::Upgrade { response: answer, length, forwarded, is_relayed: is_forwarded || is_foreign_page }
@@ -137,7 +140,7 @@ fn is_local_origin(origin: &str) -> bool {
     host == "localhost" || host.ends_with(".localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// An address in X-Forwarded-For. Some proxies add the port, and put IPv6 in brackets.
+/// Parses one address in an `X-Forwarded-For` header. Some proxies add the port, and put IPv6 in brackets.
 #[must_use]
 pub fn parse_hop(text: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(text).ok()?.trim().trim_matches('"');
@@ -146,11 +149,11 @@ pub fn parse_hop(text: &[u8]) -> Option<IpAddr> {
     ip.or_else(|| text.parse::<SocketAddr>().ok().map(|address| address.ip())).map(|ip| ip.to_canonical())
 }
 
-fn refuse(status: u16, why: &'static str) -> Request {
-    Request::Refused { response: refusal(status, why), why, origin: None }
+fn refused_request(status: u16, why: &'static str) -> Request {
+    Request::Refused { response: error_response(status, why), why, origin: None }
 }
 
-fn refusal(status: u16, why: &str) -> String {
+fn error_response(status: u16, why: &str) -> String {
     let phrase = match status {
         403 => "Forbidden",
         404 => "Not Found",
@@ -170,7 +173,7 @@ fn refusal(status: u16, why: &str) -> String {
 mod tests {
     use super::*;
 
-    const ANY: WebSocket = WebSocket { origins: None, paths: None };
+    const UNRESTRICTED: WebSocket = WebSocket { origins: None, paths: None };
 
     fn upgrade_request(line: &str, more: &str) -> String {
         format!(
@@ -179,7 +182,7 @@ mod tests {
         )
     }
 
-    fn answer(request: &str, websocket: &WebSocket) -> String {
+    fn response_to(request: &str, websocket: &WebSocket) -> String {
         match super::parse_request(request.as_bytes(), Some(websocket)) {
             Request::Upgrade { response: answer, length, .. } => {
                 assert_eq!(length, request.len());
@@ -199,7 +202,7 @@ mod tests {
             ("Sec-WebSocket-Protocol: foo\r\n", None),
             ("", None),
         ] {
-            let answer = answer(&upgrade_request("GET /any/path?clientId=x", offer), &ANY);
+            let answer = response_to(&upgrade_request("GET /any/path?clientId=x", offer), &UNRESTRICTED);
             assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
             assert!(answer.contains("Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"), "{answer}");
             let line = answer.lines().find_map(|line| line.strip_prefix("Sec-WebSocket-Protocol: "));
@@ -227,7 +230,7 @@ mod tests {
             ("GET /other", "", "404"),
             ("POST /mqtt", "", "400"),
         ] {
-            let answer = answer(&upgrade_request(line, more), &bounded);
+            let answer = response_to(&upgrade_request(line, more), &bounded);
             assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{line} {more}: {answer}");
         }
     }
@@ -235,41 +238,47 @@ mod tests {
     #[test]
     fn other_requests_get_a_readable_response() {
         let plain = "GET / HTTP/1.1\r\nHost: x\r\n\r\n";
-        assert!(answer(plain, &ANY).contains("this port speaks MQTT"));
+        assert!(response_to(plain, &UNRESTRICTED).contains("this port speaks MQTT"));
         let Request::Refused { response: response_text, .. } = parse_request(plain.as_bytes(), None) else {
             panic!("it is refused")
         };
         assert!(response_text.contains("WebSocket is disabled"));
-        assert!(answer(&upgrade_request("GET /", "").replace("Version: 13", "Version: 8"), &ANY).contains("426"));
-        assert!(answer(&upgrade_request("GET /", "").replace("b25jZQ==", ""), &ANY).starts_with("HTTP/1.1 400"));
-        assert_eq!(parse_request(b"GET / HTTP/1.1\r\nHost", Some(&ANY)), Request::Partial);
+        assert!(
+            response_to(&upgrade_request("GET /", "").replace("Version: 13", "Version: 8"), &UNRESTRICTED)
+                .contains("426")
+        );
+        assert!(
+            response_to(&upgrade_request("GET /", "").replace("b25jZQ==", ""), &UNRESTRICTED)
+                .starts_with("HTTP/1.1 400")
+        );
+        assert_eq!(parse_request(b"GET / HTTP/1.1\r\nHost", Some(&UNRESTRICTED)), Request::Partial);
         let endless = format!("GET / HTTP/1.1\r\nX: {}", "a".repeat(MAX_HEAD_BYTES));
-        assert!(answer(&endless, &ANY).contains("431"));
-        assert!(answer("NICK x\r\nUSER y\r\n", &ANY).starts_with("HTTP/1.1 400"));
+        assert!(response_to(&endless, &UNRESTRICTED).contains("431"));
+        assert!(response_to("NICK x\r\nUSER y\r\n", &UNRESTRICTED).starts_with("HTTP/1.1 400"));
     }
 
     #[test]
     fn proxies_and_pages_of_other_sites_are_recognized() {
         let named = WebSocket { origins: Some(vec!["https://a.example".into()]), paths: None };
         for (fields, websocket, expected) in [
-            ("", &ANY, false),
-            ("Origin: http://localhost:8080\r\n", &ANY, false),
-            ("Origin: http://[::1]:8080\r\n", &ANY, false),
-            ("Origin: https://127.0.0.1\r\n", &ANY, false),
-            ("Origin: http://app.localhost\r\n", &ANY, false),
-            ("Origin: https://a.example\r\n", &ANY, true),
-            ("Origin: https://localhost.a.example\r\n", &ANY, true),
-            ("Origin: https://127.0.0.1.a.example\r\n", &ANY, true),
-            ("Origin: null\r\n", &ANY, true),
-            ("Origin: \u{e4}\r\n", &ANY, true),
+            ("", &UNRESTRICTED, false),
+            ("Origin: http://localhost:8080\r\n", &UNRESTRICTED, false),
+            ("Origin: http://[::1]:8080\r\n", &UNRESTRICTED, false),
+            ("Origin: https://127.0.0.1\r\n", &UNRESTRICTED, false),
+            ("Origin: http://app.localhost\r\n", &UNRESTRICTED, false),
+            ("Origin: https://a.example\r\n", &UNRESTRICTED, true),
+            ("Origin: https://localhost.a.example\r\n", &UNRESTRICTED, true),
+            ("Origin: https://127.0.0.1.a.example\r\n", &UNRESTRICTED, true),
+            ("Origin: null\r\n", &UNRESTRICTED, true),
+            ("Origin: \u{e4}\r\n", &UNRESTRICTED, true),
             ("Origin: https://a.example\r\n", &named, false),
-            ("X-Forwarded-For: 127.0.0.1\r\n", &ANY, false),
-            ("X-Forwarded-For: 127.0.0.1\r\nX-Forwarded-Proto: http\r\n", &ANY, false),
-            ("X-Forwarded-For: 192.0.2.7, 127.0.0.1\r\n", &ANY, true),
-            ("X-Forwarded-For: unknown\r\n", &ANY, true),
-            ("X-Real-IP: 192.0.2.7\r\n", &ANY, true),
-            ("X-Forwarded-For: 127.0.0.1\r\nX-Real-IP: 10.1.1.1\r\n", &ANY, true),
-            ("Via: 1.1 proxy\r\n", &ANY, true),
+            ("X-Forwarded-For: 127.0.0.1\r\n", &UNRESTRICTED, false),
+            ("X-Forwarded-For: 127.0.0.1\r\nX-Forwarded-Proto: http\r\n", &UNRESTRICTED, false),
+            ("X-Forwarded-For: 192.0.2.7, 127.0.0.1\r\n", &UNRESTRICTED, true),
+            ("X-Forwarded-For: unknown\r\n", &UNRESTRICTED, true),
+            ("X-Real-IP: 192.0.2.7\r\n", &UNRESTRICTED, true),
+            ("X-Forwarded-For: 127.0.0.1\r\nX-Real-IP: 10.1.1.1\r\n", &UNRESTRICTED, true),
+            ("Via: 1.1 proxy\r\n", &UNRESTRICTED, true),
         ] {
             let Request::Upgrade { is_relayed, .. } =
                 parse_request(upgrade_request("GET /", fields).as_bytes(), Some(websocket))
@@ -285,7 +294,7 @@ mod tests {
         let fields =
             "X-Forwarded-For: 1.2.3.4, unknown\r\nX: y\r\nx-forwarded-for: [fd00::1]:80,10.0.0.9:4711 ,fd00::2\r\n";
         let request = upgrade_request("GET /", fields);
-        let Request::Upgrade { forwarded, .. } = parse_request(request.as_bytes(), Some(&ANY)) else {
+        let Request::Upgrade { forwarded, .. } = parse_request(request.as_bytes(), Some(&UNRESTRICTED)) else {
             panic!("an upgrade")
         };
         let expected = ["1.2.3.4", "", "fd00::1", "10.0.0.9", "fd00::2"].map(|ip| ip.parse().ok());

@@ -16,9 +16,9 @@ use tungstenite::protocol::frame::coding::CloseCode;
 use tungstenite::protocol::{CloseFrame, Role, WebSocketConfig, WebSocketContext};
 use tungstenite::{Error, Message};
 
-/// Bytes read at a time.
-const READ_BYTES: usize = 64 * 1024;
-/// The number of reads without MQTT bytes after which the connection yields to others.
+/// The size of each read from the socket.
+const READ_CHUNK_BYTES: usize = 64 * 1024;
+/// The number of socket reads that yield no MQTT bytes after which the connection lets other connections run.
 const MAX_EMPTY_READS: usize = 4;
 /// Maximum size of one write, which also limits the output that is buffered when the socket is full.
 const MAX_WRITE_BYTES: usize = 64 * 1024;
@@ -29,14 +29,14 @@ const FRAME_BUFFER_BYTES: usize = 1024;
 /// incomplete packets.
 const MULTI_PACKET_FRAME_BYTES: usize = 64 * 1024 * 1024;
 /// Limit for buffered output: one write, plus the same amount for pongs.
-const MAX_HELD_BYTES: usize = MAX_WRITE_BYTES * 2;
+const MAX_BUFFERED_OUTPUT_BYTES: usize = MAX_WRITE_BYTES * 2;
 /// Size of a control frame without its payload: header and mask (RFC 6455 section 5.2).
 const CONTROL_HEADER_BYTES: usize = 6;
 /// Extra room for WebSocket control frames.
 const CONTROL_FRAMES_BYTES: usize = 4 * 1024;
 
 thread_local! {
-    static INPUT: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
+    static INPUT: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_CHUNK_BYTES]);
     static PLAINTEXT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -46,17 +46,17 @@ pub(super) struct Layers {
     websocket: Option<Box<WebSocketContext>>,
     /// Encodes outgoing frames.
     framer: Framer,
-    /// Decoded MQTT bytes. Those from `consumed` on have not been read yet.
+    /// Decoded MQTT bytes. The caller has read those before `inbox_read_offset`.
     inbox: Vec<u8>,
-    consumed: usize,
+    inbox_read_offset: usize,
     /// Bytes that TLS, or the socket without TLS, has not accepted yet.
     outbox: Vec<u8>,
     /// Approximate size of an incomplete WebSocket message.
-    unfinished: usize,
+    partial_message_bytes: usize,
     /// Bytes of an incomplete TLS record.
-    undecrypted: usize,
+    partial_record_bytes: usize,
     /// The number of bytes written to the socket. Wraps around on overflow.
-    written: u32,
+    bytes_written: u32,
     end: Option<StreamEnd>,
 }
 
@@ -76,17 +76,18 @@ impl Layers {
             websocket: None,
             framer: Framer::default(),
             inbox: Vec::new(),
-            consumed: 0,
+            inbox_read_offset: 0,
             outbox: Vec::new(),
-            unfinished: 0,
-            undecrypted: 0,
-            written: 0,
+            partial_message_bytes: 0,
+            partial_record_bytes: 0,
+            bytes_written: 0,
             end: None,
         }
     }
 
-    /// Switches to WebSocket frames of at most `bytes`. `rest` is the input that was received after the handshake.
-    pub(super) fn upgrade(&mut self, role: Role, bytes: usize, rest: &[u8]) {
+    /// Adds the WebSocket layer, which accepts frames of at most `bytes` bytes. `rest` is the input that followed the
+    /// handshake.
+    pub(super) fn upgrade_to_websocket(&mut self, role: Role, bytes: usize, rest: &[u8]) {
         if role == Role::Client {
             self.framer = Framer::for_client();
         }
@@ -100,8 +101,8 @@ impl Layers {
         self.decode_frames(rest);
     }
 
-    /// Allows frames that hold packets of at most `bytes`.
-    pub(super) fn allow_frames(&mut self, bytes: usize) {
+    /// Raises the WebSocket frame size limit, so that a frame can hold an MQTT packet of `bytes` bytes.
+    pub(super) fn raise_frame_limit(&mut self, bytes: usize) {
         let bytes = bytes.max(MULTI_PACKET_FRAME_BYTES);
         if let Some(websocket) = &mut self.websocket {
             websocket.set_config(|config| {
@@ -113,26 +114,26 @@ impl Layers {
 
     /// Whether a read would return data without using the socket.
     pub(super) fn has_input(&self) -> bool {
-        self.consumed < self.inbox.len() || self.end.is_some()
+        self.inbox_read_offset < self.inbox.len() || self.end.is_some()
     }
 
     /// The approximate size of an incomplete WebSocket message.
-    pub(super) fn unfinished(&self) -> usize {
-        self.unfinished
+    pub(super) fn partial_message_bytes(&self) -> usize {
+        self.partial_message_bytes
     }
 
     /// The approximate number of bytes buffered for incomplete TLS records and WebSocket messages.
-    pub(super) fn held(&self) -> usize {
-        self.unfinished + self.undecrypted
+    pub(super) fn partial_input_bytes(&self) -> usize {
+        self.partial_message_bytes + self.partial_record_bytes
     }
 
     /// The number of bytes written to the socket. Wraps around on overflow.
-    pub(super) fn written(&self) -> u32 {
-        self.written
+    pub(super) fn bytes_written(&self) -> u32 {
+        self.bytes_written
     }
 
     /// Whether output is pending.
-    pub(super) fn holds_back(&self) -> bool {
+    pub(super) fn has_pending_output(&self) -> bool {
         !self.outbox.is_empty() || self.tls.as_ref().is_some_and(|tls| tls.wants_write())
     }
 
@@ -162,14 +163,14 @@ impl Layers {
             }
             received?;
         }
-        let available = &self.inbox[self.consumed..];
+        let available = &self.inbox[self.inbox_read_offset..];
         let count = available.len().min(buffer.len());
         buffer[..count].copy_from_slice(&available[..count]);
-        self.consumed += count;
-        if self.consumed == self.inbox.len() {
+        self.inbox_read_offset += count;
+        if self.inbox_read_offset == self.inbox.len() {
             // Free the buffer, so that an idle connection has none.
             self.inbox = Vec::new();
-            self.consumed = 0;
+            self.inbox_read_offset = 0;
         }
         match self.end {
             Some(StreamEnd::Broken(why)) if count == 0 => Err(io::Error::new(io::ErrorKind::InvalidData, why)),
@@ -184,11 +185,11 @@ impl Layers {
             return Ok(());
         }
         let Some(mut tls) = self.tls.take() else {
-            self.pass_up(bytes);
+            self.process_plaintext(bytes);
             return Ok(());
         };
         let result = PLAINTEXT.with_borrow_mut(|plain| {
-            self.undecrypted += bytes.len();
+            self.partial_record_bytes += bytes.len();
             while !bytes.is_empty() {
                 tls.read_tls(&mut bytes)?;
                 let state =
@@ -197,9 +198,9 @@ impl Layers {
                 plain.resize(count, 0);
                 tls.reader().read_exact(plain)?;
                 if count > 0 {
-                    self.undecrypted = bytes.len();
+                    self.partial_record_bytes = bytes.len();
                 }
-                self.pass_up(plain);
+                self.process_plaintext(plain);
                 if state.peer_has_closed() {
                     self.end.get_or_insert(StreamEnd::Ended);
                     break;
@@ -212,7 +213,7 @@ impl Layers {
     }
 
     /// Passes decrypted bytes to the WebSocket layer or to MQTT.
-    fn pass_up(&mut self, bytes: &[u8]) {
+    fn process_plaintext(&mut self, bytes: &[u8]) {
         if self.websocket.is_some() { self.decode_frames(bytes) } else { self.inbox.extend_from_slice(bytes) }
     }
 
@@ -222,25 +223,27 @@ impl Layers {
         if self.end.is_some() {
             return;
         }
-        self.unfinished += bytes.len();
+        self.partial_message_bytes += bytes.len();
         let mut pipe = MemoryStream { input: bytes, output: self.framer.control_output(&mut self.outbox) };
         self.end = loop {
             match websocket.read(&mut pipe) {
                 Ok(Message::Binary(payload)) => {
-                    self.unfinished = 0;
+                    self.partial_message_bytes = 0;
                     self.inbox.extend_from_slice(&payload);
                 }
                 Ok(Message::Ping(payload) | Message::Pong(payload)) => {
                     // Control frames may come between the parts of a message and do not belong to it.
-                    self.unfinished = self.unfinished.saturating_sub(CONTROL_HEADER_BYTES + payload.len());
-                    if pipe.output.len() > MAX_HELD_BYTES {
+                    self.partial_message_bytes =
+                        self.partial_message_bytes.saturating_sub(CONTROL_HEADER_BYTES + payload.len());
+                    if pipe.output.len() > MAX_BUFFERED_OUTPUT_BYTES {
                         break Some(StreamEnd::Broken(
                             "the peer sends WebSocket pings but does not read the responses",
                         ));
                     }
                 }
                 Ok(Message::Text(_)) => {
-                    // [MQTT-6.0.0-1]
+                    // MQTT must be sent in binary frames, and any other data frame closes the connection
+                    // [MQTT-6.0.0-1].
                     let frame =
                         CloseFrame { code: CloseCode::Unsupported, reason: "MQTT requires binary frames".into() };
                     let _ = websocket.close(&mut pipe, Some(frame));
@@ -276,7 +279,7 @@ impl Layers {
         for slice in slices {
             let part = &slice[..slice.len().min(MAX_WRITE_BYTES - count)];
             count += part.len();
-            if self.websocket.is_some() { payload.extend_from_slice(part) } else { self.pass_down(part)? }
+            if self.websocket.is_some() { payload.extend_from_slice(part) } else { self.queue_output(part)? }
         }
         if let Some(websocket) = &self.websocket {
             if !websocket.can_write() {
@@ -284,7 +287,7 @@ impl Layers {
             }
             let mut frames = Vec::with_capacity(payload.len() + payload.len() / 8 + 16);
             count = self.framer.frame_payload(&payload, &mut frames);
-            self.pass_down(&frames)?;
+            self.queue_output(&frames)?;
         }
         match self.flush_with(raw, send) {
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
@@ -292,8 +295,8 @@ impl Layers {
         }
     }
 
-    /// Writes bytes to TLS or to the socket.
-    pub(super) fn pass_down(&mut self, bytes: &[u8]) -> io::Result<()> {
+    /// Queues `bytes` for sending, through TLS if the connection uses it.
+    pub(super) fn queue_output(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.tls {
             Some(tls) => tls.writer().write_all(bytes),
             None => {
@@ -310,11 +313,11 @@ impl Layers {
 
     fn flush_with(&mut self, raw: &RawSocket, send: SendFn) -> io::Result<()> {
         if let Some(tls) = &mut self.tls {
-            // TLS gets more data only after it has written everything, which limits its buffer.
+            // Give TLS more plaintext only after all its pending output is sent, which bounds its buffer.
             loop {
                 while tls.wants_write() {
                     let count = tls.write_tls(&mut RawWriter(raw, send))?;
-                    self.written = self.written.wrapping_add(count as u32);
+                    self.bytes_written = self.bytes_written.wrapping_add(count as u32);
                 }
                 if self.outbox.is_empty() {
                     return Ok(());
@@ -332,7 +335,7 @@ impl Layers {
                 Err(error) => break Err(error),
             }
         };
-        self.written = self.written.wrapping_add(sent as u32);
+        self.bytes_written = self.bytes_written.wrapping_add(sent as u32);
         if sent == self.outbox.len() {
             self.outbox = Vec::new();
         } else {
@@ -341,7 +344,8 @@ impl Layers {
         result
     }
 
-    /// Sends the closing messages of the layers as far as the socket accepts them.
+    /// Sends the WebSocket close frame and the TLS `close_notify` alert, as far as the socket accepts them without
+    /// blocking.
     pub(super) fn close(&mut self, raw: &RawSocket) {
         if let Some(websocket) = self.websocket.as_mut().filter(|_| !self.framer.is_within_frame()) {
             let mut pipe = MemoryStream { input: &[], output: &mut self.outbox };
@@ -387,8 +391,8 @@ impl Read for MemoryStream<'_> {
 
 impl Write for MemoryStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // A client that sends pings without reading the pongs gets a limited number of them.
-        if self.output.len() > MAX_HELD_BYTES + CONTROL_FRAMES_BYTES {
+        // Limit the buffered pongs of a client that sends pings but does not read.
+        if self.output.len() > MAX_BUFFERED_OUTPUT_BYTES + CONTROL_FRAMES_BYTES {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         self.output.extend_from_slice(bytes);
@@ -400,7 +404,7 @@ impl Write for MemoryStream<'_> {
     }
 }
 
-/// Writes the output of TLS to the socket.
+/// Adapts a socket and a send function to `Write`, so that rustls can write its output to the socket.
 struct RawWriter<'a>(&'a RawSocket, SendFn);
 
 /// A function that writes to the socket.
@@ -418,6 +422,6 @@ impl Write for RawWriter<'_> {
 
 /// Size of the layers of an idle WebSocket, without its read buffer.
 #[cfg(test)]
-pub(super) fn size() -> usize {
+pub(super) fn idle_websocket_size() -> usize {
     size_of::<Layers>() + size_of::<WebSocketContext>()
 }

@@ -7,11 +7,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// The first bytes of a version 2 header. Every version 1 header is longer.
-const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
+/// The first bytes of a version 2 header. Reading this many bytes is always safe, because every version 1 header is
+/// longer.
+const V2_SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 /// Maximum length of a version 1 header, with the line end.
 const MAX_V1_BYTES: usize = 107;
-/// The content of a header.
+/// The content of a PROXY protocol header.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ProxyHeader {
     /// The client's address, and the common name of its certificate if the balancer has verified one.
@@ -22,18 +23,18 @@ pub(super) enum ProxyHeader {
     Unknown,
 }
 
-/// Reads the header and nothing after it.
+/// Reads the PROXY header from the socket, without consuming any bytes that follow it.
 pub(super) async fn read_header(raw: &RawSocket) -> Result<ProxyHeader, AcceptError> {
-    let mut header = vec![0; SIGNATURE.len()];
-    fill(raw, &mut header, 0).await?;
-    if header == SIGNATURE {
+    let mut header = vec![0; V2_SIGNATURE.len()];
+    fill_buffer(raw, &mut header, 0).await?;
+    if header == V2_SIGNATURE {
         let start = header.len();
         header.resize(start + 4, 0);
-        fill(raw, &mut header, start).await?;
+        fill_buffer(raw, &mut header, start).await?;
         let length = usize::from(u16::from_be_bytes([header[14], header[15]]));
         let start = header.len();
         header.resize(start + length, 0);
-        fill(raw, &mut header, start).await?;
+        fill_buffer(raw, &mut header, start).await?;
     } else if header.starts_with(b"PROXY ") {
         while !header.ends_with(b"\r\n") {
             if header.len() >= MAX_V1_BYTES {
@@ -41,7 +42,7 @@ pub(super) async fn read_header(raw: &RawSocket) -> Result<ProxyHeader, AcceptEr
             }
             let start = header.len();
             header.push(0);
-            fill(raw, &mut header, start).await?;
+            fill_buffer(raw, &mut header, start).await?;
         }
     } else {
         return Err(AcceptError::Proxy("the header is missing"));
@@ -49,8 +50,8 @@ pub(super) async fn read_header(raw: &RawSocket) -> Result<ProxyHeader, AcceptEr
     parse(&header)
 }
 
-/// Fills `buffer`, starting at `from`.
-async fn fill(raw: &RawSocket, buffer: &mut [u8], mut from: usize) -> Result<(), AcceptError> {
+/// Reads from the socket until `buffer[from..]` is full.
+async fn fill_buffer(raw: &RawSocket, buffer: &mut [u8], mut from: usize) -> Result<(), AcceptError> {
     while from < buffer.len() {
         match raw.receive(&mut buffer[from..]) {
             Ok(0) => return Err(AcceptError::Closed),
@@ -90,19 +91,19 @@ fn client_header(address: SocketAddr, common_name: Option<Arc<str>>) -> ProxyHea
 /// The common name of a verified client certificate. It is in PP2_TYPE_SSL, which consists of a byte of flags, four
 /// bytes that are zero if the certificate was verified, and nested values.
 fn common_name(header: &v2::Header<'_>) -> Option<Arc<str>> {
-    const SSL: u8 = 0x20;
-    const COMMON_NAME: u8 = 0x22;
+    const PP2_TYPE_SSL: u8 = 0x20;
+    const PP2_SUBTYPE_SSL_CN: u8 = 0x22;
     /// The client presented a certificate on this connection or in this TLS session.
-    const HAS_CERTIFICATE: [u8; 2] = [0x02, 0x04];
-    let ssl = header.tlvs().filter_map(Result::ok).find(|tlv| tlv.kind == SSL)?;
+    const HAS_CERTIFICATE_FLAGS: [u8; 2] = [0x02, 0x04];
+    let ssl = header.tlvs().filter_map(Result::ok).find(|tlv| tlv.kind == PP2_TYPE_SSL)?;
     let (flags, rest) = ssl.value.split_first()?;
     let (verify, mut rest) = rest.split_at_checked(4)?;
-    if verify != [0; 4] || HAS_CERTIFICATE.iter().all(|bit| flags & bit == 0) {
+    if verify != [0; 4] || HAS_CERTIFICATE_FLAGS.iter().all(|bit| flags & bit == 0) {
         return None;
     }
     while let [kind, high, low, values @ ..] = rest {
         let (value, later) = values.split_at_checked(usize::from(u16::from_be_bytes([*high, *low])))?;
-        if *kind == COMMON_NAME {
+        if *kind == PP2_SUBTYPE_SSL_CN {
             return std::str::from_utf8(value).ok().map(Into::into);
         }
         rest = later;
@@ -128,9 +129,9 @@ mod tests {
         (result, rest[..count].to_vec())
     }
 
-    fn v2(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
+    fn v2_header(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
         let length = u16::try_from(rest.len()).unwrap().to_be_bytes();
-        [&SIGNATURE[..], &[command, family], &length, rest].concat()
+        [&V2_SIGNATURE[..], &[command, family], &length, rest].concat()
     }
 
     #[tokio::test]
@@ -149,14 +150,14 @@ mod tests {
             (b"PROXY TCP4 10.0.0.1 10.0.0.2 4660 1883\r\n".to_vec(), client("10.0.0.1:4660", None)),
             (b"PROXY TCP6 ::1 ::2 4660 1883\r\n".to_vec(), client("[::1]:4660", None)),
             (b"PROXY UNKNOWN\r\n".to_vec(), ProxyHeader::Unknown),
-            (v2(0x21, 0x11, &four), client("10.0.0.1:4660", None)),
-            (v2(0x21, 0x21, &six), client("[::1]:4660", None)),
-            (v2(0x20, 0x00, &[]), ProxyHeader::Local),
-            (v2(0x20, 0x11, &four), ProxyHeader::Local),
-            (v2(0x21, 0x00, &[]), ProxyHeader::Unknown),
-            (v2(0x21, 0x11, &ssl), client("10.0.0.1:4660", Some("dev1"))),
-            (v2(0x21, 0x11, &long), client("10.0.0.1:4660", Some("dev1"))),
-            (v2(0x21, 0x11, &unverified), client("10.0.0.1:4660", None)),
+            (v2_header(0x21, 0x11, &four), client("10.0.0.1:4660", None)),
+            (v2_header(0x21, 0x21, &six), client("[::1]:4660", None)),
+            (v2_header(0x20, 0x00, &[]), ProxyHeader::Local),
+            (v2_header(0x20, 0x11, &four), ProxyHeader::Local),
+            (v2_header(0x21, 0x00, &[]), ProxyHeader::Unknown),
+            (v2_header(0x21, 0x11, &ssl), client("10.0.0.1:4660", Some("dev1"))),
+            (v2_header(0x21, 0x11, &long), client("10.0.0.1:4660", Some("dev1"))),
+            (v2_header(0x21, 0x11, &unverified), client("10.0.0.1:4660", None)),
         ] {
             let (result, rest) = read_from(&[&bytes[..], b"\x10rest"].concat()).await;
             assert_eq!(result.unwrap(), expected);
@@ -166,7 +167,7 @@ mod tests {
 
     #[tokio::test]
     async fn malformed_headers_are_refused() {
-        let cut_short = [&SIGNATURE[..], &[0x21, 0x11, 0xff, 0xff], &[0; 900]].concat();
+        let cut_short = [&V2_SIGNATURE[..], &[0x21, 0x11, 0xff, 0xff], &[0; 900]].concat();
         for bytes in [
             &b"\x10\x0e\x00\x04MQTT\x04\x02\x00\x3c\x00\x02t1"[..],
             b"GET / HTTP/1.1\r\n\r\n",
@@ -175,8 +176,8 @@ mod tests {
             b"PROXY TCP4 ::1 ::2 1 2\r\n",
             &[b"PROXY TCP4 ".to_vec(), vec![b' '; 200]].concat(),
             &cut_short,
-            &v2(0x21, 0x11, &[1, 2, 3]),
-            &v2(0x31, 0x11, &[0; 12]),
+            &v2_header(0x21, 0x11, &[1, 2, 3]),
+            &v2_header(0x31, 0x11, &[0; 12]),
         ] {
             assert!(read_from(bytes).await.0.is_err(), "{bytes:?}");
         }

@@ -90,7 +90,7 @@ impl RawSocket {
         with_stream!(self, stream => net::has_ended(stream))
     }
 
-    fn finish(&self) {
+    fn shutdown_write(&self) {
         with_stream!(self, stream => net::shutdown_write(stream));
     }
 
@@ -140,7 +140,7 @@ impl Socket {
         crate::certificate::end_point_hash(layered.layers.lock().tls()?.peer_certificates()?.first()?)
     }
 
-    /// A socket without layers.
+    /// Creates a socket that carries MQTT directly, without TLS or WebSocket.
     pub(super) fn plain(raw: RawSocket) -> Self {
         Self(match raw {
             RawSocket::Tcp(stream) => Inner::Tcp(stream),
@@ -148,7 +148,7 @@ impl Socket {
         })
     }
 
-    /// A socket with layers.
+    /// Creates a socket that carries MQTT through TLS, WebSocket or both.
     pub(super) fn layered(raw: RawSocket, layers: Layers) -> Self {
         Self(Inner::Layered(Box::new(Layered { raw, layers: Mutex::new(layers) })))
     }
@@ -178,8 +178,8 @@ impl Socket {
         }
     }
 
-    /// Writes MQTT bytes and returns how many were accepted. What a layer has accepted but not written is sent by
-    /// [`Self::try_flush`].
+    /// Writes MQTT bytes and returns how many were accepted. The TLS or WebSocket layer may buffer accepted bytes,
+    /// which [`Self::try_flush`] sends.
     #[inline]
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match &self.0 {
@@ -202,11 +202,12 @@ impl Socket {
         }
     }
 
-    /// The number of bytes that the layers have written, which wraps around on overflow. `None` without layers.
+    /// The number of bytes that the TLS and WebSocket layers have written to the socket. Wraps around on overflow.
+    /// `None` for plain MQTT.
     #[must_use]
     pub fn written_by_layers(&self) -> Option<u32> {
         match &self.0 {
-            Inner::Layered(layered) => Some(layered.layers.lock().written()),
+            Inner::Layered(layered) => Some(layered.layers.lock().bytes_written()),
             _ => None,
         }
     }
@@ -229,12 +230,12 @@ impl Socket {
         }
     }
 
-    /// Whether the layers have pending output.
+    /// Whether the TLS or WebSocket layer has buffered output that is not written to the socket yet.
     #[inline]
     #[must_use]
     pub fn holds_back(&self) -> bool {
         match &self.0 {
-            Inner::Layered(layered) => layered.layers.lock().holds_back(),
+            Inner::Layered(layered) => layered.layers.lock().has_pending_output(),
             _ => false,
         }
     }
@@ -244,17 +245,17 @@ impl Socket {
     #[must_use]
     pub fn unfinished(&self) -> usize {
         match &self.0 {
-            Inner::Layered(layered) => layered.layers.lock().unfinished(),
+            Inner::Layered(layered) => layered.layers.lock().partial_message_bytes(),
             _ => 0,
         }
     }
 
-    /// The approximate memory that the layers use for incomplete input.
+    /// The approximate number of bytes buffered for incomplete TLS records and WebSocket messages.
     #[inline]
     #[must_use]
     pub fn held(&self) -> usize {
         match &self.0 {
-            Inner::Layered(layered) => layered.layers.lock().held(),
+            Inner::Layered(layered) => layered.layers.lock().partial_input_bytes(),
             _ => 0,
         }
     }
@@ -302,18 +303,19 @@ impl Socket {
     /// Sets the size limit for WebSocket frames. The initial limit, before CONNECT, is low.
     pub fn allow_frames(&self, bytes: usize) {
         if let Inner::Layered(layered) = &self.0 {
-            layered.layers.lock().allow_frames(bytes);
+            layered.layers.lock().raise_frame_limit(bytes);
         }
     }
 
-    /// Sends the layers' closing messages and shuts down the writing direction.
+    /// Sends the WebSocket close frame and the TLS `close_notify` alert, if those layers exist, and shuts down the
+    /// writing direction.
     pub fn finish(&self) {
         match &self.0 {
             Inner::Tcp(stream) => net::shutdown_write(stream),
             Inner::Unix(stream) => net::shutdown_write(stream),
             Inner::Layered(layered) => {
                 layered.layers.lock().close(&layered.raw);
-                layered.raw.finish();
+                layered.raw.shutdown_write();
             }
         }
     }

@@ -90,8 +90,8 @@ async fn plain_mqtt_passes_unchanged() {
     thread.join().unwrap();
 }
 
-/// A masked frame of a client.
-fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
+/// Builds a masked WebSocket frame, as a client sends it. `first` is the byte with the FIN bit and the opcode.
+fn masked_frame(first: u8, payload: &[u8]) -> Vec<u8> {
     let mut frame = vec![first];
     match payload.len() {
         short @ 0..126 => frame.push(0x80 | u8::try_from(short).unwrap()),
@@ -105,7 +105,7 @@ fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-fn upgrade(stream: &mut TcpStream) {
+fn upgrade_to_websocket(stream: &mut TcpStream) {
     let request = "GET /mqtt HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\
         Sec-WebSocket-Protocol: mqtt\r\n\r\n";
@@ -122,21 +122,21 @@ fn upgrade(stream: &mut TcpStream) {
 #[tokio::test]
 async fn f57_f58_packet_boundaries_are_independent_of_frames() {
     let (accepted, thread) = accept_from(&options(), |mut stream| {
-        upgrade(&mut stream);
+        upgrade_to_websocket(&mut stream);
         let mut bytes = Vec::new();
         // The first byte in its own frame, an empty frame, and the rest byte by byte.
-        bytes.extend(frame(0x82, &CONNECT[..1]));
-        bytes.extend(frame(0x82, &[]));
-        CONNECT[1..].iter().for_each(|byte| bytes.extend(frame(0x82, &[*byte])));
+        bytes.extend(masked_frame(0x82, &CONNECT[..1]));
+        bytes.extend(masked_frame(0x82, &[]));
+        CONNECT[1..].iter().for_each(|byte| bytes.extend(masked_frame(0x82, &[*byte])));
         // A fragmented message with a ping, an unsolicited pong and an empty fragment in between.
-        bytes.extend(frame(0x02, &[0x30, 5]));
-        bytes.extend(frame(0x89, &[7; 125]));
-        bytes.extend(frame(0x8a, b"unasked"));
-        bytes.extend(frame(0x00, &[]));
-        bytes.extend(frame(0x80, b"\0\x01axx"));
+        bytes.extend(masked_frame(0x02, &[0x30, 5]));
+        bytes.extend(masked_frame(0x89, &[7; 125]));
+        bytes.extend(masked_frame(0x8a, b"unasked"));
+        bytes.extend(masked_frame(0x00, &[]));
+        bytes.extend(masked_frame(0x80, b"\0\x01axx"));
         // One frame with a whole packet and part of a second, and the remaining bytes in the next frame.
-        bytes.extend(frame(0x82, b"\xc0\0\x30\x05\0"));
-        bytes.extend(frame(0x82, b"\x01axx\xc0\0"));
+        bytes.extend(masked_frame(0x82, b"\xc0\0\x30\x05\0"));
+        bytes.extend(masked_frame(0x82, b"\x01axx\xc0\0"));
         for byte in bytes {
             stream.write_all(&[byte]).unwrap();
         }
@@ -162,19 +162,19 @@ async fn invalid_or_text_frames_close_the_connection() {
     let huge = [&[0x82, 0xff][..], &[0x7f; 8], &[1, 2, 3, 4]].concat();
     let over_budget = [&[0x82, 0xff][..], &(MAX_FRAME as u64 + 1).to_be_bytes(), &[1, 2, 3, 4]].concat();
     for (bytes, code) in [
-        (frame(0x81, b"text"), 1003_u16),
+        (masked_frame(0x81, b"text"), 1003_u16),
         (unmasked, 1002),
         (huge, 1009),
         (over_budget, 1009),
-        (frame(0x89, &[0; 126]), 1002),
-        (frame(0x09, b"fragmented ping"), 1002),
-        (frame(0xc2, b"reserved bit"), 1002),
-        (frame(0x83, b"reserved opcode"), 1002),
-        (frame(0x80, b"continues nothing"), 1002),
+        (masked_frame(0x89, &[0; 126]), 1002),
+        (masked_frame(0x09, b"fragmented ping"), 1002),
+        (masked_frame(0xc2, b"reserved bit"), 1002),
+        (masked_frame(0x83, b"reserved opcode"), 1002),
+        (masked_frame(0x80, b"continues nothing"), 1002),
     ] {
         let texts = bytes.clone();
         let (accepted, thread) = accept_from(&options(), move |mut stream| {
-            upgrade(&mut stream);
+            upgrade_to_websocket(&mut stream);
             stream.write_all(&bytes).unwrap();
             let mut close = [0; 4];
             stream.read_exact(&mut close).unwrap();
@@ -190,8 +190,8 @@ async fn invalid_or_text_frames_close_the_connection() {
 #[tokio::test]
 async fn a_close_frame_is_answered() {
     let (accepted, thread) = accept_from(&options(), |mut stream| {
-        upgrade(&mut stream);
-        stream.write_all(&frame(0x88, &1000_u16.to_be_bytes())).unwrap();
+        upgrade_to_websocket(&mut stream);
+        stream.write_all(&masked_frame(0x88, &1000_u16.to_be_bytes())).unwrap();
         let mut close = [0; 4];
         stream.read_exact(&mut close).unwrap();
         close
@@ -205,8 +205,8 @@ async fn a_close_frame_is_answered() {
 #[tokio::test]
 async fn a_flood_of_pings_uses_limited_memory() {
     let (accepted, thread) = accept_from(&options(), |mut stream| {
-        upgrade(&mut stream);
-        let ping = frame(0x89, &[0; 125]);
+        upgrade_to_websocket(&mut stream);
+        let ping = masked_frame(0x89, &[0; 125]);
         let pings = ping.repeat(1000);
         stream.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
         // Send pings without reading, until the server closes the connection.
@@ -235,7 +235,7 @@ impl TlsFiles {
         let authority = Authority::new("test", Clock::machine().now()).unwrap();
         let files = Self { folder, authority };
         files.write("ca.crt", &files.authority.certificate());
-        files.pair("server", &files.authority.server(&["localhost".into()]).unwrap());
+        files.write_certificate_and_key("server", &files.authority.server(&["localhost".into()]).unwrap());
         files
     }
 
@@ -243,7 +243,7 @@ impl TlsFiles {
         fs::write(self.folder.path().join(name), text).unwrap();
     }
 
-    fn pair(&self, name: &str, signed: &Signed) {
+    fn write_certificate_and_key(&self, name: &str, signed: &Signed) {
         self.write(&format!("{name}.crt"), &signed.certificate);
         self.write(&format!("{name}.key"), &signed.key);
     }
@@ -294,7 +294,7 @@ type Stream = StreamOwned<ClientConnection, TcpStream>;
 async fn large_transfers_work_through_tls_and_websocket() {
     let files = TlsFiles::new();
     let options = files.options(files.settings());
-    // One packet: header and content.
+    // The data is a single MQTT packet: five bytes of fixed header, and the body.
     let body = 3 * MAX_FRAME - 5;
     let length = [0, 7, 14, 21].map(|shift| u8::try_from(body >> shift & 0x7f).unwrap());
     let mut bulk = vec![0x30, length[0] | 0x80, length[1] | 0x80, length[2] | 0x80, length[3]];
@@ -311,7 +311,7 @@ async fn large_transfers_work_through_tls_and_websocket() {
                 }
                 let mut got = Vec::new();
                 while got.len() < sent.len() {
-                    got.extend_from_slice(&message(&mut client));
+                    got.extend_from_slice(&read_binary_message(&mut client));
                 }
                 got
             } else {
@@ -333,7 +333,7 @@ async fn large_transfers_work_through_tls_and_websocket() {
     }
 }
 
-fn message(client: &mut Client<Stream>) -> Vec<u8> {
+fn read_binary_message(client: &mut Client<Stream>) -> Vec<u8> {
     match client.read().unwrap() {
         Message::Binary(payload) => payload.to_vec(),
         other => panic!("{other:?}"),
@@ -358,7 +358,7 @@ async fn client_certificates_name_their_user_until_revoked() {
         move |stream: TcpStream| {
             let mut stream = connect(stream);
             let _ = stream.write_all(CONNECT);
-            // Wait for the end or the alert.
+            // Wait until the server closes the connection or sends a TLS alert.
             let _ = stream.read(&mut [0]);
         }
     };
@@ -404,7 +404,7 @@ async fn client_certificates_name_their_user_until_revoked() {
 #[tokio::test]
 async fn each_host_has_its_certificate_and_files_are_reloaded() {
     let files = TlsFiles::new();
-    files.pair("other", &files.authority.server(&["*.example.org".into()]).unwrap());
+    files.write_certificate_and_key("other", &files.authority.server(&["*.example.org".into()]).unwrap());
     let mut settings = files.settings();
     settings.pairs.push((files.path("other.crt"), files.path("other.key")));
     let options = files.options(settings);
@@ -422,7 +422,7 @@ async fn each_host_has_its_certificate_and_files_are_reloaded() {
     assert!(!served("b.a.example.org", &options, &files).await.1, "a wildcard matches one label");
 
     let tls = options.tls.as_ref().unwrap();
-    files.pair("server", &files.authority.server(&["renamed".into()]).unwrap());
+    files.write_certificate_and_key("server", &files.authority.server(&["renamed".into()]).unwrap());
     tls.load_if_changed().unwrap().unwrap().commit();
     assert_eq!(served("renamed", &options, &files).await, (true, true));
     files.write("server.key", "no key");
@@ -496,7 +496,7 @@ async fn only_trusted_proxies_may_report_addresses() {
 fn an_idle_websocket_uses_little_memory() {
     // The size includes tokio's runtime handle, which has 16 bytes because there are two kinds of runtime.
     assert!(size_of::<Socket>() <= 48, "{}", size_of::<Socket>());
-    assert!(layers::size() <= 1024, "{}", layers::size());
+    assert!(layers::idle_websocket_size() <= 1024, "{}", layers::idle_websocket_size());
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 /// The maximum content of a TLS record (RFC 8446 section 5.1), and the size of its header, which rustls also counts.
 const MAX_RECORD_CONTENT: usize = 1 << 14;
-const RECORD_HEADER: usize = 5;
+const RECORD_HEADER_BYTES: usize = 5;
 
 /// TLS settings of a listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -132,7 +132,7 @@ pub(super) struct LoadedTls {
     versions: FileVersions,
 }
 
-/// Changed files that are loaded but not in use yet.
+/// A TLS configuration that was loaded from changed files, but is not in use until [`Renewal::commit`].
 pub struct Renewal {
     tls: Arc<Tls>,
     loaded: LoadedTls,
@@ -152,7 +152,7 @@ impl std::fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Reads the files.
+    /// Loads the certificate, key, CA and CRL files, and builds the TLS server configuration.
     ///
     /// # Errors
     /// Returns the problem with the first unusable file.
@@ -227,24 +227,24 @@ impl Tls {
 
     /// Creates the server side of a connection, and returns it with the configuration that it uses. `max_content` is
     /// the client's record size limit.
-    pub(super) fn connection(
+    pub(super) fn new_connection(
         &self,
         max_content: Option<usize>,
     ) -> Result<(ServerConnection, Arc<LoadedTls>), rustls::Error> {
         let loaded = self.loaded.load_full();
         let mut config = Arc::clone(&loaded.config);
         if let Some(max_content) = max_content.filter(|size| *size < MAX_RECORD_CONTENT) {
-            Arc::make_mut(&mut config).max_fragment_size = Some(max_content + RECORD_HEADER);
+            Arc::make_mut(&mut config).max_fragment_size = Some(max_content + RECORD_HEADER_BYTES);
         }
         let mut connection = ServerConnection::new(config)?;
-        // The caller limits the amount of data.
+        // rustls needs no buffer limit, because the caller limits how much data it writes at a time.
         connection.set_buffer_limit(None);
         Ok((connection, loaded))
     }
 
     /// The result of the handshake of `connection`, which used `loaded`. Fails if the client's certificate is no longer
     /// valid, because a resumed session skips verification.
-    pub(super) fn info(&self, connection: &Connection, loaded: &LoadedTls) -> Result<TlsInfo, rustls::Error> {
+    pub(super) fn handshake_info(&self, connection: &Connection, loaded: &LoadedTls) -> Result<TlsInfo, rustls::Error> {
         let version = match connection.protocol_version() {
             Some(rustls::ProtocolVersion::TLSv1_2) => "1.2",
             _ => "1.3",
@@ -253,7 +253,7 @@ impl Tls {
             return Ok(TlsInfo { version, certificate_user: None, certificate: None });
         };
         let now = loaded.config.time_provider.current_time().ok_or(rustls::Error::FailedToGetCurrentTime)?;
-        let path = verifier.path(leaf, others, now)?;
+        let path = verifier.verified_intermediates(leaf, others, now)?;
         let (chain, ends): (Vec<_>, Vec<_>) = path.iter().chain([leaf]).filter_map(certificate::id_and_expiry).unzip();
         let expires = ends.into_iter().min().filter(|end| end.0 / 1000 > now.as_secs());
         let (expires, authorities) = (expires.ok_or(CertificateError::Expired)?, Arc::clone(&loaded.authorities));
@@ -300,7 +300,7 @@ fn load(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
         resolver.certificates.push(ServerCertificate { names, certified: Arc::new(certified) });
     }
     let verifier = ClientVerifier::new(settings, &intermediates)?;
-    let authorities = verifier.as_ref().map(|verifier| verifier.trusted()).unwrap_or_default();
+    let authorities = verifier.as_ref().map(|verifier| verifier.trusted_certificates()).unwrap_or_default();
     let unreported_crl_expiry = Mutex::new(verifier.as_ref().and_then(|verifier| verifier.crl_expiry));
     if let (Some(issuer), Some(file)) =
         (verifier.as_ref().and_then(|verifier| verifier.unknown_crl_issuer.as_ref()), &settings.crl)
@@ -316,7 +316,8 @@ fn load(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
         None => builder.with_no_client_auth(),
     }
     .with_cert_resolver(Arc::new(resolver));
-    // Resuming a TLS session skips the certificate check. A new ticketer with every load prevents that after a change.
+    // A resumed TLS session skips the certificate check. New ticket keys at every load force a full handshake after the
+    // files change.
     config.ticketer =
         nightjar_crypto::tls_ticketer().map_err(|error| problem("certificate", Path::new("TLS"), error))?;
     let (config, authorities) = (Arc::new(config), Arc::new(authorities));

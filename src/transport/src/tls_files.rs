@@ -31,7 +31,7 @@ pub fn problem(key: &'static str, path: &Path, what: impl std::fmt::Display) -> 
 
 pub(super) fn read_file(key: &'static str, path: &Path) -> Result<Vec<u8>, TlsProblem> {
     access::read_text(path).map(String::into_bytes).map_err(|why| {
-        // DER starts with an ASN.1 SEQUENCE, here with a length of one or two bytes.
+        // Detect a DER file, which starts with an ASN.1 SEQUENCE tag and a length of one or two bytes.
         let mut start = [0; 2];
         let is_der = fs::File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok()
             && matches!(start, [0x30, 0x81 | 0x82]);

@@ -47,7 +47,8 @@ impl RawValue {
         }
     }
 
-    /// Like [`Self::describe`], for an invalid address. Without `://`, it can be a webhook's path or a connection string.
+    /// Like [`Self::describe`], for an invalid address. Masks most of a text without `://`, which may be a secret
+    /// webhook path or a connection string.
     pub(crate) fn describe_address(&self) -> String {
         let cut = self.text().filter(|text| !text.contains("://")).and_then(|text| {
             let shown = network::shown_address(text);
@@ -106,7 +107,7 @@ impl ValueType<bool> for Flag {
 /// A whole number.
 pub(crate) struct Count<T>(pub(crate) RangeInclusive<T>);
 
-/// An upper bound above this is not mentioned in error messages.
+/// Error messages omit a range's upper bound if it is larger than this.
 const MAX_SHOWN_BOUND: i128 = 1_000_000_000_000;
 
 impl<T> ValueType<T> for Count<T>
@@ -166,13 +167,14 @@ where
     }
 }
 
-const DAY: u64 = 86_400_000;
+const DAY_MILLIS: u64 = 86_400_000;
 /// The example in error messages and the manual.
 const EXAMPLE_DURATION: Duration = Duration::from_secs(5);
 const DURATION_UNITS: [(&str, u64); 6] =
-    [("w", 7 * DAY), ("d", DAY), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+    [("w", 7 * DAY_MILLIS), ("d", DAY_MILLIS), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
-/// A duration: `"500ms"`, `"30s"`, `"7d"`. The unit is required, since a bare number would be ambiguous.
+/// `DurationRange(min, max)` accepts a duration within these bounds, such as `"500ms"`, `"30s"` or `"7d"`. The unit is
+/// required, since a bare number would be ambiguous.
 pub(crate) struct DurationRange(pub(crate) Duration, pub(crate) Duration);
 
 impl ValueType<Duration> for DurationRange {
@@ -198,16 +200,16 @@ impl ValueType<Duration> for DurationRange {
 /// A duration in whole seconds that fits the two bytes of a keep alive.
 pub(crate) struct KeepAlive;
 
-const KEEP_ALIVE: DurationRange = DurationRange(Duration::from_secs(1), Duration::from_secs(u16::MAX as u64));
+const KEEP_ALIVE_RANGE: DurationRange = DurationRange(Duration::from_secs(1), Duration::from_secs(u16::MAX as u64));
 
 impl ValueType<u16> for KeepAlive {
     fn read(&self, found: &RawValue) -> Option<u16> {
-        let duration = KEEP_ALIVE.read(found).filter(|duration| duration.subsec_nanos() == 0)?;
+        let duration = KEEP_ALIVE_RANGE.read(found).filter(|duration| duration.subsec_nanos() == 0)?;
         u16::try_from(duration.as_secs()).ok()
     }
 
     fn show(&self, value: &u16) -> String {
-        KEEP_ALIVE.show(&Duration::from_secs(u64::from(*value)))
+        KEEP_ALIVE_RANGE.show(&Duration::from_secs(u64::from(*value)))
     }
 
     fn expected(&self) -> String {
@@ -215,10 +217,11 @@ impl ValueType<u16> for KeepAlive {
     }
 }
 
-/// An optional value. The given keyword means `None`.
-pub(crate) struct OrKeyword<K>(pub(crate) &'static str, pub(crate) K);
+/// An optional setting. `OrKeyword(keyword, inner)` reads `keyword` as `None`, and anything else with the value type
+/// `inner`.
+pub(crate) struct OrKeyword<Inner>(pub(crate) &'static str, pub(crate) Inner);
 
-impl<T, K: ValueType<T>> ValueType<Option<T>> for OrKeyword<K> {
+impl<T, Inner: ValueType<T>> ValueType<Option<T>> for OrKeyword<Inner> {
     fn read(&self, found: &RawValue) -> Option<Option<T>> {
         if found.text() == Some(self.0) { Some(None) } else { self.1.read(found).map(Some) }
     }
@@ -232,10 +235,11 @@ impl<T, K: ValueType<T>> ValueType<Option<T>> for OrKeyword<K> {
     }
 }
 
-/// A value, or "unlimited", which is replaced by the given number so that limits can be compared directly.
-pub(crate) struct OrUnlimited<T, K>(pub(crate) T, pub(crate) K);
+/// A limit that can be turned off. `OrUnlimited(sentinel, inner)` reads `"unlimited"` as the number `sentinel`, so that
+/// callers need no `Option`, and anything else with the value type `inner`.
+pub(crate) struct OrUnlimited<Sentinel, Inner>(pub(crate) Sentinel, pub(crate) Inner);
 
-impl<T: Copy + PartialEq, K: ValueType<T>> ValueType<T> for OrUnlimited<T, K> {
+impl<T: Copy + PartialEq, Inner: ValueType<T>> ValueType<T> for OrUnlimited<T, Inner> {
     fn read(&self, found: &RawValue) -> Option<T> {
         if found.text() == Some("unlimited") { Some(self.0) } else { self.1.read(found) }
     }
@@ -379,7 +383,7 @@ fn parse_quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
 fn parse_size(text: &str) -> Option<u64> {
     let Some((whole, rest)) = text.split_once('.') else { return parse_quantity(text, &SIZE_UNITS) };
     let (fraction, unit) = rest.split_at(rest.find(|character: char| !character.is_ascii_digit())?);
-    // A fraction of a byte is a typo.
+    // Reject a fraction with the unit `B`, such as `1.5B`, because it must be a typo.
     let (_, factor) =
         SIZE_UNITS.iter().find(|(known, factor)| *factor > 1 && known.eq_ignore_ascii_case(unit.trim()))?;
     // Integer arithmetic keeps decimal sizes exact: in floating point, 4.1MB would be 4099999 bytes.

@@ -136,12 +136,12 @@ impl ValueType<String> for UserName {
     }
 }
 
-/// A secret text that is never displayed, and is overwritten when it is dropped.
+/// A secret string that is never displayed, and whose memory is zeroed when it is dropped.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(zeroize::Zeroizing<String>);
 
 impl Secret {
-    /// The text.
+    /// The secret as plain text.
     #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
@@ -154,7 +154,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A secret with a minimum length in bytes.
+/// The value type of a secret. `SecretString(min)` requires at least `min` bytes.
 pub(crate) struct SecretString(pub(crate) usize);
 
 impl ValueType<Secret> for SecretString {
@@ -186,7 +186,7 @@ impl StringList {
         match found {
             RawValue::List(list) => Some(list.clone()),
             RawValue::Untyped(text) if text.is_empty() => Some(Vec::new()),
-            // An array of strings is the same in TOML and in JSON.
+            // The JSON parser reads this, because an array of strings has the same syntax in TOML and in JSON.
             RawValue::Untyped(text) => Some(
                 serde_json::from_str(text)
                     .unwrap_or_else(|_| text.split(',').map(|part| part.trim().to_owned()).collect()),

@@ -6,8 +6,9 @@ use std::fmt::Display;
 /// Parsers stop after this many errors, which bounds the time and memory spent on a file of the wrong kind.
 pub const MAX_COUNTED_ERRORS: usize = 100_000;
 const MAX_SHOWN_ERRORS: usize = 20;
-/// The bytes kept at each end of a long message. The start has the location, and the end often has the cause.
-const KEPT_BYTES: usize = 400;
+/// The number of bytes kept at each end of a long error message. The start has the location, and the end often has the
+/// cause.
+const BYTES_KEPT_AT_EACH_END: usize = 400;
 
 /// Formats the first 20 errors of each file and counts the rest. Each item is the name of a file and one of its errors.
 pub fn error_lines<F: Display + Ord, E: Display>(errors: impl IntoIterator<Item = (F, E)>) -> Vec<String> {
@@ -30,9 +31,12 @@ pub fn error_lines<F: Display + Ord, E: Display>(errors: impl IntoIterator<Item 
 /// Removes the middle of a message that quotes a large part of its input.
 #[must_use]
 pub fn shorten(message: String) -> String {
-    if message.len() <= 3 * KEPT_BYTES {
+    if message.len() <= 3 * BYTES_KEPT_AT_EACH_END {
         return message;
     }
-    let (from, to) = (message.floor_char_boundary(KEPT_BYTES), message.ceil_char_boundary(message.len() - KEPT_BYTES));
+    let (from, to) = (
+        message.floor_char_boundary(BYTES_KEPT_AT_EACH_END),
+        message.ceil_char_boundary(message.len() - BYTES_KEPT_AT_EACH_END),
+    );
     format!("{} [{} bytes omitted] {}", &message[..from], to - from, &message[to..])
 }

@@ -1,6 +1,6 @@
 //! Reads tokens and passwords. Errors never contain the secret.
 
-use super::text::{decode_text, read_text_limited, too_large};
+use super::text::{decode_text, read_text_limited, too_large_message};
 use std::io::{BufRead, Read as _};
 use std::path::Path;
 
@@ -28,16 +28,16 @@ pub fn read_password(path: &Path) -> Result<String, String> {
     Ok(text)
 }
 
-/// Reads a password from the first line of a stream, in the encodings that files can have.
+/// Reads a password from the first line of a stream, in UTF-8 or in UTF-16 with a byte-order mark.
 pub fn read_password_line(input: impl BufRead) -> Result<String, String> {
     let (mut input, mut bytes) = (input.take(MAX_SECRET_BYTES + 1), Vec::new());
     input.read_until(b'\n', &mut bytes).map_err(|error| error.to_string())?;
-    // In UTF-16, that byte is only half of a character.
+    // In UTF-16, the byte `\n` is only half of a character, so read all input before splitting it into lines.
     if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
         input.read_to_end(&mut bytes).map_err(|error| error.to_string())?;
     }
     if input.limit() == 0 {
-        return Err(too_large(MAX_SECRET_BYTES));
+        return Err(too_large_message(MAX_SECRET_BYTES));
     }
     Ok(decode_text(bytes)?.lines().next().unwrap_or_default().to_owned())
 }

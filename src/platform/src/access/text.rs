@@ -32,18 +32,18 @@ pub fn read_text_limited(path: &Path, max_bytes: u64) -> Result<String, String> 
     let file = file.map_err(failed)?;
     let size = file.metadata().map_err(failed)?.len();
     if size > max_bytes {
-        return Err(too_large(max_bytes));
+        return Err(too_large_message(max_bytes));
     }
     let mut bytes = Vec::with_capacity(usize::try_from(size).unwrap_or_default());
     // Pipes and devices report no size, and a regular file can grow.
     file.take(max_bytes.saturating_add(1)).read_to_end(&mut bytes).map_err(failed)?;
     if bytes.len() as u64 > max_bytes {
-        return Err(too_large(max_bytes));
+        return Err(too_large_message(max_bytes));
     }
     decode_text(bytes)
 }
 
-pub(super) fn too_large(max_bytes: u64) -> String {
+pub(super) fn too_large_message(max_bytes: u64) -> String {
     let (limit, unit) = if max_bytes.is_multiple_of(1 << 20) { (max_bytes >> 20, "MiB") } else { (max_bytes, "bytes") };
     format!("is too large: the limit is {limit} {unit}; check that this is the right file")
 }
@@ -64,10 +64,10 @@ pub fn decode_text(bytes: Vec<u8>) -> Result<String, String> {
             [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "UTF-16".to_owned(),
             _ => format!("the byte 0x{:02x}", rest[0]),
         };
-        wrong_encoding(&format!("{found} in line {}", line_number(valid)))
+        wrong_encoding_message(&format!("{found} in line {}", line_number(valid)))
     })?;
     match text.split_once('\0') {
-        Some((before, _)) => Err(wrong_encoding(&format!(
+        Some((before, _)) => Err(wrong_encoding_message(&format!(
             "a NUL byte in line {} (UTF-16 without a byte-order mark, UTF-32 or binary data)",
             line_number(before.as_bytes())
         ))),
@@ -75,17 +75,17 @@ pub fn decode_text(bytes: Vec<u8>) -> Result<String, String> {
     }
 }
 
-fn wrong_encoding(found: &str) -> String {
+fn wrong_encoding_message(found: &str) -> String {
     format!("expected text in UTF-8, found {found}: save the file as UTF-8")
 }
 
 fn utf16_to_utf8(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Vec<u8>, String> {
     let (pairs, odd_byte) = bytes.as_chunks();
-    // A line that `echo >>` has appended in UTF-8 would otherwise decode as arbitrary characters.
+    // Detect a UTF-8 line that `echo >>` has appended to a UTF-16 file. It would decode as arbitrary characters.
     let ends_in_utf8 = matches!(bytes, [.., b'\r' | b' '..=b'~', b'\r' | b' '..=b'~', b'\n']);
     match char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>() {
         Ok(text) if odd_byte.is_empty() && !ends_in_utf8 => Ok(text.into_bytes()),
-        _ => Err(wrong_encoding("UTF-16 that is damaged or mixed with another encoding")),
+        _ => Err(wrong_encoding_message("UTF-16 that is damaged or mixed with another encoding")),
     }
 }
 

@@ -9,7 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-/// Keep-alive for client connections. It is less frequent, because many clients are idle and pay for their traffic.
+/// The idle time before TCP keep-alive probes on client connections. It is long, because many clients are idle and pay
+/// for their traffic.
 pub(super) const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
 const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 const CLIENT_KEEPALIVE_PROBES: u32 = 5;
@@ -90,7 +91,7 @@ fn try_bind(address: SocketAddr) -> io::Result<()> {
 /// called while this process holds the port. Without `/proc`, it detects nothing.
 pub fn ensure_alone(address: SocketAddr) -> io::Result<()> {
     if !can_reuse_port() {
-        // The kernel refuses a second listener itself.
+        // Without `SO_REUSEPORT`, the kernel itself refuses a second listener on the address.
         return Ok(());
     }
     let mut others = overlapping_listeners(address);
@@ -110,7 +111,7 @@ pub fn ensure_alone(address: SocketAddr) -> io::Result<()> {
 
 /// The listening sockets of all processes that overlap with `address`, as `/proc` link targets (`socket:[INODE]`).
 fn overlapping_listeners(address: SocketAddr) -> Vec<String> {
-    const LISTEN: &str = "0A";
+    const TCP_STATE_LISTEN: &str = "0A";
     // The kernel prints an address as 32-bit words in native byte order.
     let hex = |octets: &[u8]| -> String {
         let word = |bytes: &[u8]| format!("{:08X}", u32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]));
@@ -125,7 +126,7 @@ fn overlapping_listeners(address: SocketAddr) -> Vec<String> {
     for line in BufReader::new(table).lines().skip(1).map_while(Result::ok) {
         let fields: Vec<&str> = line.split_whitespace().collect();
         // The table lists all listening sockets before the connections.
-        let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { break };
+        let [_, local, _, TCP_STATE_LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { break };
         let Some((theirs, port)) = local.split_once(':') else { continue };
         let overlaps = theirs == ip || address.ip().is_unspecified() || theirs.bytes().all(|digit| digit == b'0');
         if overlaps && u16::from_str_radix(port, 16) == Ok(address.port()) {

@@ -11,20 +11,21 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// 1 MiB on a 64-bit machine. Only the pages that are used take memory.
+/// The stack size of a coroutine in machine words: 1 MiB on a 64-bit machine. Only the pages that are used take memory.
 const STACK_WORDS: usize = 128 << 10;
 
 thread_local! {
     /// The name of the running coroutine, and the waker of its task.
-    static CURRENT: RefCell<Option<(Arc<str>, Waker)>> = const { RefCell::new(None) };
-    /// Coroutines that have ended. A run starts tens of thousands of threads, and mapping a stack for each is slow.
-    static FINISHED: RefCell<Vec<Generator<'static, (), ()>>> = const { RefCell::new(Vec::new()) };
+    static CURRENT_COROUTINE: RefCell<Option<(Arc<str>, Waker)>> = const { RefCell::new(None) };
+    /// Finished coroutines whose stacks can be reused. A run starts tens of thousands of threads, and mapping a stack
+    /// for each is slow.
+    static REUSABLE_GENERATORS: RefCell<Vec<Generator<'static, (), ()>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// The name of the simulated thread that is running; `None` in a task.
 #[must_use]
 pub fn current_thread() -> Option<Arc<str>> {
-    CURRENT.with_borrow(|current| current.as_ref().map(|(name, _)| Arc::clone(name)))
+    CURRENT_COROUTINE.with_borrow(|current| current.as_ref().map(|(name, _)| Arc::clone(name)))
 }
 
 struct Coroutine {
@@ -38,31 +39,32 @@ impl Coroutine {
         struct ClearCurrentOnDrop;
         impl Drop for ClearCurrentOnDrop {
             fn drop(&mut self) {
-                CURRENT.set(None);
+                CURRENT_COROUTINE.set(None);
             }
         }
         let Some(generator) = &mut self.generator else { return Poll::Ready(()) };
-        CURRENT.set(Some((Arc::clone(&self.name), waker.clone())));
+        CURRENT_COROUTINE.set(Some((Arc::clone(&self.name), waker.clone())));
         let _clear_current = ClearCurrentOnDrop;
         generator.resume();
         if !generator.is_done() {
             return Poll::Pending;
         }
-        FINISHED.with_borrow_mut(|finished| finished.extend(self.generator.take()));
+        REUSABLE_GENERATORS.with_borrow_mut(|finished| finished.extend(self.generator.take()));
         Poll::Ready(())
     }
 }
 
 impl Drop for Coroutine {
     fn drop(&mut self) {
-        // Dropping a suspended generator would unwind it with a panic. The threads of a process that ends do not unwind.
+        // Leak a suspended generator, because dropping it would unwind its stack. The threads of a real process do not
+        // unwind when it ends.
         std::mem::forget(self.generator.take().filter(|generator| !generator.is_done()));
     }
 }
 
-/// Starts a thread in the current process.
+/// Starts a simulated thread in the current simulated process.
 pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
-    let generator = match FINISHED.with_borrow_mut(Vec::pop) {
+    let generator = match REUSABLE_GENERATORS.with_borrow_mut(Vec::pop) {
         Some(mut generator) => {
             generator.init_code(work);
             generator
@@ -79,7 +81,7 @@ pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHan
 
 /// Suspends the current thread until `future` is ready.
 pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
-    let waker = CURRENT.with_borrow(|current| current.as_ref().map(|(_, waker)| waker.clone()));
+    let waker = CURRENT_COROUTINE.with_borrow(|current| current.as_ref().map(|(_, waker)| waker.clone()));
     let waker = waker.expect("a task must not block the simulation: use task::blocking");
     let mut future = pin!(future);
     loop {
@@ -96,7 +98,8 @@ pub(crate) fn sleep(duration: Duration) {
     block_on(async {
         let Some(process) = Process::current() else { return tokio::time::sleep(duration).await };
         if tokio::time::timeout(duration, process.killed()).await.is_ok() {
-            // The caller may be polling for another thread.
+            // The process was killed, so sleeps return at once. Yield anyway, because the caller may be in a loop that
+            // waits for another thread.
             tokio::task::yield_now().await;
         }
     });

@@ -14,12 +14,12 @@ tokio::task_local! {
 /// A simulated process. Tasks that are started within it belong to it.
 #[derive(Debug, Default)]
 pub struct Process {
-    /// `None` after the process was killed.
+    /// The process's tasks, or `None` after the process was killed.
     tasks: Mutex<Option<Vec<AbortHandle>>>,
     threads: Mutex<Vec<AbortHandle>>,
-    on_kill: Notify,
+    kill_notify: Notify,
     /// The tasks that were woken during a pause. `None` unless the process is paused.
-    paused: Mutex<Option<Vec<Waker>>>,
+    wakers_while_paused: Mutex<Option<Vec<Waker>>>,
 }
 
 impl Process {
@@ -56,38 +56,39 @@ impl Process {
         task
     }
 
-    /// Runs blocking `work` on a thread of the process, even after it was killed.
+    /// Runs blocking `work` on a simulated thread of this process, even if the process was killed.
     pub async fn run_on_thread(self: &Arc<Self>, work: impl FnOnce() + Send + 'static) {
-        // The observer of the simulation has seen any panic.
+        // Ignore a panic, because it was already reported to the simulation's `Observer`.
         let _ = self.within(|| crate::simulation::coroutine::spawn("caller", work)).await;
     }
 
-    /// Runs `work` in the process.
+    /// Runs `work` with this process as the current one, so that the tasks and threads that it starts belong to this
+    /// process.
     pub fn within<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(Arc::clone(self), work)
     }
 
     /// Stops all tasks and threads until [`Self::resume`], as SIGSTOP does. Time continues.
     pub fn pause(&self) {
-        self.paused.lock().get_or_insert_default();
+        self.wakers_while_paused.lock().get_or_insert_default();
     }
 
     /// Ends a pause.
     pub fn resume(&self) {
-        let woken = self.paused.lock().take();
+        let woken = self.wakers_while_paused.lock().take();
         woken.into_iter().flatten().for_each(Waker::wake);
     }
 
     /// Whether the process is paused.
     pub fn is_paused(&self) -> bool {
-        self.paused.lock().is_some()
+        self.wakers_while_paused.lock().is_some()
     }
 
     /// Wraps `work`, so that it makes no progress while the process is paused.
     pub fn pausable<F: Future>(self: &Arc<Self>, work: F) -> impl Future<Output = F::Output> + use<F> {
         let (process, mut work) = (Arc::clone(self), Box::pin(work));
         poll_fn(move |context| {
-            if let Some(woken) = &mut *process.paused.lock() {
+            if let Some(woken) = &mut *process.wakers_while_paused.lock() {
                 woken.push(context.waker().clone());
                 return Poll::Pending;
             }
@@ -101,7 +102,7 @@ impl Process {
         let tasks = self.tasks.lock().take();
         tasks.into_iter().flatten().for_each(|task| task.abort());
         self.resume();
-        self.on_kill.notify_waiters();
+        self.kill_notify.notify_waiters();
     }
 
     /// Aborts all threads at their current wait, without unwinding them.
@@ -112,7 +113,7 @@ impl Process {
     /// Returns once the process has been killed.
     pub(crate) async fn killed(&self) {
         if self.tasks.lock().is_some() {
-            self.on_kill.notified().await;
+            self.kill_notify.notified().await;
         }
     }
 }

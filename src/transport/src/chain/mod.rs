@@ -15,9 +15,9 @@ use x509_parser::prelude::{FromDer as _, X509Version};
 use x509_parser::time::ASN1Time;
 
 /// The maximum number of intermediate CAs in a chain.
-const MAX_DEPTH: usize = 6;
+const MAX_INTERMEDIATES: usize = 6;
 /// The maximum number of signature checks per certificate. This bounds the cost of many issuers with the same name.
-const MAX_SIGNATURES: usize = 32;
+const MAX_SIGNATURE_CHECKS: usize = 32;
 
 /// The purpose for which a certificate is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl<'a> Certificate<'a> {
         matches!(self.parsed.version(), X509Version::V1 | X509Version::V2)
     }
 
-    fn check_time(&self, now: UnixTime) -> Result<(), CertificateError> {
+    fn check_validity_period(&self, now: UnixTime) -> Result<(), CertificateError> {
         let now = i64::try_from(now.as_secs()).ok().and_then(|now| ASN1Time::from_timestamp(now).ok());
         let (validity, now) = (self.parsed.validity(), now.ok_or(CertificateError::Expired)?);
         if now < validity.not_before {
@@ -137,7 +137,7 @@ impl<'a> Certificate<'a> {
 }
 
 /// The trusted certificates that may act as CAs. rustls treats every root as a CA, so the others are left out.
-pub(super) fn authorities(trusted: &[CertificateDer<'static>]) -> Result<RootCertStore, rustls::Error> {
+pub(super) fn ca_root_store(trusted: &[CertificateDer<'static>]) -> Result<RootCertStore, rustls::Error> {
     let mut roots = RootCertStore::empty();
     for certificate in trusted {
         if Certificate::parse(certificate)?.may_sign(true, 0) {
@@ -162,17 +162,17 @@ impl ChainVerifier<'_> {
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
     ) -> Result<(), CertificateError> {
-        self.path(leaf, others).map(drop)
+        self.verified_intermediates(leaf, others).map(drop)
     }
 
     /// Like [`Self::verify`], and returns the intermediates between `leaf` and a trusted certificate.
-    pub(super) fn path(
+    pub(super) fn verified_intermediates(
         &self,
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
     ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
         let certificate = Certificate::parse(leaf)?;
-        certificate.check_time(self.now)?;
+        certificate.check_validity_period(self.now)?;
         certificate.check_extensions()?;
         certificate.check_purpose(self.purpose)?;
         // A leaf that is itself in the trust store is accepted regardless of its issuer.
@@ -185,7 +185,7 @@ impl ChainVerifier<'_> {
         let trusted: Vec<Certificate<'_>> =
             self.trusted.iter().filter_map(|trusted| Certificate::parse(trusted).ok()).collect();
         let others: Vec<Certificate<'_>> = others.iter().filter_map(|other| Certificate::parse(other).ok()).collect();
-        let mut signatures = MAX_SIGNATURES;
+        let mut signatures = MAX_SIGNATURE_CHECKS;
         self.find_issuer(&certificate, &trusted, &others, 0, &mut signatures)
     }
 
@@ -204,14 +204,14 @@ impl ChainVerifier<'_> {
                 continue;
             }
             *signatures -= 1;
-            let checked = issuer.check_time(self.now).and_then(|()| issuer.check_extensions());
+            let checked = issuer.check_validity_period(self.now).and_then(|()| issuer.check_extensions());
             if let Err(why) = checked {
                 error = why;
             } else if !issuer.may_sign(is_trusted, below) || !issuer.has_signed(certificate, &self.algorithms) {
                 error = CertificateError::BadSignature;
             } else if is_trusted {
                 return Ok(Vec::new());
-            } else if below < MAX_DEPTH {
+            } else if below < MAX_INTERMEDIATES {
                 let rest = issuer
                     .check_purpose(self.purpose)
                     .and_then(|()| self.find_issuer(issuer, trusted, others, below + 1, signatures));

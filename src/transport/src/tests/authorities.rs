@@ -12,7 +12,7 @@ type Issuer = CertifiedIssuer<'static, KeyPair>;
 
 const YEAR: i64 = 365 * 86_400;
 
-fn now() -> u64 {
+fn unix_seconds() -> u64 {
     rustls::time_provider::DefaultTimeProvider.current_time().unwrap().as_secs()
 }
 
@@ -21,7 +21,7 @@ fn issue(name: &str, issuer: Option<&Issuer>, seconds: i64) -> Issuer {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.serial_number = Some(u64::from(name.as_bytes()[0]).into());
-    params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(now().saturating_add_signed(seconds));
+    params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_seconds().saturating_add_signed(seconds));
     if name != "device" {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     }
@@ -52,13 +52,13 @@ fn revocation_list(issuer: &Issuer, revoked: &[&str]) -> String {
 }
 
 /// A listener that trusts the file or directory `trusted`, and has the CRLs in `crl`.
-fn listener(files: &TlsFiles) -> Options {
+fn listener_options(files: &TlsFiles) -> Options {
     let (client_ca, crl) = (Some(files.path("trusted")), Some(files.path("crl")).filter(|path| path.exists()));
     files.options(TlsSettings { client_ca, client_required: true, crl, ..files.settings() })
 }
 
 /// A client that sends this chain, and resumes its sessions.
-fn device(files: &TlsFiles, chain: &[&Issuer]) -> Arc<ClientConfig> {
+fn client_config(files: &TlsFiles, chain: &[&Issuer]) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(files.authority.certificate().as_bytes()).unwrap()).unwrap();
     let builder = ClientConfig::builder_with_provider(nightjar_crypto::tls_provider());
@@ -87,15 +87,15 @@ async fn connect(options: &Options, config: &Arc<ClientConfig>) -> (Result<TlsIn
 async fn a_certificate_expires_with_its_intermediate_even_in_a_resumed_session() {
     let (files, root) = (TlsFiles::new(), issue("root", None, YEAR));
     files.write("trusted", &root.pem());
-    let options = listener(&files);
+    let options = listener_options(&files);
     let (intermediate, surplus) = (issue("between", Some(&root), 4), issue("surplus", Some(&root), -60));
-    let device = device(&files, &[&issue("device", Some(&intermediate), YEAR), &surplus, &intermediate]);
+    let device = client_config(&files, &[&issue("device", Some(&intermediate), YEAR), &surplus, &intermediate]);
     let end = certificate::summarize(intermediate.der()).unwrap().valid_until;
     for resumes in [false, true] {
         let (found, resumed) = connect(&options, &device).await;
         assert_eq!((found.unwrap().expires(), resumed), (Some(end), resumes));
     }
-    while now() <= end.0 / 1000 {
+    while unix_seconds() <= end.0 / 1000 {
         task::sleep(Duration::from_millis(50)).await;
     }
     let (found, resumed) = connect(&options, &device).await;
@@ -109,13 +109,13 @@ async fn clients_of_a_revoked_ca_are_rejected_whether_it_is_sent_or_trusted() {
     let intermediate = issue("between", Some(&root), YEAR);
     let lower = issue("lower", Some(&intermediate), YEAR);
     let own = issue("device", Some(&lower), YEAR);
-    let innocent = device(&files, &[&issue("device", Some(&root), YEAR), &intermediate]);
+    let innocent = client_config(&files, &[&issue("device", Some(&root), YEAR), &intermediate]);
     for (trusted, chain) in
         [(root.pem(), &[&own, &lower, &intermediate][..]), (root.pem() + &intermediate.pem() + &lower.pem(), &[&own])]
     {
         files.write("trusted", &trusted);
         files.write("crl", &revocation_list(&root, &[]));
-        let (options, device) = (listener(&files), device(&files, chain));
+        let (options, device) = (listener_options(&files), client_config(&files, chain));
         let presented = connect(&options, &device).await.0.unwrap().certificate.unwrap();
         files.write("crl", &revocation_list(&root, &["between"]));
         let tls = options.tls.as_ref().unwrap();
@@ -131,7 +131,7 @@ fn a_crl_from_an_unknown_ca_is_reported() {
     files.write("trusted", &root.pem());
     for (issuer, reported) in [(&root, None), (&issue("other", None, YEAR), Some("CN=other"))] {
         files.write("crl", &revocation_list(issuer, &[]));
-        assert_eq!(listener(&files).tls.unwrap().foreign_revocation_list().as_deref(), reported);
+        assert_eq!(listener_options(&files).tls.unwrap().foreign_revocation_list().as_deref(), reported);
     }
 }
 
@@ -140,11 +140,11 @@ async fn a_changed_file_in_a_ca_directory_is_reloaded() {
     let (files, [old, new]) = (TlsFiles::new(), ["old", "the new one"].map(|name| issue(name, None, YEAR)));
     fs::create_dir(files.path("trusted")).unwrap();
     fs::write(files.path("trusted/a.pem"), old.pem()).unwrap();
-    let options = listener(&files);
+    let options = listener_options(&files);
     fs::write(files.path("trusted/a.pem"), new.pem()).unwrap();
     options.tls.as_ref().unwrap().load_if_changed().unwrap().unwrap().commit();
     for (issuer, is_accepted) in [(old, false), (new, true)] {
-        let device = device(&files, &[&issue("device", Some(&issuer), YEAR)]);
+        let device = client_config(&files, &[&issue("device", Some(&issuer), YEAR)]);
         assert_eq!(connect(&options, &device).await.0.is_ok(), is_accepted);
     }
 }
