@@ -1,19 +1,20 @@
-//! Random rules from every source, and the clients and requests that test them.
+//! Generates random access rules for every source of rules (files, roles, tokens and the HTTP service), and the clients
+//! and requests that test them.
 
 use crate::site::{ADDRESS, LISTENERS, acl};
 use crate::support::Random;
 use serde_json::{Value, json};
 
-/// No mount point, that of the listener `tenant`, and the one that credentials assign.
+/// The possible mount points: none, that of the listener `tenant`, and the one that credentials assign.
 pub(crate) const MOUNT_POINTS: [&str; 3] = ["", "m/", "t/"];
 pub(crate) const TOPICS: [&str; 3] = ["a/x", "a/dyn", "b/x"];
-/// The topic that [`World::with_denies`] denies first.
+/// The topic for which [`World::with_denies`] puts a deny rule before all other rules.
 pub(crate) const SECRET: &str = TOPICS[0];
-/// The stream that every source lets its clients read.
+/// The stream that every source of rules allows its clients to read.
 pub(crate) const OPEN_STREAM: &str = "$stream/open";
-/// Streams for which no source grants both of the necessary permissions.
+/// Streams that no client may read, because the rules grant only one of the two necessary permissions.
 pub(crate) const CLOSED_STREAMS: [&str; 2] = ["$stream/subscribe-only", "$stream/receive-only"];
-/// The first five match [`SECRET`].
+/// The filters that rules and subscriptions use. The first five match [`SECRET`].
 const FILTERS: [&str; 7] = ["#", "a/#", "a/+", "+/x", "a/x", "a/dyn", "b/#"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,12 +57,13 @@ pub(crate) struct Actor {
     pub(crate) will: Message,
 }
 
-/// Every source starts with rules that allow the marker topic `end` and [`OPEN_STREAM`]. They are not stored here.
+/// A random scenario of access rules and clients. Every source of rules also starts with fixed rules, not stored here,
+/// that allow the marker topic `end` and [`OPEN_STREAM`].
 #[derive(Clone, Debug)]
 pub(crate) struct World {
     pub(crate) format: Option<Format>,
     lines: Vec<String>,
-    /// The role of the user `dyn`, highest priority first.
+    /// The ACLs in the role of the user `dyn`, highest priority first.
     acls: Vec<Value>,
     pub(crate) actors: Vec<Actor>,
     /// Whether [`Self::with_denies`] denies [`SECRET`] in the role, and not only in the file.
@@ -76,7 +78,7 @@ fn one_in(random: &mut Random, count: u64) -> bool {
     random.below(count) == 0
 }
 
-/// Two thirds of the rules allow.
+/// Generates `count` rules with `rule`. About two thirds are allow rules.
 fn rules<T>(random: &mut Random, count: usize, rule: impl Fn(&mut Random, bool) -> T) -> Vec<T> {
     let next = |_| {
         let allow = !one_in(random, 3);
@@ -89,7 +91,7 @@ fn insert<T>(rules: &mut Vec<T>, rule: T, random: &mut Random) {
     rules.insert(random.below(rules.len() as u64 + 1) as usize, rule);
 }
 
-/// A filter for topics that include their mount point.
+/// A random filter that matches full topics, which include their mount point.
 fn full_filter(random: &mut Random, filters: &[&str]) -> String {
     let filter = pick(random, filters).replace("dyn", pick(random, &["dyn", "%u", "%c"]));
     format!("{}{filter}", pick(random, &["", "", "+/", "m/"]))
@@ -99,7 +101,7 @@ fn file_rule(random: &mut Random, format: Option<Format>, allow: bool) -> String
     if format == Some(Format::Mosquitto) {
         let start = pick(random, &["pattern", "pattern", "topic", "user ann\ntopic", "user dyn\ntopic"]);
         let access = if allow { pick(random, &["read", "write", "readwrite"]) } else { "deny" };
-        // A deny precedes all allows, so it must not match the marker.
+        // In this format a deny overrides all allows, so skip the filter `#`, which would deny the marker topic.
         return format!("{start} {access} {}", full_filter(random, &FILTERS[usize::from(!allow)..]));
     }
     let who = pick(random, &["everyone", "everyone", "authenticated", "anonymous", "group staff", "client d*"]);
@@ -216,7 +218,8 @@ impl World {
         Self { format, lines, acls, actors, role_denies_secret: format != Some(Format::Rules) || one_in(random, 2) }
     }
 
-    /// Adds a random deny to each source, and puts denies for [`SECRET`] first. These name no prefix.
+    /// Adds a random deny rule to each source of rules, and puts denies for [`SECRET`] first. Those have no prefix such
+    /// as `$share`.
     pub(crate) fn with_denies(mut self, random: &mut Random) -> Self {
         insert(&mut self.lines, file_rule(random, self.format, false), random);
         insert(&mut self.acls, role_rule(random, false), random);
@@ -234,17 +237,18 @@ impl World {
         self
     }
 
-    /// Whether the client's role may allow [`SECRET`] only with a prefix, and no added deny applies to the client.
+    /// Whether none of the denies for [`SECRET`] that [`Self::with_denies`] adds applies to the client. Its role may
+    /// then allow the topic only with a prefix such as `$share`.
     pub(crate) fn is_exempt_from_added_denies(&self, actor: &Actor) -> bool {
         actor.login == Login::Dynsec && actor.listener == "exempt" && !self.role_denies_secret
     }
 
-    /// Whether the client is certain to be denied what no rule allows.
+    /// Whether the client is certainly denied every request that no rule allows.
     pub(crate) fn restricts(&self, actor: &Actor) -> bool {
         self.format.is_some() && actor.listener != "exempt" && actor.credentials["is_superuser"] != true
     }
 
-    /// Adds rules for other clients and other topics to each source.
+    /// Adds rules for other clients and other topics to each source of rules.
     pub(crate) fn with_unrelated_rules(mut self, random: &mut Random) -> Self {
         let lines = match self.format {
             Some(Format::Rules) => {
@@ -261,7 +265,7 @@ impl World {
         self
     }
 
-    /// The text of the file, if it has this format.
+    /// The text of the rules file, if this scenario uses `format`.
     pub(crate) fn file(&self, format: Format) -> Option<String> {
         let [subscribe_only, receive_only] = CLOSED_STREAMS;
         let start = match self.format.filter(|own| *own == format)? {

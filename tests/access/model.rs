@@ -1,6 +1,6 @@
 //! Compares `acl test` with what clients observe under random rules, and checks the effect of added rules.
 //!
-//! `NIGHTJAR_WORLD_ROUNDS` multiplies the number of generated worlds.
+//! `NIGHTJAR_WORLD_ROUNDS` multiplies the number of generated scenarios.
 
 use crate::generate::{
     Actor, CLOSED_STREAMS, Format, Login, MOUNT_POINTS, Message, OPEN_STREAM, SECRET, TOPICS, World,
@@ -33,7 +33,7 @@ enum Action {
         topic: String,
         is_retained: bool,
     },
-    /// Get a recorded message. The filter follows the stream's name, and may be empty.
+    /// Read a message from a stream. The filter follows the stream's name, and may be empty.
     Read {
         filter: &'static str,
         topic: String,
@@ -42,7 +42,7 @@ enum Action {
     Will(Message),
 }
 
-/// Whether each action succeeds with each prefix.
+/// Whether each action succeeds, by topic prefix (such as `$share/g/`) and action.
 type Outcomes = BTreeMap<(&'static str, Action), bool>;
 
 impl Action {
@@ -61,8 +61,8 @@ fn all_topics() -> impl Iterator<Item = String> {
     MOUNT_POINTS.into_iter().flat_map(|mount_point| TOPICS.map(|topic| format!("{mount_point}{topic}")))
 }
 
-/// Reads until the marker and everything expected have arrived, and fails on anything else. `classify` says what a
-/// message counts as.
+/// Reads until the marker message and all `expected` items have arrived, and fails on any other item. `classify`
+/// converts a message to the items that it represents.
 #[track_caller]
 fn expect_exactly<T: Ord + Clone + std::fmt::Debug>(
     client: &mut Client,
@@ -112,7 +112,8 @@ impl Harness {
         for mount_point in MOUNT_POINTS {
             publish(&mut source, &format!("{mount_point}end"), STREAM_MARKER);
         }
-        // Every reader then finds the same messages, and the other checks cover topics without a stream.
+        // Stop recording, so that every reader finds the same messages, and the other checks cover topics without a
+        // stream.
         for stream in CLOSED_STREAMS.iter().chain([&OPEN_STREAM]) {
             site.call(&format!("POST {}/stop", path(stream)));
         }
@@ -210,7 +211,8 @@ impl Harness {
         self.payloads.to_string()
     }
 
-    /// The payload for a client's message, which the witness must receive if it is allowed.
+    /// Returns a unique payload for a client's message. If the message is allowed, records that the witness must
+    /// receive it.
     fn expect_payload_if_allowed(&mut self, actor: &Actor, prefix: &str, message: Message, is_allowed: bool) -> String {
         let payload = format!("{} from {}: {prefix} {message:?}", self.unique_payload(), actor.name);
         if is_allowed {
@@ -273,7 +275,7 @@ impl Harness {
 
     fn check_actor(&mut self, world: &World, actor: &Actor) -> Outcomes {
         println!("{actor:?}");
-        // Only a connection tells `acl test` about a token or a response of the HTTP service.
+        // `acl test` knows a client's token or HTTP service response only while that client is connected.
         let place = format!("&listener={}&address={}", actor.listener, actor.address);
         let offline = actor.credentials.is_null().then(|| self.predict(actor, &place));
         let (mut client, code) = self.connect(actor, None);
@@ -290,7 +292,7 @@ impl Harness {
         predicted
     }
 
-    /// Returns the predictions for each client, after the broker has confirmed them.
+    /// Checks that the broker behaves as `acl test` predicts, and returns the predictions for each client.
     fn check(&mut self, world: &World) -> Vec<Outcomes> {
         self.apply(world);
         let outcomes = world.actors.iter().map(|actor| self.check_actor(world, actor)).collect();
@@ -326,7 +328,8 @@ fn check_streams(world: &World, actor: &Actor, client: &mut Client, predicted: &
     }
     let readers = readers(actor);
     for (id, (filter, qos)) in (FIRST_READER_ID..).zip(readers) {
-        // Below a mount point, no filter and `#` would be the same subscription if their starts were equal too.
+        // Below a mount point, a reader without a filter would be the same subscription as one with `#`, so give it
+        // another start position.
         let name = if filter.is_empty() { format!("{OPEN_STREAM}@1") } else { format!("{OPEN_STREAM}/{filter}") };
         let codes = client.subscribe_many(&[(&name, qos)], &[prop::subscription_id(id)]);
         assert_eq!(codes, [qos], "SUBACK for {name}");
@@ -367,7 +370,8 @@ fn run(nodes: usize) {
                         "an unrelated rule changes {request:?} for {actor:?}"
                     );
                     assert!(before || !after, "a deny grants {request:?} to {actor:?}");
-                    // The prediction for a stream already consists of those for requests without a prefix.
+                    // Skip streams, whose prediction is already derived from the predictions for requests without a
+                    // prefix.
                     if after && topic == SECRET && *prefix != OPEN_STREAM && !world.is_exempt_from_added_denies(actor) {
                         assert!(denied[index][&("", action.clone())], "{request:?} bypasses a deny for {actor:?}");
                     }

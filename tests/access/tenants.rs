@@ -20,7 +20,7 @@ fn sensor(user: &str) -> Connect {
     login(user, "sensor-1").persistent()
 }
 
-/// Leaves a session `sensor-1` with one message for each tenant.
+/// Creates an offline session `sensor-1` with one queued message for each tenant.
 fn queue_for_tenants(site: &Site) {
     for user in TENANTS {
         site.subscribe(0, "tenant", &sensor(user), "#").disconnect();
@@ -112,7 +112,7 @@ fn namespaces_survive_a_kill_a_restore_and_an_import() {
     }
 }
 
-/// The session of `ann` must be new, and must work below `mount_point`.
+/// Asserts that `ann` gets a new session, and that it works below `mount_point`.
 #[track_caller]
 fn expect_new_session(site: &Site, node: usize, mount_point: &str) {
     let mut client = site.subscribe(node, "tenant", &sensor("ann"), "#");
@@ -176,9 +176,9 @@ fn due_messages_wait_while_their_copies_exceed_the_total_limit() {
     let mut client = site.subscribe(0, "plain", &login("bob", "bob"), "marker");
     let messages = (0..10).map(|number| Publish::new("$delayed/2/x", number.to_string()));
     assert_eq!(burst::publish_all(&mut client, messages.chain([Publish::new("$delayed/3/marker", "due")])), 0);
-    // The marker needs no queue, so the others must not hold it up.
+    // The marker message needs no queue space, so the other delayed messages must not hold it up.
     client.expect_payload("due");
-    // The third message has crossed the limit.
+    // The third message has exceeded the total queue limit, so the other seven keep waiting.
     site.wait_count("delayed", 7);
     assert_eq!(site.call("GET queues/a")["queued"], 3);
     let mut readers = readers.map(|reader| site.connect(0, "plain", &reader));

@@ -1,4 +1,4 @@
-//! Users that are removed or disabled, and permissions that only a connection or another node knows.
+//! Removed and disabled users, and permissions that are known only to a client's connection or to another node.
 
 use crate::TIMEOUT;
 use crate::endpoint::Endpoint;
@@ -17,7 +17,7 @@ fn check_delayed_messages(mut site: Site, user: &str, remove: impl Fn(&Site), re
     site.subscribe(0, "plain", &reader, "x").disconnect();
     let mut client = site.connect(site.last(), "plain", &login(user, "author"));
     publish(&mut client, "$delayed/600/x", "later");
-    // The author must be known after a restart too.
+    // The broker must remember which user published the delayed message across a restart.
     site.crash();
     publish(&mut site.connect(site.last(), "plain", &login(user, "author")), "$delayed/4/x", "soon");
     remove(&site);
@@ -106,7 +106,7 @@ fn a_new_dynsec_user_of_the_same_name_inherits_no_queue() {
     expect_no_inheritance(&site, "kim", PASSWORD);
 }
 
-/// A broker from whose password file `ann` was removed with messages in both queues.
+/// Starts a broker, fills both queues of `ann`, and then removes that user from the password file.
 fn without_ann(is_killed: bool) -> Site {
     let mut site = Site::start(&[Setup::default()]);
     fill_queues(&site, "ann");
@@ -231,7 +231,7 @@ fn a_replay_follows_the_token_of_its_destination() {
     assert_eq!(site.replay(), json!({"replayed": 1, "kept": {"denied": 1}}));
     client.expect_payload("t/b");
     client.disconnect();
-    // After a restart, the broker does not know the token. It decides on delivery.
+    // After a restart, the broker does not know the client's token, so it authorizes the message on delivery.
     site.cluster.terminate(0);
     site.start_again();
     assert_eq!(site.replay(), json!({"replayed": 1, "kept": {}}));

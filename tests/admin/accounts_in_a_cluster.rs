@@ -72,7 +72,7 @@ fn operators_log_in_without_a_quorum_and_their_actions_are_recorded() {
     let [mut first, mut second, mut third] = three_nodes(&[]);
     first.add_account("alice", "administrator");
     let earlier = second.log_in("alice");
-    // A node that restarts without a quorum has only its last checkpoint, which the change of accounts has to trigger.
+    // A node that restarts without a quorum knows only its last checkpoint, so a change of accounts must trigger one.
     let is_checkpointed = || {
         let files = std::fs::read_dir(first.broker.data().join("sled")).unwrap().flatten();
         let mut contents = files.filter_map(|file| std::fs::read(file.path()).ok());

@@ -14,7 +14,7 @@ const MAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\na
 const PASSWORDS: &str = "[auth]\npassword_file = \"{folder}/passwords\"\n";
 const RULES: &str = "[access]\nrules = \"{folder}/rules\"\n";
 
-/// A broker with all events, the users `ops` and `ann`, and these access rules in addition to one for `ops`.
+/// Starts a broker with all client events enabled, the users `ops` and `ann`, and `rules` in addition to one for `ops`.
 fn with_rules(rules: &str) -> Broker {
     let users = password_line("ops", "pw") + &password_line("ann", "pw");
     let rules = format!("allow user ops to subscribe, receive on $events/#\n{rules}");
@@ -36,7 +36,7 @@ fn subscriber(broker: &Broker, connect: &Connect, filter: &str) -> Client {
     client
 }
 
-/// The next event that is not about the subscriber `ops` or the readiness check of the test.
+/// Reads the next event, skipping those about the subscriber `ops` and the test's readiness check.
 #[track_caller]
 fn next_event(client: &mut Client) -> Value {
     loop {
@@ -241,7 +241,8 @@ fn dropped_events_cause_no_further_events() {
     let mut ops = subscriber(&broker, &Connect::v5("ops"), "$events/#");
     let mut publisher = broker.v5("publisher");
     publisher.publish("t", "fills the queue", 1);
-    // The second drop is published when a window ends, which is also when the broker looks up the subscribers.
+    // The event for the second drop is published at the end of an aggregation window, when the broker also looks up the
+    // subscribers.
     for _ in 0..4 {
         publisher.publish("t", "x", 1);
         while next_event(&mut ops)["clientid"] != "offline" {}

@@ -201,11 +201,11 @@ fn the_schema_check_detects_mismatches() {
     assert_eq!(check("Severity", json!("mild")).len(), 1);
 }
 
-/// A broker whose requests and answers are all compared with the document that it serves.
+/// An admin API client that checks every request and response against the OpenAPI document that the broker serves.
 struct ValidatingClient {
     admin: AdminClient,
     document: Value,
-    /// The statuses that were seen, by operationId.
+    /// The HTTP statuses received so far, by `operationId`.
     seen: BTreeMap<String, BTreeSet<u16>>,
 }
 
@@ -298,7 +298,7 @@ pub(crate) fn example_of(path: &str) -> String {
     names.iter().fold(path.to_owned(), |path, (parameter, name)| path.replace(parameter, name))
 }
 
-/// Requests that create an item for each list.
+/// Requests that create one item for each list endpoint.
 const SETUP_REQUESTS: &str = r##"
     200 PUT /api/v1/bridges/hub {"address": "mqtt://127.0.0.1:1", "topics": ["out/# out 1", "in/# in 1"]}
     200 PUT /api/v1/roles/r {"acls": [{"acltype": "subscribePattern", "topic": "#", "allow": true}]}

@@ -33,7 +33,7 @@ pub(crate) fn create_offline_session(admin: &AdminClient, id: &str, filter: &str
     });
 }
 
-/// A client that receives one message and never acknowledges it.
+/// Connects a subscriber that receives one message and never acknowledges it.
 fn stalled_subscriber(admin: &AdminClient, id: &str, filter: &str) -> Client {
     let mut client = Connect::v5(id).receive_maximum(1).manual().open(&admin.broker);
     client.subscribe(filter, 1);

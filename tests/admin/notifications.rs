@@ -43,7 +43,7 @@ fn a_cluster_reports_an_alert_once_although_the_sending_node_fails() {
     let published: Value = serde_json::from_str(&subscriber.expect_publish().text()).unwrap();
     assert_eq!(published, events(&server, "bridge_down")[0]);
 
-    // The other nodes read the sender's state at their next check, and save it.
+    // At their next alert check, the other nodes read and save the state of the node that sends notifications.
     for node in [&second, &third] {
         let saved = || std::fs::read_to_string(node.broker.data().join("alert-notices.json")).unwrap_or_default();
         wait_until("the others know", SLOW_TIMEOUT, || saved().contains("bridge_down") && !saved().contains("pager"));

@@ -39,7 +39,7 @@ impl Provider {
         [bearer(&self.token(changes))]
     }
 
-    /// Accepts the tokens of devices, and with `sso` also those of people.
+    /// Returns a broker configuration that accepts the tokens of devices, and with `sso` also those of people.
     fn config(&self, sso: Option<&str>) -> String {
         let issuer = &self.server.origin;
         let sso = sso.map(|roles| format!("sso_issuer = \"{issuer}\"\nsso_audience = \"dashboard\"\n{roles}"));

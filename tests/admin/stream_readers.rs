@@ -99,7 +99,7 @@ fn a_persistent_reader_keeps_its_position_through_a_kill_and_a_repeated_subscrib
     reader.subscribe("$stream/plant@latest", 2);
     expect_numbers(&mut reader, 1..3_000);
     reader.expect_nothing();
-    // Only a new subscription seeks.
+    // Only a new subscription moves the reader's position.
     reader.unsubscribe("$stream/plant@latest");
     reader.subscribe("$stream/plant@2998", 2);
     expect_numbers(&mut reader, 2_998..3_000);

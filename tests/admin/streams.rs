@@ -35,7 +35,8 @@ impl AdminClient {
         self.get("/api/v1/alerts").json()["alerts"].as_array().unwrap().iter().any(|alert| alert["kind"] == kind)
     }
 
-    /// A time that is later than all messages so far, and not later than any to come.
+    /// Waits for the broker's clock to advance. Returns a time that is later than all messages so far, and not later
+    /// than any future one.
     pub(crate) fn next_millisecond(&self, client: &mut Client) -> String {
         let mut probe = || {
             client.publish("plant/clock", "", 1);
@@ -169,7 +170,7 @@ fn a_stream_is_trimmed_by_size_and_age_but_a_lowered_limit_waits() {
     assert!(kept.len() > 400 && kept.iter().all(|item| item["payload"].as_str() == Some(&item["offset"].to_string())));
 
     assert!(admin.ctl(&["stream", "set", "plant", "--max-bytes", "4KiB"]).contains("ctl stream trim plant"));
-    // The same task trims both streams.
+    // One task trims both streams, so the expiry in `brief` shows that it has also run for `plant`.
     admin.broker.v5("publisher").publish("plant/a", "last", 1);
     wait_until("the messages have expired", WAIT_TIMEOUT, || admin.stream("brief")["messages"] == 0);
     assert!(admin.history("stream=plant").len() > 400);
@@ -257,7 +258,7 @@ fn a_nearly_full_disk_trims_streams_and_raises_an_alert() {
     assert_eq!(admin.stream("plant")["first_offset"], 1);
     let other = std::fs::File::create(admin.broker.data().join("another program")).unwrap();
     rustix::fs::fallocate(other, rustix::fs::FallocateFlags::empty(), 0, 300 << 20).unwrap();
-    // More than the free space, in steps that the broker's checks can follow.
+    // Publish more than the free disk space, in steps that are slow enough for the broker's periodic checks.
     for _ in 0..30 {
         wait_until("the stream is trimmed", SLOW_TIMEOUT, || {
             admin.stream("plant")["bytes"].as_u64() < Some(20_000_000)

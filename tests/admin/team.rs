@@ -1,4 +1,4 @@
-//! Shared steps for the tests of accounts, the audit log and notifications.
+//! Helpers for the tests of accounts, the audit log and notifications.
 
 use crate::http::{AdminClient, Response, bearer};
 use crate::support::broker::free_port;
@@ -15,7 +15,7 @@ pub(crate) const SLOW_TIMEOUT: Duration = secs(90);
 /// The header line that authenticates a request.
 pub(crate) type Credential = [String; 1];
 
-/// A trace and a console, which stay open until their credential is revoked.
+/// Two long-lived connections, a trace and an MQTT console, which stay open until their credential is revoked.
 pub(crate) struct Streams {
     trace: TcpStream,
     console: Client,
@@ -66,7 +66,7 @@ impl AdminClient {
         cookie_of(&ok(self.try_log_in(name, PASSWORD)))
     }
 
-    /// The status of a request that every role may send.
+    /// Sends a request that every role may send, and returns the HTTP status.
     pub(crate) fn status_for(&self, credential: &Credential) -> u16 {
         self.request("GET", "/api/v1/listeners", credential, None).status
     }

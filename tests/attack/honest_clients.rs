@@ -15,8 +15,8 @@ pub const USERS: usize = 20;
 const MESSAGE_INTERVAL: Duration = ms(20);
 /// The number of messages that are measured before the attack.
 const BASELINE_MESSAGES: u64 = 600;
-/// Returns the latency that is always tolerated, because the test machine may have other work. A long run has the
-/// machine to itself, and gets a lower value.
+/// Returns the latency that is always tolerated, because the test machine may have other work. The value is lower in a
+/// long test run, which has the machine to itself.
 fn min_tolerated_latency() -> Duration {
     if target::seconds().is_some() { ms(250) } else { secs(2) }
 }

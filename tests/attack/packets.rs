@@ -90,7 +90,7 @@ fn topic_aliases_for_long_topics_use_bounded_memory() {
         client.send_publish(Publish::new("attack/x", "x").prop(prop::topic_alias(65)));
         client.expect_closed_by_broker(&[0x94]);
     }
-    // 64 topics of 60,000 bytes for 20 clients are 75 MiB, which the allocator may keep for the next ones.
+    // 20 clients with 64 topics of 60,000 bytes each need 75 MiB, which the allocator may keep for later clients.
     target.finish(160);
 }
 

@@ -137,7 +137,7 @@ level = "debug"
         println!("memory grew by {grown} MiB; {report}");
     }
 
-    /// Returns whether the attack should continue: for the configured time, or a second.
+    /// Starts the attack's timer. The returned closure is true for the configured duration, or by default for a second.
     pub fn attack_period(&self) -> impl Fn() -> bool + use<> {
         let end = Instant::now() + secs(seconds().unwrap_or(1));
         move || Instant::now() < end
@@ -165,12 +165,12 @@ level = "debug"
         });
     }
 
-    /// A socket from the attacker's address.
+    /// Opens a TCP connection from the attacker's address.
     pub fn socket(&self, port: u16) -> TcpStream {
         connect_from(ATTACKER, port).unwrap()
     }
 
-    /// A scripted client from the attacker's address.
+    /// Opens a connection from the attacker's address, without sending CONNECT.
     pub fn peer(&self, version: u8) -> Client {
         Client::over(Stream::Tcp(self.socket(self.port)), version)
     }
@@ -259,7 +259,7 @@ pub fn send_until_closed(stream: &TcpStream, bytes: &[u8]) -> bool {
     (&*stream).write_all(bytes).is_ok()
 }
 
-/// The ClientHello of a normal client.
+/// The TLS ClientHello of a normal client.
 pub fn client_hello() -> Vec<u8> {
     let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
@@ -287,5 +287,5 @@ pub fn garbage(random: &mut Random, length: u64) -> Vec<u8> {
     (0..length).map(|_| random.next() as u8).collect()
 }
 
-/// In this version the broker closes without a DISCONNECT.
+/// An MQTT version in which the broker closes connections without sending DISCONNECT.
 pub const VERSION_WITHOUT_DISCONNECT: u8 = V311;

@@ -185,7 +185,7 @@ fn endless_http_requests_are_closed() {
     target.finish(32);
 }
 
-/// A flood of bytes after a rejected request. Its event loop must still serve the others.
+/// A flood of bytes after a rejected HTTP request. The event loop must still serve its other connections.
 #[test]
 fn a_flood_after_a_rejected_upgrade_is_cut_off() {
     let target = AttackedBroker::start("connect_timeout = \"2s\"");

@@ -7,7 +7,7 @@ use crate::{RULES, connect, full_topic, login, with_service, writable_topics};
 use serde_json::{Value, json};
 
 const CLOSED: u8 = Connect::CLOSED;
-/// Earlier releases recommended the second format for EMQX 4.
+/// The `http_format` values for EMQX 4 services. Earlier releases recommended the second one.
 const VERSION_4: [&str; 2] = ["emqx4", "go-auth-status"];
 
 fn allow(service: &HttpServer, mut fields: Value) {

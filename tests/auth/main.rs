@@ -43,7 +43,7 @@ fn full_topic(client: &mut Client, observer: &mut Client) -> String {
     observer.expect_payload("where").topic
 }
 
-/// The reason code of CONNACK.
+/// Tries to connect with these credentials, and returns the reason code of CONNACK.
 fn login(broker: &Broker, client_id: &str, user: &str, password: &str) -> u8 {
     Connect::v5(client_id).user(user, Some(password.as_bytes())).open_any(broker).1
 }
@@ -71,7 +71,7 @@ fn signed_token(changes: &Value) -> String {
     token(SECRET, &claims(changes).to_string())
 }
 
-/// Both outputs of a command that must succeed.
+/// Runs `nightjar`, asserts that it succeeds, and returns its standard output and standard error.
 #[track_caller]
 fn nightjar(broker: &Broker, arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));

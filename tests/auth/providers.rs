@@ -28,7 +28,7 @@ impl SigningKey {
         Self { jwk, algorithm: "EdDSA", signer: Box::new(move |message| pair.sign(message).as_ref().to_vec()) }
     }
 
-    /// Like Entra's keys, it has further members and no `alg`.
+    /// An RSA key whose JWK has extra fields and no `alg`, like the keys of Microsoft Entra.
     fn rsa() -> Self {
         let der = PrivatePkcs8KeyDer::from_pem_slice(include_bytes!("../../src/auth/src/test_keys/rsa.pem")).unwrap();
         let pair = RsaKeyPair::from_pkcs8(der.secret_pkcs8_der()).unwrap();
@@ -137,7 +137,7 @@ fn downloads_for_unknown_keys_are_rate_limited() {
         assert_eq!(login(&broker, "c", "jwt", &SigningKey::ed25519(&number.to_string()).token()), 0x86);
     }
     let (downloads, seconds) = (provider.requests().len() as u64, started.elapsed().as_secs());
-    // The first download, those for unknown keys, and the scheduled ones.
+    // Allow the first download, one per five seconds for unknown keys, and a scheduled one per ten seconds.
     assert!(downloads <= 1 + (1 + seconds / 5) + (1 + seconds / 10), "{downloads} in {seconds} s");
 }
 

@@ -6,7 +6,7 @@ use serde_json::json;
 
 const MOUNTED: &str = "mount_point = 't/%u/'\n[mqtt]\nqueue_prefix = true\ndelayed_publish = true\n";
 const DENY: &str = "deny everyone to all on t/+/secret";
-/// Filters for a [`MOUNTED`] listener, each with a part of its warning.
+/// Filters for a [`MOUNTED`] listener, each with a substring of its expected warning, if any.
 const FILTERS: [(&str, Option<&str>); 6] = [
     ("t/%u/data/#", None),
     ("+/ann/state", None),
@@ -115,7 +115,8 @@ fn a_deny_that_a_role_overrides_is_reported_until_it_is_fixed() {
     }
 }
 
-/// Only one such warning is logged per minute, so it also shows that earlier clients have caused none.
+/// Expects a warning about the permissions in this client's credentials. Only one is logged per minute, so this also
+/// shows that earlier clients have caused none.
 #[track_caller]
 fn expect_credentials_warning(broker: &Broker, client_id: &str, part: &str) {
     let line = broker.wait_log(&["WARN", "credentials probably"]);

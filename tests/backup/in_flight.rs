@@ -55,7 +55,8 @@ fn back_up_open_exchanges(port: u16, data: &Path, file: &Path) -> [u16; 2] {
     [first.id, second.id]
 }
 
-/// Completes those exchanges, and checks exactly-once delivery. Returns the packet identifier of the first new message.
+/// Completes the exchanges that `back_up_open_exchanges` left open, and checks exactly-once delivery. Returns the
+/// packet identifier of the first new message.
 fn complete_open_exchanges(port: u16, [first, second]: [u16; 2]) -> u16 {
     // The broker recognizes both a retransmission and a different message that reuses a packet identifier.
     let mut publisher = open("p", port);

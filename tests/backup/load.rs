@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-/// Messages per second.
+/// The publish rate, in messages per second.
 const RATE: u64 = 2_000;
 /// The number of topics. All messages are retained.
 const TOPICS: u64 = 500;

@@ -100,7 +100,8 @@ fn round_trip(count: u32) -> [(&'static str, u64); 3] {
 #[ignore = "a long run"]
 fn two_million_messages_round_trip_in_minutes_with_bounded_memory() {
     let count = std::env::var("MESSAGES").map_or(1_000_000, |count| count.parse().unwrap());
-    // Compare with a quarter of the messages, which is enough to fill the caches. The other three quarters are 200 MiB.
+    // Compare with a run of a quarter of the messages, which already fills the caches. The additional messages total
+    // 200 MiB, far more than the allowed growth.
     for ((what, of_quarter), (_, of_all)) in round_trip(count / 4).into_iter().zip(round_trip(count)) {
         assert!(of_all <= of_quarter + 64, "{what}: {of_quarter} MiB, and {of_all} for four times as many");
     }

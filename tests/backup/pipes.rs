@@ -47,7 +47,7 @@ fn backups_and_exports_can_be_piped() {
     let live = format!("$N ctl --data '{}' backup - | $N store restore - --data live", broker.data().display());
     for (line, data) in [
         (live.as_str(), "live"),
-        // The copy is made on the file system of the data directory.
+        // The temporary copy of the input goes to the data directory's file system, so `TMPDIR` is not needed.
         ("cat backup | TMPDIR=/nonexistent $N store restore - --data existing", "existing"),
         ("cat backup | TMPDIR=/nonexistent $N store restore - --data new/nested", "new/nested"),
         ("$N store restore - --data redirected < backup", "redirected"),

@@ -18,7 +18,7 @@ fn export_damaged(data: &Path) -> (String, usize) {
     (export, count)
 }
 
-/// Flips a bit in each copy of this text in the tables.
+/// Flips a bit in each occurrence of `text` in the database files.
 fn damage(data: &Path, text: &str) {
     let file = data.join("sled/db");
     let mut bytes = fs::read(&file).unwrap();

@@ -15,11 +15,11 @@ fn a_response_with_correlation_data_returns_to_the_requester() {
     publish(broker.port(), "ask", "question", 1);
     let mut request = responder.expect_payload("question");
     assert!(request.props.iter().any(|found| found.0 == prop::USER), "the request has a loop stamp: {request:?}");
-    // Responders copy properties that they do not know.
+    // Like many responders, copy the request's properties into the response, including unknown ones.
     (request.topic, request.payload, request.id) = ("answer".to_owned(), b"answer".to_vec(), 0);
     responder.publish_as(request);
     requester.expect_payload("answer");
-    // A forged or copied stamp in a client's message has no effect here.
+    // A forged or copied loop detection stamp in an ordinary client's message has no effect.
     let mut client = broker.v5("client");
     let stamped = Publish::new("answer", "forged").qos(1).prop(prop::user("nightjar", "1/2/3/4"));
     client.publish_as(stamped);

@@ -60,9 +60,9 @@ impl Remote for Mosquitto {
         Mosquitto::port(self)
     }
 
-    /// After a disconnect mosquitto repeats messages in another order (observed within one connection). After a restart
-    /// it repeats QoS 2 messages in flight. It also repeats a released QoS 2 message if two connections in a row end
-    /// before it has repeated its PUBREL; the proxy detects that.
+    /// Mosquitto's guarantee is weaker in three ways. After a disconnect, it resends messages in another order. After a
+    /// restart, it repeats QoS 2 messages that were in flight. It also repeats a released QoS 2 message if two
+    /// connections in a row end before it has resent the PUBREL; the proxy detects that case.
     fn guarantee(&self) -> Guarantee {
         if self.restarts() == 0 { Guarantee::Unordered } else { Guarantee::AtLeastOnce }
     }
@@ -99,7 +99,8 @@ fn bridge_config(name: &str, port: u16, rules: &str, lines: &str) -> String {
     )
 }
 
-/// Whether the bridge is connected with client ID number `name`, which implies that it has ended its previous session.
+/// Whether the bridge is connected with the client ID `crash{name}`, which implies that it has ended its previous
+/// session.
 fn is_connected_as(broker: &Broker, name: u64) -> bool {
     let mut client = super::subscriber(broker.port(), "looks", &["$SYS/broker/connection/hub/session"]);
     client.expect_publish().text().contains(&format!("\"crash{name}\""))
@@ -185,20 +186,20 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
     }
     let [ours, theirs] = proxy.republished();
     assert!(ours.is_empty(), "the bridge published these twice: {ours:?}");
-    // Duplicates from two sessions or filters are detected by stamps, which do not survive a kill, and which mosquitto
-    // does not add.
+    // The bridge detects duplicates from two sessions or filters by their loop detection stamps. That does not work
+    // across a kill, and mosquitto adds no stamps.
     let has_changed = events.contains(&Event::NewClientId) && remote.guarantee() != Guarantee::InOrder;
     let guarantee = if third.is_some() || has_changed { Guarantee::AtLeastOnce } else { remote.guarantee() };
     let again = if guarantee == Guarantee::Unordered { theirs } else { HashSet::new() };
-    // A mosquitto that was restarted also repeats messages to the clients that receive them there.
+    // A restarted mosquitto also repeats messages to its own subscribers.
     let repeats_out = third.is_some() || remote.guarantee() == Guarantee::AtLeastOnce;
     let out_guarantee = if repeats_out { Guarantee::AtLeastOnce } else { Guarantee::InOrder };
     out.iter().for_each(|stream| check(stream, out_guarantee, &HashSet::new()));
     inbound.iter().for_each(|stream| check(stream, guarantee, &again));
     wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
     let Some(third) = third else { return streams.check_retained_values(&[here, there]) };
-    // Mosquitto retains whichever copy arrives last, until a bridge reconnects. Its own values have no timestamp, so
-    // only ours are checked.
+    // Until a bridge reconnects, mosquitto retains whichever copy arrived last. Values published at mosquitto have no
+    // timestamp, so only those published at Nightjar are checked.
     proxy.cut();
     streams.check_outbound_retained_values(&[here, there, third.port()]);
 }

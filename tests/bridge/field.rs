@@ -98,8 +98,8 @@ fn expect_one_copy_on_each_side(round: &str, one: u16, other: u16) {
     }
 }
 
-/// Publishes on two brokers that bridge to each other without stamps, until both have detected the loop. Until then,
-/// each message arrives one to three times.
+/// Publishes on two brokers that bridge to each other without loop detection stamps, until both have detected the loop.
+/// Until then, each message arrives one to three times.
 #[track_caller]
 fn detect_the_loop(brokers: [&Broker; 2]) {
     let mut seen = brokers.map(|broker| subscriber(broker.port(), "seen", &["circle/#"]));

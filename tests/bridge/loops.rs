@@ -111,7 +111,7 @@ fn nightjar(tables: &str) -> Broker {
     Broker::configured(&config(tables), &[])
 }
 
-/// Without stamps, a message may arrive three times until its broker has evidence of the loop.
+/// Without loop detection stamps, a message may arrive three times until its broker has detected the loop.
 fn wait_for_loop_detection(brokers: &[&Broker], version: &str) {
     wait_until("all brokers have detected the loop", WAIT_TIMEOUT, || {
         let topic = format!("joined/{}", super::support::broker::free_port());
@@ -120,7 +120,7 @@ fn wait_for_loop_detection(brokers: &[&Broker], version: &str) {
     });
 }
 
-/// Three brokers in a ring, each with a bridge to the next.
+/// Tests three brokers in a ring, each with a bridge to the next.
 fn run_ring(version: &str) {
     let lines = format!("version = \"{version}\"");
     let (first, second, third) = (nightjar(""), nightjar(""), nightjar(""));
@@ -150,7 +150,7 @@ fn a_ring_of_three_delivers_once_with_mqtt_3_1_1() {
     run_ring("3.1.1");
 }
 
-/// Two bridges of one broker to one hub.
+/// Tests a broker that has two bridges to the same hub.
 fn run_two_bridges_to_one_hub(version: &str) {
     let hub = nightjar("");
     let lines = format!("version = \"{version}\"");
@@ -172,7 +172,7 @@ fn two_bridges_to_one_hub_deliver_once_with_mqtt_3_1_1() {
     run_two_bridges_to_one_hub("3.1.1");
 }
 
-/// Two brokers that each have a bridge to one mosquitto.
+/// Tests two brokers that each have a bridge to the same mosquitto.
 fn run_star_around_mosquitto(version: &str) {
     // Mosquitto would drop messages that are queued for the counting client.
     let hub = Mosquitto::with("max_queued_messages 0\nmax_inflight_messages 1000\n");

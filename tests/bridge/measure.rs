@@ -75,7 +75,7 @@ impl MeasuredBroker {
     }
 }
 
-/// A remote that accepts everything.
+/// Starts a mosquitto that accepts all messages, as the remote broker.
 fn start_remote() -> Mosquitto {
     Mosquitto::with("max_queued_messages 0\nmax_inflight_messages 1000\nset_tcp_nodelay true\nsys_interval 1\n")
 }

@@ -110,7 +110,7 @@ fn a_truncated_replay_does_not_overwrite_newer_values_at_the_remote() {
     last.expect_payload("new");
     proxy.up();
     expect_value([broker.port(), remote.port()], "t/0", Some("new"));
-    // Wait until the replay is over.
+    // Wait until the replay of retained messages is over.
     last.expect_nothing_for(ms(3_000));
 }
 
@@ -278,7 +278,7 @@ fn overlapping_rules_forward_a_retained_message_once_even_after_a_change() {
         broker.reload();
         assert_eq!(there.expect_payload("ours").qos, 2);
         here.expect_payload("theirs");
-        // Wait until the replays are over.
+        // Wait until the replays of retained messages are over.
         there.expect_nothing_for(ms(2_500));
         broker.configure(&config(&hub(remote.port(), r##"["# both 0", "t/# both 2", "t/+ both 1"]"##, &lines)));
         broker.reload();
@@ -303,7 +303,7 @@ fn values_that_a_full_queue_has_dropped_are_sent_again_and_no_others() {
     }
     let mut same = subscriber(remote.port(), "same", &["t/same"]);
     same.expect_payload("old");
-    // Wait until the replay is over.
+    // Wait until the replay of retained messages is over.
     same.expect_nothing_for(ms(2_000));
     proxy.down();
     wait_state(&broker, "0");

@@ -1,4 +1,4 @@
-//! Misbehaving remotes. Each must affect only its own bridge.
+//! Remote brokers that violate the protocol, hang or refuse connections. Each must affect only its own bridge.
 
 use super::support::broker::free_port;
 use super::support::{Broker, Proxy, SILENCE_TIMEOUT, ms, secs, wait_until};
@@ -281,7 +281,7 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
 
 #[test]
 fn a_remote_that_lost_its_session_gets_all_messages() {
-    // The remote loses its data at each kill, so nothing may be treated as a repetition.
+    // The remote loses its data at each kill, so the bridge must not treat any of its messages as a duplicate.
     let mut remote = Broker::with(&["store.durability=memory"]);
     let broker = start_bridged(&hub(remote.port(), r##"["a/# both 2"]"##, ""));
     for round in 0..5 {

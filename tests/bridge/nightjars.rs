@@ -138,7 +138,7 @@ fn removing_a_bridge_deletes_its_state_and_remote_session() {
     // The remote has no session either.
     let old = super::support::Connect::v5("theirs").persistent().open(&remote);
     assert!(!old.resumed());
-    // The client identifier of the bridge stays reserved here.
+    // The bridge's local client ID stays reserved at this broker.
     let refused = super::support::Connect::v5("$bridge/hub").open_any(&broker);
     assert_eq!(refused.1, 0x85);
 }

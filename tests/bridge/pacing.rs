@@ -57,7 +57,7 @@ fn a_refused_topic_waits_in_order_while_others_flow_and_survives_a_kill() {
         if is_killed {
             broker.start_again();
         }
-        // After a kill, the other topic may be repeated.
+        // After a kill, messages on the other topic may be repeated.
         let limited = std::iter::repeat_with(|| expect_accepted(&accepted, 1)[0]).filter(|number| *number < 100);
         assert_eq!(Vec::from_iter(limited.take(20)), Vec::from_iter(0..20), "QoS {qos}");
         wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);

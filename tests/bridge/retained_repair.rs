@@ -50,7 +50,7 @@ fn an_out_rule_resends_only_the_values_that_a_crash_has_reverted() {
         assert_eq!(resent, BTreeSet::from(expected), "MQTT {version}");
         wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
         reconnect(&broker, &link);
-        // The verification starts at the first periodic check.
+        // The bridge starts to verify the remote's retained messages at its first periodic check.
         there.expect_nothing_for(secs(1) + SILENCE_TIMEOUT);
         publish(broker.port(), "site/0", "not retained", 1);
         there.expect_payload("not retained");
@@ -74,7 +74,8 @@ fn a_power_cut_of_both_brokers_is_repaired() {
     let mut client = broker.v5("client");
     retain_all(&mut client, 3, "new");
     wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
-    // The sync of this message makes the acknowledgements durable, usually before the bridge has saved its values.
+    // Syncing this message also makes the remote's acknowledgements durable, usually before the bridge has saved which
+    // retained values it has sent.
     client.retain("other", "value", 1);
     broker.kill();
     remote.kill();

@@ -253,7 +253,7 @@ fn test_server(server: &Server) -> String {
     cells.push(yes(receives_payload(&mut late, "kept")).to_owned());
     let lacks = limitations(&broker);
 
-    // This broker is killed while it has messages for the remote.
+    // Kill the local broker while it has messages for the remote.
     let mut client = broker.v5("client");
     (0..COUNT).for_each(|number| assert!(client.publish("out/n", number.to_string(), 1) < 0x80));
     broker.kill();

@@ -40,13 +40,13 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Connects to one of these ports.
+/// Connects to the first of these ports that accepts the client.
 fn open(connect: &Connect, ports: &[u16]) -> Option<Client> {
     ports.iter().find_map(|port| connect.try_open(*port, secs(5)))
 }
 
-/// Publishes on one of the `ports` while it is `running`, and until the last message is acknowledged. After a disconnect it continues
-/// with the unacknowledged message, with the same session and identifier.
+/// Publishes through one of `ports` while `running` is set, and then until the last message is acknowledged. After a
+/// disconnect, resends the unacknowledged message with the same session and packet identifier.
 fn publish(ports: &[u16], stream: &Stream, running: &AtomicBool, stopped: &AtomicBool) {
     let connect = Connect::v5(&format!("publishes {}", stream.topic)).persistent();
     let (mut next, is_retained) = (0, stream.topic.ends_with("kept"));
@@ -208,7 +208,7 @@ pub(crate) fn check(stream: &Stream, guarantee: Guarantee, republished: &HashSet
     assert!(next >= acknowledged, "{}: {acknowledged} were acknowledged, {next} arrived", stream.topic);
 }
 
-/// The streams in both directions: one at QoS 1, one at QoS 2, and one of retained values.
+/// The message streams in both directions. Each direction has one at QoS 1, one at QoS 2, and one of retained values.
 pub(crate) struct Streams {
     pub(crate) out: [Stream; 2],
     pub(crate) inbound: [Stream; 2],

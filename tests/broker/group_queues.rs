@@ -242,8 +242,8 @@ fn a_reload_that_grants_access_delivers_skipped_jobs() {
     two.expect_nothing();
 }
 
-/// A group's empty queue is deleted a few seconds after its last persistent member leaves. The next queue restarts its
-/// sequence numbers at 1.
+/// A group's empty queue is deleted a few seconds after its last persistent member leaves. A recreated queue restarts
+/// its sequence numbers at 1.
 #[test]
 fn a_recreated_queue_is_read_from_its_start() {
     let broker = Broker::start();

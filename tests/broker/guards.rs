@@ -146,7 +146,8 @@ fn data_files_are_accessible_only_to_their_owner() {
     Connect::v5("away").persistent().open(&broker).subscribe("t", 1);
     broker.v5("p").publish("t", "a secret", 1);
     broker.terminate();
-    // Loosen the modes, as copying does. The broker must not change files that are not its own.
+    // Loosen the file permissions, as copying the directory would. The broker must not change files that are not its
+    // own.
     let other = broker.data().join("server.crt");
     std::fs::create_dir(broker.data().join("backups")).unwrap();
     for name in ["server.crt", "admin.token", "backups/nightjar-1.backup"] {

@@ -287,7 +287,7 @@ fn a_renewed_certificate_is_loaded_without_disconnects() {
     assert_eq!(after.recv(), Packet::Pingresp);
 }
 
-/// One connection for each transport.
+/// Opens one connection over each transport.
 fn each_transport(broker: &Broker, ca: &str, port: u16) -> [(&'static str, Stream); 4] {
     let plain = || Stream::tcp(broker.port());
     let tls = || Stream::tcp(port).tls(ca, None);

@@ -10,7 +10,8 @@ fn growth_mib(broker: &Broker, before: u64) -> u64 {
     broker.resident_kib().saturating_sub(before) >> 10
 }
 
-/// The budget is a quarter of the high watermark, 16 MiB. 300 incomplete packets of 64 KiB exceed it.
+/// The memory budget for client buffers is 16 MiB, a quarter of the high watermark. 300 incomplete packets of 64 KiB
+/// exceed it.
 #[test]
 fn incomplete_packets_share_a_memory_limit() {
     let broker = Broker::with(&["limits.memory_high_watermark=64MiB"]);

@@ -299,7 +299,7 @@ fn a_revoked_certificate_ends_its_connections() {
     let mut other = Connect::v5("kept").open_over(tls(kept));
     let mut plain = broker.v5("plain");
     broker.write("crl", &authority.revocations(&[lost.2]));
-    // A mistake elsewhere delays the new list but does not discard it.
+    // An unrelated configuration error postpones the new revocation list, but does not discard it.
     broker.configure(&format!("{config}[limits]\nmax_connections = \"many\"\n"));
     assert!(broker.reload().contains("not reloaded"));
     clients.iter_mut().for_each(Client::ping);

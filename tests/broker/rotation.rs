@@ -41,7 +41,7 @@ fn a_listener_keeps_its_certificate_until_the_new_pair_is_complete() {
     broker.start_again();
     let connect =
         |id, ca: &Authority| Connect::v5(id).open_over(Stream::tcp(broker.port()).tls(&ca.certificate(), None));
-    // The watcher must not apply this edit, which would turn TLS off.
+    // The credential file watcher must not apply this configuration edit, which would turn TLS off.
     broker.configure(MAIN_LISTENER);
     let renewed = new.sign("second", 2);
     broker.write("secret/crt", &renewed.certificate);

@@ -39,7 +39,8 @@ fn an_unacknowledged_message_does_not_block_others_after_identifiers_wrap() {
                     worker.ack(PUBACK, message.id);
                     last = message.id;
                 } else {
-                    // The next identifier was in use, so this message got a substitute. Leave it unacknowledged too.
+                    // The next packet identifier was in use, so this message got another one. Leave it unacknowledged
+                    // too.
                     open.push((message.id, text));
                 }
             }

@@ -36,7 +36,7 @@ fn a_session_is_bound_to_its_user_on_every_node() {
     }
 }
 
-/// The detach of a clean session is deferred, which the next connection must not notice.
+/// The broker removes a disconnected clean session with a delay, which the next connection must not notice.
 #[test]
 fn a_client_id_is_free_after_a_clean_disconnect() {
     let folder = tempfile::tempdir().unwrap();
@@ -164,7 +164,7 @@ struct Session {
     received: BTreeSet<String>,
 }
 
-/// The rules, roles and sessions.
+/// The expected state of the access rules, roles and sessions.
 #[derive(Default)]
 struct Model {
     is_dynsec_enabled: bool,
@@ -250,7 +250,7 @@ impl World {
         outcome.expect("the condition held")
     }
 
-    /// A client that may do everything.
+    /// Connects a client that has all permissions.
     fn admin_client(&self, node: usize) -> Client {
         self.cluster.connect_client(node, &Credentials::password("helper", "helper's").login(""))
     }

@@ -17,7 +17,7 @@ use streams::{Guarantee, Streams, check, number_from_env};
 
 const STATE_TOPIC: &str = "$SYS/broker/connection/hub/state";
 
-/// A client of the broker on this port, subscribed with QoS 2.
+/// Connects a client to the broker on this port, and subscribes it at QoS 2.
 #[track_caller]
 fn subscribe_at_port(port: u16, name: &str, filter: &str) -> Client {
     let mut client = mosquitto::open(port, &Connect::v5(name));
@@ -25,7 +25,7 @@ fn subscribe_at_port(port: u16, name: &str, filter: &str) -> Client {
     client
 }
 
-/// The states that a client receives until the link is up and no more arrive.
+/// Reads bridge state messages until the bridge is connected and no more arrive, and returns them.
 #[track_caller]
 fn states_until_connected(client: &mut Client) -> Vec<String> {
     let mut seen = vec![client.expect_publish().text()];
@@ -135,7 +135,7 @@ fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
     assert_eq!(first_times, all, "at QoS 1");
 }
 
-/// `NIGHTJAR_BRIDGE_ROUNDS` (2) rounds; `NIGHTJAR_BRIDGE_SEED` repeats a run.
+/// `NIGHTJAR_BRIDGE_ROUNDS` sets the number of rounds (default 2), and `NIGHTJAR_BRIDGE_SEED` repeats a run.
 #[test]
 fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
     let seed = number_from_env("NIGHTJAR_BRIDGE_SEED", crate::support::seed());
@@ -159,7 +159,8 @@ fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
     streams.check_retained_values(&[&ports[..], &[remote.port()]].concat());
 }
 
-/// A message for a bridge gets a stamp, and its retransmission gets a different one.
+/// A message for a bridge gets a loop detection stamp. Its retransmission gets a different stamp, but must still be
+/// recognized as a duplicate.
 #[test]
 fn a_qos2_message_that_is_repeated_at_another_node_crosses_the_bridge_once() {
     let remote = Broker::start();

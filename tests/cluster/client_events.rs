@@ -4,7 +4,7 @@ use crate::support::{Broker, Client, Connect, ms, secs, wait_until};
 use crate::{Cluster, leave_session, subscriber};
 use serde_json::{Value, json};
 
-/// These fields of the next event that is not about a subscriber of the test.
+/// Reads the next event that is not about one of the test's subscribers, and returns these fields of it.
 #[track_caller]
 fn next_event(client: &mut Client, fields: &[&str]) -> Value {
     loop {

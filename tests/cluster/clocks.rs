@@ -20,7 +20,7 @@ fn a_wrong_clock_on_the_only_voter_expires_nothing() {
     let mut cluster = start_with_clocks(Cluster::prepare_with(3, &["store.shards=1"]));
     let keep = Connect::v5("keep").clean(false).expiry(SIX_HOURS);
     leave_session(&cluster, 0, &keep, "queued");
-    // The founder keeps its votes.
+    // The node that leads after the cluster has formed remains the voter during the drain.
     let voter = cluster.leader(0).expect("a leader");
     let others = cluster.others(voter);
     cluster.ctl(voter, &["cluster", "drain", &format!("n{}", others[0] + 1), "--wait"]);

@@ -32,7 +32,7 @@ pub(crate) struct Cluster {
 /// The network between the nodes.
 #[derive(Debug)]
 enum Net {
-    /// Links that cannot be cut.
+    /// Direct connections, which the test cannot cut.
     Plain,
     Links(Links),
     NetworkNamespaces(NetworkNamespaces),
@@ -114,7 +114,7 @@ impl Cluster {
         std::fs::write(&path, config + lines).expect("write the config");
     }
 
-    /// Starts all nodes, and waits until they serve and vote.
+    /// Starts all nodes, and waits until they accept clients and the Raft groups have their voters.
     #[track_caller]
     pub(crate) fn start_all(mut self) -> Self {
         self.launch_all();
@@ -169,7 +169,7 @@ impl Cluster {
         self.ctl(node, &["cluster", "status"])
     }
 
-    /// The JSON answer of a node to `nightjar ctl`.
+    /// Runs `nightjar ctl` at a node, and returns its JSON output.
     pub(crate) fn ctl(&self, node: usize, arguments: &[&str]) -> Value {
         serde_json::from_slice(&self.ctl_output(node, arguments).stdout).unwrap_or(Value::Null)
     }
@@ -306,7 +306,7 @@ impl Cluster {
         self.nodes.len()
     }
 
-    /// All nodes but this one.
+    /// The indexes of all nodes except `node`.
     pub(crate) fn others(&self, node: usize) -> Vec<usize> {
         (0..self.count()).filter(|other| *other != node).collect()
     }
@@ -343,7 +343,7 @@ impl Cluster {
         }
     }
 
-    /// Opens all links.
+    /// Restores all links between nodes.
     pub(crate) fn heal(&self) {
         (0..self.count()).for_each(|node| self.set_links_of(node, LinkMode::Open));
     }

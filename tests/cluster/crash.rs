@@ -23,10 +23,10 @@ const SHORT_RUN_LIMIT: Duration = secs(60);
 
 /// With a small journal, a node that lags for seconds needs a snapshot.
 const SMALL_JOURNAL: &[&str] = &["store.segment_size=1MiB", "store.journal_budget=8MiB"];
-/// Messages of 100 KB that are published while a link is slow: more than the journal keeps.
+/// The number of 100 KB messages that are published while a link is slow, which is more than the journal keeps.
 const LARGE_MESSAGES: usize = 80;
 
-/// Sessions that receive a probe. With this many, most likely all shards are covered.
+/// The number of sessions that receive each probe message. With this many, most likely all shards are covered.
 const PROBE_SESSIONS: usize = 64;
 
 pub(crate) fn from_env(name: &str) -> Option<u64> {
@@ -143,7 +143,7 @@ impl Fault {
     }
 }
 
-/// How long clients were not served.
+/// How long clients were not served after a fault.
 #[derive(Clone, Copy, Debug)]
 struct Outage {
     /// The time until another node acknowledged a message from its own client to sessions in all shards.
@@ -207,7 +207,7 @@ fn run(rounds: u64, network: Network) {
         let fault = if short { Fault::Kill } else { Fault::random_choice(network, &mut random) };
         let node = if short { random.below(3) as usize } else { leader(&cluster, &mut random) };
         let other = (node + 1 + random.below(nodes as u64 - 1) as usize) % nodes;
-        // The probe's own session must not be at a lost node, which would first have to be declared down.
+        // The probe client's session must not be attached to a lost node, which would first have to be declared down.
         let mut ports = vec![cluster.port(other)];
         if matches!(fault, Fault::OneWay(_)) {
             // When two nodes cannot reach each other, one of them stops serving.
@@ -260,12 +260,12 @@ fn node_status(cluster: &Cluster, asked: usize, node: usize) -> Value {
     status["nodes"].as_array().into_iter().flatten().find(|entry| entry["name"] == *name).cloned().unwrap_or_default()
 }
 
-/// A node that is neither of these.
+/// Returns a node other than `node` and `other`.
 fn third(cluster: &Cluster, node: usize, other: usize) -> usize {
     cluster.others(node).into_iter().find(|third| *third != other).expect("there are three nodes")
 }
 
-/// Injects the fault at `node`, lets `probe` measure when the others serve again, and repairs it.
+/// Injects the fault at `node`, calls `probe` to measure when the other nodes serve clients again, and ends the fault.
 fn inject_fault(
     cluster: &mut Cluster,
     fault: Fault,

@@ -17,7 +17,7 @@ fn newest_segment(data: &Path) -> PathBuf {
     files.filter(|path| path.to_string_lossy().contains("/journal-")).max().unwrap()
 }
 
-/// A file that all tables need.
+/// The database's configuration file, without which no table can be read.
 fn database_config(data: &Path) -> PathBuf {
     data.join("sled/conf")
 }
@@ -46,8 +46,8 @@ fn restore(data: &Path) {
     fs::remove_dir(quarantine).unwrap();
 }
 
-/// Waits until every node reports three active nodes that vote in all groups. An entry that only the leader has is not
-/// committed yet.
+/// Waits until every node reports three active nodes that vote in all Raft groups. Asking only the leader is not
+/// enough, because its latest membership change may not be committed yet.
 #[track_caller]
 fn wait_voters(cluster: &Cluster) {
     wait_until("three nodes vote for everything", secs(60), || {
@@ -137,7 +137,7 @@ fn nodes_with_only_damaged_data_do_not_form_a_new_cluster() {
     for node in 0..3 {
         cluster[node].wait_log(&["waiting for another node of the cluster"]);
     }
-    // When a majority of the data is restored, the third node gets it from the others.
+    // Once a majority of the nodes have their data back, the third node recovers its data from them.
     for (node, (file, before)) in originals.iter().enumerate().take(2) {
         cluster.kill(node);
         restore(&cluster[node].data());

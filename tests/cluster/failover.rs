@@ -7,7 +7,8 @@ use crate::support::{Connect, Packet, Publish, copy_directory, secs, wait_until}
 use crate::{Cluster, WAIT_TIMEOUT, leave_session, subscriber};
 use std::time::{Duration, Instant};
 
-/// The time limit while other tests are running. On an idle machine, a client is served within half a second.
+/// The time limit for a failover, which allows for other running tests. On an idle machine, a client is served within
+/// half a second.
 const FAILOVER_LIMIT: Duration = Duration::from_millis(1_500);
 
 /// The time until `node` has accepted this client and acknowledged a message from it.

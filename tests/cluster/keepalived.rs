@@ -71,9 +71,9 @@ fn address_holders(cluster: &Cluster) -> Vec<usize> {
     SERVERS.into_iter().filter(holds).collect()
 }
 
-/// Whether the cluster has decided against this server after a cut between the two. Either the other server leads and
-/// declares it down, or the witness takes over first and refuses it a lease. Until then, a server that is not ready may
-/// still be the one that the witness chooses.
+/// Whether the cluster has excluded this server after the link between the two servers was cut. Either the other server
+/// leads and declares this one down, or the witness becomes leader first and refuses it a lease. Until then, the
+/// witness may still choose a server that is not ready.
 fn is_excluded(cluster: &Cluster, server: usize) -> bool {
     let (own, witness) = (cluster.status(server), cluster.status(WITNESS));
     let is_down = |node: &Value| node["id"] == own["node"] && node["up"] == false;
@@ -119,7 +119,7 @@ fn assert_stall_is_tolerated(cluster: &Cluster, port: u16, holder: usize, stalle
     stalled.iter().for_each(|node| cluster.pause(*node));
     assert_address_stays_for(secs(5));
     stalled.iter().for_each(|node| cluster.resume(*node));
-    // The checks also fail while the nodes catch up.
+    // keepalived's health checks also fail while the nodes catch up.
     assert_address_stays_for(secs(5));
     assert_eq!(device.publish("device", "online", 1), 0);
     // A will would have arrived first.

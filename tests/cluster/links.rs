@@ -13,7 +13,7 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// What a link does in one direction.
+/// How a link treats traffic in one direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum LinkMode {
@@ -132,7 +132,7 @@ impl Links {
         port
     }
 
-    /// The ports of the links, in the order of the nodes.
+    /// The current proxy port of each node.
     pub(crate) fn ports(&self) -> Vec<u16> {
         self.shared.ports.iter().map(|port| port.load(Ordering::SeqCst)).collect()
     }

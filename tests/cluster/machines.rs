@@ -38,7 +38,7 @@ enum Fault {
     AllDisksSlow,
 }
 
-/// Only a long run reaches the last fault.
+/// The faults in the order of their injection. Only a long run reaches the last one.
 const FAULTS: [Fault; 7] = [
     Fault::PowerCut,
     Fault::DiskFull,
@@ -81,7 +81,7 @@ fn nothing_acknowledged_is_lost_by_machine_faults() {
     crate::payloads(&mut reader, 1);
 }
 
-/// Injects the fault at `node`, lets `probe` measure when the others serve again, and repairs it.
+/// Injects the fault at `node`, calls `probe` to measure when the other nodes serve clients again, and ends the fault.
 fn inject_fault(
     cluster: &mut Cluster,
     disks: &[Disk],

@@ -51,7 +51,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use support::{Client, Connect, Packet, Publish, Read, WAIT_TIMEOUT, ms};
 
-/// The payloads of the next `count` messages.
+/// Reads the next `count` messages, and returns their payloads.
 #[track_caller]
 fn payloads(client: &mut Client, count: usize) -> Vec<String> {
     (0..count).map(|_| client.expect_publish().text()).collect()
@@ -112,7 +112,7 @@ fn receive<'a>(clients: impl IntoIterator<Item = &'a mut Client>, count: usize) 
     seen
 }
 
-/// A client of this node, subscribed with QoS 2.
+/// Connects a client to this node, and subscribes it at QoS 2.
 #[track_caller]
 fn subscriber(cluster: &Cluster, node: usize, connect: &Connect, filter: &str) -> Client {
     let mut client = connect.open(&cluster[node]);
@@ -137,7 +137,7 @@ fn wait_payload(client: &mut Client, payload: &str) -> Publish {
     }
 }
 
-/// Whether a QoS 1 message is acknowledged within this time, without retransmission.
+/// Publishes a QoS 1 message once, and returns whether it is acknowledged within `limit`.
 fn is_accepted(port: u16, topic: &str, limit: Duration) -> bool {
     let connect = Connect::v5(&format!("asks-{}", support::broker::free_port()));
     let begin = Instant::now();

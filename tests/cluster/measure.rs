@@ -11,7 +11,7 @@ use crate::support::{processor_time, secs};
 use std::io::{Read as _, Write as _};
 use std::time::{Duration, Instant};
 
-/// Numbers of nodes and shards.
+/// The cluster sizes to measure, each as the number of nodes and the number of shards.
 const SIZES: [(usize, u16); 7] = [(1, 1), (3, 1), (3, 3), (3, 16), (3, 64), (5, 1), (5, 3)];
 const ROUNDS: usize = 3;
 /// The total number of messages for all sessions.

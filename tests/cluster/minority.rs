@@ -127,7 +127,7 @@ fn an_isolated_node_with_a_bridge_can_be_stopped() {
     let node = cluster.wait_bridge(&[0, 1, 2]);
     cluster.others(node).into_iter().for_each(|other| cluster.kill(other));
     wait_without_quorum(&cluster, node);
-    // The last state of the bridge is never acknowledged here.
+    // Without a quorum, the bridge's final state message is never acknowledged, which must not block the shutdown.
     cluster.terminate(node);
 }
 

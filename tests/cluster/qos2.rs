@@ -135,7 +135,7 @@ fn qos2_deduplication_is_the_same_for_transient_and_persistent_subscribers() {
     let cluster = Cluster::start(3);
     let mut live = subscriber(&cluster, 0, &Connect::v5("live"), "t");
     let mut kept = subscriber(&cluster, 1, &Connect::v5("kept").persistent(), "t");
-    // Text, DUP, whether it is a new message, and whether it is released.
+    // Each step has the payload, the DUP flag, whether it counts as a new message, and whether PUBREL follows.
     let steps = [
         ("open", false, true, true),
         ("closed", false, true, true),

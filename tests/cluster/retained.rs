@@ -82,7 +82,7 @@ fn nodes_agree_on_the_last_of_concurrent_retained_messages() {
     }
 }
 
-/// This also holds if the retained messages are sent late because the client reads slowly.
+/// The message must arrive once even if the retained messages are sent late because the client reads slowly.
 #[test]
 fn a_message_retained_at_another_node_after_suback_arrives_once() {
     let cluster = Cluster::start(3);

@@ -5,7 +5,7 @@ use crate::support::{Client, Connect, Packet, Publish, V5, V311};
 use crate::{Cluster, subscriber};
 use std::collections::BTreeMap;
 
-/// The payloads by topic, in order.
+/// Reads `count` messages, and returns their payloads and QoS levels by topic, in order of arrival.
 fn by_topic(client: &mut Client, count: usize) -> BTreeMap<String, Vec<(String, u8)>> {
     let mut seen: BTreeMap<String, Vec<(String, u8)>> = BTreeMap::new();
     for _ in 0..count {

@@ -44,7 +44,8 @@ fn a_retained_image_is_written_once_and_survives_its_replacement_and_a_crash() {
         let mut client = subscriber(&cluster, number % 3, &device(number).manual(), "firmware");
         assert!(client.expect_publish().text() == image);
         client.disconnect();
-        // Later devices refer to a copy that recovery finds only in the database.
+        // After this, devices refer to a copy of the image that recovery finds only in the database, not in the
+        // journal.
         if number == DEVICES / 2 {
             cluster[1].checkpoint();
         }

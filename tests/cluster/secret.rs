@@ -17,7 +17,7 @@ const CERTIFICATES: &str =
 const LOADED_LOG_LINE: &str = "loaded changed credential files";
 const UNKNOWN_SECRET: &str = "the peer uses a cluster secret that this node does not have: give every node the same";
 
-/// Nodes that have the secret `OLD_SECRET`, and are not started yet.
+/// Prepares nodes that have the secret `OLD_SECRET`, without starting them.
 fn prepare(count: usize) -> Cluster {
     let cluster = Cluster::prepare_with(count, &["store.shards=1"]);
     for node in 0..count {

@@ -96,7 +96,7 @@ fn messages_in_flight_to_a_client_continue_at_another_node() {
     let mut messages: Vec<Publish> = (0..12).map(|_| old.expect_publish()).collect();
     messages.sort_by_key(|message| (message.topic.clone(), message.text()));
     let (ones, twos) = messages.split_at(6);
-    // The first two of each QoS are completed; two more of QoS 2 are received.
+    // Complete the first two messages of each QoS, and send PUBREC for two more of QoS 2.
     ones[..2].iter().for_each(|message| old.ack(PUBACK, message.id));
     for message in &twos[..4] {
         old.ack(PUBREC, message.id);

@@ -6,7 +6,7 @@ use crate::{is_accepted, leave_session, payloads};
 use serde_json::Value;
 use std::time::Duration;
 
-/// The time limit for votes to move. A node has to be down for ten seconds first.
+/// The time limit for replacing a voter. The replacement starts only after a node has been down for ten seconds.
 const MOVE_TIMEOUT: Duration = secs(40);
 
 fn node_index(node: &Value) -> usize {
@@ -86,8 +86,8 @@ fn a_voter_change_completes_although_its_leader_dies() {
     others.iter().for_each(|node| cluster.pause(*node));
     let name = format!("n{}", drained + 1);
     cluster.ctl(leader, &["cluster", "drain", &name]);
-    // The status counts no votes for a group whose voters are changing. If no change starts in time, the test is weaker
-    // but still valid.
+    // The status reports no votes for a Raft group whose voters are changing. If no change starts in time, the test is
+    // weaker but still valid.
     let started = std::time::Instant::now();
     while votes(leader) == 12 && started.elapsed() < secs(1) {
         std::thread::sleep(ms(5));

@@ -5,7 +5,7 @@ use crate::support::{Client, Connect, Packet, Read, Will, ms, secs, wait_until};
 use crate::{Cluster, WAIT_TIMEOUT, drain, subscriber};
 use std::collections::BTreeMap;
 
-/// Reads messages until all of these have arrived. Counts them.
+/// Reads messages until all `wanted` payloads have arrived, and counts each payload in `seen`.
 fn receive_wills(client: &mut Client, wanted: &[&str], seen: &mut BTreeMap<String, usize>) {
     wait_until("the wills", secs(30), || {
         if let Read::Packet(Packet::Publish(message)) = client.read_packet(ms(100)) {
@@ -37,7 +37,7 @@ fn wills_of_a_lost_node_are_published_once_unless_the_client_returned_f53() {
     let mut open: Vec<Client> = clients.iter().map(|connect| connect.open(&cluster[0])).collect();
     delayed("said goodbye", 0).open(&cluster[0]).disconnect();
     cluster[0].wait_log(&["disconnected client=\"said goodbye\""]);
-    // A node learns earlier changes before it accepts the next client.
+    // A node applies all earlier session changes before it accepts the next client.
     let back = Connect::v5("back").persistent().will(will("back", 1).delay(2));
     open.push(back.open(&cluster[0]));
     cluster.kill(0);
@@ -71,11 +71,11 @@ fn a_will_is_cancelled_by_disconnect_or_a_new_connection() {
     let mut reader = subscriber(&cluster, 1, &Connect::v5("reads"), "wills/#");
     let with_will = |name: &str, delay| Connect::v5(name).persistent().will(will(name, 1).delay(delay));
     with_will("goodbye", 0).open(&cluster[0]).disconnect();
-    // Disconnected, and back at another node within the delay.
+    // A client loses its connection, and reconnects to another node within the will delay.
     with_will("back", 2).open(&cluster[0]).fin();
     let back = with_will("back", 2).open(&cluster[2]);
     assert!(back.session_present);
-    // Taken over: the session and the delay continue.
+    // A takeover at another node continues the session, so the delayed will is not published.
     let mut old = with_will("moved", 2).open(&cluster[0]);
     let moved = with_will("moved", 2).open(&cluster[2]);
     old.expect_disconnect(&[0x8e]);

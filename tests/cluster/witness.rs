@@ -101,7 +101,7 @@ fn a_witness_runs_no_bridge() {
     let mut cluster = start(cluster);
     let mut reader = hub.v5("reader");
     reader.subscribe("up/#", 1);
-    // Without the role, the bridge would move to the witness in every second round.
+    // If the witness were an ordinary node, the bridge would move to it in every second round.
     for round in 0..4 {
         let owner = cluster.wait_bridge(&SERVERS);
         cluster.kill(owner);

@@ -18,7 +18,7 @@ fn ctl(node: &Node, command: &str) -> String {
     text(&output)
 }
 
-/// Also checks that nothing is written to standard error.
+/// Runs a `ctl --json` command, and parses its output. Any text on standard error fails the test.
 #[track_caller]
 fn json(node: &Node, command: &str) -> Value {
     serde_json::from_str(&ctl(node, &format!("--json {command}"))).unwrap()

@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 
-/// The answer of a node's admin API; null without one.
+/// Sends a GET request to a node's admin API. Returns the JSON response, or null if there is none.
 pub(crate) fn get(node: &Node, path: &str) -> Value {
     let Ok(mut stream) = UnixStream::connect(node.data().join("admin.sock")) else { return Value::Null };
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();

@@ -11,7 +11,7 @@ fn column(items: &Value, field: &str) -> Vec<Value> {
     items.as_array().into_iter().flatten().map(|item| item[field].clone()).collect()
 }
 
-/// One field of each item, read in pages of two.
+/// Reads a list of the admin API in pages of two items, and returns `field` of each item.
 fn paged(node: &Node, path: &str, field: &str) -> Vec<Value> {
     let (mut values, mut cursor) = (Vec::new(), String::new());
     loop {

@@ -73,7 +73,7 @@ fn a_node_can_be_drained_resumed_and_removed() {
     let mut last = three.client(&Connect::v5("last"));
     three.ctl(&["drain", "n3", "--wait"]);
     assert!(matches!(last.recv(), Packet::Disconnect { code: 0x9c, .. }), "it is told before the command returns");
-    // Another node may hear of it a moment later.
+    // Another node may learn a moment later that the drain is complete.
     one.wait_status("the advice to remove it", |seen| {
         seen["advice"][0].as_str().is_some_and(|advice| advice.contains("cluster leave"))
     });
@@ -123,7 +123,7 @@ fn a_node_with_a_lost_disk_is_replaced() {
     two.ctl(&["replace", "n3"]);
     let formed = one.wait_formed(3);
     assert_ne!(node(&formed, "n3")["id"], before, "{formed}");
-    // Ask every node, because an entry that only the leader has is not committed yet.
+    // Ask every node, because a membership change that only the leader has is not committed yet.
     for observer in [&one, &two, &three] {
         observer.wait_status("that it votes", |seen| {
             node(seen, "n3")["votes"] == seen["shards"] && node(seen, "n3")["control"] != "follower"

@@ -137,7 +137,7 @@ impl Node {
         text(&output)
     }
 
-    /// The state of the cluster according to this node; null without an answer.
+    /// The cluster status according to this node, or null if the node does not answer.
     pub(crate) fn status(&self) -> Value {
         let output = self.run(&["ctl", "--json", "cluster", "status"]);
         serde_json::from_slice(&output.stdout).unwrap_or(Value::Null)
@@ -152,7 +152,7 @@ impl Node {
         answer["alerts"].as_array().expect("a list of alerts").clone()
     }
 
-    /// Waits until the state is as expected.
+    /// Waits until this node's cluster status satisfies `expected`, and returns that status.
     #[track_caller]
     pub(crate) fn wait_status(&self, what: &str, expected: impl Fn(&Value) -> bool) -> Value {
         let mut seen = Value::Null;

@@ -61,7 +61,7 @@ fn assert_resolves(page: &Path, target: &str) {
     assert!(headings.any(|candidate| anchor(candidate) == heading), "{} points to {target}", page.display());
 }
 
-/// `tests/deploy/metrics.rs` checks the link of each alert.
+/// The links in alerts are checked separately, in `tests/deploy/metrics.rs`.
 #[test]
 fn links_printed_by_released_versions_resolve() {
     for target in [

@@ -7,7 +7,7 @@ use nightjar_policy::internal::{Name, Request};
 use nightjar_policy::{Policy, Rights, Rules, Subject};
 use std::fs;
 
-/// Hashes of "secret".
+/// This and the following constants are hashes of the password "secret".
 const PBKDF2: &str = "PBKDF2$sha512$1000$c2FsdHNhbHRzYWx0c2FsdA==$2IVLzDcUS76iY9+wBooZzkS5Z0mI6ikZPfMieFfR1eU=";
 const UTF8_SALT: &str = "PBKDF2$sha512$1000$saltsaltsaltsalt$2IVLzDcUS76iY9+wBooZzkS5Z0mI6ikZPfMieFfR1eU=";
 const PHC: &str = "$pbkdf2-sha512$i=1000,l=32$c2FsdHNhbHRzYWx0c2FsdA$2IVLzDcUS76iY9+wBooZzkS5Z0mI6ikZPfMieFfR1eU";

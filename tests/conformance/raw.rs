@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// A socket without a decoder, for the exact bytes.
+/// An MQTT client that returns packets as undecoded bytes.
 pub(crate) struct RawClient {
     stream: TcpStream,
     bytes: Vec<u8>,
@@ -22,7 +22,7 @@ impl RawClient {
         raw
     }
 
-    /// Sends the bytes. It is no error if the broker has already closed.
+    /// Sends the bytes, ignoring the error if the broker has already closed the connection.
     pub(crate) fn send(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).ok();
     }

@@ -38,9 +38,9 @@ pub(crate) struct RetainedRead {
     pub(crate) publisher: String,
     /// The sequence number in the retained message, if there was one.
     pub(crate) value: Option<u64>,
-    /// The highest acknowledged number before the subscription.
+    /// The highest sequence number that was acknowledged before the subscription.
     pub(crate) acked_before: u64,
-    /// The highest number that was sent before the message was read.
+    /// The highest sequence number that was sent before the retained message was read.
     pub(crate) attempted_after: u64,
 }
 
@@ -57,17 +57,17 @@ pub(crate) struct History {
 /// The number of violations by kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Verdict {
-    /// Acknowledged and not delivered to a subscriber.
+    /// Messages that were acknowledged but not delivered to a subscriber.
     pub(crate) lost: u64,
-    /// Delivered more than once at QoS 2.
+    /// Messages that were delivered more than once at QoS 2.
     pub(crate) duplicated: u64,
-    /// Delivered for the first time after a later message.
+    /// Messages that were first delivered after a later message.
     pub(crate) reordered: u64,
-    /// Delivered but never sent, or with an impossible QoS.
+    /// Messages that were delivered but never sent, or delivered with an impossible QoS.
     pub(crate) forged: u64,
-    /// Retained messages older than the last acknowledged, or never sent.
+    /// Retained messages that were older than the last acknowledged one, or never sent.
     pub(crate) retained: u64,
-    /// Session present = 0 for a session that existed.
+    /// Connections that got Session Present 0 for a session that existed.
     pub(crate) sessions: u64,
 }
 

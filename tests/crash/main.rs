@@ -2,7 +2,7 @@
 //! acknowledged was lost.
 //!
 //! `cargo test --test crash` is a short run. `NIGHTJAR_CRASH_ROUNDS=200 cargo test --release --test crash --
-//! --nocapture` is a long run_. `NIGHTJAR_CRASH_SEED=n` repeats a run's random choices.
+//! --nocapture` is a long run. `NIGHTJAR_CRASH_SEED=n` repeats a run's random choices.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod checker;
@@ -26,7 +26,8 @@ fn from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|v| v.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-/// Several checkpoints a second, small segments and a small window, so that a short run covers many of each.
+/// Settings for several checkpoints a second, small journal segments and a small in-flight window, so that a short run
+/// exercises each of them often.
 const BUSY_STORE: &[&str] = &[
     "store.segment_size=1MiB",
     "store.checkpoint_size=256KiB",

@@ -15,8 +15,8 @@ use std::process::{Command, Stdio};
 
 const ENABLE_VARIABLE: &str = "NIGHTJAR_DOCKER";
 
-/// Reconnects, reads `count` messages and ends the session. They are sorted, since messages of two publishers can
-/// arrive in any order.
+/// Resumes a persistent session, and reads `count` messages. Returns them sorted, because messages of two publishers
+/// can arrive in any order.
 #[track_caller]
 fn fetch(mut client: Command, id: &str, filter: &str, count: usize) -> Vec<String> {
     let count = count.to_string();

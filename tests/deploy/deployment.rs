@@ -13,8 +13,8 @@ use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-/// The image for the binary has only `debian:bookworm-slim` and certificates. HAProxy and mosquitto use another image,
-/// so missing libraries of the binary would be noticed.
+/// The base image for Nightjar, with only `debian:bookworm-slim` and certificates. HAProxy and mosquitto use another
+/// image, so that their libraries cannot hide one that Nightjar lacks.
 pub(crate) const RUN_IMAGE: &str = "nightjar-test/run:1";
 pub(crate) const TOOLS_IMAGE: &str = "nightjar-test/tools:1";
 const PROMETHEUS_IMAGE: &str = "nightjar-test/prometheus:1";
@@ -33,7 +33,7 @@ pub(crate) struct ComposeDeployment {
 }
 
 impl ComposeDeployment {
-    /// An engine with all images but Nightjar's. No service is started yet.
+    /// Prepares a Docker engine with all images except Nightjar's, without starting any service.
     pub(crate) fn prepare() -> Self {
         let engine = Engine::find();
         let tree = tree(engine.directory());
@@ -97,7 +97,7 @@ impl ComposeDeployment {
         self.wait();
     }
 
-    /// Waits until everything works.
+    /// Waits until all services of the deployment are ready.
     #[track_caller]
     pub(crate) fn wait(&self) {
         for service in NODES.iter().chain(&["mosquitto", "haproxy"]) {
@@ -158,7 +158,7 @@ impl ComposeDeployment {
         command
     }
 
-    /// A client that connects to this node.
+    /// The command that runs a mosquitto client directly against this node.
     pub(crate) fn node(&self, node: usize, program: &str) -> Command {
         self.client(program, self.ports.nodes[node].0, &self.secret("nightjar_client_password"))
     }
@@ -214,7 +214,8 @@ impl Drop for Running {
     }
 }
 
-/// A fresh clone, with an override file that selects the test's base images.
+/// Creates a fresh clone of the repository's deployment files, with an override file that selects the test's base
+/// images.
 fn tree(directory: &Path) -> PathBuf {
     let tree = directory.join("tree");
     check_out(&tree);
@@ -234,7 +235,7 @@ fn images(engine: &Engine) {
     let packages = "ca-certificates,gcc,haproxy,libc6-dev,make,mosquitto,mosquitto-clients,prometheus,wget";
     for (image, entry) in [(TOOLS_IMAGE, None), (PROMETHEUS_IMAGE, Some("prometheus"))] {
         engine.debian(image, packages, entry, |root| {
-            // As in mosquitto's own image.
+            // Create the data directory that mosquitto's official image has.
             let data = root.join("mosquitto/data");
             fs::create_dir_all(&data).unwrap();
             fs::create_dir_all(root.join("mosquitto/config")).unwrap();

@@ -118,8 +118,8 @@ impl Engine {
         self.program("docker-compose")
     }
 
-    /// A small Debian image with these packages and an optional entry point. It comes from Debian's archive, since a
-    /// registry may not be reachable.
+    /// Builds a small Debian image with these packages and an optional entry point. The files come from Debian's
+    /// archive, because a registry may not be reachable.
     pub(crate) fn debian(&self, image: &str, packages: &str, entry: Option<&str>, and_then: impl FnOnce(&Path)) {
         let cache = std::env::var_os(CACHE_VARIABLE).map_or_else(|| self.directory.path().join("cache"), PathBuf::from);
         fs::create_dir_all(&cache).unwrap();

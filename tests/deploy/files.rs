@@ -23,7 +23,7 @@ fn every_yaml_and_json_file_can_be_read() {
     }
 }
 
-/// A user name and password that are not used elsewhere.
+/// A password file line with a user name and password that are not used elsewhere.
 pub(crate) const PASSWORD: &str = "client:$7$101$jN5jXf/Vn7UkGqzz$zr1zSrSgH3jUEYxoBHCySLP/mVt91nLUDMPgTgSU/gW4V3mUn3QiCWbgrLgqjQ3GJHj3ZV0RYQVXbZRJsX2lqQ==";
 
 #[test]

@@ -106,7 +106,8 @@ pub(crate) fn build_options() -> String {
     )
 }
 
-/// The edit is an error, which ends the build early. Its old timestamp must not hide it from cargo.
+/// Edits a source file, and checks that the image build recompiles no dependency. The edit is a compile error, which
+/// ends the build early, and cargo must notice it despite its old timestamp.
 pub(crate) fn an_edit_rebuilds_no_dependency(deployment: &ComposeDeployment) {
     let file = "src/base/src/lib.rs";
     run(&mut deployment.shell(&format!("echo 'compile_error!(\"edited\");' >>{file} && touch -d 2001-01-01 {file}")));

@@ -12,7 +12,7 @@ use crate::support::{secs, wait_until};
 use std::fs;
 use std::process::{Command, Stdio};
 
-/// The first block that [begins](Block::begins) with this text.
+/// The first code block of the deployment guide that [begins](Block::begins) with this text.
 #[track_caller]
 pub(crate) fn block(beginning: &str) -> Block {
     pages::blocks("docs/deployment.md").into_iter().find(|block| block.begins(beginning)).expect(beginning)
@@ -113,7 +113,7 @@ pub(crate) fn one_container(deployment: &ComposeDeployment) {
     assert!(container.accepts(0, ANN), "the image's own listener stays");
 }
 
-/// The first start, which builds the image, and a message in each direction.
+/// Follows the manual's first start of Compose, which builds the image, and sends a message in each direction.
 pub(crate) fn start_compose(deployment: &ComposeDeployment) {
     let printed: Vec<_> =
         commands("sh docker compose up -d").iter().map(|line| run(&mut deployment.shell(line))).collect();

@@ -41,7 +41,7 @@ fn reset_users(fixture: &mut Fixture, setup: &Value) {
     fixture.admin.change(setup);
 }
 
-/// A user that may publish everything.
+/// The definition of a user that may publish to every topic.
 fn helper_user() -> Value {
     json!([
         {"command": "createRole", "rolename": "everything", "acls": [{"acltype": "publishClientSend", "topic": "#", "allow": true}]},

@@ -6,7 +6,8 @@ use crate::support::secrets::password_line;
 use serde_json::json;
 use std::process::Command;
 
-/// Command, exit code, and part of the output. A single word is the whole output.
+/// Each line has a `ctl` command, its exit code, and part of its output. If that part is a single word, it is the whole
+/// output.
 const COMMAND_SCRIPT: &str = "\
 user on | 0 | no effect: dynamic security is already on
 role add staff | 0 | added

@@ -11,7 +11,7 @@ pub(crate) const RESPONSE_TOPIC: &str = "$CONTROL/dynamic-security/v1/response";
 
 const CASES: &str = include_str!("../../src/dynsec/tests/cases.jsonl");
 
-/// All cases of a kind.
+/// All test cases of this kind that were recorded with mosquitto.
 pub(crate) fn cases(kind: &str) -> Vec<Value> {
     let all = CASES.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let found: Vec<Value> = all.filter(|case| case["kind"] == kind).collect();

@@ -8,7 +8,8 @@ use serde_json::json;
 
 const SECRET: &str = "a secret that signs tokens";
 
-/// Also configures tokens and a rules file, because either could wrongly replace revoked permissions.
+/// Starts a broker with dynamic security, tokens and a rules file. The latter two could wrongly grant permissions that
+/// were revoked.
 fn start() -> Fixture {
     let config = format!(
         "[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\nanonymous = true\n[auth]\njwt_secret = \"{SECRET}\"\n\
@@ -68,7 +69,7 @@ fn a_muted_shared_subscription_works_again_without_a_new_connection() {
     client.expect_payload("job");
 }
 
-/// Default access lets everybody receive, so the subscription is all that a reader needs a role for.
+/// The default access lets every client receive, so a reader needs a role only to subscribe.
 #[test]
 fn messages_queued_only_by_a_revoked_subscription_are_not_sent() {
     let mut fixture = start();

@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 
 const HOST_VARIABLE: &str = "EMBEDDING_HOST_DIRECTORY";
 
-/// The directory of the test, if this process is the host.
+/// The test's directory if this is the child process that embeds the broker, and otherwise `None`.
 fn host_directory() -> Option<PathBuf> {
     std::env::var_os(HOST_VARIABLE).map(PathBuf::from)
 }

@@ -23,7 +23,7 @@ const MIN_COST: Cost = Cost { time: ms(5), memory_kib: 2 << 10 };
 /// One workload, which produces one row of the table.
 pub(crate) struct Row {
     pub(crate) description: &'static str,
-    /// The smaller size.
+    /// The smaller of the two workload sizes. The larger is ten times this.
     pub(crate) size: usize,
     pub(crate) work: fn(&mut Measurement, usize),
 }

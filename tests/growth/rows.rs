@@ -1,4 +1,4 @@
-//! The workloads of the table.
+//! The workloads that the growth test measures.
 
 use crate::support::burst::{offline_subscriber, offline_subscribers, publish_all};
 use crate::support::{Broker, Client, Connect, Packet, Publish, wire};

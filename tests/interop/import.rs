@@ -150,7 +150,7 @@ fn check_import(broker: &mut Broker) {
         all.push(next_packet(&mut keeper));
     }
     let texts: Vec<&str> = all.iter().map(|(_, _, _, text)| text.as_str()).collect();
-    // First the message that waits for PUBREL, then the queue in order, then the message of `sender`.
+    // The expected order is the PUBREL of the unfinished exchange, then the queue, then the message of `sender`.
     assert_eq!(texts, ["", "sent", "sent too", "queued", "queued twice", "with properties", "unreleased"]);
     assert_eq!(
         all[..3],
@@ -187,7 +187,7 @@ fn check_import(broker: &mut Broker) {
     assert_eq!(crate::support::wire::text(&message.props, prop::CONTENT_TYPE), Some("text"));
     let left = message.number(prop::MESSAGE_EXPIRY).unwrap();
     assert!((900..=1_000).contains(&left), "{left}");
-    // Its subscription has No Local.
+    // This client's subscription has No Local, so it must not receive its own message.
     five.publish("q/five/2", "from itself", 1);
     five.expect_nothing();
     five.disconnect();

@@ -58,7 +58,8 @@ fn import_preserves_acl_rules_for_unauthenticated_user_names() {
 
 #[test]
 fn import_preserves_user_names_as_client_ids() {
-    // Any difference fails in `compare`. The count only shows that it ran, and this configuration has 31 facts.
+    // `compare` fails on any difference. The count only shows that the comparison ran; this configuration has 31
+    // results.
     let (facts, output) = compare("names_as_identifiers");
     assert!(facts > 30 && !output.contains("less at"), "{output}");
 }

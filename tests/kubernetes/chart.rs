@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// The values for OpenShift.
+/// Chart values that omit the user and group IDs, as OpenShift requires.
 pub(crate) const NO_IDS: &str = "podSecurityContext: {runAsUser: '', runAsGroup: '', fsGroup: ''}";
 
-/// Together, these use every value.
+/// Sets of chart values that together use every value of the chart.
 pub(crate) const VALUES: [&str; 13] = [
     "",
     NO_IDS,
@@ -22,7 +22,7 @@ pub(crate) const VALUES: [&str; 13] = [
     "{tls: {secretName: broker-tls}, service: {type: LoadBalancer, annotations: {example.org/pool: mqtt}}}",
     "{nodeCertificates: {secretName: nightjar-cluster}, service: {type: NodePort, externalTrafficPolicy: Cluster}}",
     "nodeCertificates: {secretName: from-cert-manager, layout: cert-manager}",
-    // Tables that the chart also has, in a file from a Windows editor.
+    // A configuration with tables that the chart also sets, as a Windows editor saves it.
     r#"config: "\uFEFF  [node]\r\nworkers = 2\r\n[cluster]\r\nreplace_after = 'never'\r\n[log]\r\nformat = 'text'""#,
     "{metrics: {serviceMonitor: true, rules: true, labels: {release: watch}}, storage: {size: 1Ti, className: ssd}}",
     "image: {repository: registry.example.org/nightjar, tag: '1.0', pullPolicy: Always, pullSecrets: [registry]}

@@ -57,7 +57,7 @@ impl ControlPlane {
         Self { kubelet, started: BTreeMap::new(), max_unready: 0 }
     }
 
-    /// Runs a command while the kubelet works.
+    /// Runs a command, and keeps the pods in sync with the API server meanwhile.
     pub(crate) fn try_run(&mut self, command: &str) -> Result<String, String> {
         let process = Process::start(&self.kubelet.shell, &command.replace("kubectl exec", "kubectl-exec"));
         poll(command, || {

@@ -9,7 +9,7 @@ use crate::pages::{self, Block};
 
 const PAGE: &str = "docs/kubernetes.md";
 
-/// How the page's shell examples begin. The tests below run each of them.
+/// This and the following constants are the beginnings of the page's shell examples. The tests below run each example.
 const CREATE_SECRET: &str = "sh nightjar passwd add";
 const INSTALL: &str = "sh helm install nightjar deploy/helm/nightjar -f values.yaml";
 const UPGRADE: &str = "sh helm upgrade";

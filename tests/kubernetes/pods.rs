@@ -65,7 +65,7 @@ impl Installation {
         &self.objects.template("StatefulSet")["spec"]
     }
 
-    /// Runs the hook, updates the ConfigMap, and adds or deletes pods. Restarts no pod.
+    /// Runs the chart's hook, updates the ConfigMap, and adds or deletes pods. Restarts no pod.
     fn apply(&mut self, objects: Objects) {
         if self.replicas() > 0 && objects.all("Job").next().is_some() {
             self.run_hook(&objects).unwrap();

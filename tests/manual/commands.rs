@@ -46,7 +46,7 @@ fn documented_nightjar_commands_exist() {
     let mut seen = BTreeSet::new();
     for (command, page) in all() {
         let Some(words) = arguments_of_nightjar(&command) else { continue };
-        // Stop at shell syntax and at quoted words. `tests/config/examples.rs` checks the latter.
+        // Stop at shell syntax and at quoted words. `tests/config/examples.rs` checks commands with quoted words.
         let is_plain = |word: &&str| !word.starts_with(['&', '|', '<', '>', '\'', '…']);
         let mut words: Vec<&str> = words.into_iter().take_while(is_plain).collect();
         // Prose may mention an option without its value.

@@ -29,7 +29,8 @@ const BROWSER: &str = "tests/interop/browser_example.rs";
 /// Part of `make test-packages`.
 const PACKAGE: &str = "tests/package/manual.py";
 
-/// Each entry has the page, the prefix of its blocks, how they are tested, and the test file or the reason for none.
+/// Each entry has a page, the prefix of its code blocks, how those are tested, and the test file or the reason why
+/// there is none.
 const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
     ("docs/api.md", "console ", Elsewhere, API),
     ("docs/backup-and-upgrade.md", "sh nightjar serve --data first", Elsewhere, "tests/backup/manual.rs"),

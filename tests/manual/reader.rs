@@ -10,7 +10,7 @@ const PASSWORD_COMMANDS: [&str; 3] = ["nightjar passwd add ", "nightjar ctl user
 
 pub(crate) struct Reader {
     pub(crate) shell: Sandbox,
-    /// The blocks that have not been taken yet.
+    /// The page's code blocks that the test has not used yet.
     remaining_blocks: RefCell<Vec<Block>>,
 }
 
@@ -29,7 +29,7 @@ impl Reader {
         remaining_blocks.remove(at)
     }
 
-    /// Takes a block, and runs each of its steps.
+    /// Removes the next code block that begins with this text, and runs each of its commands.
     #[track_caller]
     pub(crate) fn follow(&self, beginning: &str) -> Vec<Job> {
         self.take(beginning).steps().iter().map(|step| self.step(step)).collect()

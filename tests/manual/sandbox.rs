@@ -111,7 +111,7 @@ impl Sandbox {
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
-        // This closes the shell's input. It is the first process of its namespace, so the others end with it.
+        // Waiting closes the shell's input. The shell is the first process of its namespace, so all others end with it.
         let _ = self.shell.wait();
     }
 }

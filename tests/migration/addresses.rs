@@ -46,7 +46,7 @@ fn rules_use_the_client_address_from_the_proxy_header(nodes: usize) {
     let _device =
         through_proxy(&site, 1, "10.1.2.3", &Connect::v5("device").will(Will::new("plant/will", "gone").qos(1)));
     site.crash();
-    // No node knows the addresses of the sessions and of the will any more.
+    // After the restart, no node knows the client addresses that belong to the sessions and to the will.
     assert_eq!(site.connect(2, &Connect::v5("publisher")).publish("plant/a", "queued", 1), 0);
     let mut client = through_proxy(&site, 1, "10.4.4.4", &sessions[0]);
     let mut payloads = [(); 2].map(|()| client.expect_publish().text());

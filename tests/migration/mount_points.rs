@@ -28,7 +28,7 @@ fn tenant(user: &str, id: &str) -> Connect {
     Connect::v5(&format!("{user}-{id}")).user(user, Some(b"secret"))
 }
 
-/// The topics and payloads that arrive before the payload `end`.
+/// Reads messages until the payload `end`, and returns the topics and payloads before it.
 fn until_end(client: &mut Client) -> Vec<(String, String)> {
     let messages = std::iter::repeat_with(|| client.expect_publish()).take_while(|message| message.text() != "end");
     messages.map(|message| (message.topic.clone(), message.text())).collect()
@@ -174,7 +174,7 @@ fn a_user_name_is_the_client_id(nodes: usize) {
     assert_eq!(connack_code(site.second_port(0), &Connect::v5("x").user("$bridge/hub", None)), 0x87);
 }
 
-/// What clients observe at a plain listener, and at one with a mount point and user names as client IDs.
+/// Returns what clients observe at a plain listener, and at one with a mount point and user names as client IDs.
 fn observe(plain: u16, mounted: u16) -> Vec<String> {
     let open = |port, connect: Connect| connect.try_open(port, WAIT_TIMEOUT).unwrap();
     let as_user = |id: &str, user: &str| Connect::v311(id).user(user, None);

@@ -88,7 +88,7 @@ fn a_bridge_between_nightjar_brokers_preserves_line_feeds() {
     expect_forwarded(&hub, edge.v5("reader"), "in/a", ORIGINAL);
 }
 
-/// This is why bridges escape properties by default.
+/// This behaviour of mosquitto is why bridges escape properties by default.
 #[test]
 fn mosquitto_disconnects_a_client_that_publishes_line_feeds() {
     let remote = Mosquitto::start();

@@ -5,8 +5,8 @@ use crate::support::broker::free_port;
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, WAIT_TIMEOUT, secs, wait_until};
 use serde_json::Value;
 
-/// Each node has an open listener, and a listener `second` if the test configures one. Node numbers wrap around, so that a
-/// test for three nodes also runs on one.
+/// A standalone broker or a cluster. Each node has an open listener, and a listener `second` if the test configures
+/// one. Node numbers wrap around, so that a test for three nodes also runs on one.
 pub(crate) struct Site {
     pub(crate) cluster: Cluster,
     second_ports: Vec<u16>,
@@ -59,7 +59,7 @@ impl Site {
         client.unwrap()
     }
 
-    /// A client that has subscribed with QoS 2.
+    /// Connects a client, and subscribes it at QoS 2.
     pub(crate) fn subscriber(&self, node: usize, connect: &Connect, filter: &str) -> Client {
         let mut client = self.connect(node, connect);
         assert_eq!(client.subscribe(filter, 2), 2, "{filter}");

@@ -30,7 +30,7 @@ fn topic(message: &Publish) -> String {
     message.topic.clone()
 }
 
-/// Four transient members, of which three are on one node, and two persistent members.
+/// Connects four transient members, of which three are on one node, and two persistent members.
 fn mixed_members(site: &Site) -> Vec<Client> {
     let transient = [0, 0, 0, 1].into_iter().enumerate().map(|(index, node)| (node, Connect::v5(&format!("t{index}"))));
     let persistent = [1, 2].map(|node| (node, Connect::v311(&format!("p{node}")).persistent()));

@@ -1,8 +1,8 @@
 //! Seeded sequences of mistakes and crashes. After the corrections and a replay, every queued message must have reached a
 //! client, a sink and a remote broker, and a stream must still have every message that it has recorded.
 //!
-//! `NIGHTJAR_MISTAKE` selects one mistake. Unless that concerns streams, the test then uses only what older releases
-//! have too, so it can show what they lose.
+//! `NIGHTJAR_MISTAKE` selects one mistake. Unless that mistake concerns streams, the test then uses only features that
+//! older releases have too, so it can show which messages those releases lose.
 
 use crate::TIMEOUT;
 use crate::endpoint::Endpoint;
@@ -17,7 +17,7 @@ const MESSAGES_PER_STEP: u64 = 20;
 const SINK: &str = "$bridge/out";
 const BRIDGE: &str = "$bridge/hub";
 const QUEUES: [&str; 3] = [SINK, BRIDGE, "reader"];
-/// Its filter differs from that of the bridges, so that a mistake can change either one.
+/// A stream whose filter differs from that of the bridges, so that a mistake can change either filter separately.
 const STREAM: &str = "[streams.history]\ntopics = ['t/+']\n";
 
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ enum Mistake {
     DeletedSession,
     RejectingSink,
     RejectingBroker,
-    /// The publisher's node lacks the bridges, and denies the client.
+    /// The publisher's node has no bridges configured, and its access rules deny the client `reader`.
     NodeThatDiffers,
     Stream(StreamMistake),
 }
@@ -204,12 +204,14 @@ impl World {
         });
         self.publish();
         if matches!(mistake, StreamMistake::LoweredLimits) {
-            // A new stream has no grace period, so it shows when the limits would have deleted everything.
+            // The limits of a new stream apply at once, so the stream `control` shows when they would have deleted
+            // everything.
             self.site.wait("stream show control", |stream| stream["first_offset"].as_u64() > Some(MESSAGES_PER_STEP));
         }
     }
 
-    /// Checks that every node has these numbers in the stream, and everything from the last check at the same offsets.
+    /// Checks that the stream on every node has these numbers, and still has all messages from the last check at the
+    /// same offsets.
     fn check_stream(&mut self, numbers: &Range<u64>) {
         for node in 0..self.site.cluster.count() {
             let mut messages = Vec::new();
@@ -254,7 +256,7 @@ fn set_remote_denial(remote: &Site, denies: bool) {
     remote.cluster.ctl(0, &["reload"]);
 }
 
-/// The backlog of the client `reader`.
+/// Reads the backlog of the client `reader`, and returns its message numbers.
 fn backlog(site: &Site) -> Vec<u64> {
     const END: u64 = 2_000_000;
     site.publish("t/n", END..END + 1);

@@ -13,12 +13,12 @@ pub(crate) struct Site {
     pub(crate) cluster: Cluster,
 }
 
-/// A bridge `out` for `t/#` that retries quickly.
+/// The configuration of a bridge `out` for `t/#` that retries quickly.
 pub(crate) fn bridge(address: &str) -> String {
     format!("[bridges.out]\naddress = '{address}'\ntopics = ['t/# out 1']\nretry_base = '100ms'\nretry_cap = '300ms'\n")
 }
 
-/// The persistent client `reader`, whose expiry interval is the broker's.
+/// The CONNECT of the persistent client `reader`, whose session expiry interval is the broker's default.
 pub(crate) fn reader() -> Connect {
     Connect::v311("reader").persistent()
 }
@@ -31,7 +31,7 @@ pub(crate) fn expect_numbers(client: &mut Client, numbers: Range<u64>) {
 }
 
 impl Site {
-    /// Starts one node for each piece of configuration.
+    /// Starts one node for each element of `tables`, which is that node's additional configuration.
     pub(crate) fn start(tables: &[&str]) -> Self {
         Self::start_with(tables, |_| {})
     }

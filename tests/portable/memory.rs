@@ -33,7 +33,7 @@ fn accepts_a_client(broker: &Broker) -> bool {
 #[test]
 fn overload_ends_when_memory_is_released() {
     let (broker, _subscriber, watermark) = nearly_full();
-    // An incomplete packet takes the rest: subscriptions are refused at seven eighths of the watermark.
+    // Subscriptions are refused at seven eighths of the watermark, so an incomplete packet must fill the rest.
     let packet = Publish::new("t", vec![1; watermark as usize * 1024 / 6]).encode(V5);
     let mut sender = broker.v5("sender");
     sender.try_send(&packet[..packet.len() - 1]);

@@ -8,7 +8,7 @@ use crate::support::{Broker, Disk, Packet, Read, missing, ms, secs};
 use crate::{from_env, random};
 use std::time::Instant;
 
-/// Constant small checkpoints.
+/// Settings for continual small checkpoints.
 const CONSTANT_CHECKPOINTS: &[&str] = &[
     "store.checkpoint_interval=5ms",
     "store.checkpoint_size=16KiB",
@@ -19,7 +19,7 @@ const CONSTANT_CHECKPOINTS: &[&str] = &[
     "session.max_inflight=20",
 ];
 
-/// Larger checkpoints in larger segments, for all shards in turn.
+/// Settings for larger checkpoints in larger journal segments, for all shards in turn.
 const LARGE_CHECKPOINTS: &[&str] = &[
     "store.checkpoint_interval=5ms",
     "store.segment_size=8MiB",
@@ -28,7 +28,8 @@ const LARGE_CHECKPOINTS: &[&str] = &[
     "store.shards=4",
 ];
 
-/// The smallest segments, so that they are recycled all the time. The file system does not order writes by itself.
+/// Settings for the smallest journal segments, which are then recycled all the time. The test combines them with a file
+/// system that does not order writes.
 const SMALL_SEGMENTS: &[&str] = &[
     "store.checkpoint_interval=20ms",
     "store.checkpoint_size=64KiB",

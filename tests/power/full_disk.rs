@@ -117,7 +117,8 @@ fn fill_until_acks_stop(disk: &Disk, durable: &DurablePublishers) {
     }
 }
 
-/// SIGKILL while the disk is full. The next start may serve or report the full disk, but must not report damage.
+/// Kills the broker while the disk is full. The next start may serve clients or report the full disk, but must not
+/// report damage.
 fn kill_while_full(test: &str, broker: &mut Broker, disk: &Disk) {
     broker.kill();
     disk.fill();

@@ -155,7 +155,8 @@ fn measure_puback(publisher: &mut Client) -> Duration {
     start.elapsed()
 }
 
-/// Asserts that `disturbance` does not slow PUBACKs too much. Each round holds the worst latency without and with it.
+/// Asserts that `disturbance` does not slow PUBACKs too much. Each round has the worst latency without and with the
+/// disturbance.
 fn assert_latency_unaffected(disturbance: &str, rounds: Vec<(Duration, Duration)>) {
     let (mut baseline, mut disturbed): (Vec<_>, Vec<_>) = rounds.into_iter().unzip();
     baseline.sort();

@@ -13,7 +13,7 @@ const TOPICS: usize = 2_000;
 const BACKLOG: usize = 3_000;
 const BRIDGED_MESSAGES: usize = 500;
 const ONE_TIME_CLIENTS: usize = 1_000;
-/// More than the presence records that the memory watermark allows.
+/// The number of single-use clients at the start, which exceeds the presence records that the memory watermark allows.
 const INITIAL_ONE_TIME_CLIENTS: usize = 33_000;
 
 const CONFIG: &str = r#"
@@ -69,7 +69,7 @@ fn run_cycle(broker: &Broker, at_hub: &mut Client, cycle: usize) -> usize {
     2 * TOPICS + BACKLOG + BRIDGED_MESSAGES
 }
 
-/// The means of the second and of the last quarter. The first quarter is the warm-up.
+/// The means of the second and of the last quarter of the samples. The first quarter is the warm-up.
 fn early_and_late(samples: &[u64]) -> (u64, u64) {
     let quarter = samples.len() / 4;
     assert!(quarter >= 4, "{} cycles are too few for a trend", samples.len());

@@ -1,4 +1,4 @@
-//! Changes that no client waits for share a later sync. Acknowledged changes do not.
+//! Changes that no client waits for are synced to disk later, together. Acknowledged changes are synced at once.
 
 use crate::support::burst::offline_subscriber;
 use crate::support::{Broker, Disk, missing, secs, wait_until};

@@ -86,7 +86,7 @@ fn relay(client: &TcpStream, server: &TcpStream, state: &State) {
     });
 }
 
-/// Copies the pieces for which `passes` returns true, until a side closes.
+/// Forwards the chunks for which `passes` returns true, until either side closes its connection.
 fn pump(mut from: &TcpStream, mut to: &TcpStream, mut passes: impl FnMut(&[u8]) -> bool) {
     let (mut buffer, _) = (vec![0; 1 << 16], to.set_nodelay(true));
     while let Ok(count @ 1..) = from.read(&mut buffer) {

@@ -127,7 +127,7 @@ fn a_writer_with_outdated_progress_is_fenced() {
     database.query("update nightjar_progress set upto = 50, message_id = 'other', newest_stamp = 1::bigint << 62");
     publish(&broker, 0..100);
     wait_error(&broker, "another connection has changed");
-    // The queue does not confirm that progress, so nothing is skipped.
+    // The sink's queue does not match the progress stored in the database, so the sink skips no message.
     wait_empty(&broker);
     database.assert_numbers(0..100);
 }

@@ -1,4 +1,4 @@
-//! PostgreSQL as providers configure it.
+//! PostgreSQL as hosting providers configure it.
 
 use crate::commit_proxy::{CommitProxy, Fault};
 use crate::exactly_once::database;
@@ -97,7 +97,8 @@ fn row_level_security_can_be_enabled_while_the_sink_runs() {
     database.query("alter table mqtt enable row level security");
     publish(&broker, 0..10);
     wait_error(&broker, "violates row-level security");
-    // The sink would blame a message that is rejected just before the policy accepts the next one.
+    // Pause the sink. Otherwise it would treat a message as bad if that is rejected just before the policy accepts the
+    // next one.
     ctl(&broker, &["bridge", "pause", "out"]);
     wait_state(&broker, "paused");
     database.query("create policy small on mqtt for insert to writer with check (json <> '5')");

@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 const PLANT: &str = "topics = ['plant/# out 1']\nformat = 'influx'\ninflux_topic = 'plant/{line}/{_measurement}'";
 
-/// Names and values that need escaping.
+/// Publishes messages whose names and values need escaping in the line protocol.
 fn publish_awkward(broker: &Broker) {
     let payload = json!({"a b": {"c,=\"": 1.5}, "time": 2, "note": "x\"\\\ny,z=1 5", "on": true});
     broker.v5("publisher").publish("plant/a, b=\\/odd", payload.to_string(), 1);

@@ -17,7 +17,7 @@ const SCRAM: &str = "org.apache.kafka.common.security.scram.ScramLoginModule req
 struct Node {
     directory: TempDir,
     plain_port: u16,
-    /// TLS and SASL, with the user `plant:s3cret`.
+    /// The port with TLS and SASL, for the user `plant:s3cret`.
     secure_port: u16,
     controller_port: u16,
     child: Option<Child>,

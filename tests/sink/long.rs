@@ -29,8 +29,8 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// Runs `fail` once for each round while clients publish. Returns how many messages each client has had acknowledged.
-/// They use QoS 2, so that their own retries cause no duplicates.
+/// Runs `fail` once for each round while clients publish. Returns the number of acknowledged messages of each client.
+/// The clients use QoS 2, so that their own retries cause no duplicates.
 pub(crate) fn publish_during(ports: &[u16], mut fail: impl FnMut(&mut Random)) -> Vec<usize> {
     let (is_over, mut random) = (&AtomicBool::new(false), Random(seed()));
     scope(|scope| {
@@ -119,7 +119,8 @@ fn copy_data(numbers: std::ops::Range<usize>) -> Bytes {
     data.into()
 }
 
-/// The time for COPY alone: the data is encoded beforehand, and each batch is one statement that commits itself.
+/// Measures the time of plain COPY statements. The data is encoded beforehand, and each batch is one statement that
+/// commits itself.
 async fn plain_copy(client: &Client, count: usize) -> Duration {
     let batches: Vec<Bytes> =
         (0..count).step_by(BATCH).map(|first| copy_data(first..count.min(first + BATCH))).collect();

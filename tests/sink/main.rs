@@ -40,7 +40,7 @@ use support::{Broker, Publish, secs, wait_until};
 /// The time limit for a condition that involves a database on a loaded machine.
 const TIMEOUT: Duration = secs(60);
 
-/// A bridge `out` for `t/#` that retries quickly, with additional lines.
+/// The configuration of a bridge `out` for `t/#` that retries quickly, with additional lines.
 fn bridge(address: &str, lines: &str) -> String {
     let topics = if lines.contains("topics =") { "" } else { "topics = ['t/# out 1']" };
     format!("[bridges.out]\naddress = '{address}'\n{topics}\nretry_base = '100ms'\nretry_cap = '300ms'\n{lines}\n")

@@ -21,7 +21,7 @@ fn run(name: &str, address: &str, messages: &[(&str, &str)]) {
     assert_eq!(account(&broker)["dead"], json!({}));
 }
 
-/// The points of a recipe for InfluxDB.
+/// Runs a recipe against InfluxDB, and returns the stored points.
 fn points(name: &str, messages: &[(&str, &str)]) -> Vec<Vec<Value>> {
     let influx = TimeSeries::influxdb();
     run(name, &format!("{}/write?db=plant&u=admin&p=secret", influx.origin), messages);

@@ -6,7 +6,8 @@ use crate::support::{Broker, Publish};
 use crate::{bridge, config, ctl, wait_empty};
 use serde_json::Value;
 
-/// With the other topic, a period stays below 1,000 messages. More in one millisecond would carry over into the next.
+/// Together with the messages on the other topic, a period stays below 1,000 messages. With more in one millisecond,
+/// their timestamps would spill into the next.
 const MESSAGES_PER_PERIOD: usize = 450;
 
 /// Builds test messages that vary in payload type, topic and RETAIN flag.

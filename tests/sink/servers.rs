@@ -99,7 +99,7 @@ impl Postgres {
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    /// The result with one line for each row, and `|` between the columns.
+    /// Runs a query. The result has one line for each row, and `|` between the columns.
     #[track_caller]
     pub(crate) fn query(&self, sql: &str) -> String {
         self.try_query(sql).unwrap()
@@ -140,7 +140,7 @@ fn chown_to_unprivileged(path: &Path) {
     }
 }
 
-/// Debian keeps the server's programs outside `PATH`.
+/// Finds a PostgreSQL program, which Debian installs outside `PATH`.
 fn postgres_program(name: &str) -> PathBuf {
     let versions =
         fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten().map(|entry| entry.path().join("bin"));
@@ -149,7 +149,7 @@ fn postgres_program(name: &str) -> PathBuf {
     directory.unwrap_or_else(|| missing("postgresql")).join(name)
 }
 
-/// Runs a class of the servers that `make test-kafka` installs.
+/// The command that runs a Java class of the servers that `make test-kafka` installs.
 pub(crate) fn java(class: &str) -> Command {
     let directory = fs::canonicalize("target/sink-servers").unwrap_or_else(|_| missing("make test-kafka"));
     let mut command = Command::new("java");

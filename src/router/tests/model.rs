@@ -72,7 +72,7 @@ struct RouterAndModel {
 }
 
 impl RouterAndModel {
-    /// Handles derive from the id alone, as the broker's do.
+    /// A subscriber's handle is derived from its ID alone, as in the broker.
     fn subscribe(&mut self, filter: &str, share: Option<&str>, id: u64, options: SubscriptionOptions) {
         let new = self.router.subscribe(filter, share, id, &(id * 10), options);
         let old = self.list.0.insert((filter.to_owned(), share.map(str::to_owned), id), (id * 10, options));
@@ -159,7 +159,8 @@ impl Rng {
     }
 }
 
-/// Runs `steps` random steps with `ids` subscribers, in phases that grow and shrink the router.
+/// Runs `steps` random steps with `ids` different subscribers, in phases that grow and shrink the router. `texts` are
+/// the possible topic levels.
 fn run(seed: u64, steps: u64, texts: &[&str], ids: u64) {
     let mut rng = Rng(seed);
     let mut pair = RouterAndModel::default();

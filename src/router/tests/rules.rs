@@ -1,4 +1,4 @@
-//! One test for each rule of matching and of plans.
+//! One test for each rule of topic matching, and of the recipient lists that `Router::plan` returns.
 
 use nightjar_mqtt::{QoS, SubscriptionOptions};
 use nightjar_router::{Recipients, Router};

@@ -10,10 +10,10 @@ use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-/// The capacity of a group's queue: on disk for each persistent member, and in memory.
+/// The capacity of a group's queue on disk, in jobs for each persistent member.
 pub(super) const DISK_CAPACITY: usize = 20;
 pub(super) const MEMORY_CAPACITY: usize = 30;
-/// More jobs than the broker scans in one pass.
+/// The number of jobs in a large backlog, which is more than the broker scans in one pass.
 pub(super) const BACKLOG: usize = 5_000;
 pub(super) const GROUP: &str = "$share/g/jobs/#";
 
@@ -51,7 +51,8 @@ pub(super) fn poll(client: &mut Client) -> Read {
 
 impl Harness {
     pub(super) fn new(seed: u64, behaviours: &[Behaviour], program: Option<&str>) -> Self {
-        // Let the disk queue exceed the memory capacity when the last persistent member leaves.
+        // With one persistent member, make the disk queue larger than the memory queue that replaces it when that
+        // member leaves.
         let disk_capacity =
             if behaviours.contains(&Behaviour::OnePersistent) { 3 * MEMORY_CAPACITY } else { DISK_CAPACITY };
         let settings = [
@@ -170,8 +171,8 @@ impl Harness {
         }
     }
 
-    /// Reads until `missing` returns nothing, or returns its result after a timeout. The timeout is short if `rule` has
-    /// already been violated.
+    /// Reads packets until `missing` returns an empty list, or returns its last result after a timeout. The timeout is
+    /// short if `rule` has already been violated.
     fn wait(&mut self, rule: Rule, mut missing: impl FnMut(&mut Self) -> Vec<String>) -> Vec<String> {
         let (started, timeout) =
             (Instant::now(), if self.model.violations.contains_key(&rule) { ms(100) } else { WAIT_TIMEOUT });

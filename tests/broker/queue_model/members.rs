@@ -6,7 +6,7 @@ use super::model::{Rule, SMALL_PACKET_SIZE, SMALL_WORKER, Session, WORKERS, Work
 use crate::support::{Client, Connect, V5, V311, WAIT_TIMEOUT, prop, wait_until};
 use std::net::Shutdown;
 
-/// The window of a client older than MQTT 5, which `max_inflight` sets.
+/// The in-flight window of a client older than MQTT 5, which `max_inflight` sets.
 pub(super) const WIDE_WINDOW: usize = 1_000;
 
 impl Harness {
@@ -147,7 +147,8 @@ impl Harness {
     pub(super) fn end_session(&mut self, index: usize) {
         let Worker { session, window, is_member, group_qos, ref in_flight, .. } = self.model.workers[index];
         let may_set_expiry = session == Session::Persistent && (1..WIDE_WINDOW).contains(&window);
-        // Skip a session that has left the group but may hold jobs: only a sweep recovers them, seconds later.
+        // Skip a session that has left the group but may hold jobs, because only the broker's periodic sweep would
+        // recover them, seconds later.
         if session == Session::Persistent && !is_member && (!in_flight.is_empty() || window == 0) {
             return;
         }

@@ -139,13 +139,12 @@ pub(super) struct Model {
     pub(super) jobs: BTreeMap<usize, Job>,
     /// The number of the last message.
     pub(super) last_message_number: usize,
-    /// The number of jobs published while the queue may have been full. Each excuses the loss of one job.
+    /// The number of jobs published while the queue may have been full. Each permits the loss of one job.
     pub(super) allowed_losses: usize,
     pub(super) is_denied: [bool; 2],
     /// Jobs up to this number were published before the latest change of the access rules.
     pub(super) last_access_change: usize,
-    /// The payloads that any worker has received. The next two sets hold those received at QoS 2, and those whose
-    /// PUBACK the broker has read.
+    /// The payloads that any worker has received.
     received: BTreeSet<String>,
     received_at_qos2: BTreeSet<String>,
     completed: BTreeSet<String>,

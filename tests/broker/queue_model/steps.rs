@@ -128,7 +128,8 @@ impl Harness {
         }
     }
 
-    /// Publishes marker jobs until one is delivered, which shows that no excused job still occupies the queue.
+    /// Publishes marker jobs until one is delivered, which shows that the queue holds none of the jobs that the broker
+    /// was allowed to drop.
     pub(super) fn flush_queue(&mut self) {
         let (mut flushing, mut rounds) = (Vec::new(), 0..);
         self.expect(Rule::Progress, |harness| {

@@ -44,7 +44,8 @@ fn a_fresh_clone_survives_the_loss_of_a_node() {
     assert!(!logs.contains("world-readable") && !logs.contains("world readable"), "{logs}");
 }
 
-/// Waits for an automatic reload. The pause leaves the CPU to the nodes.
+/// Waits until `condition` holds on all nodes, such as after an automatic reload. Polls slowly, to leave the CPU to the
+/// nodes.
 #[track_caller]
 fn wait_on_all_nodes(what: &str, condition: impl Fn(&str) -> bool) {
     wait_until(what, secs(60), || {
@@ -149,7 +150,8 @@ fn upgrade_from(commit: &str) -> Stack {
         // A container of the old definition may restart before its turn, and then reads the new nightjar.toml.
         stack.start("node3");
         stack.wait_for_nodes(&NODES);
-        // Without manage.sh, so the nodes have the new default range and the network has the old one.
+        // Upgrade without manage.sh, so the nodes have the new default address range while the network keeps the old
+        // one.
         for node in NODES {
             stack.up(&[node]);
             stack.wait_for_nodes(&NODES);
@@ -167,7 +169,7 @@ fn upgrade_from(commit: &str) -> Stack {
     stack
 }
 
-/// 05fe04b, 5e8adba and 99f6467 have the same Compose files.
+/// This also covers the commits 05fe04b, 5e8adba and 99f6467, which have the same Compose files.
 #[test]
 fn a_deployment_with_single_file_mounts_upgrades_and_grows() {
     grow_to_five_nodes(&upgrade_from("05fe04b"));

@@ -59,7 +59,7 @@ fn assert_complete(stack: &Stack) {
     }
 }
 
-/// A clone of the first release after `secrets.sh` and `git pull`.
+/// Creates a clone of the first release, runs its `secrets.sh`, and updates it to the current files.
 fn with_certificates() -> Stack {
     let stack = Stack::of_commit("05fe04b");
     stack.run("sh deploy/compose/secrets.sh");

@@ -25,10 +25,10 @@ pub(super) struct Stack {
     /// The resolved definition from which each container was created.
     definitions: RefCell<BTreeMap<String, Yaml>>,
     running: RefCell<BTreeMap<String, Running>>,
-    /// Owns the network and the user namespace.
+    /// The process that keeps the network and user namespaces alive.
     network: Running,
     directory: TempDir,
-    /// The passwords of `client` at Nightjar and at mosquitto, as they were when they were first needed.
+    /// The passwords of the user `client` at Nightjar and at mosquitto, cached at their first use.
     passwords: OnceCell<[String; 2]>,
 }
 
@@ -172,7 +172,7 @@ impl Stack {
         directory
     }
 
-    /// A program on the host of the deployment, in the clone.
+    /// The command that runs a program on the simulated Docker host, in the clone's directory.
     pub(super) fn program(&self, name: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["--user", "--preserve-credentials", "--net", "--mount", "--target"]);

@@ -70,7 +70,7 @@ fn a_paused_follower_goes_unnoticed() {
     traffic::expect_undisturbed(&cluster, &mut fleet, || pause(cluster.leader_and_follower().1));
 }
 
-/// Has the effect of a snapshot or a live migration of a virtual machine.
+/// Suspends a node for 9.5 seconds, as a snapshot or a live migration of a virtual machine can.
 fn pause(node: &cluster::Node) {
     node.signal(Signal::STOP);
     sleep(ms(9_500));

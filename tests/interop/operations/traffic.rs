@@ -48,7 +48,7 @@ pub(super) fn expect_undisturbed(cluster: &Cluster, fleet: &mut Fleet, operation
     fleet.expect_uninterrupted(publishers.into_iter().flat_map(|publisher| publisher.acknowledged));
 }
 
-/// The publishers bypass HAProxy, so that every node has one for each topic.
+/// Publishes while `operation` runs. The publishers bypass HAProxy, so that every node has a publisher for each topic.
 fn publish_during(cluster: &Cluster, operation: impl FnOnce()) -> Vec<Publisher> {
     let mut publishers = Vec::new();
     for node in &cluster.nodes {

@@ -10,14 +10,15 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// Holds a command that starts a different broker, with the placeholders `{port}` and `{data}`. That broker gets no
-/// settings.
+/// The environment variable with a command that starts a different broker, with the placeholders `{port}` and `{data}`.
+/// That broker gets no settings.
 const OTHER_BROKER_VARIABLE: &str = "NIGHTJAR_TEST_BROKER_CMD";
 
-/// Holds the path of a Nightjar binary to test instead of the one that was built with the tests.
+/// The environment variable with the path of a Nightjar binary to test instead of the one that was built with the
+/// tests.
 const PROGRAM_VARIABLE: &str = "NIGHTJAR_BIN";
 
-/// Holds a directory that receives the complete log of each broker whose test failed.
+/// The environment variable with a directory that receives the complete log of each broker whose test failed.
 const LOG_DIRECTORY_VARIABLE: &str = "NIGHTJAR_TEST_LOGS";
 
 /// The path of the binary under test.

@@ -97,7 +97,7 @@ impl Client {
         self.next_id
     }
 
-    /// The next packet: first from the inbox, then from the socket.
+    /// Returns the next packet that was buffered earlier, or else reads one from the socket.
     pub fn read_packet(&mut self, limit: Duration) -> Read {
         match self.inbox.pop_front() {
             Some(packet) => Read::Packet(packet),
@@ -153,7 +153,7 @@ impl Client {
         }
     }
 
-    /// The first packet that `take` accepts. Others go to the inbox.
+    /// Reads until `take` accepts a packet, and returns its result. Other packets are buffered for later reads.
     #[track_caller]
     pub fn recv_where<T>(&mut self, what: &str, mut take: impl FnMut(&Packet) -> Option<T>) -> T {
         for at in 0..self.inbox.len() {
@@ -215,7 +215,7 @@ impl Client {
         assert_eq!(got, Read::Timeout, "expected nothing");
     }
 
-    /// Sends PINGREQ and waits for the answer. Other packets go to the inbox.
+    /// Sends PINGREQ and waits for PINGRESP. Other packets are buffered for later reads.
     #[track_caller]
     pub fn ping(&mut self) {
         self.send(&[0xc0, 0]);
@@ -364,7 +364,7 @@ impl Client {
         publish.id
     }
 
-    /// Waits for this acknowledgement; others go to the inbox. Returns its reason code.
+    /// Waits for this acknowledgement, and returns its reason code. Other packets are buffered for later reads.
     #[track_caller]
     pub fn wait_ack(&mut self, kind: u8, id: u16) -> u8 {
         self.recv_where(&format!("acknowledgement {kind} of {id}"), |p| match p {

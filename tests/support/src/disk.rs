@@ -61,7 +61,7 @@ impl Disk {
         }
     }
 
-    /// Cuts the power.
+    /// Simulates a power cut, which loses all unsynced data.
     pub fn cut(&self) {
         run("python3", &["-c", POWER_CUT_SCRIPT, &path_string(&self.mount_point)]).expect("shut the file system down");
     }
@@ -126,7 +126,7 @@ impl Disk {
         }
     }
 
-    /// Removes the ballast.
+    /// Removes the file with which [`Self::fill`] has filled the disk.
     pub fn release(&self) {
         fs::remove_file(self.ballast()).expect("remove the ballast");
     }

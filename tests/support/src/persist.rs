@@ -255,7 +255,7 @@ pub struct Subscriber {
     subscribed: bool,
     /// The QoS 2 packets that were read, with the number of their connection, to explain duplicates.
     pub trace: Vec<(u64, String)>,
-    /// The number of retained copies after a SUBSCRIBE. They are deliveries in addition to the live ones.
+    /// The number of retained messages received after a SUBSCRIBE, in addition to the live deliveries.
     pub retained_copies: u64,
     /// All delivered messages, in order.
     pub delivered: Vec<Delivered>,
@@ -343,7 +343,7 @@ impl Subscriber {
         client.disconnect();
     }
 
-    /// The traced packets around each delivery of this payload that have the same packet identifier.
+    /// Returns the traced packets that surround each delivery of this payload and have the same packet identifier.
     pub fn explain(&self, payload: &str) -> Vec<String> {
         let of_payload = |line: &str| line.ends_with(&format!(" {payload}"));
         let ids: BTreeSet<&str> =

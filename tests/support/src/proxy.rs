@@ -167,8 +167,8 @@ impl Proxy {
         })
     }
 
-    /// The messages to the target and from it that the other side has acknowledged, without those under a reused
-    /// identifier.
+    /// The acknowledged messages to the target and from it, except those that reused the packet identifier of an
+    /// unfinished QoS 2 exchange.
     pub fn acknowledged(&self) -> [HashSet<MessageKey>; 2] {
         self.read_log(|packet_log| {
             [packet_log.to_target.acknowledged.clone(), packet_log.from_target.acknowledged.clone()]

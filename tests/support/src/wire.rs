@@ -261,7 +261,7 @@ pub enum Packet {
         props: Vec<Prop>,
     },
     Publish(Publish),
-    /// PUBACK 4, PUBREC 5, PUBREL 6, PUBCOMP 7, by `kind`.
+    /// An acknowledgement whose packet type is `kind`: 4 (PUBACK), 5 (PUBREC), 6 (PUBREL) or 7 (PUBCOMP).
     Ack {
         kind: u8,
         id: u16,

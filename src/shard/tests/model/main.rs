@@ -1,5 +1,5 @@
-//! Runs random batches, whole and incremental freezes, thaws and crashes on two replicas, and compares them with a
-//! naive model.
+//! Applies random batches to two replicas of a shard, interleaved with checkpoints (at once or in steps) and crashes,
+//! and compares both replicas with a naive model.
 #![allow(clippy::unwrap_used, unreachable_pub, missing_docs)]
 
 mod checks;
@@ -16,7 +16,7 @@ use proptest::prelude::*;
 use random::Rng;
 use replica::{ID, Replica};
 
-/// Two replicas of a shard, which apply the same entries and freeze at different times, and the model.
+/// The model, and two replicas of a shard that apply the same log entries but take checkpoints at different times.
 struct Fixture {
     rng: Rng,
     replicas: [Replica; 2],
@@ -130,7 +130,8 @@ fn a_long_run_matches_the_model() {
     fixture.finish();
 }
 
-/// After all sessions and retained messages are removed, only the meta row and the rows of fenced incarnations remain.
+/// After all sessions and retained messages are removed, only the shard's metadata row and its records of fenced broker
+/// processes (incarnations) remain.
 #[test]
 fn removing_all_state_leaves_only_meta_and_fencing_rows() {
     let mut fixture = Fixture::new(77);

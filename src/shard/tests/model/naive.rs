@@ -11,7 +11,7 @@ use nightjar_shard::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The parameters of an attach.
+/// The parameters of an `Attach` operation, which connects a client to its session.
 struct Attachment {
     incarnation: u64,
     client_id: Arc<str>,
@@ -27,15 +27,15 @@ pub struct Naive {
     pub sessions: BTreeMap<u64, NaiveSession>,
     pub retained: BTreeMap<String, (Arc<Message>, u64)>,
     pub last_session: u64,
-    /// The last sequence of each incarnation.
+    /// The sequence number of the last applied batch of each proposing process (incarnation).
     pub proposed: BTreeMap<u64, u64>,
-    /// The fenced incarnations, each preceded by the log index at which it was fenced.
+    /// The fenced broker processes, each as the log index at which it was fenced and its incarnation.
     pub fenced: BTreeSet<(u64, u64)>,
-    /// Digests, by publication and kind.
+    /// The message digests that detect repeated publications, by publication ID and kind of operation.
     pub publications: BTreeMap<(PublicationId, char), u64>,
 }
 
-/// An entry of the log.
+/// A batch of operations, which is one entry of the replicated log.
 #[derive(Clone, Debug)]
 pub struct Batch {
     pub incarnation: u64,
@@ -48,7 +48,8 @@ impl Naive {
         self.sessions.iter().find(|(_, session)| &*session.client_id == client).map(|(&id, _)| id)
     }
 
-    /// Adds an entry, as far as the queue's limits and its policy allow. Returns its sequence.
+    /// Adds an entry to a session's queue, if the queue's limits and overflow policy allow it. Returns the entry's
+    /// sequence number.
     fn push(&mut self, id: SessionId, entry: NaiveEntry) -> Option<u64> {
         let session = self.sessions.get_mut(&id.0)?;
         let limits = session.limits;

@@ -32,8 +32,8 @@ pub const FILTERS: [&str; 9] = ["#", "a/#", "+/b", "a/b", "$SYS/#", "b/+/t", "+"
 
 fn message(rng: &mut Rng) -> Message {
     let topic = TOPICS[rng.below(TOPICS.len() as u64) as usize];
-    // Most payloads are small. Some are too large to store inline for several recipients, and a few exceed one row part
-    // or are encoded in steps.
+    // Most payloads are small. Some are too large to copy into the queue of each recipient, and a few are so large that
+    // they span several rows or are encoded in several steps.
     let length = match rng.below(40) {
         0 => 13_000 + rng.below(80_000),
         1..=4 => 1_200,
@@ -78,13 +78,15 @@ fn limits(rng: &mut Rng) -> QueueLimits {
     let policy = policies[rng.below(4) as usize];
     match rng.below(4) {
         0 => QueueLimits { messages: rng.below(12), bytes: u64::MAX, policy },
-        // The model's weights are exact only for small messages, so byte limits are too low for any large message.
+        // The model and the shard agree only on the sizes of small messages, so choose a byte limit that no large
+        // message fits.
         1 => QueueLimits { messages: u64::MAX, bytes: rng.below(1_200), policy },
         _ => QueueLimits::UNLIMITED,
     }
 }
 
-/// Picks an incarnation, usually a live one. Each fencing introduces new incarnations.
+/// Picks the incarnation of a broker process, usually one that is not fenced. The candidates change whenever one is
+/// fenced.
 fn incarnation(rng: &mut Rng, state: &Naive) -> u64 {
     if rng.one_in(10) {
         return STANDALONE;
@@ -172,7 +174,7 @@ fn id(rng: &mut Rng) -> PublicationId {
     PublicationId { session: (ShardId(rng.below(2) as u16), SessionId(rng.below(3))), number: rng.below(4) }
 }
 
-/// A random batch at the time `now`, usually with the next sequence of its incarnation.
+/// A random batch at the time `now`. It usually has the next sequence number that the shard expects from its proposer.
 pub fn batch(rng: &mut Rng, state: &Naive, now: Wall) -> Batch {
     let incarnation = incarnation(rng, state);
     let expected = state.proposed.get(&incarnation).copied().unwrap_or(0) + 1;
@@ -181,7 +183,7 @@ pub fn batch(rng: &mut Rng, state: &Naive, now: Wall) -> Batch {
     Batch { incarnation, sequence, ops }
 }
 
-/// An op at the time `now`.
+/// A random operation at the time `now`.
 pub fn op(rng: &mut Rng, state: &Naive, now: Wall) -> Op {
     let session = session(rng, state);
     let epoch = state.sessions.get(&session.0).map_or(7, |session| session.epoch);

@@ -1,4 +1,4 @@
-//! One node's copy of a shard, which freezes, writes and crashes independently of the other replica.
+//! One node's copy of a shard, which takes checkpoints and crashes independently of the other replica.
 
 use super::naive::{Batch, Naive};
 use super::random::Rng;
@@ -12,16 +12,16 @@ pub const ID: ShardId = ShardId(3);
 
 pub type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A shard with its tables, and the entries since the last checkpoint.
+/// A shard with its tables, and the log entries applied since its last checkpoint.
 pub struct Replica {
     pub shard: Shard,
     pub tables: Rows,
     /// Changes that are durable (in a checkpoint record) but not in the tables yet.
     unwritten: Arc<Vec<Change>>,
-    /// Whether `unwritten` combines several freezes. It may then delete a row that never reached the tables.
+    /// Whether `unwritten` combines the changes of several checkpoints, and so may delete a row that was never written.
     union: bool,
     journal: Vec<(u64, Batch)>,
-    /// The applied index that the freeze in progress captures.
+    /// The last applied log index that the checkpoint in progress includes.
     freezing: Option<u64>,
 }
 
@@ -47,7 +47,7 @@ impl Replica {
         self.freeze_some(usize::MAX);
     }
 
-    /// Runs one step of a freeze. Batches may be applied between steps.
+    /// Runs one step of collecting the changes for a checkpoint (a freeze). Batches may be applied between steps.
     pub fn freeze_some(&mut self, work: usize) {
         if self.freezing.is_none() {
             while !self.shard.prepare_freeze(work) {}

@@ -28,22 +28,24 @@ pub struct NaiveSession {
     pub sent: u64,
     pub is_sent_exact: bool,
     pub limits: QueueLimits,
-    /// Filter to replay state.
+    /// The subscribed filters. The value is `Some` while retained messages are being replayed, and holds the replay's
+    /// cursor.
     pub subscriptions: BTreeMap<Arc<str>, Option<Option<Arc<str>>>>,
     pub next: u64,
     pub queue: BTreeMap<u64, NaiveEntry>,
     /// The connection's send window, in messages.
     pub window: usize,
     pub in_flight: BTreeSet<u64>,
-    /// The holders by sequence. Set only for the queue of a shared subscription.
+    /// The group member that holds each entry, by sequence number. Set only for the queue of a shared subscription.
     pub group: Option<BTreeMap<u64, Holder>>,
     pub received: BTreeSet<u64>,
-    /// Digests, by packet identifier.
+    /// The digests of the client's QoS 2 messages that await PUBREL, by packet identifier.
     pub inbound: BTreeMap<u16, u64>,
     pub packet_ids: BTreeMap<u64, u16>,
 }
 
-/// The exact size of an entry. The shard's weights are exact below 2048 bytes, so the two agree for small messages.
+/// The exact size of an entry in bytes. The shard rounds sizes from 2048 bytes on, so the two agree only for small
+/// messages.
 pub fn weight(entry: &NaiveEntry) -> u64 {
     let message = &entry.message;
     (64 + message.topic().len() + message.properties().len() + message.payload().len() + 4 * entry.identifiers.len())

@@ -1,4 +1,4 @@
-//! Each batch of an incarnation is applied once and in order, however often it is sent.
+//! Each batch that a broker process (an incarnation) proposes is applied once and in order, however often it is sent.
 
 use crate::fixture::{Attach, Fixture, enqueue_to};
 use nightjar_base::Wall;
@@ -37,7 +37,7 @@ fn a_batch_is_applied_once() {
         assert_eq!((fixture.shard.proposed(NODE_A), fixture.shard.proposer_count()), (1, 1));
         fixture.reload();
     }
-    // Each incarnation has its own sequence.
+    // Each incarnation numbers its batches independently.
     assert_eq!(batch(&mut fixture, NODE_B, 1, ops()).0, BatchOutcome::Applied);
     assert_eq!((fixture.shard.proposed(NODE_B), fixture.shard.proposer_count()), (1, 2));
     assert_eq!(fixture.sequences(session), [1, 2, 3, 4]);
@@ -120,7 +120,7 @@ fn fenced_incarnations_are_listed_newest_first() {
 fn a_thousand_fenced_incarnations_are_remembered() {
     let mut fixture = Fixture::new();
     assert_eq!(outcome(&mut fixture, 5000, 1), BatchOutcome::Applied);
-    // Incarnations are forgotten in fencing order, not in numeric order.
+    // The shard deletes its records of fenced incarnations in the order of fencing, not in numeric order.
     for incarnation in (4001..=5000).rev() {
         fence(&mut fixture, incarnation);
         // Fencing an incarnation again changes nothing.

@@ -5,7 +5,7 @@ use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_shard::internal::Op;
 use nightjar_shard::{STANDALONE, Shard};
 
-/// Simulates restoring a backup taken at `copied` on a node that starts at `now`.
+/// Simulates restoring a backup that was taken at the time `copied`, on a node that starts at the time `now`.
 fn resume(fixture: &mut Fixture, copied: u64, now: u64) {
     fixture.reload();
     fixture.shard.resume_copy(Wall(copied), Wall(now));
@@ -62,7 +62,8 @@ fn a_restored_long_queue_gets_no_sequence_gap() {
     assert_eq!((head.first_unsent(), head.next_sequence()), (5_001, 5_001));
 }
 
-/// Otherwise a starting broker would treat the queue as written by an older version, which stored no in-flight state.
+/// Without this record, a starting broker would assume that an older version, which stored no in-flight state, wrote
+/// the queue.
 #[test]
 fn a_restore_records_that_nothing_was_in_flight() {
     let mut fixture = Fixture::new();

@@ -1,4 +1,4 @@
-//! Dead letters, arrival times and counts.
+//! Dead letters, and the arrival times and counters of queued messages.
 
 use crate::fixture::{Attach, Fixture, enqueue_to, subscribe, write};
 use nightjar_base::{SessionId, ShardId, Wall, fnv1a};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 pub type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A shard, its tables, and a running index.
+/// A shard, its tables, and the log index of the last applied operation.
 pub struct Fixture {
     pub shard: Shard,
     pub tables: Rows,
@@ -50,7 +50,7 @@ impl Fixture {
         self.shard = Shard::load(ShardId(0), &self.tables).unwrap();
     }
 
-    /// Attaches and returns the session and whether it was present.
+    /// Connects a client to its session. Returns the session's ID and whether the session already existed.
     pub fn attach(&mut self, attach: Attach) -> (SessionId, bool) {
         let effects = self.attach_effects(attach);
         match effects.last() {
@@ -59,7 +59,7 @@ impl Fixture {
         }
     }
 
-    /// Attaches and returns the effects.
+    /// Connects a client to its session, and returns the effects of that operation.
     pub fn attach_effects(&mut self, attach: Attach) -> Vec<Effect> {
         let Attach { incarnation, client, clean_start, expiry, epoch, will, limits, now } = attach;
         let (client_id, user, now) = (client.into(), None, Wall(now));

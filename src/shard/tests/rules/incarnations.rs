@@ -135,7 +135,8 @@ fn standalone_sessions_must_be_detached_before_a_cluster_attach() {
     let (session, _) = fixture.attach(Attach { epoch: 3, ..Attach::default() });
     assert_eq!(fixture.shard.session(session).unwrap().incarnation(), STANDALONE);
     assert_eq!(fixture.shard.sessions_at(STANDALONE).count(), 1);
-    // When the node joins a cluster, `STANDALONE` must be detached first, like any other incarnation.
+    // When the node joins a cluster, the sessions of the `STANDALONE` incarnation must be detached first, like those of
+    // any other.
     let effects = fixture.attach_effects(Attach { incarnation: NODE_A, epoch: 4, ..Attach::default() });
     assert_eq!(effects, not_attached(NODE_A, 4));
     assert!(fixture.apply(Op::DetachIncarnation { incarnation: STANDALONE, now: Wall(0) }).is_empty(), "no effects");

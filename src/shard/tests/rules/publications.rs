@@ -41,7 +41,7 @@ fn a_publication_is_applied_once() {
         assert_eq!((fixture.sequences(session), fixture.shard.publication_count()), (vec![1], 1));
         fixture.reload();
     }
-    // Neither another number nor another session is the same publication.
+    // An ID with another number or another publishing session identifies a different publication.
     assert_eq!(fixture.apply(enqueue(id(2), 5, session)).len(), 1);
     let other = PublicationId { session: (ShardId(8), SessionId(7)), number: 1 };
     assert_eq!(fixture.apply(enqueue(other, 5, session)).len(), 1);

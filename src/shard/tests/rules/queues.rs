@@ -185,7 +185,7 @@ fn dropping_the_oldest_entry_takes_constant_time() {
     let mut fixture = Fixture::new();
     let limits = QueueLimits { messages: LIMIT, bytes: u64::MAX, policy: Overflow::DropOldest };
     let (session, _) = fixture.attach(Attach { limits, ..Attach::default() });
-    // The first message is in flight, and stays.
+    // With a window of 1, the first message is in flight, so it is never dropped.
     fixture.apply(Op::SetWindow { client_id: "client".into(), epoch: 1, window: 1 });
     let before = thread_processor_time();
     (0..5 * LIMIT).for_each(|_| drop(fixture.enqueue(session, b"x")));

@@ -1,4 +1,5 @@
-//! Broadcasts, pinned messages, summaries and the index of crowded queues.
+//! Features for large workloads: broadcasts, messages pinned for replays, fast startup, and the index of crowded
+//! queues.
 
 use crate::fixture::{Attach, Fixture, enqueue_to, subscribe};
 use nightjar_base::{SessionId, ShardId, Wall};
@@ -7,7 +8,7 @@ use nightjar_shard::internal::Op;
 use nightjar_shard::{QueueLimits, Shard};
 use std::sync::Arc;
 
-/// The row kind, which is the third byte of a key.
+/// Row kinds, as stored in the third byte of a key.
 const PINNED: u8 = 12;
 const BODY: u8 = 13;
 

@@ -1,4 +1,5 @@
-//! Each step of a freeze must be short regardless of the data's size, because it blocks all durable operations.
+//! A checkpoint collects its changes in steps. Each step must be short regardless of the data's size, because it blocks
+//! all durable operations.
 
 use crate::fixture::{Attach, Fixture, Rows, enqueue_to, retain, subscribe, write};
 use nightjar_base::{SessionId, ShardId, Wall};
@@ -7,7 +8,7 @@ use nightjar_shard::internal::Op;
 use nightjar_shard::{PublicationId, RetainedDelivery, Shard};
 use std::sync::Arc;
 
-/// The work of one step, in entries or KiB.
+/// The work limit of one checkpoint step, in units of one queue entry or one KiB.
 const WORK: usize = 300;
 
 /// Runs a checkpoint in steps, calling `meanwhile` after each. Returns the numbers of preparation steps and freeze
@@ -97,7 +98,7 @@ fn a_freeze_packs_a_snapshot_of_long_queues_while_reads_see_changes() {
     let [gaps, ends, drains] = sessions;
     let payload = |sequence: u64| sequence.to_string().repeat(if sequence % 100 == 1 { 1_000 } else { 1 }).into_bytes();
     (1..=LENGTH).for_each(|sequence| drop(fixture.apply(enqueue_to(&sessions, &payload(sequence)))));
-    // Remove most of the early entries, so that the rest become stragglers.
+    // Remove most of the early entries, so that the remaining ones are far apart in the queue.
     fixture.apply(Op::RemoveEntries { session: gaps, sequences: (1..3_600).filter(|at| at % 10 != 1).collect() });
     let before = sessions.map(|session| fixture.entries(session, 0));
     assert!(fixture.shard.prepare_freeze(WORK), "nothing needs writing in advance");

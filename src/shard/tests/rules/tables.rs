@@ -61,7 +61,7 @@ fn reads_see_frozen_changes_before_they_reach_the_tables() {
     let mut out = Vec::new();
     assert_eq!(fixture.shard.read_queue_from_memory(session, 0, 10, 1 << 20, &mut out), None);
     assert_eq!(fixture.shard.retained(&fixture.tables, "big").unwrap().unwrap().0.payload(), [2; 20_000]);
-    // A second freeze before the thaw returns the changes of both, so none are lost.
+    // If the shard is frozen again before the first changes are written, it returns both sets, so none are lost.
     fixture.enqueue(session, b"small");
     fixture.reload();
     assert_eq!(fixture.sequences(session), [1, 2]);
@@ -85,7 +85,7 @@ fn a_freeze_runs_in_small_steps() {
             break rows;
         }
         steps += 1;
-        // Operations applied during a freeze belong to the next freeze.
+        // Operations applied during a checkpoint's freeze belong to the next checkpoint.
         fixture.enqueue(SessionId(1 + steps * 7 % SESSIONS as u64), b"after");
     };
     assert!(steps > SESSIONS as u64 / 50, "{steps}");
@@ -112,7 +112,7 @@ fn a_load_reports_truncated_rows_and_newer_formats() {
     fixture.enqueue(session, &[1; 30_000]);
     fixture.apply(subscribe(session, "a", false));
     fixture.apply(retain("r", b"r", None));
-    // The rows of a cluster: a session with an incarnation, a proposer, a publication.
+    // Create the rows that only a cluster writes: a session with an incarnation, a proposer and a publication.
     fixture.attach(Attach { incarnation: 9, client: "far", ..Attach::default() });
     fixture.index += 1;
     let id = PublicationId { session: (ShardId(1), session), number: 1 };

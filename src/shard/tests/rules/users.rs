@@ -117,7 +117,7 @@ fn a_checkpoint_holds_users_groups_and_roles() {
         (state.settings().clone(), users, groups, state.roles().cloned().collect::<Vec<_>>())
     };
     let before = content(&fixture.shard);
-    // A role that is longer than a part of a row.
+    // A role that is too long for one row, and is therefore stored in several parts.
     let long = |number| Acl {
         kind: AclKind::PublishClientSend,
         topic: format!("{number:0>2000}").into(),

@@ -10,13 +10,15 @@ pub(super) enum Language {
 pub(super) struct Library {
     pub(super) name: &'static str,
     pub(super) language: Language,
-    /// After a reconnect, it resends a QoS 2 PUBLISH for which it has already sent PUBREL [MQTT-4.3.3-6].
+    /// Whether, after a reconnect, the library resends a QoS 2 PUBLISH for which it has already sent PUBREL
+    /// [MQTT-4.3.3-6].
     pub(super) publishes_twice: bool,
-    /// It passes a retransmitted QoS 2 PUBLISH to the application again [MQTT-4.3.3-10].
+    /// Whether the library passes a retransmitted QoS 2 PUBLISH to the application again [MQTT-4.3.3-10].
     pub(super) delivers_twice: bool,
 }
 
-/// `ClientState.notifyReceivedMsg` calls the application without looking up the packet identifier.
+/// Paho Java's MQTT 5 client. It delivers duplicates because `ClientState.notifyReceivedMsg` calls the application
+/// without looking up the packet identifier.
 pub(super) const PAHO_JAVA_5: Library = Library { delivers_twice: true, ..Library::new("paho-java-5", Language::Java) };
 
 pub(super) const LIBRARIES: [Library; 6] = [

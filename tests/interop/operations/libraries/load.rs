@@ -21,7 +21,8 @@ pub(super) struct Load {
     next_round: Instant,
 }
 
-/// This session is offline during the test, so its queue shows how often the broker accepted each message.
+/// The CONNECT of a session that is offline during the test, so that its queue shows how often the broker accepted each
+/// message.
 fn observer() -> Connect {
     Connect::v311("observer").persistent()
 }
@@ -99,7 +100,7 @@ impl Load {
     }
 }
 
-/// The observer's queue by topic.
+/// Reads the observer session's queue, and returns the message counts by topic.
 fn read_observer(broker: &Broker, mut open_topics: usize) -> BTreeMap<String, Counts> {
     let (mut observer, mut queued) = (observer().open(broker), BTreeMap::<String, Counts>::new());
     while open_topics > 0 {

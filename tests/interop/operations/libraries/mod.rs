@@ -65,8 +65,8 @@ fn rolling_restart_loses_no_message() {
     load.finish(&cluster.nodes[0].broker);
 }
 
-/// The reason why the other tests disable topic aliases. `ClientState.send` removes the topic from the message that it
-/// keeps for retransmission, although an alias is valid on only one connection [MQTT-3.3.2-7].
+/// This defect is why the other tests disable topic aliases. Paho's `ClientState.send` removes the topic from the
+/// message that it keeps for retransmission, although an alias is valid on only one connection [MQTT-3.3.2-7].
 #[test]
 #[ignore = "needs Java and Go: make test-clients"]
 fn paho_java_5_resends_a_stale_topic_alias_to_any_broker() {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub(super) struct Tally {
-    /// By library and QoS.
+    /// The message counts by library and QoS.
     rows: BTreeMap<(&'static str, u8), Row>,
     failures: Vec<String>,
 }
@@ -20,7 +20,8 @@ struct Row {
 }
 
 impl Tally {
-    /// `queued` is what the broker queued for subscribers. It separates a publisher's duplicates from a subscriber's.
+    /// Adds the results of one case. `queued` counts the messages that the broker queued, which separates a publisher's
+    /// duplicates from a subscriber's.
     pub(super) fn add(&mut self, case: &Case, acknowledged: &BTreeSet<u32>, queued: &Counts, received: &Counts) {
         let once: Counts = acknowledged.iter().chain(queued.keys()).map(|&number| (number, 1)).collect();
         let mut count = |what: &str, numbers: Vec<u32>, is_allowed: bool| {
