@@ -94,7 +94,7 @@ fn pure_crates_perform_no_io() {
             let pure = used.starts_with("nightjar-") || PURE_LIBRARIES.contains(&used.as_str());
             assert!(pure, "{name} uses {used}, which is not among PURE_LIBRARIES");
         }
-        let sources = sources(&format!("{}/src", crate_directory(name)));
+        let sources = rust_sources(&format!("{}/src", crate_directory(name)));
         assert!(!sources.is_empty(), "{name}: its sources were found");
         for (file, text) in sources {
             for (number, line) in (1..).zip(text.lines()) {
@@ -116,7 +116,7 @@ fn only_platform_depends_on_the_operating_system() {
         ["src/platform/", "src/bench/"].iter().any(|crate_path| file.starts_with(crate_path))
             || matches!(file.split('/').nth(2), Some("tests" | "examples"))
     };
-    let mut files = sources("src");
+    let mut files = rust_sources("src");
     for name in LAYERS.iter().copied().flatten() {
         let manifest = format!("{}/Cargo.toml", crate_directory(name));
         files.push((manifest.clone(), fs::read_to_string(manifest).expect("each crate has a manifest")));
@@ -131,13 +131,13 @@ fn only_platform_depends_on_the_operating_system() {
 }
 
 /// The path and contents of each Rust file below `directory`.
-fn sources(directory: &str) -> Vec<(String, String)> {
+fn rust_sources(directory: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).expect("a source directory") {
         let path = entry.expect("it can be read").path();
         let name = path.to_string_lossy().into_owned();
         if path.is_dir() {
-            found.extend(sources(&name));
+            found.extend(rust_sources(&name));
         } else if name.ends_with(".rs") {
             found.push((name, fs::read_to_string(&path).expect("sources are text")));
         }
@@ -145,7 +145,8 @@ fn sources(directory: &str) -> Vec<(String, String)> {
     found
 }
 
-/// The first path segment of each item that `code` imports from the root of its crate, including those in `crate::{a, b::c}`.
+/// The first path segment of each item that `code` imports from the root of its crate, including those in `crate::{a,
+/// b::c}`.
 fn root_imports(code: &str) -> Vec<&str> {
     let mut names = Vec::new();
     for rest in code.split("crate::").skip(1) {
@@ -165,7 +166,7 @@ fn cluster_modules_use_only_those_before_them() {
     let root = fs::read_to_string("src/cluster/src/lib.rs").expect("the crate has a root");
     let rows = root.lines().filter_map(|line| line.strip_prefix("//! | `")?.split("` |").next());
     let order: Vec<&str> = rows.flat_map(|row| row.split("`, `")).collect();
-    for (file, text) in sources("src/cluster/src") {
+    for (file, text) in rust_sources("src/cluster/src") {
         let module = file.split(['/', '.']).nth(3).unwrap_or_default();
         if ["lib", "tests"].contains(&module) {
             continue;
@@ -188,7 +189,7 @@ fn admin_modules_import_only_earlier_modules() {
     let root = fs::read_to_string("src/admin/src/lib.rs").expect("the crate has a root");
     let order: Vec<&str> = root.lines().filter_map(|line| line.strip_prefix("//! | `")?.split('`').next()).collect();
     assert!(order.len() > 1, "the table of modules was found");
-    for (file, text) in sources("src/admin/src") {
+    for (file, text) in rust_sources("src/admin/src") {
         let module = file.split(['/', '.']).nth(3).unwrap_or_default();
         let Some(position) = order.iter().position(|listed| *listed == module) else {
             assert!(["lib", "openapi"].contains(&module), "{file}: {module} is not listed in lib.rs");
@@ -203,7 +204,7 @@ fn admin_modules_import_only_earlier_modules() {
 /// Clippy then rejects each use of these files by product code.
 #[test]
 fn compat_modules_are_deprecated_for_clippy() {
-    let files: Vec<_> = sources("src").into_iter().filter(|(file, _)| file.ends_with("/compat.rs")).collect();
+    let files: Vec<_> = rust_sources("src").into_iter().filter(|(file, _)| file.ends_with("/compat.rs")).collect();
     assert!(!files.is_empty(), "the files were found");
     for (file, text) in files {
         assert!(

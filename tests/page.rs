@@ -12,7 +12,7 @@ const TOKEN: &str = "a-token-for-the-test-of-the-page";
 const SESSION: &str = "away <img src=x onerror=alert(1)>";
 
 /// The command for one of the scripts.
-fn script(name: &str) -> Command {
+fn script_command(name: &str) -> Command {
     let directory: PathBuf = std::path::absolute("tests/page").unwrap();
     let works = |program: &str| Command::new(program).arg("--version").stdin(Stdio::null()).output().is_ok();
     let chromium = std::env::var("CHROMIUM").unwrap_or_else(|_| "/usr/bin/chromium".to_owned());
@@ -23,7 +23,7 @@ fn script(name: &str) -> Command {
     command
 }
 
-fn run(mut command: Command) {
+fn run_and_expect_ok(mut command: Command) {
     let output = command.output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{}\n{text}{}", output.status, String::from_utf8_lossy(&output.stderr));
@@ -32,56 +32,56 @@ fn run(mut command: Command) {
 
 #[test]
 fn every_screen_with_a_fake_broker() {
-    run(script("screens.mjs"));
+    run_and_expect_ok(script_command("screens.mjs"));
 }
 
 #[test]
 fn accounts_and_roles_with_a_fake_broker() {
-    run(script("accounts.mjs"));
+    run_and_expect_ok(script_command("accounts.mjs"));
 }
 
 #[test]
 fn bridge_forms_queues_and_gaps_with_a_fake_broker() {
-    run(script("tasks.mjs"));
+    run_and_expect_ok(script_command("tasks.mjs"));
 }
 
 #[test]
 fn load_balancing_with_a_fake_broker() {
-    run(script("balancer.mjs"));
+    run_and_expect_ok(script_command("balancer.mjs"));
 }
 
 #[test]
 fn users_and_roles_on_a_real_broker() {
-    let mut command = script("users.mjs");
+    let mut command = script_command("users.mjs");
     let port = free_port();
     let (address, token) = (format!("admin.address=127.0.0.1:{port}"), format!("admin.token={TOKEN}"));
     let broker = Broker::with(&[&address, &token]);
     command.args([&format!("http://127.0.0.1:{port}/"), TOKEN]);
-    run(command);
+    run_and_expect_ok(command);
     let mut pump = Connect::v5("c").user("pump", Some(b"secret")).open(&broker);
     assert_eq!((pump.publish("plant/pump/level", "7", 1), pump.publish("plant/other", "7", 1)), (16, 0x87));
 }
 
 #[test]
 fn the_page_with_a_cluster_and_many_clients() {
-    let mut command = script("cluster.mjs");
+    let mut command = script_command("cluster.mjs");
     command.args([support::broker::program(), "20000".to_owned()]);
     command.args((0..9).map(|_| free_port().to_string()));
-    run(command);
+    run_and_expect_ok(command);
 }
 
 #[test]
 fn silent_devices_and_topics_on_a_cluster() {
-    let mut command = script("devices.mjs");
+    let mut command = script_command("devices.mjs");
     command.arg(support::broker::program()).args((0..9).map(|_| free_port().to_string()));
-    run(command);
+    run_and_expect_ok(command);
 }
 
 #[test]
 fn history_streams_and_replays_on_a_cluster() {
-    let mut command = script("streams.mjs");
+    let mut command = script_command("streams.mjs");
     command.arg(support::broker::program()).args((0..9).map(|_| free_port().to_string()));
-    run(command);
+    run_and_expect_ok(command);
 }
 
 #[test]
@@ -89,20 +89,20 @@ fn a_team_works_over_https_behind_haproxy() {
     let works = |program: &&str| Command::new(program).arg("-v").stdin(Stdio::null()).output().is_ok();
     let haproxy = ["haproxy", "/usr/sbin/haproxy"].into_iter().find(works);
     need("haproxy", haproxy.is_some());
-    let mut command = script("team.mjs");
+    let mut command = script_command("team.mjs");
     command.env("HAPROXY", haproxy.unwrap());
     command.arg(support::broker::program()).args((0..10).map(|_| free_port().to_string()));
-    run(command);
+    run_and_expect_ok(command);
 }
 
 #[test]
 fn payloads_are_read_compared_and_plotted() {
-    run(script("payloads.mjs"));
+    run_and_expect_ok(script_command("payloads.mjs"));
 }
 
 #[test]
 fn the_page_with_a_real_broker() {
-    let mut command = script("broker.mjs");
+    let mut command = script_command("broker.mjs");
     let port = free_port();
     let address = format!("admin.address=127.0.0.1:{port}");
     let token = format!("admin.token={TOKEN}");
@@ -112,5 +112,5 @@ fn the_page_with_a_real_broker() {
     offline.subscribe("page/#", 1);
     offline.disconnect();
     command.args([&format!("http://127.0.0.1:{port}/"), TOKEN, SESSION]);
-    run(command);
+    run_and_expect_ok(command);
 }

@@ -3,9 +3,12 @@
 //! `NIGHTJAR_WORLD_ROUNDS` multiplies the number of generated scenarios.
 
 use crate::generate::{
-    Actor, CLOSED_STREAMS, Format, Login, MOUNT_POINTS, Message, OPEN_STREAM, SECRET, TOPICS, World,
+    DENIED_TOPIC, LoginMethod, MOUNT_POINTS, Message, READABLE_STREAM, RulesFormat, Scenario, TOPICS, TestClient,
+    UNREADABLE_STREAMS,
 };
-use crate::site::{DISCONNECT_WITH_WILL, JWT_SECRET, NOT_AUTHORIZED, Setup, Site, login, publish, token_login};
+use crate::site::{
+    DISCONNECT_WITH_WILL, JWT_SECRET, NOT_AUTHORIZED, Setup, Site, password_login, publish, token_login,
+};
 use crate::support::http_server::HttpServer;
 use crate::support::{Client, Connect, Packet, Publish, Random, Read, WAIT_TIMEOUT, Will, burst, prop, seed};
 use nightjar_mqtt::topic::matches;
@@ -15,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const SUBSCRIBE_PREFIXES: [&str; 3] = ["", "$share/g/", "$queue/"];
 const PUBLISH_PREFIXES: [&str; 2] = ["", "$delayed/0/"];
 const RETAIN_AS_PUBLISHED: u8 = 0x08;
-/// The payload of the last messages in [`OPEN_STREAM`].
+/// The payload of the last messages in [`READABLE_STREAM`].
 const STREAM_MARKER: &str = "end of the stream";
 /// The first subscription identifier for streams. All other subscriptions use lower ones.
 const FIRST_READER_ID: u32 = 100;
@@ -96,17 +99,17 @@ struct Harness {
     witness: Client,
     /// The topic, payload and retain flag of each message that the witness has yet to receive.
     pending_for_witness: BTreeSet<(String, String, bool)>,
-    payloads: u64,
+    payload_count: u64,
 }
 
 impl Harness {
     fn start(nodes: usize) -> Self {
-        let site = Site::start(&vec![Setup { has_exemption: true, ..Setup::default() }; nodes]);
-        let mut source = site.connect(site.last(), "exempt", &login("backend", "source"));
+        let site = Site::start(&vec![Setup { has_exempt_listener: true, ..Setup::default() }; nodes]);
+        let mut source = site.connect(site.last(), "exempt", &password_login("backend", "source"));
         let path = |stream: &str| stream.replace("$stream", "streams");
-        CLOSED_STREAMS
+        UNREADABLE_STREAMS
             .iter()
-            .chain([&OPEN_STREAM])
+            .chain([&READABLE_STREAM])
             .for_each(|stream| site.put(&path(stream), json!({"topics": ["#"]})));
         all_topics().for_each(|topic| assert!(source.retain(&topic, "source", 1) < 0x80));
         for mount_point in MOUNT_POINTS {
@@ -114,10 +117,10 @@ impl Harness {
         }
         // Stop recording, so that every reader finds the same messages, and the other checks cover topics without a
         // stream.
-        for stream in CLOSED_STREAMS.iter().chain([&OPEN_STREAM]) {
-            site.call(&format!("POST {}/stop", path(stream)));
+        for stream in UNREADABLE_STREAMS.iter().chain([&READABLE_STREAM]) {
+            site.call_api(&format!("POST {}/stop", path(stream)));
         }
-        let mut witness = site.connect(0, "exempt", &login("backend", "witness").keep_alive(0));
+        let mut witness = site.connect(0, "exempt", &password_login("backend", "witness").keep_alive(0));
         assert_eq!(witness.subscribe("#", RETAIN_AS_PUBLISHED), 0);
         Self {
             site,
@@ -125,41 +128,42 @@ impl Harness {
             source,
             witness,
             pending_for_witness: BTreeSet::new(),
-            payloads: 0,
+            payload_count: 0,
         }
     }
 
-    fn apply(&self, world: &World) {
+    fn apply(&self, world: &Scenario) {
         let url = &self.service.origin;
         let mut auth =
             format!("jwt_secret = '{JWT_SECRET}'\nhttp_url = '{url}/'\nhttp_format = 'emqx'\nhttp_cache = '0s'\n");
         for (setting, claim) in [("acl", "acl"), ("superuser", "is_superuser"), ("mount_point", "mount_point")] {
-            if world.actors.iter().any(|actor| actor.login == Login::Token && !actor.credentials[claim].is_null()) {
+            if world.actors.iter().any(|actor| actor.login == LoginMethod::Token && !actor.credentials[claim].is_null())
+            {
                 auth += &format!("jwt_{setting}_claim = '{claim}'\n");
             }
         }
-        let files = [Format::Rules, Format::Mosquitto].map(|format| world.file(format));
+        let files = [RulesFormat::Rules, RulesFormat::Mosquitto].map(|format| world.file(format));
         let [rules, mosquitto_acl] = files.each_ref().map(Option::as_deref);
         println!("\n{}", rules.or(mosquitto_acl).unwrap_or("no file"));
         let tenant = "mount_point = 'm/'";
-        self.site.reload(Setup { rules, mosquitto_acl, auth: &auth, tenant, has_exemption: true, tables: "" });
-        if world.actors.iter().any(|actor| actor.login == Login::Dynsec) {
+        self.site.reload(Setup { rules, mosquitto_acl, auth: &auth, tenant, has_exempt_listener: true, tables: "" });
+        if world.actors.iter().any(|actor| actor.login == LoginMethod::Dynsec) {
             println!("{}", world.role());
             self.site.put("roles/member", world.role());
         }
     }
 
     /// Asks `acl test` about all of a client's requests. `parameters` are added to each query.
-    fn predict(&self, actor: &Actor, parameters: &str) -> Outcomes {
-        let user = if actor.login == Login::Anonymous { "" } else { actor.name };
+    fn predict(&self, actor: &TestClient, parameters: &str) -> Outcomes {
+        let user = if actor.login == LoginMethod::Anonymous { "" } else { actor.name };
         let allows = |action: String| {
             let request = format!("GET rules/test?user={user}&client={}{parameters}&action={action}", actor.name);
-            self.site.call_at(actor.node, &request, &Value::Null)["allowed"].as_bool().unwrap()
+            self.site.call_api_at(actor.node, &request, &Value::Null)["allowed"].as_bool().unwrap()
         };
         let topics = all_topics().filter_map(|topic| Some(topic.strip_prefix(actor.mount_point())?.to_owned()));
         let topics: Vec<_> = topics.map(|topic| (allows(format!("receive&topic={topic}")), topic)).collect();
         let mut outcomes = Outcomes::new();
-        for (prefix, filter, qos) in subscriptions(actor) {
+        for (prefix, filter, qos) in subscriptions_of(actor) {
             let mut is_granted = false;
             for qos in (0..=qos).rev() {
                 is_granted = is_granted || allows(format!("subscribe&topic={prefix}{filter}&qos={qos}"));
@@ -174,12 +178,12 @@ impl Harness {
             }
         }
         let may_subscribe = |filter: &str| (0..=2).any(|qos| allows(format!("subscribe&topic={filter}&qos={qos}")));
-        for (filter, _) in readers(actor) {
+        for (filter, _) in stream_readers_of(actor) {
             let selected = if filter.is_empty() { "#" } else { filter };
             let has_filter = may_subscribe(selected);
             for (may_receive, topic) in topics.iter().filter(|(_, topic)| matches(selected, topic)) {
                 let is_allowed = *may_receive && (has_filter || may_subscribe(topic));
-                outcomes.insert((OPEN_STREAM, Action::Read { filter, topic: topic.clone() }), is_allowed);
+                outcomes.insert((READABLE_STREAM, Action::Read { filter, topic: topic.clone() }), is_allowed);
             }
         }
         for prefix in PUBLISH_PREFIXES {
@@ -192,28 +196,34 @@ impl Harness {
         outcomes
     }
 
-    fn connect(&self, actor: &Actor, will: Option<Will>) -> (Client, u8) {
+    fn connect(&self, actor: &TestClient, will: Option<Will>) -> (Client, u8) {
         let credentials = actor.credentials_with_marker();
         // The service is also asked about anonymous clients.
         let approval = json!({"result": "allow"});
-        self.service.respond("/", 200, if actor.login == Login::Http { &credentials } else { &approval });
+        self.service.respond("/", 200, if actor.login == LoginMethod::Http { &credentials } else { &approval });
         let connect = match actor.login {
-            Login::Anonymous => Connect::v5(actor.name),
-            Login::Token => token_login(actor.name, credentials),
-            _ => login(actor.name, actor.name),
+            LoginMethod::Anonymous => Connect::v5(actor.name),
+            LoginMethod::Token => token_login(actor.name, credentials),
+            _ => password_login(actor.name, actor.name),
         };
         let connect = will.into_iter().fold(connect, Connect::will).expiry(if actor.is_persistent { 600 } else { 0 });
         connect.open_any_over(self.site.stream(actor.node, actor.listener, actor.address))
     }
 
     fn unique_payload(&mut self) -> String {
-        self.payloads += 1;
-        self.payloads.to_string()
+        self.payload_count += 1;
+        self.payload_count.to_string()
     }
 
     /// Returns a unique payload for a client's message. If the message is allowed, records that the witness must
     /// receive it.
-    fn expect_payload_if_allowed(&mut self, actor: &Actor, prefix: &str, message: Message, is_allowed: bool) -> String {
+    fn expect_payload_if_allowed(
+        &mut self,
+        actor: &TestClient,
+        prefix: &str,
+        message: Message,
+        is_allowed: bool,
+    ) -> String {
         let payload = format!("{} from {}: {prefix} {message:?}", self.unique_payload(), actor.name);
         if is_allowed {
             self.pending_for_witness.insert((
@@ -225,8 +235,8 @@ impl Harness {
         payload
     }
 
-    fn check_subscriptions(&mut self, actor: &Actor, client: &mut Client, predicted: &Outcomes) {
-        let subscriptions = subscriptions(actor);
+    fn check_subscriptions(&mut self, actor: &TestClient, client: &mut Client, predicted: &Outcomes) {
+        let subscriptions = subscriptions_of(actor);
         for (id, &(prefix, filter, qos)) in (1..).zip(&subscriptions) {
             let granted = (0..=qos).rfind(|&qos| predicted[&(prefix, Action::Subscribe { filter, qos })]);
             let codes = client.subscribe_many(&[(&[prefix, filter].concat(), qos)], &[prop::subscription_id(id)]);
@@ -237,7 +247,7 @@ impl Harness {
         assert_eq!(refused, 0);
         let marker = self.unique_payload();
         publish(&mut self.source, &format!("{}end", actor.mount_point()), &marker);
-        let expected = allowed(predicted).filter(|(_, action)| matches!(action, Action::Receive { .. }));
+        let expected = allowed_requests(predicted).filter(|(_, action)| matches!(action, Action::Receive { .. }));
         expect_exactly(client, &marker, &expected.cloned().collect(), |message| {
             let ids = message.numbers(prop::SUBSCRIPTION_ID);
             assert!(!ids.is_empty(), "delivered without a subscription: {message:?}");
@@ -250,7 +260,7 @@ impl Harness {
         });
     }
 
-    fn check_publishing(&mut self, actor: &Actor, client: &mut Client, predicted: &Outcomes) {
+    fn check_publishing(&mut self, actor: &TestClient, client: &mut Client, predicted: &Outcomes) {
         for ((prefix, action), &is_allowed) in predicted {
             let &Action::Publish(message @ Message { topic, qos, retain }) = action else { continue };
             let payload = self.expect_payload_if_allowed(actor, prefix, message, is_allowed);
@@ -260,7 +270,7 @@ impl Harness {
         }
     }
 
-    fn check_wills(&mut self, actor: &Actor, predicted: &Outcomes) {
+    fn check_wills(&mut self, actor: &TestClient, predicted: &Outcomes) {
         for prefix in PUBLISH_PREFIXES {
             let is_allowed = predicted[&(prefix, Action::Will(actor.will))];
             let payload = self.expect_payload_if_allowed(actor, prefix, actor.will, is_allowed);
@@ -273,7 +283,7 @@ impl Harness {
         }
     }
 
-    fn check_actor(&mut self, world: &World, actor: &Actor) -> Outcomes {
+    fn check_actor(&mut self, world: &Scenario, actor: &TestClient) -> Outcomes {
         println!("{actor:?}");
         // `acl test` knows a client's token or HTTP service response only while that client is connected.
         let place = format!("&listener={}&address={}", actor.listener, actor.address);
@@ -293,10 +303,10 @@ impl Harness {
     }
 
     /// Checks that the broker behaves as `acl test` predicts, and returns the predictions for each client.
-    fn check(&mut self, world: &World) -> Vec<Outcomes> {
+    fn check(&mut self, world: &Scenario) -> Vec<Outcomes> {
         self.apply(world);
         let outcomes = world.actors.iter().map(|actor| self.check_actor(world, actor)).collect();
-        self.site.wait_count("delayed", 0);
+        self.site.wait_for_item_count("delayed", 0);
         let marker = self.unique_payload();
         publish(&mut self.source, "end", &marker);
         expect_exactly(&mut self.witness, &marker, &std::mem::take(&mut self.pending_for_witness), |message| {
@@ -309,56 +319,57 @@ impl Harness {
 }
 
 /// The prefix, filter and QoS of each subscription.
-fn subscriptions(actor: &Actor) -> Vec<(&'static str, &'static str, u8)> {
+fn subscriptions_of(actor: &TestClient) -> Vec<(&'static str, &'static str, u8)> {
     SUBSCRIBE_PREFIXES.map(|prefix| actor.subscriptions.map(|(filter, qos)| (prefix, filter, qos))).concat()
 }
 
-/// The filter and QoS of each reader of [`OPEN_STREAM`]. The last one has no filter, so it gets the marker.
-fn readers(actor: &Actor) -> [(&'static str, u8); 3] {
+/// The filter and QoS of each reader of [`READABLE_STREAM`]. The last one has no filter, so it gets the marker.
+fn stream_readers_of(actor: &TestClient) -> [(&'static str, u8); 3] {
     let [first, second] = actor.subscriptions;
     [first, second, ("", first.1)]
 }
 
 /// The readers stay subscribed, so the later checks notice a denied message that arrives after the marker.
-fn check_streams(world: &World, actor: &Actor, client: &mut Client, predicted: &Outcomes) {
-    if world.restricts(actor) {
-        for stream in CLOSED_STREAMS {
+fn check_streams(world: &Scenario, actor: &TestClient, client: &mut Client, predicted: &Outcomes) {
+    if world.denies_by_default(actor) {
+        for stream in UNREADABLE_STREAMS {
             assert_eq!(client.subscribe(stream, 1), NOT_AUTHORIZED, "SUBACK for {stream}");
         }
     }
-    let readers = readers(actor);
+    let readers = stream_readers_of(actor);
     for (id, (filter, qos)) in (FIRST_READER_ID..).zip(readers) {
         // Below a mount point, a reader without a filter would be the same subscription as one with `#`, so give it
         // another start position.
-        let name = if filter.is_empty() { format!("{OPEN_STREAM}@1") } else { format!("{OPEN_STREAM}/{filter}") };
+        let name =
+            if filter.is_empty() { format!("{READABLE_STREAM}@1") } else { format!("{READABLE_STREAM}/{filter}") };
         let codes = client.subscribe_many(&[(&name, qos)], &[prop::subscription_id(id)]);
         assert_eq!(codes, [qos], "SUBACK for {name}");
     }
-    let expected = allowed(predicted).filter(|(_, action)| matches!(action, Action::Read { .. }));
+    let expected = allowed_requests(predicted).filter(|(_, action)| matches!(action, Action::Read { .. }));
     expect_exactly(client, STREAM_MARKER, &expected.cloned().collect(), |message| {
         let (filter, _) = readers[(message.number(prop::SUBSCRIPTION_ID).unwrap() - FIRST_READER_ID) as usize];
-        vec![(OPEN_STREAM, Action::Read { filter, topic: message.topic.clone() })]
+        vec![(READABLE_STREAM, Action::Read { filter, topic: message.topic.clone() })]
     });
 }
 
-fn allowed(outcomes: &Outcomes) -> impl Iterator<Item = &(&'static str, Action)> {
+fn allowed_requests(outcomes: &Outcomes) -> impl Iterator<Item = &(&'static str, Action)> {
     outcomes.iter().filter(|(_, is_allowed)| **is_allowed).map(|(request, _)| request)
 }
 
-fn run(nodes: usize) {
+fn check_random_scenarios(nodes: usize) {
     let rounds = std::env::var("NIGHTJAR_WORLD_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
     println!("NIGHTJAR_SEED={}", seed());
     let mut random = Random(seed() ^ ((nodes as u64) << 32));
     let mut harness = Harness::start(nodes);
     let mut seen: BTreeMap<String, BTreeSet<bool>> = BTreeMap::new();
-    let formats = [Some(Format::Rules), Some(Format::Mosquitto), None];
+    let formats = [Some(RulesFormat::Rules), Some(RulesFormat::Mosquitto), None];
     for (has_roles, formats) in [(false, &formats[..2]), (true, &formats)] {
         if has_roles {
             harness.site.enable_roles("?keep=password,jwt,http,anonymous");
             harness.site.add_member("dyn");
         }
         for format in formats.repeat(rounds) {
-            let world = World::new(&mut random, format, has_roles, nodes);
+            let world = Scenario::new(&mut random, format, has_roles, nodes);
             let original = harness.check(&world);
             let unrelated = harness.check(&world.clone().with_unrelated_rules(&mut random));
             let denied = harness.check(&world.clone().with_denies(&mut random));
@@ -372,7 +383,11 @@ fn run(nodes: usize) {
                     assert!(before || !after, "a deny grants {request:?} to {actor:?}");
                     // Skip streams, whose prediction is already derived from the predictions for requests without a
                     // prefix.
-                    if after && topic == SECRET && *prefix != OPEN_STREAM && !world.is_exempt_from_added_denies(actor) {
+                    if after
+                        && topic == DENIED_TOPIC
+                        && *prefix != READABLE_STREAM
+                        && !world.is_exempt_from_added_denies(actor)
+                    {
                         assert!(denied[index][&("", action.clone())], "{request:?} bypasses a deny for {actor:?}");
                     }
                     for class in [format!("{kind} {prefix}"), format!("credentials: {}", !actor.credentials.is_null())]
@@ -389,10 +404,10 @@ fn run(nodes: usize) {
 
 #[test]
 fn acl_test_predicts_one_node_and_added_rules_grant_nothing() {
-    run(1);
+    check_random_scenarios(1);
 }
 
 #[test]
 fn acl_test_predicts_three_nodes_and_added_rules_grant_nothing() {
-    run(3);
+    check_random_scenarios(3);
 }

@@ -13,7 +13,7 @@ pub(crate) const DISCONNECT_WITH_WILL: u8 = 0x04;
 pub(crate) const NOT_AUTHORIZED: u8 = 0x87;
 pub(crate) const LISTENERS: [&str; 3] = ["plain", "tenant", "exempt"];
 /// The address of a client, unless the test chooses another one.
-pub(crate) const ADDRESS: &str = "127.0.1.1";
+pub(crate) const DEFAULT_CLIENT_ADDRESS: &str = "127.0.1.1";
 pub(crate) const PASSWORD: &str = "secret";
 pub(crate) const JWT_SECRET: &str = "a secret that signs tokens";
 
@@ -27,7 +27,7 @@ pub(crate) struct Setup<'a> {
     /// Lines for `[listeners.tenant]`.
     pub(crate) tenant: &'a str,
     /// Whether the listener `exempt` ignores the rules.
-    pub(crate) has_exemption: bool,
+    pub(crate) has_exempt_listener: bool,
     pub(crate) tables: &'a str,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Site {
     ports: Vec<[u16; 3]>,
 }
 
-pub(crate) fn login(user: &str, client_id: &str) -> Connect {
+pub(crate) fn password_login(user: &str, client_id: &str) -> Connect {
     Connect::v5(client_id).user(user, Some(PASSWORD.as_bytes()))
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn token_login(user: &str, mut claims: Value) -> Connect {
     Connect::v5(user).user(user, Some(token(JWT_SECRET, &claims.to_string()).as_bytes()))
 }
 
-pub(crate) fn acl(kind: &str, topic: &str, allow: bool) -> Value {
+pub(crate) fn role_acl(kind: &str, topic: &str, allow: bool) -> Value {
     json!({"acltype": kind, "topic": topic, "allow": allow})
 }
 
@@ -90,7 +90,7 @@ impl Site {
                 config += &format!("{name} = {:?}\n", path(name));
             }
         }
-        let lines = ["", setup.tenant, if setup.has_exemption { "access_rules = false" } else { "" }];
+        let lines = ["", setup.tenant, if setup.has_exempt_listener { "access_rules = false" } else { "" }];
         for ((name, port), lines) in LISTENERS.iter().zip(self.ports[node]).zip(lines) {
             config += &format!(
                 "[listeners.{name}]\naddress = '127.0.0.1:{port}'\nanonymous = true\nproxy_protocol = true\n\
@@ -108,7 +108,7 @@ impl Site {
     pub(crate) fn reload(&self, setup: Setup<'_>) {
         for node in 0..=self.last() {
             self.write(node, setup);
-            self.call_at(node, "POST reload", &Value::Null);
+            self.call_api_at(node, "POST reload", &Value::Null);
         }
     }
 
@@ -120,7 +120,7 @@ impl Site {
 
     pub(crate) fn start_again(&mut self) {
         self.cluster.launch_all();
-        self.cluster.wait_all();
+        self.cluster.wait_until_all_serving();
         self.wait_for_api();
     }
 
@@ -139,7 +139,7 @@ impl Site {
 
     #[track_caller]
     pub(crate) fn connect(&self, node: usize, listener: &str, connect: &Connect) -> Client {
-        connect.open_over(self.stream(node, listener, ADDRESS))
+        connect.open_over(self.stream(node, listener, DEFAULT_CLIENT_ADDRESS))
     }
 
     #[track_caller]
@@ -152,7 +152,7 @@ impl Site {
     /// Publishes through the last node, without a mount point.
     #[track_caller]
     pub(crate) fn publish(&self, topic: &str, payload: &str) {
-        let mut client = self.connect(self.last(), "plain", &login("backend", ""));
+        let mut client = self.connect(self.last(), "plain", &password_login("backend", ""));
         publish(&mut client, topic, payload);
         client.disconnect();
     }
@@ -163,7 +163,7 @@ impl Site {
 
     /// Sends a request such as `GET alerts` to the admin API. It must succeed.
     #[track_caller]
-    pub(crate) fn call_at(&self, node: usize, request: &str, body: &Value) -> Value {
+    pub(crate) fn call_api_at(&self, node: usize, request: &str, body: &Value) -> Value {
         let line = request.replace(' ', " /api/v1/").replace('#', "%23").replace('+', "%2B");
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let headers = format!("Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
@@ -176,20 +176,20 @@ impl Site {
     }
 
     #[track_caller]
-    pub(crate) fn call(&self, request: &str) -> Value {
-        self.call_at(0, request, &Value::Null)
+    pub(crate) fn call_api(&self, request: &str) -> Value {
+        self.call_api_at(0, request, &Value::Null)
     }
 
     #[track_caller]
     pub(crate) fn put(&self, path: &str, body: Value) {
-        self.call_at(0, &format!("PUT {path}"), &body);
+        self.call_api_at(0, &format!("PUT {path}"), &body);
     }
 
     /// Does what `ctl user init` does, and creates the role `member`, which allows everything.
     pub(crate) fn enable_roles(&self, query: &str) {
-        self.call_at(0, &format!("POST dynsec/init{query}"), &json!({"username": "admin", "password": PASSWORD}));
+        self.call_api_at(0, &format!("POST dynsec/init{query}"), &json!({"username": "admin", "password": PASSWORD}));
         let acls = [("publishClientSend", "#"), ("subscribePattern", "#"), ("subscribePattern", "$share/#")];
-        self.put("roles/member", json!({"acls": acls.map(|(kind, topic)| acl(kind, topic, true))}));
+        self.put("roles/member", json!({"acls": acls.map(|(kind, topic)| role_acl(kind, topic, true))}));
     }
 
     pub(crate) fn add_member(&self, user: &str) {
@@ -198,23 +198,24 @@ impl Site {
 
     /// The number of items in a list of the API.
     pub(crate) fn count(&self, path: &str) -> usize {
-        self.call(&format!("GET {path}"))["items"].as_array().unwrap().len()
+        self.call_api(&format!("GET {path}"))["items"].as_array().unwrap().len()
     }
 
     #[track_caller]
-    pub(crate) fn wait_count(&self, path: &str, count: usize) {
+    pub(crate) fn wait_for_item_count(&self, path: &str, count: usize) {
         wait_until(&format!("{path} lists {count} items"), TIMEOUT, || self.count(path) == count);
     }
 
     #[track_caller]
     pub(crate) fn wait_for_dead_letters(&self, reason: &str, count: usize) {
-        self.wait_count(&format!("dead-letters/messages?reason={reason}"), count);
+        self.wait_for_item_count(&format!("dead-letters/messages?reason={reason}"), count);
     }
 
     #[track_caller]
     pub(crate) fn wait_alert(&self, kind: &str, is_active: bool) {
         wait_until(&format!("the alert {kind} is active: {is_active}"), TIMEOUT, || {
-            self.call("GET alerts")["alerts"].as_array().unwrap().iter().any(|alert| alert["kind"] == kind) == is_active
+            self.call_api("GET alerts")["alerts"].as_array().unwrap().iter().any(|alert| alert["kind"] == kind)
+                == is_active
         });
     }
 

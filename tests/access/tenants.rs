@@ -1,36 +1,36 @@
 //! Namespaces for client IDs, changes of mount points, and the limits that tenants share.
 
-use crate::site::{ADDRESS, NOT_AUTHORIZED, Setup, Site, login, publish};
+use crate::site::{DEFAULT_CLIENT_ADDRESS, NOT_AUTHORIZED, Setup, Site, password_login, publish};
 use crate::support::broker::program;
 use crate::support::{Client, Connect, Publish, burst};
 use serde_json::json;
 use std::process::Command;
 
-const NAMESPACES: &str = "mount_point = 't/%u/'\nclient_id_namespace = 'mount_point'";
+const NAMESPACE_SETTINGS: &str = "mount_point = 't/%u/'\nclient_id_namespace = 'mount_point'";
 const TENANTS: [&str; 2] = ["ann", "bob"];
 const BAD_CREDENTIALS: u8 = 0x86;
 const TAKEN_OVER: u8 = 0x8e;
 const QUOTA_EXCEEDED: u8 = 0x97;
 
-fn tenant(lines: &str) -> Setup<'_> {
+fn setup_with_tenant_listener(lines: &str) -> Setup<'_> {
     Setup { tenant: lines, ..Setup::default() }
 }
 
-fn sensor(user: &str) -> Connect {
-    login(user, "sensor-1").persistent()
+fn sensor_login(user: &str) -> Connect {
+    password_login(user, "sensor-1").persistent()
 }
 
 /// Creates an offline session `sensor-1` with one queued message for each tenant.
 fn queue_for_tenants(site: &Site) {
     for user in TENANTS {
-        site.subscribe(0, "tenant", &sensor(user), "#").disconnect();
+        site.subscribe(0, "tenant", &sensor_login(user), "#").disconnect();
     }
     TENANTS.into_iter().for_each(|user| site.publish(&format!("t/{user}/x"), user));
 }
 
 fn resume_tenants(site: &Site, node: usize) -> [Client; 2] {
     TENANTS.map(|user| {
-        let mut client = site.connect(node, "tenant", &sensor(user));
+        let mut client = site.connect(node, "tenant", &sensor_login(user));
         assert!(client.session_present, "{user}");
         assert_eq!(client.expect_payload(user).topic, "x");
         site.publish(&format!("t/{user}/x"), "marker");
@@ -43,16 +43,23 @@ fn resume_tenants(site: &Site, node: usize) -> [Client; 2] {
 fn tenants_share_a_client_id_and_rules_see_it_without_the_namespace() {
     let rules = Some("allow client sensor-1 to all on t/%u/%c/#\n");
     for namespace in ["'mount_point'", "'user'"] {
-        let site = Site::start(&[Setup { rules, ..tenant(&NAMESPACES.replace("'mount_point'", namespace)) }]);
-        let mut clients = TENANTS.map(|user| site.subscribe(0, "tenant", &sensor(user), "sensor-1/#"));
-        let (_, code) = login("ann", "$tenant/ann:sensor-1").open_any_over(site.stream(0, "plain", ADDRESS));
+        let site = Site::start(&[Setup {
+            rules,
+            ..setup_with_tenant_listener(&NAMESPACE_SETTINGS.replace("'mount_point'", namespace))
+        }]);
+        let mut clients = TENANTS.map(|user| site.subscribe(0, "tenant", &sensor_login(user), "sensor-1/#"));
+        let (_, code) = password_login("ann", "$tenant/ann:sensor-1").open_any_over(site.stream(
+            0,
+            "plain",
+            DEFAULT_CLIENT_ADDRESS,
+        ));
         assert_eq!(code, NOT_AUTHORIZED);
         for (user, client) in TENANTS.into_iter().zip(&mut clients) {
             assert_eq!(client.publish("sensor-2/x", user, 1), NOT_AUTHORIZED);
             publish(client, "sensor-1/x", user);
             client.expect_payload(user);
             let verdict =
-                site.call(&format!("GET rules/test?user={user}&client=sensor-1&action=publish&topic=sensor-1/x"));
+                site.call_api(&format!("GET rules/test?user={user}&client=sensor-1&action=publish&topic=sensor-1/x"));
             assert!(verdict["allowed"] == true && verdict["topic"] == format!("t/{user}/sensor-1/x"), "{verdict}");
         }
     }
@@ -60,17 +67,20 @@ fn tenants_share_a_client_id_and_rules_see_it_without_the_namespace() {
 
 #[test]
 fn a_user_is_bound_to_a_client_id_without_the_namespace() {
-    let site = Site::start(&[tenant(NAMESPACES)]);
+    let site = Site::start(&[setup_with_tenant_listener(NAMESPACE_SETTINGS)]);
     site.enable_roles("");
     let clients = ["kim", "lee"].map(|user| {
         site.add_member(user);
         site.put(&format!("users/{user}"), json!({"clientid": "sensor-1"}));
-        (user, site.subscribe(0, "tenant", &sensor(user), "#"))
+        (user, site.subscribe(0, "tenant", &sensor_login(user), "#"))
     });
     // A reload checks the logins again.
-    site.reload(tenant(NAMESPACES));
+    site.reload(setup_with_tenant_listener(NAMESPACE_SETTINGS));
     for (user, mut client) in clients {
-        assert_eq!(login(user, "sensor-2").open_any_over(site.stream(0, "tenant", ADDRESS)).1, BAD_CREDENTIALS);
+        assert_eq!(
+            password_login(user, "sensor-2").open_any_over(site.stream(0, "tenant", DEFAULT_CLIENT_ADDRESS)).1,
+            BAD_CREDENTIALS
+        );
         publish(&mut client, "x", user);
         client.expect_payload(user);
     }
@@ -78,11 +88,11 @@ fn a_user_is_bound_to_a_client_id_without_the_namespace() {
 
 #[test]
 fn namespaces_on_three_nodes_survive_a_kill_and_confine_a_takeover() {
-    let mut site = Site::start(&[tenant(NAMESPACES); 3]);
+    let mut site = Site::start(&[setup_with_tenant_listener(NAMESPACE_SETTINGS); 3]);
     queue_for_tenants(&site);
     site.crash();
     let [mut ann, mut bob] = resume_tenants(&site, 1);
-    assert!(site.connect(2, "tenant", &sensor("ann")).session_present);
+    assert!(site.connect(2, "tenant", &sensor_login("ann")).session_present);
     ann.expect_disconnect(&[TAKEN_OVER]);
     site.publish("t/bob/x", "still connected");
     bob.expect_payload("still connected");
@@ -90,7 +100,7 @@ fn namespaces_on_three_nodes_survive_a_kill_and_confine_a_takeover() {
 
 #[test]
 fn namespaces_survive_a_kill_a_restore_and_an_import() {
-    let mut site = Site::start(&[tenant(NAMESPACES)]);
+    let mut site = Site::start(&[setup_with_tenant_listener(NAMESPACE_SETTINGS)]);
     queue_for_tenants(&site);
     let [backup, export] = ["backup", "export"].map(|name| site.cluster[0].scratch().join(name).display().to_string());
     let store = |arguments: &[&str]| {
@@ -115,7 +125,7 @@ fn namespaces_survive_a_kill_a_restore_and_an_import() {
 /// Asserts that `ann` gets a new session, and that it works below `mount_point`.
 #[track_caller]
 fn expect_new_session(site: &Site, node: usize, mount_point: &str) {
-    let mut client = site.subscribe(node, "tenant", &sensor("ann"), "#");
+    let mut client = site.subscribe(node, "tenant", &sensor_login("ann"), "#");
     assert!(!client.session_present, "the session was resumed below {mount_point:?}");
     site.publish(&format!("{mount_point}x"), "marker");
     assert_eq!(client.expect_payload("marker").topic, "x");
@@ -127,10 +137,10 @@ fn an_added_shortened_or_removed_mount_point_replaces_the_session() {
     for is_killed in [false, true] {
         let mut site = Site::start(&[Setup::default()]);
         // This filter is inside each of the later mount points.
-        site.subscribe(0, "tenant", &sensor("ann"), "t/a/#").disconnect();
+        site.subscribe(0, "tenant", &sensor_login("ann"), "t/a/#").disconnect();
         for (count, (setting, mount_point)) in (1..).zip([("t/a/", "t/a/"), ("t/", "t/"), ("none", "")]) {
             site.publish("t/a/x", "old");
-            site.reload(tenant(&format!("mount_point = '{setting}'")));
+            site.reload(setup_with_tenant_listener(&format!("mount_point = '{setting}'")));
             if is_killed {
                 site.crash();
             }
@@ -142,11 +152,13 @@ fn an_added_shortened_or_removed_mount_point_replaces_the_session() {
 
 #[test]
 fn only_a_node_with_another_mount_point_replaces_the_session() {
-    let mut site = Site::start(&["mount_point = 't/a/'", "mount_point = 't/a/'", "mount_point = 't/'"].map(tenant));
-    site.subscribe(0, "tenant", &sensor("ann"), "#").disconnect();
+    let mut site = Site::start(
+        &["mount_point = 't/a/'", "mount_point = 't/a/'", "mount_point = 't/'"].map(setup_with_tenant_listener),
+    );
+    site.subscribe(0, "tenant", &sensor_login("ann"), "#").disconnect();
     site.publish("t/a/x", "old");
     site.crash();
-    let mut client = site.connect(1, "tenant", &sensor("ann").manual());
+    let mut client = site.connect(1, "tenant", &sensor_login("ann").manual());
     assert!(client.session_present);
     assert_eq!(client.expect_payload("old").topic, "x");
     expect_new_session(&site, 2, "t/");
@@ -157,13 +169,14 @@ fn only_a_node_with_another_mount_point_replaces_the_session() {
 #[test]
 fn delayed_messages_count_against_the_total_limits() {
     for tables in ["[limits]\nqueued_messages_total = 3", "[limits]\nqueued_bytes_total = '35KiB'"] {
-        let mut site = Site::start(&[Setup { tables, ..tenant(NAMESPACES) }]);
-        let delay =
-            |site: &Site, user| site.connect(0, "tenant", &login(user, "")).publish("$delayed/600/x", [0; 10_240], 1);
+        let mut site = Site::start(&[Setup { tables, ..setup_with_tenant_listener(NAMESPACE_SETTINGS) }]);
+        let delay = |site: &Site, user| {
+            site.connect(0, "tenant", &password_login(user, "")).publish("$delayed/600/x", [0; 10_240], 1)
+        };
         assert_eq!(["ann", "ann", "bob", "bob"].map(|user| delay(&site, user)), [0, 0, 0, QUOTA_EXCEEDED], "{tables}");
         site.crash();
         assert_eq!(delay(&site, "bob"), QUOTA_EXCEEDED, "{tables}");
-        site.call("DELETE delayed?filter=t/ann/#");
+        site.call_api("DELETE delayed?filter=t/ann/#");
         assert_eq!(delay(&site, "bob"), 0, "{tables}");
     }
 }
@@ -171,16 +184,16 @@ fn delayed_messages_count_against_the_total_limits() {
 #[test]
 fn due_messages_wait_while_their_copies_exceed_the_total_limit() {
     let site = Site::start(&[Setup { tables: "[limits]\nqueued_messages_total = 12", ..Setup::default() }]);
-    let readers = ["a", "b", "c", "d", "e"].map(|id| login("ann", id).persistent());
+    let readers = ["a", "b", "c", "d", "e"].map(|id| password_login("ann", id).persistent());
     readers.iter().for_each(|reader| site.subscribe(0, "plain", reader, "x").disconnect());
-    let mut client = site.subscribe(0, "plain", &login("bob", "bob"), "marker");
+    let mut client = site.subscribe(0, "plain", &password_login("bob", "bob"), "marker");
     let messages = (0..10).map(|number| Publish::new("$delayed/2/x", number.to_string()));
     assert_eq!(burst::publish_all(&mut client, messages.chain([Publish::new("$delayed/3/marker", "due")])), 0);
     // The marker message needs no queue space, so the other delayed messages must not hold it up.
     client.expect_payload("due");
     // The third message has exceeded the total queue limit, so the other seven keep waiting.
-    site.wait_count("delayed", 7);
-    assert_eq!(site.call("GET queues/a")["queued"], 3);
+    site.wait_for_item_count("delayed", 7);
+    assert_eq!(site.call_api("GET queues/a")["queued"], 3);
     let mut readers = readers.map(|reader| site.connect(0, "plain", &reader));
     for number in 0..10 {
         for reader in &mut readers {

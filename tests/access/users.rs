@@ -3,23 +3,24 @@
 use crate::TIMEOUT;
 use crate::endpoint::Endpoint;
 use crate::site::{
-    ADDRESS, DISCONNECT_WITH_WILL, JWT_SECRET, NOT_AUTHORIZED, PASSWORD, Setup, Site, acl, login, publish, token_login,
+    DEFAULT_CLIENT_ADDRESS, DISCONNECT_WITH_WILL, JWT_SECRET, NOT_AUTHORIZED, PASSWORD, Setup, Site, password_login,
+    publish, role_acl, token_login,
 };
 use crate::support::{Connect, Will, wait_until};
 use serde_json::json;
 
-fn rules(text: &str) -> Setup<'_> {
+fn setup_with_rules(text: &str) -> Setup<'_> {
     Setup { rules: Some(text), ..Setup::default() }
 }
 
 fn check_delayed_messages(mut site: Site, user: &str, remove: impl Fn(&Site), restore: impl Fn(&Site)) {
-    let reader = login("backend", "reader").persistent();
+    let reader = password_login("backend", "reader").persistent();
     site.subscribe(0, "plain", &reader, "x").disconnect();
-    let mut client = site.connect(site.last(), "plain", &login(user, "author"));
+    let mut client = site.connect(site.last(), "plain", &password_login(user, "author"));
     publish(&mut client, "$delayed/600/x", "later");
     // The broker must remember which user published the delayed message across a restart.
     site.crash();
-    publish(&mut site.connect(site.last(), "plain", &login(user, "author")), "$delayed/4/x", "soon");
+    publish(&mut site.connect(site.last(), "plain", &password_login(user, "author")), "$delayed/4/x", "soon");
     remove(&site);
     site.publish("$delayed/4/x", "marker");
     site.wait_for_dead_letters("user_removed", 2);
@@ -32,11 +33,11 @@ fn check_delayed_messages(mut site: Site, user: &str, remove: impl Fn(&Site), re
     assert_eq!(site.replay(), json!({"replayed": 0, "kept": {"user_removed": 2}}), "the name may have a new owner");
     assert_eq!(replay(), json!({"replayed": 2, "kept": {}}));
     reader.expect_payload("soon");
-    site.wait_count("delayed", 1);
+    site.wait_for_item_count("delayed", 1);
     site.wait_for_dead_letters("user_removed", 0);
 }
 
-fn with_kim(setups: &[Setup<'_>]) -> Site {
+fn start_with_dynsec_user_kim(setups: &[Setup<'_>]) -> Site {
     let site = Site::start(setups);
     site.enable_roles("");
     site.add_member("kim");
@@ -44,11 +45,11 @@ fn with_kim(setups: &[Setup<'_>]) -> Site {
 }
 
 fn remove_kim(site: &Site) {
-    site.call("DELETE users/kim");
+    site.call_api("DELETE users/kim");
 }
 
 /// Sets the password of `ann` in the file, or removes that user.
-fn set_ann(site: &Site, password: Option<&str>) {
+fn set_password_of_ann(site: &Site, password: Option<&str>) {
     site.write_passwords(password);
     site.reload(Setup::default());
 }
@@ -56,7 +57,7 @@ fn set_ann(site: &Site, password: Option<&str>) {
 #[test]
 fn delayed_messages_of_a_removed_dynsec_user_wait_for_a_replay() {
     for nodes in [1, 3] {
-        check_delayed_messages(with_kim(&vec![Setup::default(); nodes]), "kim", remove_kim, |site| {
+        check_delayed_messages(start_with_dynsec_user_kim(&vec![Setup::default(); nodes]), "kim", remove_kim, |site| {
             site.add_member("kim")
         });
     }
@@ -66,26 +67,31 @@ fn delayed_messages_of_a_removed_dynsec_user_wait_for_a_replay() {
 fn delayed_messages_of_a_removed_password_user_wait_for_a_replay() {
     for nodes in [1, 3] {
         let site = Site::start(&vec![Setup::default(); nodes]);
-        check_delayed_messages(site, "ann", |site| set_ann(site, None), |site| set_ann(site, Some(PASSWORD)));
+        check_delayed_messages(
+            site,
+            "ann",
+            |site| set_password_of_ann(site, None),
+            |site| set_password_of_ann(site, Some(PASSWORD)),
+        );
     }
 }
 
 /// The client ID, filter and topic of a user's two queues. The second queue is shared.
-fn queues(user: &str) -> [(&'static str, String, String); 2] {
+fn queues_of_user(user: &str) -> [(&'static str, String, String); 2] {
     [("own", ""), ("shared", "$share/g/")]
         .map(|(id, prefix)| (id, format!("{prefix}{user}/{id}"), format!("{user}/{id}")))
 }
 
 fn fill_queues(site: &Site, user: &str) {
-    for (id, filter, topic) in queues(user) {
-        site.subscribe(0, "plain", &login(user, id).persistent(), &filter).disconnect();
+    for (id, filter, topic) in queues_of_user(user) {
+        site.subscribe(0, "plain", &password_login(user, id).persistent(), &filter).disconnect();
         site.publish(&topic, "old");
     }
 }
 
 fn expect_no_inheritance(site: &Site, user: &str, password: &str) {
     site.wait_for_dead_letters("user_removed", 2);
-    for (id, filter, topic) in queues(user) {
+    for (id, filter, topic) in queues_of_user(user) {
         // The broker refuses the name until it has finished the removal.
         let mut client =
             site.cluster.connect_client(0, &Connect::v5(id).user(user, Some(password.as_bytes())).persistent());
@@ -98,7 +104,7 @@ fn expect_no_inheritance(site: &Site, user: &str, password: &str) {
 
 #[test]
 fn a_new_dynsec_user_of_the_same_name_inherits_no_queue() {
-    let mut site = with_kim(&[Setup::default()]);
+    let mut site = start_with_dynsec_user_kim(&[Setup::default()]);
     fill_queues(&site, "kim");
     remove_kim(&site);
     site.crash();
@@ -107,10 +113,10 @@ fn a_new_dynsec_user_of_the_same_name_inherits_no_queue() {
 }
 
 /// Starts a broker, fills both queues of `ann`, and then removes that user from the password file.
-fn without_ann(is_killed: bool) -> Site {
+fn start_and_remove_ann(is_killed: bool) -> Site {
     let mut site = Site::start(&[Setup::default()]);
     fill_queues(&site, "ann");
-    set_ann(&site, None);
+    set_password_of_ann(&site, None);
     if is_killed {
         site.crash();
     }
@@ -120,8 +126,8 @@ fn without_ann(is_killed: bool) -> Site {
 #[test]
 fn a_new_password_user_of_the_same_name_inherits_no_queue() {
     for is_killed in [false, true] {
-        let site = without_ann(is_killed);
-        set_ann(&site, Some("another"));
+        let site = start_and_remove_ann(is_killed);
+        set_password_of_ann(&site, Some("another"));
         expect_no_inheritance(&site, "ann", "another");
     }
 }
@@ -129,10 +135,10 @@ fn a_new_password_user_of_the_same_name_inherits_no_queue() {
 #[test]
 fn a_restored_password_line_keeps_the_queues() {
     for is_killed in [false, true] {
-        let site = without_ann(is_killed);
-        set_ann(&site, Some(PASSWORD));
-        for (id, ..) in queues("ann") {
-            let mut client = site.connect(0, "plain", &login("ann", id).persistent());
+        let site = start_and_remove_ann(is_killed);
+        set_password_of_ann(&site, Some(PASSWORD));
+        for (id, ..) in queues_of_user("ann") {
+            let mut client = site.connect(0, "plain", &password_login("ann", id).persistent());
             assert!(client.session_present, "{id}");
             client.expect_payload("old");
         }
@@ -142,11 +148,18 @@ fn a_restored_password_line_keeps_the_queues() {
 
 #[test]
 fn an_unrelated_address_rule_gives_a_disabled_user_no_will_and_no_messages() {
-    let site = with_kim(&[rules("allow address 127.0.9.0/24 to all on z\nallow user backend to all on #\n")]);
+    let site = start_with_dynsec_user_kim(&[setup_with_rules(
+        "allow address 127.0.9.0/24 to all on z\nallow user backend to all on #\n",
+    )]);
     site.add_member("lee");
-    let mut witness = site.subscribe(0, "plain", &login("backend", "witness"), "will");
+    let mut witness = site.subscribe(0, "plain", &password_login("backend", "witness"), "will");
     let clients = [("kim", 3), ("lee", 4)].map(|(user, delay)| {
-        site.subscribe(0, "plain", &login(user, user).persistent().will(Will::new("will", user).delay(delay)), "x")
+        site.subscribe(
+            0,
+            "plain",
+            &password_login(user, user).persistent().will(Will::new("will", user).delay(delay)),
+            "x",
+        )
     });
     clients.into_iter().for_each(|client| client.disconnect_with(DISCONNECT_WITH_WILL, &[]));
     site.publish("x", "before");
@@ -155,7 +168,7 @@ fn an_unrelated_address_rule_gives_a_disabled_user_no_will_and_no_messages() {
     witness.expect_payload("lee");
     site.put("users/kim", json!({"disabled": false}));
     site.publish("x", "after");
-    let mut kim = site.connect(0, "plain", &login("kim", "kim").persistent());
+    let mut kim = site.connect(0, "plain", &password_login("kim", "kim").persistent());
     kim.expect_payload("before");
     kim.expect_payload("after");
 }
@@ -176,7 +189,7 @@ fn a_sink_keeps_its_access_across_user_init_and_raises_an_alert_without_it() {
     site.add_member("sink");
     site.wait_alert("bridge_refused", true);
     site.publish("t/n", "2");
-    site.put("roles/member", json!({"acls": [acl("subscribePattern", "t/#", true)]}));
+    site.put("roles/member", json!({"acls": [role_acl("subscribePattern", "t/#", true)]}));
     site.wait_alert("bridge_refused", false);
     forward(3);
     assert_eq!(endpoint.numbers(), [0, 1, 3]);
@@ -185,12 +198,15 @@ fn a_sink_keeps_its_access_across_user_init_and_raises_an_alert_without_it() {
 #[test]
 fn the_rules_of_a_tenants_node_decide_although_other_nodes_differ() {
     let older = "allow user backend to all on #\n";
-    let newer = format!("{older}deny user ann to receive on m/private\nallow address {ADDRESS} to all on m/#\n");
-    let site = Site::start(&[&newer, older, older].map(|text| Setup { tenant: "mount_point = 'm/'", ..rules(text) }));
+    let newer =
+        format!("{older}deny user ann to receive on m/private\nallow address {DEFAULT_CLIENT_ADDRESS} to all on m/#\n");
+    let site = Site::start(
+        &[&newer, older, older].map(|text| Setup { tenant: "mount_point = 'm/'", ..setup_with_rules(text) }),
+    );
     // A reload waits until the nodes have exchanged their rules.
     assert!(site.cluster.ctl_output(0, &["reload", "--all"]).status.success());
-    let ann = login("ann", "ann").persistent();
-    for (node, address) in [(1, ADDRESS), (0, "127.0.2.1")] {
+    let ann = password_login("ann", "ann").persistent();
+    for (node, address) in [(1, DEFAULT_CLIENT_ADDRESS), (0, "127.0.2.1")] {
         assert_eq!(ann.open_over(site.stream(node, "tenant", address)).subscribe("#", 1), NOT_AUTHORIZED);
     }
     for filter in ["#", "$share/g/#"] {
@@ -206,7 +222,7 @@ fn the_rules_of_a_tenants_node_decide_although_other_nodes_differ() {
         client.disconnect();
     }
     // A shard's leader publishes delayed messages and delayed wills, whatever its own rules are.
-    let mut witness = site.subscribe(2, "plain", &login("backend", "witness"), "m/#");
+    let mut witness = site.subscribe(2, "plain", &password_login("backend", "witness"), "m/#");
     let mut client = site.connect(0, "tenant", &ann.will(Will::new("will", "will").delay(1)));
     for topic in ["a", "b", "c", "d"] {
         publish(&mut client, &format!("$delayed/0/{topic}"), topic);
@@ -219,7 +235,7 @@ fn the_rules_of_a_tenants_node_decide_although_other_nodes_differ() {
 #[test]
 fn a_replay_follows_the_token_of_its_destination() {
     let auth = &format!("jwt_secret = '{JWT_SECRET}'");
-    let mut site = Site::start(&[Setup { auth, ..rules("allow user backend to all on #\n") }]);
+    let mut site = Site::start(&[Setup { auth, ..setup_with_rules("allow user backend to all on #\n") }]);
     let reader = |filter: &str| token_login("reader", json!({"subscribe": [filter]})).persistent();
     site.subscribe(0, "plain", &reader("t/#"), "t/#").disconnect();
     ["t/a", "t/b"].into_iter().for_each(|topic| site.publish(topic, topic));
@@ -240,13 +256,16 @@ fn a_replay_follows_the_token_of_its_destination() {
 
 #[test]
 fn the_rules_file_keeps_nothing_out_of_the_queue_of_an_exempt_dynsec_user() {
-    let mut site = with_kim(&[Setup { has_exemption: true, ..rules("allow user backend to all on #\n") }]);
+    let mut site = start_with_dynsec_user_kim(&[Setup {
+        has_exempt_listener: true,
+        ..setup_with_rules("allow user backend to all on #\n")
+    }]);
     // Without a rules file, this deny does not restrict a wider subscription.
     site.put(
         "roles/member",
-        json!({"acls": [acl("subscribePattern", "x", false), acl("subscribePattern", "#", true)]}),
+        json!({"acls": [role_acl("subscribePattern", "x", false), role_acl("subscribePattern", "#", true)]}),
     );
-    let kim = login("kim", "kim").persistent();
+    let kim = password_login("kim", "kim").persistent();
     let mut client = site.subscribe(0, "exempt", &kim, "#");
     site.publish("x", "online");
     client.expect_payload("online");

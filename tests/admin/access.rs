@@ -1,6 +1,6 @@
 //! Authentication, authorization and request limits of the admin API.
 
-use crate::http::{AdminClient, READ_TOKEN, TOKEN, bearer};
+use crate::http::{AdminClient, READ_TOKEN, TOKEN, bearer_header};
 use crate::support::broker::free_port;
 use crate::support::{Broker, Connect, Stream, WAIT_TIMEOUT};
 use serde_json::json;
@@ -29,7 +29,7 @@ fn all_other_paths_need_a_token() {
         assert!(response.json()["error"].is_string());
         assert_eq!(response.header("www-authenticate"), Some("Bearer"));
         for wrong in ["wrong", "", &TOKEN[1..], &format!("{TOKEN}x")] {
-            assert_eq!(admin.request("GET", path, &[bearer(wrong)], None).status, 401, "{path}");
+            assert_eq!(admin.request("GET", path, &[bearer_header(wrong)], None).status, 401, "{path}");
         }
     }
     assert_eq!(admin.request("GET", "/api/v1/status", &[format!("Authorization: Basic {TOKEN}")], None).status, 401);
@@ -40,7 +40,7 @@ fn all_other_paths_need_a_token() {
 fn a_read_token_cannot_change_anything() {
     let admin = AdminClient::open(&[]);
     let _client = admin.broker.v5("a");
-    let reader = [bearer(READ_TOKEN)];
+    let reader = [bearer_header(READ_TOKEN)];
     assert_eq!(admin.request("GET", "/api/v1/clients/a", &reader, None).status, 200);
     for (method, path) in [
         ("DELETE", "/api/v1/clients/a"),
@@ -79,7 +79,7 @@ fn a_token_is_generated_at_the_first_start() {
     assert!(!admin.broker.log().contains(token.trim()));
     admin.broker.restart();
     assert_eq!(std::fs::read_to_string(&path).unwrap(), token);
-    assert_eq!(admin.request("GET", "/api/v1/status", &[bearer(token.trim())], None).status, 200);
+    assert_eq!(admin.request("GET", "/api/v1/status", &[bearer_header(token.trim())], None).status, 200);
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn errors_are_returned_as_json() {
         ("POST", "/api/v1/publish", Some(json!({"topic": "t", "payload_base64": "!"})), 422),
         ("PUT", "/api/v1/log", Some(json!({"level": "loud"})), 422),
     ] {
-        let response = admin.request(method, path, &[bearer(TOKEN)], body.as_ref());
+        let response = admin.request(method, path, &[bearer_header(TOKEN)], body.as_ref());
         assert_eq!(response.status, status, "{method} {path}: {}", response.text());
         assert!(response.json()["error"].is_string(), "{method} {path}");
     }
@@ -239,7 +239,8 @@ fn an_options_probe_is_answered_despite_many_open_traces() {
     let trace = |_| {
         let mut stream = std::net::TcpStream::connect(("127.0.0.1", admin.port)).unwrap();
         stream.set_read_timeout(Some(std::time::Duration::from_secs(10))).unwrap();
-        write!(stream, "GET /api/v1/trace?client=c HTTP/1.1\r\nHost: localhost\r\n{}\r\n\r\n", bearer(TOKEN)).unwrap();
+        write!(stream, "GET /api/v1/trace?client=c HTTP/1.1\r\nHost: localhost\r\n{}\r\n\r\n", bearer_header(TOKEN))
+            .unwrap();
         let mut status = [0; 12];
         stream.read_exact(&mut status).unwrap();
         (stream, status.ends_with(b"200"))

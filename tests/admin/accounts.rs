@@ -1,10 +1,10 @@
 //! Accounts, API keys, logins and roles on one node.
 
-use crate::document::{example_of, operations};
-use crate::http::{AdminClient, READ_TOKEN, bearer};
+use crate::document::{example_path, operations};
+use crate::http::{AdminClient, READ_TOKEN, bearer_header};
 use crate::support::secrets::password_line;
 use crate::support::{Connect, Stream, WAIT_TIMEOUT, wait_until};
-use crate::team::{PASSWORD, cookie_of, ok};
+use crate::team::{PASSWORD, expect_success, session_cookie_of};
 use serde_json::json;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -14,7 +14,7 @@ const ROLES: [&str; 3] = ["viewer", "operator", "administrator"];
 #[test]
 fn every_route_accepts_exactly_its_role_and_higher_ones() {
     let admin = AdminClient::open(&["admin.open_metrics=false"]);
-    let mut callers = vec![(0, [bearer(READ_TOKEN)])];
+    let mut callers = vec![(0, [bearer_header(READ_TOKEN)])];
     for (rank, role) in ROLES.into_iter().enumerate() {
         admin.add_account(role, role);
         callers.extend([(rank, admin.log_in(role)), (rank, admin.add_key(role, role))]);
@@ -22,7 +22,7 @@ fn every_route_accepts_exactly_its_role_and_higher_ones() {
     let document = nightjar::admin::document();
     for (method, path, operation) in operations(&document).filter(|(.., operation)| operation["x-role"] != "anyone") {
         let needed = ROLES.iter().position(|role| operation["x-role"] == *role).unwrap();
-        let (method, target) = (method.to_uppercase(), example_of(path));
+        let (method, target) = (method.to_uppercase(), example_path(path));
         assert!(method == "GET" || needed > 0 || path == "/api/v1/login/password", "a viewer may {method} {path}");
         assert_eq!(admin.request(&method, &target, &[], None).status, 401, "{method} {path}");
         for (rank, credential) in &callers {
@@ -42,8 +42,8 @@ fn every_route_accepts_exactly_its_role_and_higher_ones() {
 fn an_operator_cannot_change_accounts_or_destinations_or_take_a_backup() {
     let admin = AdminClient::open(&[]);
     let hook = json!({"address": "http://127.0.0.1:1/services/path-secret", "topics": ["t/# out 1"]});
-    ok(admin.send("PUT", "/api/v1/bridges/hook", &hook));
-    ok(admin.send("PUT", "/api/v1/alert-webhooks/chat", &json!({"url": "http://127.0.0.1:1/path-secret"})));
+    expect_success(admin.send("PUT", "/api/v1/bridges/hook", &hook));
+    expect_success(admin.send("PUT", "/api/v1/alert-webhooks/chat", &json!({"url": "http://127.0.0.1:1/path-secret"})));
     let operator = admin.add_key("ci", "operator");
     let elsewhere = json!({"address": "http://127.0.0.1:2/"});
     for (method, path, body) in [
@@ -72,7 +72,7 @@ fn an_operator_cannot_change_accounts_or_destinations_or_take_a_backup() {
         ("GET", "audit"),
     ] {
         let body = json!({"topic": "t/a", "payload": "1"});
-        let shown = ok(admin.request(method, &format!("/api/v1/{path}"), &operator, Some(&body))).text();
+        let shown = expect_success(admin.request(method, &format!("/api/v1/{path}"), &operator, Some(&body))).text();
         assert!(!shown.contains("path-secret"), "{path}: {shown}");
     }
 }
@@ -85,7 +85,7 @@ fn mqtt_credentials_and_accounts_are_separate() {
         "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n",
     );
     admin.broker.start_with_existing_config();
-    ok(admin.send("POST", "/api/v1/dynsec/init", &json!({"username": "root", "password": PASSWORD})));
+    expect_success(admin.send("POST", "/api/v1/dynsec/init", &json!({"username": "root", "password": PASSWORD})));
     admin.add_account("alice", "administrator");
     let connect = |name| Connect::v5(name).user(name, Some(PASSWORD.as_bytes()));
     for name in ["device", "root"] {
@@ -112,14 +112,14 @@ fn each_kind_of_revocation_ends_requests_and_open_streams() {
         admin.add_account(&name, "operator");
         let cookie = admin.log_in(&name);
         let streams = admin.open_streams(&cookie);
-        ok(admin.send(method, &format!("/api/v1/accounts/{name}{suffix}"), &body.unwrap_or_default()));
+        expect_success(admin.send(method, &format!("/api/v1/accounts/{name}{suffix}"), &body.unwrap_or_default()));
         assert_eq!(admin.status_for(&cookie), 401, "{name}");
         streams.expect_closed();
         // Undoing the change must not revive the login.
         if number == 0 {
             admin.add_account(&name, "operator");
         }
-        ok(admin.send("PATCH", &format!("/api/v1/accounts/{name}"), &json!({"disabled": false})));
+        expect_success(admin.send("PATCH", &format!("/api/v1/accounts/{name}"), &json!({"disabled": false})));
         assert_eq!(admin.status_for(&cookie), 401, "{name}");
     }
 
@@ -128,14 +128,14 @@ fn each_kind_of_revocation_ends_requests_and_open_streams() {
     let through_proxy = |[header]: &[String; 1]| [format!("{header}\r\nX-Forwarded-For: 192.0.2.7")];
     let [ended_streams, mut kept_streams, key_streams] =
         [&ended, &kept, &key].map(|one| admin.open_streams(&through_proxy(one)));
-    ok(admin.request("DELETE", "/api/v1/login", &ended, None));
-    ok(admin.delete("/api/v1/api-keys/ci"));
+    expect_success(admin.request("DELETE", "/api/v1/login", &ended, None));
+    expect_success(admin.delete("/api/v1/api-keys/ci"));
     assert_eq!([&ended, &kept, &key].map(|credential| admin.status_for(credential)), [401, 200, 401]);
     ended_streams.expect_closed();
     key_streams.expect_closed();
     kept_streams.expect_open();
 
-    ok(admin.send("PATCH", "/api/v1/accounts/user0", &json!({"role": "viewer"})));
+    expect_success(admin.send("PATCH", "/api/v1/accounts/user0", &json!({"role": "viewer"})));
     assert_eq!(admin.request("POST", "/api/v1/reload", &kept, None).status, 403);
     kept_streams.expect_closed();
 }
@@ -150,7 +150,7 @@ fn a_password_change_needs_the_current_password_and_ends_other_logins() {
         admin.request("POST", "/api/v1/login/password", &own, Some(&body))
     };
     assert_eq!(change("a wrong password").status, 403);
-    let renewed = cookie_of(&ok(change(PASSWORD)));
+    let renewed = session_cookie_of(&expect_success(change(PASSWORD)));
     assert_eq!([&own, &other, &renewed].map(|cookie| admin.status_for(cookie)), [401, 401, 200]);
     assert_eq!(admin.try_log_in("alice", PASSWORD).status, 401);
     assert_eq!(admin.try_log_in("alice", "another long password").status, 200);
@@ -187,7 +187,8 @@ fn password_guesses_are_throttled() {
 fn an_api_key_expires() {
     let admin = AdminClient::open(&[]);
     let body = json!({"name": "ci", "role": "viewer", "expires_in_seconds": 1});
-    let key = [bearer(ok(admin.send("POST", "/api/v1/api-keys", &body)).json()["key"].as_str().unwrap())];
+    let key =
+        [bearer_header(expect_success(admin.send("POST", "/api/v1/api-keys", &body)).json()["key"].as_str().unwrap())];
     wait_until("the key expires", WAIT_TIMEOUT, || admin.status_for(&key) == 401);
     assert!(admin.request("GET", "/api/v1/status", &key, None).text().contains("expired"));
 }
@@ -198,8 +199,8 @@ fn accounts_logins_and_revocations_survive_a_crash() {
     admin.add_account("alice", "operator");
     let [kept, ended] = [(); 2].map(|()| admin.log_in("alice"));
     let [key, removed] = ["ci", "old"].map(|name| admin.add_key(name, "viewer"));
-    ok(admin.delete("/api/v1/api-keys/old"));
-    ok(admin.request("DELETE", "/api/v1/login", &ended, None));
+    expect_success(admin.delete("/api/v1/api-keys/old"));
+    expect_success(admin.request("DELETE", "/api/v1/login", &ended, None));
     for restart in [crate::support::Broker::crash, crate::support::Broker::restart] {
         restart(&mut admin.broker);
         assert_eq!([&kept, &ended, &key, &removed].map(|one| admin.status_for(one)), [200, 401, 200, 401]);
@@ -212,7 +213,7 @@ fn a_backup_restores_everything_but_logins() {
     let admin = AdminClient::open(&[]);
     admin.add_account("alice", "operator");
     let (cookie, key) = (admin.log_in("alice"), admin.add_key("ci", "viewer"));
-    ok(admin.send("PUT", "/api/v1/alert-webhooks/chat", &json!({"url": "http://127.0.0.1:1/"})));
+    expect_success(admin.send("PUT", "/api/v1/alert-webhooks/chat", &json!({"url": "http://127.0.0.1:1/"})));
     let (before, file) = (admin.audit(), admin.broker.scratch().join("backup"));
     admin.ctl(&["backup", file.to_str().unwrap()]);
 
@@ -229,13 +230,13 @@ fn a_backup_restores_everything_but_logins() {
 #[test]
 fn ctl_manages_accounts_and_keys() {
     let admin = AdminClient::open(&[]);
-    ok(admin.get("/livez"));
+    expect_success(admin.get("/livez"));
     let mut add = admin.broker.ctl_command(&["account", "add", "alice", "--role", "viewer", "--stdin"]);
     let mut add = add.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     write!(add.stdin.take().unwrap(), "{PASSWORD}\r\n").unwrap();
     assert!(add.wait().unwrap().success());
     admin.ctl(&["account", "role", "alice", "operator"]);
-    assert_eq!(ok(admin.try_log_in("alice", PASSWORD)).json()["role"], "operator");
+    assert_eq!(expect_success(admin.try_log_in("alice", PASSWORD)).json()["role"], "operator");
     admin.ctl(&["account", "disable", "alice"]);
     assert_eq!(admin.try_log_in("alice", PASSWORD).status, 401);
     admin.ctl(&["account", "enable", "alice"]);
@@ -243,7 +244,7 @@ fn ctl_manages_accounts_and_keys() {
     assert!(admin.ctl(&["account", "list"]).contains("operator"));
 
     let key = admin.ctl(&["api-key", "add", "ci", "--role", "viewer", "--expires", "30d"]);
-    assert_eq!(admin.status_for(&[bearer(key.trim())]), 200);
+    assert_eq!(admin.status_for(&[bearer_header(key.trim())]), 200);
     assert!(!admin.ctl(&["api-key", "list"]).contains(key.trim()));
     assert!(admin.ctl(&["audit", "API", "key"]).contains("ci"));
 }

@@ -1,8 +1,8 @@
 //! The audit log of one node.
 
-use crate::http::{AdminClient, TOKEN, bearer};
+use crate::http::{AdminClient, TOKEN, bearer_header};
 use crate::support::{Connect, WAIT_TIMEOUT, wait_until};
-use crate::team::{PASSWORD, ok};
+use crate::team::{PASSWORD, expect_success};
 use serde_json::{Value, json};
 
 #[test]
@@ -14,7 +14,7 @@ fn an_entry_names_the_account_address_target_and_result_and_survives_a_crash() {
     Connect::v5("historian").persistent().open(&admin.broker).disconnect();
     assert_eq!(admin.request("DELETE", "/api/v1/sessions/nobody", &through_proxy, None).status, 404);
     assert_eq!(admin.request("POST", "/api/v1/backup", &through_proxy, None).status, 403);
-    ok(admin.request("DELETE", "/api/v1/sessions/historian", &through_proxy, None));
+    expect_success(admin.request("DELETE", "/api/v1/sessions/historian", &through_proxy, None));
     admin.broker.crash();
 
     let expected = [
@@ -29,7 +29,7 @@ fn an_entry_names_the_account_address_target_and_result_and_survives_a_crash() {
     assert_eq!([&last["address"], &last["role"], &last["method"]], ["192.0.2.7", "operator", "password"]);
     let explained = admin.ctl(&["explain", "historian"]);
     assert!(explained.contains("The account alice deleted the session"), "{explained}");
-    ok(admin.request("POST", "/api/v1/reload", &through_proxy, None));
+    expect_success(admin.request("POST", "/api/v1/reload", &through_proxy, None));
     admin.log_in("alice");
     admin.broker.wait_log(&["admin change", "alice", "reload", "192.0.2.7"]);
     admin.broker.wait_log(&["admin login", "alice"]);
@@ -38,7 +38,12 @@ fn an_entry_names_the_account_address_target_and_result_and_survives_a_crash() {
 #[test]
 fn only_a_trusted_proxy_can_name_the_address() {
     let admin = AdminClient::open(&[]);
-    ok(admin.request("POST", "/api/v1/reload", &[bearer(TOKEN), "X-Forwarded-For: 192.0.2.7".to_owned()], None));
+    expect_success(admin.request(
+        "POST",
+        "/api/v1/reload",
+        &[bearer_header(TOKEN), "X-Forwarded-For: 192.0.2.7".to_owned()],
+        None,
+    ));
     assert!(admin.audit()[0]["address"].as_str().unwrap().starts_with("127.0.0.1:"));
 }
 
@@ -90,7 +95,7 @@ fn no_secret_reaches_the_audit_log_or_the_log() {
 #[test]
 fn changes_by_signal_and_over_mqtt_are_recorded() {
     let admin = AdminClient::open(&[]);
-    ok(admin.send("POST", "/api/v1/dynsec/init", &json!({"username": "root", "password": PASSWORD})));
+    expect_success(admin.send("POST", "/api/v1/dynsec/init", &json!({"username": "root", "password": PASSWORD})));
     let mut client = Connect::v5("tool").user("root", Some(PASSWORD.as_bytes())).open(&admin.broker);
     let commands = json!({"commands": [{"command": "createClient", "username": "device", "password": "hunter2"}]});
     client.publish("$CONTROL/dynamic-security/v1", commands.to_string(), 1);
@@ -127,10 +132,10 @@ fn pages_contain_each_entry_once_and_targets_are_escaped() {
 fn a_change_of_a_bridge_records_the_old_values_and_reports_the_new_address() {
     let (admin, remote) = (AdminClient::open(&[]), crate::support::Broker::start());
     let old = format!("mqtt://127.0.0.1:{}", remote.port());
-    ok(admin.send("PUT", "/api/v1/bridges/hub", &json!({"address": old, "topics": ["sensors/# out 1"]})));
+    expect_success(admin.send("PUT", "/api/v1/bridges/hub", &json!({"address": old, "topics": ["sensors/# out 1"]})));
     wait_until("the bridge connects", WAIT_TIMEOUT, || admin.get("/api/v1/bridges/hub").json()["state"] == "connected");
     let typos = json!({"address": "mqtt://127.0.0.1:1", "topics": ["sensor/# out 1"]});
-    assert_eq!(ok(admin.send("PATCH", "/api/v1/bridges/hub", &typos)).json()["address"], typos["address"]);
+    assert_eq!(expect_success(admin.send("PATCH", "/api/v1/bridges/hub", &typos)).json()["address"], typos["address"]);
     let detail = admin.audit().pop().unwrap()["detail"].as_str().unwrap().to_owned();
     assert!(detail.contains(&old) && detail.contains(r#"topics was ["sensors/# out 1"], is now"#), "{detail}");
 }

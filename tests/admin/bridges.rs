@@ -1,6 +1,6 @@
 //! Shows and changes bridges through the admin API, with another broker as the remote.
 
-use crate::http::{AdminClient, READ_TOKEN, TOKEN, bearer};
+use crate::http::{AdminClient, READ_TOKEN, TOKEN, bearer_header};
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
 use serde_json::{Value, json};
 use std::fs;
@@ -12,7 +12,7 @@ const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 const SECRET: &str = "canary-7391";
 
 /// Settings of a bridge to `hub`.
-fn bridge_to(hub: &Broker) -> Value {
+fn bridge_settings(hub: &Broker) -> Value {
     json!({
         "address": format!("mqtt://127.0.0.1:{}", hub.port()),
         "topics": ["up/# out 1 \"\" plant/", "down/# in 1"],
@@ -41,7 +41,7 @@ fn overrides_text(admin: &AdminClient) -> String {
 }
 
 #[track_caller]
-fn wait_state(admin: &AdminClient, name: &str, state: &str) -> Value {
+fn wait_for_bridge_state(admin: &AdminClient, name: &str, state: &str) -> Value {
     let mut seen = Value::Null;
     wait_until(&format!("{name} is {state}"), WAIT_TIMEOUT, || {
         seen = admin.get(&format!("/api/v1/bridges/{name}")).json();
@@ -57,11 +57,11 @@ fn a_bridge_is_added_listed_paused_and_removed() {
     let mut remote_client = hub.v5("far");
     remote_client.subscribe("plant/#", 1);
     assert_eq!(admin.get("/api/v1/bridges").json(), json!([]));
-    let added = admin.send("PUT", "/api/v1/bridges/hub", &bridge_to(&hub));
+    let added = admin.send("PUT", "/api/v1/bridges/hub", &bridge_settings(&hub));
     assert_eq!(added.status, 200, "{}", added.text());
-    assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge_to(&hub)).status, 409);
+    assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge_settings(&hub)).status, 409);
     assert_eq!(fs::metadata(overrides_file(&admin)).unwrap().permissions().mode() & 0o777, 0o600);
-    let shown = wait_state(&admin, "hub", "connected");
+    let shown = wait_for_bridge_state(&admin, "hub", "connected");
     assert!(shown["speaks"].as_str().unwrap().contains('5'), "{shown}");
     admin.broker.v5("near").publish("up/1", "hello", 1);
     assert_eq!(remote_client.expect_payload("hello").topic, "plant/up/1");
@@ -77,16 +77,16 @@ fn a_bridge_is_added_listed_paused_and_removed() {
     }
 
     assert_eq!(admin.send("POST", "/api/v1/bridges/hub/pause", &json!({})).json()["mode"], "paused");
-    wait_state(&admin, "hub", "paused");
+    wait_for_bridge_state(&admin, "hub", "paused");
     admin.broker.v5("near").publish("up/2", "later", 1);
     admin.broker.restart();
-    let shown = wait_state(&admin, "hub", "paused");
+    let shown = wait_for_bridge_state(&admin, "hub", "paused");
     assert_eq!(shown["queue"]["messages"], 1, "{shown}");
     assert!(shown["queue"]["bytes"].as_u64().unwrap() > 0, "{shown}");
     admin.send("POST", "/api/v1/bridges/hub/resume", &json!({}));
     remote_client.expect_payload("later");
     admin.send("POST", "/api/v1/bridges/hub/drain", &json!({}));
-    wait_state(&admin, "hub", "drained");
+    wait_for_bridge_state(&admin, "hub", "drained");
 
     assert_eq!(admin.delete("/api/v1/bridges/hub").status, 204);
     assert_eq!(admin.get("/api/v1/bridges/hub").status, 404);
@@ -97,7 +97,7 @@ fn a_bridge_is_added_listed_paused_and_removed() {
 fn a_bridge_of_the_config_file_is_changed_and_reset() {
     let hub = Broker::start();
     let mut admin = AdminClient::configured(&config_with_bridge(&hub));
-    wait_state(&admin, "hub", "connected");
+    wait_for_bridge_state(&admin, "hub", "connected");
     let set = |body: Value| admin.send("PATCH", "/api/v1/bridges/hub", &body);
     let changed = set(json!({"keep_alive": "20s", "clean_start": true, "max_inflight": 5})).json();
     assert_eq!(changed["changed"], json!(["clean_start", "keep_alive", "max_inflight"]), "{changed}");
@@ -109,7 +109,7 @@ fn a_bridge_of_the_config_file_is_changed_and_reset() {
     assert_eq!(set(json!({"max_inflight": null})).json()["changed"], json!(["keep_alive"]));
     assert!(admin.broker.reload().contains("reloaded"));
     admin.broker.restart();
-    let shown = wait_state(&admin, "hub", "connected");
+    let shown = wait_for_bridge_state(&admin, "hub", "connected");
     assert_eq!(shown["changed"], json!(["keep_alive"]));
     assert_eq!(admin.delete("/api/v1/bridges/hub/settings").json()["changed"], json!([]));
 
@@ -118,10 +118,10 @@ fn a_bridge_of_the_config_file_is_changed_and_reset() {
     assert_eq!(admin.get("/api/v1/bridges/hub").status, 404, "a reload finds the same");
     admin.broker.restart();
     assert_eq!(admin.get("/api/v1/bridges").json(), json!([]), "and so does a start");
-    let again = admin.send("PUT", "/api/v1/bridges/hub", &bridge_to(&hub));
+    let again = admin.send("PUT", "/api/v1/bridges/hub", &bridge_settings(&hub));
     assert!(again.status == 409 && again.text().contains("reset"), "{}", again.text());
     assert_eq!(admin.delete("/api/v1/bridges/hub/settings").status, 200);
-    wait_state(&admin, "hub", "connected");
+    wait_for_bridge_state(&admin, "hub", "connected");
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn an_invalid_change_has_no_effect() {
         ("PATCH", "hub", json!({"password": SECRET}), "requires a user name"),
         ("PATCH", "hub", json!({"password_file": "/none", "username": "u"}), "/none"),
         ("PUT", "new", json!({"topics": ["a"]}), "bridges.new.address: missing"),
-        ("PUT", "NEW", bridge_to(&hub), "lower-case letters"),
+        ("PUT", "NEW", bridge_settings(&hub), "lower-case letters"),
         ("DELETE", "hub/settings/keepalive", json!({}), "did you mean bridges.hub.keep_alive?"),
     ] {
         let response = admin.send(method, &format!("/api/v1/bridges/{path}"), &body);
@@ -176,8 +176,8 @@ fn settings_of_the_command_line_cannot_be_overridden() {
 fn a_read_token_can_only_read_and_map() {
     let hub = Broker::start();
     let admin = AdminClient::open(&[]);
-    assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge_to(&hub)).status, 200);
-    let read = |method: &str, path: &str| admin.request(method, path, &[bearer(READ_TOKEN)], Some(&json!({})));
+    assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge_settings(&hub)).status, 200);
+    let read = |method: &str, path: &str| admin.request(method, path, &[bearer_header(READ_TOKEN)], Some(&json!({})));
     for path in ["/api/v1/bridges", "/api/v1/bridges/hub", "/api/v1/bridges/hub/map?topic=up/x"] {
         assert_eq!(read("GET", path).status, 200, "{path}");
     }
@@ -237,7 +237,7 @@ fn a_kill_during_changes_leaves_a_valid_file() {
             for number in 1..100_000_u64 {
                 let body =
                     json!({"max_inflight": number % 60_000 + 1, "client_id": "x".repeat(number as usize % 2_000 + 1)});
-                if patch(port, &body).is_none() {
+                if patch_bridge(port, &body).is_none() {
                     break;
                 }
                 done = number;
@@ -251,7 +251,7 @@ fn a_kill_during_changes_leaves_a_valid_file() {
         admin.broker.kill();
         let done = changing.join().unwrap();
         admin.broker.start_again();
-        wait_state(&admin, "hub", "paused");
+        wait_for_bridge_state(&admin, "hub", "paused");
         let kept = overrides_text(&admin);
         let line = kept.lines().find_map(|line| line.strip_prefix("max_inflight = ")).unwrap().parse::<u64>().unwrap();
         assert!(line > done, "what was answered is kept: {line} {done}");
@@ -259,11 +259,11 @@ fn a_kill_during_changes_leaves_a_valid_file() {
 }
 
 /// Changes the bridge `hub`. Returns `None` if the admin API is closed.
-fn patch(port: u16, body: &Value) -> Option<()> {
+fn patch_bridge(port: u16, body: &Value) -> Option<()> {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).ok()?;
     let body = body.to_string();
-    let head = format!("PATCH /api/v1/bridges/hub HTTP/1.1\r\nHost: localhost\r\n{}\r\n", bearer(TOKEN));
+    let head = format!("PATCH /api/v1/bridges/hub HTTP/1.1\r\nHost: localhost\r\n{}\r\n", bearer_header(TOKEN));
     let rest = format!("Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
     stream.write_all(format!("{head}{rest}{body}").as_bytes()).ok()?;
     let mut response = String::new();
@@ -296,8 +296,8 @@ fn readiness_does_not_depend_on_bridges() {
 fn the_metrics_count_the_messages_of_a_bridge() {
     let hub = Broker::start();
     let admin = AdminClient::open(&[]);
-    admin.send("PUT", "/api/v1/bridges/hub", &bridge_to(&hub));
-    wait_state(&admin, "hub", "connected");
+    admin.send("PUT", "/api/v1/bridges/hub", &bridge_settings(&hub));
+    wait_for_bridge_state(&admin, "hub", "connected");
     let mut local_client = admin.broker.v5("near");
     local_client.subscribe("down/#", 1);
     local_client.publish("up/1", "12345", 1);
@@ -333,7 +333,7 @@ fn the_metrics_count_the_messages_of_a_bridge() {
 }
 
 /// Runs `nightjar ctl bridge`. Returns its exit code and output.
-fn ctl(admin: &AdminClient, arguments: &[&str]) -> (i32, String) {
+fn run_ctl_bridge(admin: &AdminClient, arguments: &[&str]) -> (i32, String) {
     assert_eq!(admin.get("/livez").status, 200);
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     let output =
@@ -347,14 +347,14 @@ fn bridges_are_managed_by_ctl() {
     let hub = Broker::start();
     let admin = AdminClient::open(&[]);
     let ctl_output = |arguments: &[&str]| {
-        let (code, ctl_text) = ctl(&admin, arguments);
+        let (code, ctl_text) = run_ctl_bridge(&admin, arguments);
         assert_eq!(code, 0, "{arguments:?}: {ctl_text}");
         ctl_text
     };
     let address = format!("mqtt://127.0.0.1:{}", hub.port());
     let add = ["add", "hub", "--address", &address, "--topic", "up/# out 1 \"\" plant/", "--topic", "down/# in 1"];
     ctl_output(&[&add[..], &["retry_base=100ms", "lazy_threshold=7", "username=u", "password=12345"]].concat());
-    wait_state(&admin, "hub", "connected");
+    wait_for_bridge_state(&admin, "hub", "connected");
     let list = ctl_output(&["list"]);
     assert!(list.starts_with("NAME ") && list.contains("connected"), "{list}");
     let items: Value = serde_json::from_str(&ctl_output(&["list", "--json"])).unwrap();
@@ -373,14 +373,14 @@ fn bridges_are_managed_by_ctl() {
         overrides_text(&admin)
     );
     ctl_output(&["pause", "hub"]);
-    wait_state(&admin, "hub", "paused");
+    wait_for_bridge_state(&admin, "hub", "paused");
     admin.broker.v5("near").publish("up/1", "waits", 1);
-    let (code, ctl_text) = ctl(&admin, &["remove", "hub"]);
+    let (code, ctl_text) = run_ctl_bridge(&admin, &["remove", "hub"]);
     assert!(code == 1 && ctl_text.contains("messages: 1") && ctl_text.contains("--yes"), "{ctl_text}");
     ctl_output(&["resume", "hub"]);
-    wait_state(&admin, "hub", "connected");
+    wait_for_bridge_state(&admin, "hub", "connected");
     ctl_output(&["pause", "hub"]);
-    wait_state(&admin, "hub", "paused");
+    wait_for_bridge_state(&admin, "hub", "paused");
     Connect::v5("near").open(&admin.broker).publish("up/1", "waits", 1);
     assert!(ctl_output(&["remove", "hub", "--yes"]).contains("kept as dead letters (messages: 1)"));
     for (arguments, code, part) in [
@@ -393,7 +393,7 @@ fn bridges_are_managed_by_ctl() {
         (&["set", "x", "keep_alive"], 2, "KEY=VALUE"),
         (&["frobnicate"], 2, "frobnicate"),
     ] {
-        let (got, ctl_text) = ctl(&admin, arguments);
+        let (got, ctl_text) = run_ctl_bridge(&admin, arguments);
         assert!(got == code && ctl_text.contains(part), "{arguments:?}: {got} {ctl_text}");
     }
 }

@@ -9,28 +9,28 @@ use crate::support::{Broker, Client, Connect, Publish, Stream, WAIT_TIMEOUT, Wil
 use serde_json::{Value, json};
 use std::time::Instant;
 
-const ALL_EVENTS: &str = "mqtt.client_events=all";
+const ALL_EVENTS_SETTING: &str = "mqtt.client_events=all";
 const MAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
-const PASSWORDS: &str = "[auth]\npassword_file = \"{folder}/passwords\"\n";
-const RULES: &str = "[access]\nrules = \"{folder}/rules\"\n";
+const PASSWORD_FILE_CONFIG: &str = "[auth]\npassword_file = \"{folder}/passwords\"\n";
+const RULES_FILE_CONFIG: &str = "[access]\nrules = \"{folder}/rules\"\n";
 
 /// Starts a broker with all client events enabled, the users `ops` and `ann`, and `rules` in addition to one for `ops`.
-fn with_rules(rules: &str) -> Broker {
+fn start_with_rules(rules: &str) -> Broker {
     let users = password_line("ops", "pw") + &password_line("ann", "pw");
     let rules = format!("allow user ops to subscribe, receive on $events/#\n{rules}");
     Broker::configured_with(
-        &format!("{MAIN_LISTENER}{PASSWORDS}{RULES}"),
+        &format!("{MAIN_LISTENER}{PASSWORD_FILE_CONFIG}{RULES_FILE_CONFIG}"),
         &[("passwords", &users), ("rules", &rules)],
-        &[ALL_EVENTS],
+        &[ALL_EVENTS_SETTING],
     )
 }
 
-fn login(user: &str) -> Connect {
+fn password_login(user: &str) -> Connect {
     Connect::v5(user).user(user, Some(b"pw"))
 }
 
 #[track_caller]
-fn subscriber(broker: &Broker, connect: &Connect, filter: &str) -> Client {
+fn connect_subscriber(broker: &Broker, connect: &Connect, filter: &str) -> Client {
     let mut client = connect.open(broker);
     assert_eq!(client.subscribe(filter, 1), 1);
     client
@@ -83,12 +83,12 @@ fn a_connection_is_reported_in_order_with_its_user_and_real_address() {
     );
     let users = password_line("ann", "secret-password");
     let broker = Broker::configured_with(
-        &format!("{MAIN_LISTENER}{proxied}{PASSWORDS}"),
+        &format!("{MAIN_LISTENER}{proxied}{PASSWORD_FILE_CONFIG}"),
         &[("passwords", &users)],
-        &[ALL_EVENTS],
+        &[ALL_EVENTS_SETTING],
     );
-    let mut ops = subscriber(&broker, &Connect::v5("ops"), "$events/#");
-    let mut everything = subscriber(&broker, &Connect::v5("everything"), "#");
+    let mut ops = connect_subscriber(&broker, &Connect::v5("ops"), "$events/#");
+    let mut everything = connect_subscriber(&broker, &Connect::v5("everything"), "#");
     expect_event(&mut ops, "client.connected", &json!({"clientid": "everything", "username": null}));
     expect_event(&mut ops, "session.subscribed", &json!({"topic": "#"}));
 
@@ -122,7 +122,7 @@ fn a_connection_is_reported_in_order_with_its_user_and_real_address() {
 #[test]
 fn a_disconnect_event_includes_the_reason() {
     let broker = Broker::with(&["mqtt.client_events=disconnected"]);
-    let mut ops = subscriber(&broker, &Connect::v5("ops"), "$events/#");
+    let mut ops = connect_subscriber(&broker, &Connect::v5("ops"), "$events/#");
     let mut expect = |id: &str, reason: &str| {
         expect_event(&mut ops, "client.disconnected", &json!({"clientid": id, "reason": reason}));
     };
@@ -141,7 +141,7 @@ fn a_disconnect_event_includes_the_reason() {
 #[test]
 fn a_takeover_reports_the_disconnect_before_the_next_connect() {
     let broker = Broker::with(&["mqtt.client_events=connected,disconnected", "node.workers=4"]);
-    let mut ops = subscriber(&broker, &Connect::v5("ops"), "$events/#");
+    let mut ops = connect_subscriber(&broker, &Connect::v5("ops"), "$events/#");
     let _connections: Vec<Client> = (0..10).map(|_| broker.v5("device")).collect();
     expect_event(&mut ops, "client.connected", &json!({}));
     for _ in 1..10 {
@@ -152,8 +152,8 @@ fn a_takeover_reports_the_disconnect_before_the_next_connect() {
 
 #[test]
 fn a_backlog_of_events_is_published_in_order() {
-    let broker = Broker::with(&[ALL_EVENTS]);
-    let mut ops = subscriber(&broker, &Connect::v5("ops").persistent(), "$events/#");
+    let broker = Broker::with(&[ALL_EVENTS_SETTING]);
+    let mut ops = connect_subscriber(&broker, &Connect::v5("ops").persistent(), "$events/#");
     let filters: Vec<String> = (0..10_000).map(|number| format!("t/{number}")).collect();
     let mut device = broker.v5("device");
     device.subscribe_many(&filters.iter().map(|filter| (filter.as_str(), 0)).collect::<Vec<_>>(), &[]);
@@ -167,10 +167,10 @@ fn a_backlog_of_events_is_published_in_order() {
 
 #[test]
 fn denied_requests_and_logins_are_reported() {
-    let broker = with_rules("allow user ann to all on ann/#\n");
-    let mut ops = subscriber(&broker, &login("ops"), "$events/client_check_authz_complete");
+    let broker = start_with_rules("allow user ann to all on ann/#\n");
+    let mut ops = connect_subscriber(&broker, &password_login("ops"), "$events/client_check_authz_complete");
     ops.subscribe("$events/client_check_authn_complete", 1);
-    let mut ann = login("ann").open(&broker);
+    let mut ann = password_login("ann").open(&broker);
     // Two bridged brokers would report these denials to each other without end.
     for topic in ["$events/client_check_authz_complete", "sites/a/$events/delivery_dropped"] {
         assert_eq!(ann.publish(topic, "{}", 1), 0x87);
@@ -194,9 +194,9 @@ fn denied_requests_and_logins_are_reported() {
 
 #[test]
 fn a_flood_of_denials_is_summarized_before_the_disconnect() {
-    let broker = with_rules("");
-    let mut ops = subscriber(&broker, &login("ops"), "$events/#");
-    let (mut ann, begin) = (login("ann").open(&broker), Instant::now());
+    let broker = start_with_rules("");
+    let mut ops = connect_subscriber(&broker, &password_login("ops"), "$events/#");
+    let (mut ann, begin) = (password_login("ann").open(&broker), Instant::now());
     for number in 0..5_000 {
         ann.send_publish(Publish::new(&format!("t/{number}"), "x"));
     }
@@ -211,10 +211,10 @@ fn a_flood_of_denials_is_summarized_before_the_disconnect() {
 #[test]
 fn dropped_and_rejected_messages_are_reported() {
     let broker = Broker::with(&["mqtt.client_events=dropped", "session.queue_messages=5"]);
-    let mut ops = subscriber(&broker, &Connect::v5("ops"), "$events/#");
+    let mut ops = connect_subscriber(&broker, &Connect::v5("ops"), "$events/#");
     let mut publisher = broker.v5("publisher");
 
-    let _small = subscriber(&broker, &Connect::v5("small").prop(prop::maximum_packet_size(200)), "large");
+    let _small = connect_subscriber(&broker, &Connect::v5("small").prop(prop::maximum_packet_size(200)), "large");
     publisher.publish("large", [0; 500], 1);
     let fields = json!({"clientid": "small", "reason": "too_large", "topic": "large", "peerhost": "127.0.0.1"});
     expect_event(&mut ops, "delivery.dropped", &fields);
@@ -223,7 +223,7 @@ fn dropped_and_rejected_messages_are_reported() {
     let fields = json!({"clientid": "publisher", "reason": "payload_format_invalid", "topic": "text"});
     expect_event(&mut ops, "message.dropped", &fields);
 
-    subscriber(&broker, &Connect::v5("offline").persistent(), "t").disconnect();
+    connect_subscriber(&broker, &Connect::v5("offline").persistent(), "t").disconnect();
     broker.wait_log(&["disconnected", "offline"]);
     publish_all(&mut publisher, (0..105).map(|_| Publish::new("t", "x").qos(1)));
     for event in events_until_total(&mut ops, 100) {
@@ -235,10 +235,10 @@ fn dropped_and_rejected_messages_are_reported() {
 fn dropped_events_cause_no_further_events() {
     let broker = Broker::with(&["mqtt.client_events=dropped", "session.queue_messages=1"]);
     for (id, filter) in [("one", "$events/#"), ("two", "$share/g/$events/#"), ("offline", "t")] {
-        subscriber(&broker, &Connect::v5(id).persistent(), filter).disconnect();
+        connect_subscriber(&broker, &Connect::v5(id).persistent(), filter).disconnect();
         broker.wait_log(&["disconnected", &format!("client=\"{id}\"")]);
     }
-    let mut ops = subscriber(&broker, &Connect::v5("ops"), "$events/#");
+    let mut ops = connect_subscriber(&broker, &Connect::v5("ops"), "$events/#");
     let mut publisher = broker.v5("publisher");
     publisher.publish("t", "fills the queue", 1);
     // The event for the second drop is published at the end of an aggregation window, when the broker also looks up the
@@ -253,17 +253,17 @@ fn dropped_events_cause_no_further_events() {
 
 #[test]
 fn access_rules_must_name_the_events() {
-    let broker = with_rules("allow user ann to all on # $SYS/#\n");
-    assert_eq!(login("ann").open(&broker).subscribe("$events/#", 1), 0x87);
+    let broker = start_with_rules("allow user ann to all on # $SYS/#\n");
+    assert_eq!(password_login("ann").open(&broker).subscribe("$events/#", 1), 0x87);
 
     let users = password_line("ops", "pw") + &password_line("ann", "pw");
     let acl = "user ops\ntopic read $events/#\nuser ann\ntopic readwrite #\n";
-    let config = format!("{MAIN_LISTENER}{PASSWORDS}[access]\nmosquitto_acl = \"{{folder}}/acl\"\n");
-    let broker = Broker::configured_with(&config, &[("passwords", &users), ("acl", acl)], &[ALL_EVENTS]);
+    let config = format!("{MAIN_LISTENER}{PASSWORD_FILE_CONFIG}[access]\nmosquitto_acl = \"{{folder}}/acl\"\n");
+    let broker = Broker::configured_with(&config, &[("passwords", &users), ("acl", acl)], &[ALL_EVENTS_SETTING]);
     // As in mosquitto, the ACL file applies to each delivery instead of the subscription.
-    let mut ann = login("ann").open(&broker);
+    let mut ann = password_login("ann").open(&broker);
     ann.subscribe("$events/#", 1);
-    let mut ops = subscriber(&broker, &login("ops"), "$events/client_disconnected");
+    let mut ops = connect_subscriber(&broker, &password_login("ops"), "$events/client_disconnected");
     broker.v5("device").disconnect();
     expect_event(&mut ops, "client.disconnected", &json!({"clientid": "device"}));
     ann.expect_nothing();
@@ -273,7 +273,7 @@ fn access_rules_must_name_the_events() {
 fn a_reload_turns_an_ordinary_topic_into_a_reserved_one_and_back() {
     const TOPIC: &str = "$events/client_disconnected";
     let broker = Broker::configured(MAIN_LISTENER, &[]);
-    let mut ops = subscriber(&broker, &Connect::v5("ops"), "$events/#");
+    let mut ops = connect_subscriber(&broker, &Connect::v5("ops"), "$events/#");
     let mut forger = broker.v5("forger");
     let with_will = Connect::v5("will").will(Will::new(TOPIC, "forged will"));
     with_will.open(&broker).fin();
@@ -313,7 +313,7 @@ fn a_reload_turns_an_ordinary_topic_into_a_reserved_one_and_back() {
 fn a_persistent_session_keeps_events_across_a_shutdown_and_a_crash() {
     let mut broker = Broker::with(&["mqtt.client_events=disconnected"]);
     let connect = Connect::v5("ops").persistent();
-    subscriber(&broker, &connect, "$events/#").disconnect();
+    connect_subscriber(&broker, &connect, "$events/#").disconnect();
     let _devices: Vec<Client> = (0..300).map(|number| broker.v5(&format!("device-{number}"))).collect();
     broker.restart();
     broker.crash();
@@ -325,7 +325,7 @@ fn a_persistent_session_keeps_events_across_a_shutdown_and_a_crash() {
     expect_event(&mut ops, "client.disconnected", &json!({"clientid": "last"}));
 }
 
-fn bridge_to(port: u16, topics: &str) -> String {
+fn bridge_config(port: u16, topics: &str) -> String {
     format!(
         "{MAIN_LISTENER}[bridges.hub]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = {topics}\nretry_base = \"100ms\"\n\
          retry_cap = \"500ms\"\n"
@@ -334,12 +334,12 @@ fn bridge_to(port: u16, topics: &str) -> String {
 
 #[test]
 fn a_bridge_queues_events_for_an_offline_hub() {
-    let hub = Broker::with(&[ALL_EVENTS]);
-    let mut ops = subscriber(&hub, &Connect::v5("ops"), "sites/#");
+    let hub = Broker::with(&[ALL_EVENTS_SETTING]);
+    let mut ops = connect_subscriber(&hub, &Connect::v5("ops"), "sites/#");
     let link = Proxy::to(hub.port());
     link.down();
-    let config = bridge_to(link.port(), r#"['$events/# out 1 "" sites/a/']"#);
-    let mut site = Broker::configured_with(&config, &[], &[ALL_EVENTS]);
+    let config = bridge_config(link.port(), r#"['$events/# out 1 "" sites/a/']"#);
+    let mut site = Broker::configured_with(&config, &[], &[ALL_EVENTS_SETTING]);
     let _device = site.v5("device");
     site.restart();
     link.up();
@@ -355,9 +355,9 @@ fn a_bridge_queues_events_for_an_offline_hub() {
 #[test]
 fn a_bridge_cannot_inject_events() {
     let remote = Broker::start();
-    let config = bridge_to(remote.port(), "['$events/# in 1', 't in 1']");
+    let config = bridge_config(remote.port(), "['$events/# in 1', 't in 1']");
     let site = Broker::configured_with(&config, &[], &["mqtt.client_events=denied"]);
-    let mut ops = subscriber(&site, &Connect::v5("ops"), "$events/#");
+    let mut ops = connect_subscriber(&site, &Connect::v5("ops"), "$events/#");
     ops.subscribe("t", 1);
     let mut publisher = remote.v5("publisher");
     wait_until("the bridge has subscribed", WAIT_TIMEOUT, || {

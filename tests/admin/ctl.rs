@@ -5,7 +5,7 @@ use crate::support::{Connect, Publish, secs, wait_until};
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Output, Stdio};
 
-fn command(admin: &AdminClient, arguments: &[&str]) -> Command {
+fn nightjar_command(admin: &AdminClient, arguments: &[&str]) -> Command {
     // The admin API opens a moment after the listeners.
     assert_eq!(admin.get("/livez").status, 200);
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
@@ -13,18 +13,18 @@ fn command(admin: &AdminClient, arguments: &[&str]) -> Command {
     command
 }
 
-fn run(admin: &AdminClient, arguments: &[&str]) -> Output {
-    command(admin, arguments).output().unwrap()
+fn run_nightjar(admin: &AdminClient, arguments: &[&str]) -> Output {
+    nightjar_command(admin, arguments).output().unwrap()
 }
 
-fn text(output: &Output) -> String {
+fn stdout_and_stderr(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
 fn ctl_output(admin: &AdminClient, arguments: &[&str]) -> String {
-    let output = run(admin, arguments);
-    assert!(output.status.success(), "{arguments:?}: {}", text(&output));
-    text(&output)
+    let output = run_nightjar(admin, arguments);
+    assert!(output.status.success(), "{arguments:?}: {}", stdout_and_stderr(&output));
+    stdout_and_stderr(&output)
 }
 
 #[test]
@@ -43,15 +43,15 @@ fn exit_codes_show_the_result() {
         (&["ctl", "--url", "https://127.0.0.1:1", "status"], 7),
         (&["ctl", "--url", "ftp://127.0.0.1:1", "status"], 2),
     ] {
-        let output = run(&admin, arguments);
-        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", text(&output));
+        let output = run_nightjar(&admin, arguments);
+        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", stdout_and_stderr(&output));
     }
     let output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
         .args(["ctl", "--url", &format!("http://127.0.0.1:{}", admin.port), "status"])
         .env_remove("NIGHTJAR_ADMIN_TOKEN")
         .output()
         .unwrap();
-    assert_eq!(output.status.code(), Some(6), "{}", text(&output));
+    assert_eq!(output.status.code(), Some(6), "{}", stdout_and_stderr(&output));
 }
 
 #[test]
@@ -67,9 +67,9 @@ fn ctl_publish_fails_if_its_message_is_refused() {
     let admin = AdminClient::open(&["limits.retained_messages=1"]);
     assert_eq!(ctl_output(&admin, &["ctl", "publish", "a", "hi", "--qos", "1"]), "no matching subscribers\n");
     ctl_output(&admin, &["ctl", "publish", "a", "hi", "--qos", "1", "--retain"]);
-    let output = run(&admin, &["ctl", "publish", "b", "hi", "--qos", "1", "--retain"]);
-    assert_eq!(output.status.code(), Some(6), "{}", text(&output));
-    assert!(text(&output).contains("quota exceeded"), "{}", text(&output));
+    let output = run_nightjar(&admin, &["ctl", "publish", "b", "hi", "--qos", "1", "--retain"]);
+    assert_eq!(output.status.code(), Some(6), "{}", stdout_and_stderr(&output));
+    assert!(stdout_and_stderr(&output).contains("quota exceeded"), "{}", stdout_and_stderr(&output));
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn ctl_shows_and_changes_clients_and_sessions() {
     ctl_output(&admin, &["ctl", "clients", "kick", "gateway \u{1b}[31m"]);
     client.expect_closed();
     ctl_output(&admin, &["ctl", "sessions", "delete", "gateway \u{1b}[31m"]);
-    assert_eq!(run(&admin, &["ctl", "sessions", "show", "gateway \u{1b}[31m"]).status.code(), Some(5));
+    assert_eq!(run_nightjar(&admin, &["ctl", "sessions", "show", "gateway \u{1b}[31m"]).status.code(), Some(5));
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn trace_streams_live_events_without_payloads() {
     let admin = AdminClient::open(&[]);
     let mut subscriber = admin.broker.v5("watched");
     subscriber.subscribe("t/#", 1);
-    let mut trace = command(&admin, &["ctl", "trace", "--topic", "t/#", "--for", "60s", "--json"])
+    let mut trace = nightjar_command(&admin, &["ctl", "trace", "--topic", "t/#", "--for", "60s", "--json"])
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();

@@ -3,7 +3,7 @@
 #[path = "../../src/admin/examples/openapi/checksum.rs"]
 mod checksum;
 
-use crate::http::{AdminClient, READ_TOKEN, Response, TOKEN, bearer, cluster_of_one};
+use crate::http::{AdminClient, READ_TOKEN, Response, TOKEN, bearer_header, single_node_cluster_settings};
 use crate::support::{Connect, WAIT_TIMEOUT, Will, prop, wait_until};
 use crate::team::PASSWORD;
 use serde_json::{Value, json};
@@ -11,32 +11,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// Resolves a `$ref`.
-fn resolve<'d>(document: &'d Value, schema: &'d Value) -> &'d Value {
+fn resolve_ref<'d>(document: &'d Value, schema: &'d Value) -> &'d Value {
     match schema["$ref"].as_str() {
         Some(path) => document.pointer(path.trim_start_matches('#')).unwrap_or_else(|| panic!("{path} leads nowhere")),
         None => schema,
     }
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn entries(object: &Value) -> impl Iterator<Item = (&str, &Value)> {
+fn object_entries(object: &Value) -> impl Iterator<Item = (&str, &Value)> {
     object.as_object().into_iter().flatten().map(|(name, value)| (name.as_str(), value))
 }
 
 /// Each operation with its method and path.
 pub(crate) fn operations(document: &Value) -> impl Iterator<Item = (&str, &str, &Value)> {
-    entries(&document["paths"])
-        .flat_map(|(path, methods)| entries(methods).map(move |(method, one)| (method, path, one)))
+    object_entries(&document["paths"])
+        .flat_map(|(path, methods)| object_entries(methods).map(move |(method, one)| (method, path, one)))
 }
 
 /// The objects in `value` at any depth, each with its path.
-fn objects<'d>(value: &'d Value, place: &str) -> Vec<(String, &'d Value)> {
+fn nested_objects<'d>(value: &'d Value, place: &str) -> Vec<(String, &'d Value)> {
     let own = value.is_object().then(|| (place.to_owned(), value));
-    let below = entries(value).chain(items(value).map(|item| ("", item)));
-    own.into_iter().chain(below.flat_map(|(name, part)| objects(part, &format!("{place}/{name}")))).collect()
+    let below = object_entries(value).chain(array_items(value).map(|item| ("", item)));
+    own.into_iter().chain(below.flat_map(|(name, part)| nested_objects(part, &format!("{place}/{name}")))).collect()
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn the_document_is_valid() {
     for (method, path, operation) in operations(&document) {
         assert!(ids.insert(operation["operationId"].as_str().unwrap()), "{method} {path}: another has its operationId");
         let mut parameters = BTreeSet::new();
-        for parameter in items(&operation["parameters"]) {
+        for parameter in array_items(&operation["parameters"]) {
             let (place, name) = (parameter["in"].as_str().unwrap(), parameter["name"].as_str().unwrap());
             assert!(parameters.insert((place, name)), "{method} {path} has {name} twice");
             assert!(parameter["schema"]["type"].is_string(), "{method} {path}: {parameter}");
@@ -89,14 +89,15 @@ fn the_document_is_valid() {
         let declared = parameters.iter().filter(|(place, _)| *place == "path").map(|(_, name)| *name);
         let in_path = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
         assert_eq!(declared.collect::<BTreeSet<_>>(), in_path.collect(), "{method} {path}");
-        assert!(entries(&operation["responses"]).any(|(status, _)| status.starts_with('2')), "{method} {path}");
+        assert!(object_entries(&operation["responses"]).any(|(status, _)| status.starts_with('2')), "{method} {path}");
     }
     assert!(ids.len() > 60, "{}", ids.len());
-    for (name, _) in entries(&document["components"]["schemas"]) {
+    for (name, _) in object_entries(&document["components"]["schemas"]) {
         assert!(name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'), "{name} is no name of a component");
     }
-    for (place, object) in objects(&document, "") {
-        let required: Vec<&str> = items(&resolve(&document, object)["required"]).filter_map(Value::as_str).collect();
+    for (place, object) in nested_objects(&document, "") {
+        let required: Vec<&str> =
+            array_items(&resolve_ref(&document, object)["required"]).filter_map(Value::as_str).collect();
         assert_eq!(required.len(), required.iter().collect::<BTreeSet<_>>().len(), "{place} requires a field twice");
     }
 }
@@ -109,8 +110,8 @@ fn every_response_parameter_and_field_has_a_description() {
     let mut successes = BTreeSet::new();
     for (method, path, operation) in operations(&document) {
         let summary = operation["summary"].as_str().unwrap();
-        for (status, response) in entries(&operation["responses"]) {
-            let meaning = resolve(&document, response)["description"].as_str().unwrap();
+        for (status, response) in object_entries(&operation["responses"]) {
+            let meaning = resolve_ref(&document, response)["description"].as_str().unwrap();
             let is_stock = meaning.split(' ').count() < 4
                 || STOCK_PHRASES.iter().any(|phrase| meaning.to_lowercase().contains(phrase));
             assert!(!is_stock && meaning != summary, "{method} {path}: {meaning:?} does not say what {status} means");
@@ -118,14 +119,18 @@ fn every_response_parameter_and_field_has_a_description() {
                 !status.starts_with('2') || successes.insert(meaning),
                 "{method} {path}: another says {meaning:?} too"
             );
-            assert_eq!(resolve(&document, response)["content"].is_null(), status == "204", "{method} {path} {status}");
+            assert_eq!(
+                resolve_ref(&document, response)["content"].is_null(),
+                status == "204",
+                "{method} {path} {status}"
+            );
         }
-        for parameter in items(&operation["parameters"]) {
+        for parameter in array_items(&operation["parameters"]) {
             assert!(parameter["description"].is_string(), "{method} {path}: {parameter} has no doc comment");
         }
     }
-    for (place, object) in objects(&document, "") {
-        for (name, field) in entries(&object["properties"]) {
+    for (place, object) in nested_objects(&document, "") {
+        for (name, field) in object_entries(&object["properties"]) {
             assert!(field["description"].is_string(), "{place}: {name} has no doc comment");
         }
         let text = object["description"].as_str().unwrap_or_default();
@@ -145,45 +150,47 @@ fn json_type(value: &Value) -> &'static str {
     }
 }
 
-fn variants(schema: &Value) -> impl Iterator<Item = &Value> {
-    items(&schema["anyOf"]).chain(items(&schema["oneOf"]))
+fn schema_variants(schema: &Value) -> impl Iterator<Item = &Value> {
+    array_items(&schema["anyOf"]).chain(array_items(&schema["oneOf"]))
 }
 
 /// The schema of a field of an object: its own, or that of an enum which is flattened into it.
 fn field_schema<'d>(schema: &'d Value, name: &str) -> Option<&'d Value> {
     let own = schema["properties"].get(name).or_else(|| schema.get("additionalProperties"));
-    own.or_else(|| variants(schema).find_map(|variant| field_schema(variant, name)))
+    own.or_else(|| schema_variants(schema).find_map(|variant| field_schema(variant, name)))
 }
 
 /// The mismatches between `value` and `schema`, including undocumented fields.
-fn differences(document: &Value, schema: &Value, value: &Value, place: &str) -> Vec<String> {
-    let schema = resolve(document, schema);
+fn schema_mismatches(document: &Value, schema: &Value, value: &Value, place: &str) -> Vec<String> {
+    let schema = resolve_ref(document, schema);
     // A schema with only a description allows any value.
-    if schema == true || entries(schema).all(|(keyword, _)| keyword == "description") && schema.is_object() {
+    if schema == true || object_entries(schema).all(|(keyword, _)| keyword == "description") && schema.is_object() {
         return Vec::new();
     }
-    if schema["type"].is_null() && variants(schema).next().is_some() {
-        let of_each = variants(schema).map(|variant| differences(document, variant, value, place));
+    if schema["type"].is_null() && schema_variants(schema).next().is_some() {
+        let of_each = schema_variants(schema).map(|variant| schema_mismatches(document, variant, value, place));
         return of_each.min_by_key(Vec::len).unwrap();
     }
-    if schema["type"] != json_type(value) && !items(&schema["type"]).any(|kind| kind == json_type(value)) {
+    if schema["type"] != json_type(value) && !array_items(&schema["type"]).any(|kind| kind == json_type(value)) {
         return vec![format!("{place}: {value} is no {}", schema["type"])];
     }
-    let allowed: Vec<&Value> = items(&schema["enum"]).chain(schema.get("const")).collect();
+    let allowed: Vec<&Value> = array_items(&schema["enum"]).chain(schema.get("const")).collect();
     if !allowed.is_empty() && !allowed.contains(&value) {
         return vec![format!("{place}: {value} is none of {allowed:?}")];
     }
     let mut found = Vec::new();
-    for (number, item) in items(value).enumerate() {
-        found.extend(differences(document, &schema["items"], item, &format!("{place}[{number}]")));
+    for (number, item) in array_items(value).enumerate() {
+        found.extend(schema_mismatches(document, &schema["items"], item, &format!("{place}[{number}]")));
     }
-    for (name, field) in entries(value) {
+    for (name, field) in object_entries(value) {
         match field_schema(schema, name) {
-            Some(field_schema) => found.extend(differences(document, field_schema, field, &format!("{place}.{name}"))),
+            Some(field_schema) => {
+                found.extend(schema_mismatches(document, field_schema, field, &format!("{place}.{name}")))
+            }
             None => found.push(format!("{place}.{name} is not documented")),
         }
     }
-    let required = items(&schema["required"]).filter_map(Value::as_str).filter(|_| value.is_object());
+    let required = array_items(&schema["required"]).filter_map(Value::as_str).filter(|_| value.is_object());
     found.extend(required.filter(|name| value.get(name).is_none()).map(|name| format!("{place}.{name} is missing")));
     found
 }
@@ -192,7 +199,7 @@ fn differences(document: &Value, schema: &Value, value: &Value, place: &str) -> 
 fn the_schema_check_detects_mismatches() {
     let document = nightjar::admin::document();
     let check =
-        |name: &str, value: Value| differences(&document, &document["components"]["schemas"][name], &value, "it");
+        |name: &str, value: Value| schema_mismatches(&document, &document["components"]["schemas"][name], &value, "it");
     assert_eq!(
         check("Published", json!({"reason": 1, "more": 2})),
         ["it.more is not documented", "it.reason: 1 is no \"string\"", "it.code is missing"]
@@ -206,7 +213,7 @@ struct ValidatingClient {
     admin: AdminClient,
     document: Value,
     /// The HTTP statuses received so far, by `operationId`.
-    seen: BTreeMap<String, BTreeSet<u16>>,
+    seen_statuses: BTreeMap<String, BTreeSet<u16>>,
 }
 
 impl ValidatingClient {
@@ -214,13 +221,13 @@ impl ValidatingClient {
         let admin = AdminClient::open(settings);
         wait_until("the broker is ready", WAIT_TIMEOUT, || admin.get("/readyz").status == 200);
         let document = admin.request("GET", "/api/openapi.json", &[], None).json();
-        Self { admin, document, seen: BTreeMap::new() }
+        Self { admin, document, seen_statuses: BTreeMap::new() }
     }
 
     /// Sends `request`, such as `GET /livez`, with the full token. `Null` means no body.
     #[track_caller]
     fn expect(&mut self, status: u16, request: &str, body: &Value) -> Response {
-        self.expect_with(&[bearer(TOKEN)], status, request, body)
+        self.expect_with(&[bearer_header(TOKEN)], status, request, body)
     }
 
     #[track_caller]
@@ -239,16 +246,16 @@ impl ValidatingClient {
         let (_, _, operation) = found.unwrap_or_else(|| panic!("{request} is not documented"));
         for (name, _) in query.split('&').filter_map(|pair| pair.split_once('=')) {
             assert!(
-                items(&operation["parameters"]).any(|parameter| parameter["name"] == name),
+                array_items(&operation["parameters"]).any(|parameter| parameter["name"] == name),
                 "{request}: {name} is not documented"
             );
         }
         let mut found = Vec::new();
         if status < 300 && !body.is_null() {
             let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
-            found.extend(differences(&self.document, schema, body, "request"));
+            found.extend(schema_mismatches(&self.document, schema, body, "request"));
         }
-        let documented = resolve(&self.document, &operation["responses"][status.to_string()]);
+        let documented = resolve_ref(&self.document, &operation["responses"][status.to_string()]);
         assert!(documented.is_object(), "{request}: {status} is not documented");
         if status != 204 {
             let kind = response.header("content-type").unwrap().split(';').next().unwrap();
@@ -256,12 +263,12 @@ impl ValidatingClient {
             assert!(schema.is_object(), "{request}: {kind} is not documented");
             if kind.ends_with("json") {
                 for value in serde_json::Deserializer::from_slice(&response.body).into_iter() {
-                    found.extend(differences(&self.document, schema, &value.unwrap(), "answer"));
+                    found.extend(schema_mismatches(&self.document, schema, &value.unwrap(), "answer"));
                 }
             }
         }
         assert!(found.is_empty(), "{request}: {found:#?}\n{}", response.text());
-        self.seen.entry(operation["operationId"].as_str().unwrap().to_owned()).or_default().insert(status);
+        self.seen_statuses.entry(operation["operationId"].as_str().unwrap().to_owned()).or_default().insert(status);
         response
     }
 
@@ -277,7 +284,7 @@ impl ValidatingClient {
 }
 
 /// Fills in the parameters of a path template with the names of objects that the tests create.
-pub(crate) fn example_of(path: &str) -> String {
+pub(crate) fn example_path(path: &str) -> String {
     let names = [
         ("{client_id}", "a"),
         ("{queue}", "a"),
@@ -416,11 +423,11 @@ const CHANGE_REQUESTS: &str = r##"
 
 /// Operations that succeed only with more nodes, or with a bridge in the config file. Each shares its response type
 /// with an operation that succeeds here.
-const ONLY_REFUSED: [&str; 6] = ["drain_node", "form", "join", "leave", "replace", "reset"];
+const OPERATIONS_TESTED_ONLY_FOR_ERRORS: [&str; 6] = ["drain_node", "form", "join", "leave", "replace", "reset"];
 
 #[test]
 fn responses_match_the_openapi_document() {
-    let settings = cluster_of_one();
+    let settings = single_node_cluster_settings();
     let mut api = ValidatingClient::open(
         &[&settings.each_ref().map(String::as_str)[..], &["mqtt.delayed_publish=true"]].concat(),
     );
@@ -446,11 +453,11 @@ fn responses_match_the_openapi_document() {
             Some("trace") => "client=a&seconds=1",
             _ => "",
         };
-        let request = format!("GET {}?{query}", example_of(path));
+        let request = format!("GET {}?{query}", example_path(path));
         api.expect(200, &request, &Value::Null);
-        for parameter in items(&operation["parameters"]) {
+        for parameter in array_items(&operation["parameters"]) {
             let all = (parameter["name"] == "nodes").then_some("all");
-            for value in items(&parameter["schema"]["enum"]).filter_map(Value::as_str).chain(all) {
+            for value in array_items(&parameter["schema"]["enum"]).filter_map(Value::as_str).chain(all) {
                 api.expect(200, &format!("{request}&{}={value}", parameter["name"].as_str().unwrap()), &Value::Null);
             }
         }
@@ -472,29 +479,33 @@ fn responses_match_the_openapi_document() {
     let change = json!({"current_password": PASSWORD, "password": "another long password"});
     api.expect_with(&api.admin.log_in("alice"), 204, "POST /api/v1/login/password", &change);
     api.expect_with(&[], 401, "GET /api/v1/status", &Value::Null);
-    api.expect_with(&[bearer(READ_TOKEN)], 403, "POST /api/v1/reload", &Value::Null);
-    api.expect_with(&[bearer(READ_TOKEN)], 403, "GET /api/v1/dynsec/file", &Value::Null);
+    api.expect_with(&[bearer_header(READ_TOKEN)], 403, "POST /api/v1/reload", &Value::Null);
+    api.expect_with(&[bearer_header(READ_TOKEN)], 403, "GET /api/v1/dynsec/file", &Value::Null);
 
     for (method, path, operation) in operations(&document) {
         let id = operation["operationId"].as_str().unwrap();
-        let statuses = api.seen.get(id).unwrap_or_else(|| panic!("{method} {path} needs a line in CHANGE_REQUESTS"));
-        assert!(statuses.first() < Some(&300) || ONLY_REFUSED.contains(&id), "{method} {path} has never succeeded");
+        let statuses =
+            api.seen_statuses.get(id).unwrap_or_else(|| panic!("{method} {path} needs a line in CHANGE_REQUESTS"));
+        assert!(
+            statuses.first() < Some(&300) || OPERATIONS_TESTED_ONLY_FOR_ERRORS.contains(&id),
+            "{method} {path} has never succeeded"
+        );
     }
 }
 
 #[test]
 fn documented_methods_and_token_requirements_match_the_router() {
     let api = ValidatingClient::open(&[]);
-    for (path, methods) in entries(&api.document["paths"]) {
-        let refused = api.admin.request("TRACE", &example_of(path), &[bearer(TOKEN)], None);
+    for (path, methods) in object_entries(&api.document["paths"]) {
+        let refused = api.admin.request("TRACE", &example_path(path), &[bearer_header(TOKEN)], None);
         assert_eq!(refused.status, 405, "{path}");
         let allowed = refused.header("allow").unwrap().to_lowercase();
         let served: BTreeSet<&str> = allowed.split(',').filter(|method| *method != "head").collect();
-        assert_eq!(served, entries(methods).map(|(method, _)| method).collect(), "{path}");
-        let is_open = api.admin.request("TRACE", &example_of(path), &[], None).status != 401;
+        assert_eq!(served, object_entries(methods).map(|(method, _)| method).collect(), "{path}");
+        let is_open = api.admin.request("TRACE", &example_path(path), &[], None).status != 401;
         assert!(
-            entries(methods)
-                .all(|(_, one)| items(&one["security"]).any(|requirement| *requirement == json!({})) == is_open),
+            object_entries(methods)
+                .all(|(_, one)| array_items(&one["security"]).any(|requirement| *requirement == json!({})) == is_open),
             "{path}"
         );
     }

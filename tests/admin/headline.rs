@@ -3,7 +3,7 @@
 use crate::http::AdminClient;
 use crate::support::secrets::{Authority, password_line};
 use crate::support::{Broker, Client, Connect, Stream, prop, secs, wait_until};
-use crate::troubleshooting::{explain, sentences};
+use crate::troubleshooting::{explain, sentences_about};
 use serde_json::{Value, json};
 use std::io::{Read as _, Write as _};
 
@@ -34,13 +34,13 @@ pub(crate) fn create_offline_session(admin: &AdminClient, id: &str, filter: &str
 }
 
 /// Connects a subscriber that receives one message and never acknowledges it.
-fn stalled_subscriber(admin: &AdminClient, id: &str, filter: &str) -> Client {
+fn connect_stalled_subscriber(admin: &AdminClient, id: &str, filter: &str) -> Client {
     let mut client = Connect::v5(id).receive_maximum(1).manual().open(&admin.broker);
     client.subscribe(filter, 1);
     client
 }
 
-fn publish(admin: &AdminClient, topic: impl Fn(usize) -> String, count: usize) -> Vec<u8> {
+fn publish_many(admin: &AdminClient, topic: impl Fn(usize) -> String, count: usize) -> Vec<u8> {
     let mut publisher = admin.broker.v5("publisher");
     (0..count).map(|number| publisher.publish(&topic(number), "x".repeat(200), 1)).collect()
 }
@@ -50,14 +50,17 @@ fn a_full_persistent_queue_raises_an_alert_across_restarts_until_drained() {
     let mut admin = AdminClient::open(&["session.queue_messages=5"]);
     create_offline_session(&admin, "archiver", "a/#", 1);
     create_offline_session(&admin, "worker", "$share/g/b/#", 1);
-    publish(&admin, |number| format!("{}/1", ["a", "b"][number % 2]), 20);
+    publish_many(&admin, |number| format!("{}/1", ["a", "b"][number % 2]), 20);
     admin.broker.restart();
     let alert = wait_for_alert(&admin, "queue_full", "the shared subscription $share/g/b/# is full with 5 messages");
     assert_eq!(alert["others"], json!([{"name": "archiver", "link": "#/clients/archiver"}]));
     for about in ["worker", "$share/g/b/#"] {
-        assert!(sentences(&explain(&admin, about), "queue").join("").contains("has 5 messages and is full"), "{about}");
+        assert!(
+            sentences_about(&explain(&admin, about), "queue").join("").contains("has 5 messages and is full"),
+            "{about}"
+        );
     }
-    assert!(sentences(&explain(&admin, "b/1"), "receivers")[0].contains("shared subscription's queue is full"));
+    assert!(sentences_about(&explain(&admin, "b/1"), "receivers")[0].contains("shared subscription's queue is full"));
     let mut worker = Connect::v5("worker").clean(false).expiry(300).open(&admin.broker);
     (0..5).for_each(|_| drop(worker.expect_publish()));
     assert_eq!(wait_for_alert(&admin, "queue_full", "The queue of archiver is full")["others"], json!([]));
@@ -67,11 +70,11 @@ fn a_full_persistent_queue_raises_an_alert_across_restarts_until_drained() {
 fn a_full_in_memory_queue_raises_an_alert_that_later_counts_its_losses() {
     for (filter, whose) in [("a/#", "slow"), ("$share/g/a/#", "the shared subscription $share/g/a/#")] {
         let admin = AdminClient::open(&["session.transient_queue_messages=5"]);
-        let slow = stalled_subscriber(&admin, "slow", filter);
-        publish(&admin, |number| format!("a/{number}"), 46);
+        let slow = connect_stalled_subscriber(&admin, "slow", filter);
+        publish_many(&admin, |number| format!("a/{number}"), 46);
         let alert = wait_for_alert(&admin, "queue_full", &format!("The queue of {whose} is full with 5 messages"));
         assert!(alert["next"].as_str().unwrap().contains("session.transient_queue_messages"), "{alert}");
-        assert!(!sentences(&explain(&admin, "slow"), "dropped").is_empty(), "{filter}");
+        assert!(!sentences_about(&explain(&admin, "slow"), "dropped").is_empty(), "{filter}");
         slow.disconnect();
         wait_for_alert(&admin, "queue_full", "missed 40 messages");
     }
@@ -82,9 +85,9 @@ fn a_broker_limit_raises_an_alert_while_messages_are_refused() {
     for (setting, value) in [("limits.queued_messages_total", "5"), ("limits.disk_low_watermark", "1000000GiB")] {
         let admin = AdminClient::open(&[&format!("{setting}={value}")]);
         create_offline_session(&admin, "away", "a/#", 1);
-        publish(&admin, |number| format!("a/{number}"), 5);
+        publish_many(&admin, |number| format!("a/{number}"), 5);
         wait_for_alert(&admin, "limit_reached", setting);
-        assert_eq!(publish(&admin, |_| "a/more".into(), 1), [0x97]);
+        assert_eq!(publish_many(&admin, |_| "a/more".into(), 1), [0x97]);
     }
 }
 
@@ -93,13 +96,13 @@ fn messages_dropped_for_a_connected_client_raise_an_alert() {
     let admin = AdminClient::open(&[]);
     let mut small = Connect::v5("small").prop(prop::maximum_packet_size(100)).open(&admin.broker);
     small.subscribe("big/#", 1);
-    publish(&admin, |_| "big/1".into(), 10);
+    publish_many(&admin, |_| "big/1".into(), 10);
     wait_for_alert(&admin, "messages_dropped", "small missed 10 messages, most recently on big/1");
     for about in ["small", "big/1"] {
-        let dropped = sentences(&explain(&admin, about), "dropped").join("");
+        let dropped = sentences_about(&explain(&admin, about), "dropped").join("");
         assert!(dropped.starts_with("10 messages on big/1 for small were dropped: larger"), "{about}: {dropped}");
     }
-    assert!(sentences(&explain(&admin, "big/1"), "receivers")[0].contains("but packets above 100 bytes"));
+    assert!(sentences_about(&explain(&admin, "big/1"), "receivers")[0].contains("but packets above 100 bytes"));
 }
 
 #[test]
@@ -187,7 +190,7 @@ fn an_expired_client_certificate_raises_an_alert() {
         wait_for_alert(&admin, "client_refused", "A client at 127.0.0.1 (user scale) failed to connect 5 times");
     assert!(alert["text"].as_str().unwrap().ends_with("certificate expired."), "{alert}");
     assert_advice(&alert, "Renew");
-    assert_eq!(sentences(&explain(&admin, "127.0.0.1"), "refused_connect").len(), 1);
+    assert_eq!(sentences_about(&explain(&admin, "127.0.0.1"), "refused_connect").len(), 1);
 }
 
 #[test]
@@ -218,7 +221,7 @@ fn bad_revocation_lists_and_pending_restarts_raise_alerts_until_resolved() {
 
 #[test]
 fn a_node_with_a_different_shard_count_raises_an_alert() {
-    let [listen, nodes, insecure] = crate::http::cluster_of_one();
+    let [listen, nodes, insecure] = crate::http::single_node_cluster_settings();
     let admin = AdminClient::open(&[&listen, &nodes, &insecure]);
     let address = format!("127.0.0.1:{}", crate::support::broker::free_port());
     let settings =
@@ -253,7 +256,7 @@ fn an_expiring_node_certificate_raises_an_alert() {
         std::fs::write(directory.path().join(key), text).unwrap();
         format!("cluster.{key}={}", directory.path().join(key).display())
     };
-    let [listen, nodes, _] = crate::http::cluster_of_one();
+    let [listen, nodes, _] = crate::http::single_node_cluster_settings();
     let (certificate, key) = (file("certificate", &signed.certificate), file("key", &signed.key));
     let admin = AdminClient::open(&[&listen, &nodes, &certificate, &key, &file("ca", &authority.certificate())]);
     wait_for_alert(&admin, "certificate_expiring", "(cluster.certificate) expires in 3 days");
@@ -274,9 +277,9 @@ fn a_bridge_that_forwards_nothing_raises_an_alert() {
     let bridge = json!({"address": address, "topics": ["up/# out 1", "down/# in 1"], "start": "once"});
     assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge).status, 200);
     wait_for_alert(&admin, "bridge_refused", "the remote broker rejected the subscription to down/#");
-    publish(&admin, |_| "up/1".into(), 3);
+    publish_many(&admin, |_| "up/1".into(), 3);
     wait_for_alert(&admin, "bridge_refused", "the remote rejects every message");
-    assert!(sentences(&explain(&admin, "up/1"), "receivers")[0].contains("is not forwarding all messages"));
+    assert!(sentences_about(&explain(&admin, "up/1"), "receivers")[0].contains("is not forwarding all messages"));
     remote.kill();
     assert!(
         wait_for_alert(&admin, "bridge_down", "hub is not connected")["next"].as_str().unwrap().contains("only once")

@@ -44,7 +44,7 @@ impl Response {
 }
 
 /// The settings of a cluster with one node.
-pub(crate) fn cluster_of_one() -> [String; 3] {
+pub(crate) fn single_node_cluster_settings() -> [String; 3] {
     let address = format!("127.0.0.1:{}", free_port());
     [format!("cluster.listen={address}"), format!("cluster.nodes={address}"), "cluster.insecure=true".to_owned()]
 }
@@ -88,29 +88,29 @@ impl AdminClient {
         let mut stream = connect_with_retry(|| TcpStream::connect(("127.0.0.1", self.port)));
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout");
         stream.write_all(request).expect("send");
-        read(stream)
+        read_response(stream)
     }
 
     /// Sends a request over TCP with these header lines.
     #[track_caller]
     pub(crate) fn request(&self, method: &str, path: &str, head: &[String], body: Option<&Value>) -> Response {
         let host = if head.iter().any(|line| line.starts_with("Host:")) { "" } else { "Host: localhost\r\n" };
-        self.raw(request(method, path, host, head, body).as_bytes())
+        self.raw(format_request(method, path, host, head, body).as_bytes())
     }
 
     #[track_caller]
     pub(crate) fn get(&self, path: &str) -> Response {
-        self.request("GET", path, &[bearer(TOKEN)], None)
+        self.request("GET", path, &[bearer_header(TOKEN)], None)
     }
 
     #[track_caller]
     pub(crate) fn delete(&self, path: &str) -> Response {
-        self.request("DELETE", path, &[bearer(TOKEN)], None)
+        self.request("DELETE", path, &[bearer_header(TOKEN)], None)
     }
 
     #[track_caller]
     pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Response {
-        self.request(method, path, &[bearer(TOKEN)], Some(body))
+        self.request(method, path, &[bearer_header(TOKEN)], Some(body))
     }
 
     /// Sends a request over the Unix socket, without a token.
@@ -118,8 +118,8 @@ impl AdminClient {
     pub(crate) fn request_over_socket(&self, method: &str, path: &str) -> Response {
         let mut stream = connect_with_retry(|| UnixStream::connect(self.broker.data().join("admin.sock")));
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout");
-        stream.write_all(request(method, path, "Host: localhost\r\n", &[], None).as_bytes()).expect("send");
-        read(stream)
+        stream.write_all(format_request(method, path, "Host: localhost\r\n", &[], None).as_bytes()).expect("send");
+        read_response(stream)
     }
 
     /// The items of all pages of a list.
@@ -149,11 +149,11 @@ fn connect_with_retry<S>(connect: impl Fn() -> std::io::Result<S>) -> S {
     found.expect("the condition held")
 }
 
-pub(crate) fn bearer(token: &str) -> String {
+pub(crate) fn bearer_header(token: &str) -> String {
     format!("Authorization: Bearer {token}")
 }
 
-fn request(method: &str, path: &str, host: &str, head: &[String], body: Option<&Value>) -> String {
+fn format_request(method: &str, path: &str, host: &str, head: &[String], body: Option<&Value>) -> String {
     let body = body.map(Value::to_string).unwrap_or_default();
     let head: String = head.iter().map(|line| format!("{line}\r\n")).collect();
     let kind = if body.is_empty() { "" } else { "Content-Type: application/json\r\n" };
@@ -162,7 +162,7 @@ fn request(method: &str, path: &str, host: &str, head: &[String], body: Option<&
 }
 
 #[track_caller]
-pub(crate) fn read(mut stream: impl Read) -> Response {
+pub(crate) fn read_response(mut stream: impl Read) -> Response {
     let mut bytes = Vec::new();
     // The connection may be reset after the response. Only the response counts.
     let _ = stream.read_to_end(&mut bytes);
@@ -170,11 +170,15 @@ pub(crate) fn read(mut stream: impl Read) -> Response {
     let head = String::from_utf8_lossy(&bytes[..end]).into_owned();
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).unwrap_or(0);
     let body = bytes.get(end + 4..).unwrap_or_default().to_vec();
-    let body = if head.to_ascii_lowercase().contains("transfer-encoding: chunked") { dechunk(&body) } else { body };
+    let body = if head.to_ascii_lowercase().contains("transfer-encoding: chunked") {
+        decode_chunked_body(&body)
+    } else {
+        body
+    };
     Response { status, head, body }
 }
 
-fn dechunk(mut rest: &[u8]) -> Vec<u8> {
+fn decode_chunked_body(mut rest: &[u8]) -> Vec<u8> {
     let mut body = Vec::new();
     while let Some(end) = rest.windows(2).position(|window| window == b"\r\n") {
         let size = usize::from_str_radix(&String::from_utf8_lossy(&rest[..end]), 16).unwrap_or(0);

@@ -1,6 +1,6 @@
 //! HTTPS for the dashboard and the API.
 
-use crate::http::{AdminClient, Response, TOKEN, read};
+use crate::http::{AdminClient, Response, TOKEN, read_response};
 use crate::support::secrets::{Authority, SignedCertificate};
 use crate::support::{Stream, WAIT_TIMEOUT, wait_until};
 use serde_json::json;
@@ -12,7 +12,7 @@ fn write_certificate(admin: &AdminClient, signed: &SignedCertificate) {
     admin.broker.write("admin.crt", &signed.certificate);
 }
 
-fn start(authority: &Authority) -> AdminClient {
+fn start_with_https(authority: &Authority) -> AdminClient {
     let mut admin = AdminClient::prepare(&[]);
     write_certificate(&admin, &authority.sign("localhost", 1));
     admin.broker.configure(
@@ -29,7 +29,7 @@ fn log_in(admin: &AdminClient, authority: &Authority) -> Response {
     let body = json!({"token": TOKEN}).to_string();
     let head = "Host: mqtt.example\r\nConnection: close\r\nContent-Type: application/json";
     write!(stream, "POST /api/v1/login HTTP/1.1\r\n{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
-    read(stream)
+    read_response(stream)
 }
 
 fn ctl_status(admin: &AdminClient, trusted: &Authority) -> Output {
@@ -42,7 +42,7 @@ fn ctl_status(admin: &AdminClient, trusted: &Authority) -> Output {
 #[test]
 fn with_a_certificate_only_probes_and_metrics_use_plain_http() {
     let authority = Authority::new();
-    let admin = start(&authority);
+    let admin = start_with_https(&authority);
     let response = log_in(&admin, &authority);
     assert!(response.header("set-cookie").is_some_and(|cookie| cookie.contains("; Secure")), "{response:?}");
     let statuses = ["/livez", "/metrics", "/", "/api/v1/status", "/api/v1/login"].map(|path| admin.get(path).status);
@@ -63,7 +63,7 @@ fn a_cookie_is_secure_behind_an_https_proxy_but_not_over_plain_http() {
 #[test]
 fn a_renewed_certificate_is_used_without_a_reload_and_a_broken_one_is_not() {
     let (old, new) = (Authority::new(), Authority::new());
-    let admin = start(&old);
+    let admin = start_with_https(&old);
     assert!(ctl_status(&admin, &old).status.success());
     let untrusted = ctl_status(&admin, &new);
     assert!(

@@ -1,10 +1,10 @@
 //! Listing and changing clients, sessions, subscriptions and retained messages through the admin API.
 
-use crate::http::{AdminClient, READ_TOKEN, bearer};
+use crate::http::{AdminClient, READ_TOKEN, bearer_header};
 use crate::support::{Broker, Connect, Publish, Stream, V5, Will, prop, secs, wait_until};
 use serde_json::{Value, json};
 
-fn strings(items: &[Value], key: &str) -> Vec<String> {
+fn string_field_of_each(items: &[Value], key: &str) -> Vec<String> {
     items.iter().map(|item| item[key].as_str().unwrap().to_owned()).collect()
 }
 
@@ -48,8 +48,8 @@ fn clients_are_listed_in_pages() {
     let clients: Vec<_> = names.iter().rev().map(|name| admin.broker.v5(name)).collect();
     let other = admin.broker.v311("other/ü?");
     let first = admin.get("/api/v1/clients?limit=3").json();
-    assert_eq!(strings(first["items"].as_array().unwrap(), "client_id"), names[..3]);
-    let mut all = strings(&admin.list_all("/api/v1/clients?limit=3"), "client_id");
+    assert_eq!(string_field_of_each(first["items"].as_array().unwrap(), "client_id"), names[..3]);
+    let mut all = string_field_of_each(&admin.list_all("/api/v1/clients?limit=3"), "client_id");
     assert_eq!(all.pop().unwrap(), "other/ü?");
     assert_eq!(all, names);
     assert_eq!(admin.list_all("/api/v1/clients?match=ent-3").len(), 1);
@@ -125,7 +125,7 @@ fn a_client_is_kicked() {
     old.expect_closed();
     wait_until("both are gone", secs(10), || admin.list_all("/api/v1/clients").is_empty());
     // The session stays.
-    assert_eq!(strings(&admin.list_all("/api/v1/sessions"), "client_id"), ["five"]);
+    assert_eq!(string_field_of_each(&admin.list_all("/api/v1/sessions"), "client_id"), ["five"]);
     assert!(Connect::v5("five").clean(false).expiry(300).open(&admin.broker).resumed());
 }
 
@@ -139,7 +139,7 @@ fn deleting_a_session_deletes_its_data() {
     here.subscribe("t", 1);
     admin.broker.v311("p").publish("t", "x", 1);
     let sessions = admin.list_all("/api/v1/sessions?limit=1");
-    assert_eq!(strings(&sessions, "client_id"), ["away", "here"]);
+    assert_eq!(string_field_of_each(&sessions, "client_id"), ["away", "here"]);
     assert_eq!((&sessions[0]["connected"], &sessions[1]["connected"]), (&json!(false), &json!(true)), "{sessions:?}");
     assert!(sessions[0]["expires_at"].is_string() && sessions[1]["expires_at"].is_null(), "{sessions:?}");
     assert_eq!((&sessions[0]["queued"], &sessions[0]["subscriptions"]), (&json!(1), &json!(1)), "{sessions:?}");
@@ -184,15 +184,15 @@ fn subscriptions_are_found_by_client_and_topic() {
     transient.subscribe("a/b", 0);
     transient.subscribe("c", 0);
     let all = admin.list_all("/api/v1/subscriptions?limit=2");
-    assert_eq!(strings(&all, "client_id"), ["p", "p", "p", "t", "t"]);
-    assert_eq!(strings(&all, "filter"), ["$share/g/a/#", "a/+", "b", "a/b", "c"]);
+    assert_eq!(string_field_of_each(&all, "client_id"), ["p", "p", "p", "t", "t"]);
+    assert_eq!(string_field_of_each(&all, "filter"), ["$share/g/a/#", "a/+", "b", "a/b", "c"]);
     assert_eq!((&all[0]["share"], &all[0]["qos"]), (&json!("g"), &json!(2)));
     let matching = admin.list_all("/api/v1/subscriptions?topic=a%2Fb");
-    assert_eq!(strings(&matching, "filter"), ["$share/g/a/#", "a/+", "a/b"]);
-    assert_eq!(strings(&admin.list_all("/api/v1/subscriptions?client=t"), "filter"), ["a/b", "c"]);
-    assert_eq!(strings(&admin.list_all("/api/v1/subscriptions?client=t&topic=c"), "filter"), ["c"]);
+    assert_eq!(string_field_of_each(&matching, "filter"), ["$share/g/a/#", "a/+", "a/b"]);
+    assert_eq!(string_field_of_each(&admin.list_all("/api/v1/subscriptions?client=t"), "filter"), ["a/b", "c"]);
+    assert_eq!(string_field_of_each(&admin.list_all("/api/v1/subscriptions?client=t&topic=c"), "filter"), ["c"]);
     transient.unsubscribe("c");
-    assert_eq!(strings(&admin.list_all("/api/v1/subscriptions?client=t"), "filter"), ["a/b"]);
+    assert_eq!(string_field_of_each(&admin.list_all("/api/v1/subscriptions?client=t"), "filter"), ["a/b"]);
     // Subscriptions of a persistent session stay when it disconnects.
     persistent.disconnect();
     assert_eq!(admin.list_all("/api/v1/subscriptions?client=p").len(), 3);
@@ -209,7 +209,7 @@ fn retained_messages_are_found_read_and_removed() {
     let message = Publish::new("other/ü", [0xff, 0x00]).qos(1).retain();
     let message = message.prop(prop::content_type("raw")).prop(prop::user("k", "v")).prop(prop::message_expiry(600));
     publisher.publish_as(message);
-    let mut topics = strings(&admin.list_all("/api/v1/retained?limit=3"), "topic");
+    let mut topics = string_field_of_each(&admin.list_all("/api/v1/retained?limit=3"), "topic");
     topics.sort();
     assert_eq!(topics.len(), 21);
     topics.dedup();
@@ -265,7 +265,7 @@ fn the_api_tests_rules_sets_the_log_level_and_reloads() {
     assert_eq!(reloaded, json!({"applied": [], "needs_restart": [], "fixed": [], "others": []}));
     // The reload has restored the configured log level.
     assert_eq!(admin.get("/api/v1/log").json()["level"], "info");
-    assert_eq!(admin.request("GET", "/api/v1/login", &[bearer(READ_TOKEN)], None).json()["scope"], "read");
+    assert_eq!(admin.request("GET", "/api/v1/login", &[bearer_header(READ_TOKEN)], None).json()["scope"], "read");
 }
 
 #[test]
@@ -282,5 +282,5 @@ fn f59_a_clients_address_comes_from_the_proxy_header() {
         assert_eq!(client["address"], "192.0.2.7:12345", "{client}");
     }
     let found = admin.request_over_socket("GET", "/api/v1/clients?address=192.0.2.7").json();
-    assert_eq!(strings(found["items"].as_array().unwrap(), "client_id"), ["plain", "web"]);
+    assert_eq!(string_field_of_each(found["items"].as_array().unwrap(), "client_id"), ["plain", "web"]);
 }

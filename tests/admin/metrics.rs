@@ -1,6 +1,6 @@
 //! The `/metrics` endpoint and its documentation.
 
-use crate::http::{AdminClient, cluster_of_one};
+use crate::http::{AdminClient, single_node_cluster_settings};
 use crate::support::wire::PUBACK;
 use crate::support::{Connect, secs, wait_until};
 use nightjar::admin::{METRICS, MetricKind, manual};
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 /// The name of the metric that a series belongs to.
-fn metric_of(series: &str) -> Option<&'static str> {
+fn metric_name_of_series(series: &str) -> Option<&'static str> {
     METRICS.iter().map(|metric| (metric.name, metric.kind)).find_map(|(name, kind)| {
         let parts: &[&str] = if kind == MetricKind::Histogram { &["_bucket", "_sum", "_count", ""] } else { &[""] };
         parts.iter().any(|part| series.strip_suffix(part) == Some(name)).then_some(name)
@@ -34,7 +34,7 @@ fn exactly_the_documented_metrics_are_served() {
     let mut seen = BTreeSet::new();
     for line in &series {
         let name = line.split(['{', ' ']).next().unwrap();
-        seen.insert(metric_of(name).unwrap_or_else(|| panic!("{name} is in no row of the table")));
+        seen.insert(metric_name_of_series(name).unwrap_or_else(|| panic!("{name} is in no row of the table")));
         let value = line.rsplit(' ').next().unwrap();
         assert!(value.parse::<f64>().is_ok(), "{line}");
     }
@@ -59,7 +59,7 @@ fn exactly_the_documented_metrics_are_served() {
 
 #[test]
 fn a_cluster_has_metrics_of_its_own() {
-    let admin = AdminClient::open(&cluster_of_one().each_ref().map(String::as_str));
+    let admin = AdminClient::open(&single_node_cluster_settings().each_ref().map(String::as_str));
     let text = admin.get("/metrics").text();
     for name in METRICS.iter().map(|metric| metric.name).filter(|name| name.starts_with("nightjar_cluster_")) {
         assert!(text.lines().any(|line| line.split(' ').next() == Some(name)), "{name}\n{text}");
@@ -75,7 +75,7 @@ fn the_manuals_page_of_metrics_is_up_to_date() {
 }
 
 /// The current value of a metric.
-fn value(admin: &AdminClient, name: &str) -> f64 {
+fn metric_value(admin: &AdminClient, name: &str) -> f64 {
     let page = admin.get("/metrics").text();
     let line = page.lines().find(|line| line.split(' ').next() == Some(name));
     line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).unwrap_or_else(|| panic!("{name} in\n{page}"))
@@ -91,7 +91,7 @@ fn f66_the_metrics_count_clients_only() {
     let silent: Vec<_> = (0..20).map(|_| admin.broker.socket()).collect();
     let numbers = |admin: &AdminClient| {
         let names = ["nightjar_clients_connected", "nightjar_sessions", "nightjar_sessions_disconnected"];
-        names.map(|name| value(admin, name))
+        names.map(|name| metric_value(admin, name))
     };
     for _ in 0..10 {
         drop(admin.broker.v311("turn"));
@@ -133,7 +133,7 @@ fn the_accept_header_can_select_the_prometheus_text_format() {
 
 #[test]
 fn subscriber_acknowledgements_are_persisted_without_further_traffic() {
-    let cluster = cluster_of_one();
+    let cluster = single_node_cluster_settings();
     for settings in [&[][..], &cluster.each_ref().map(String::as_str)] {
         let mut admin = AdminClient::open(settings);
         let connect = Connect::v5("reader").persistent().manual();

@@ -4,44 +4,48 @@ use crate::http::AdminClient;
 use crate::support::broker::free_port;
 use crate::support::http_server::HttpServer;
 use crate::support::{Broker, Disk, missing, wait_until};
-use crate::team::{SLOW_TIMEOUT, ok, three_nodes};
+use crate::team::{SLOW_TIMEOUT, expect_success, start_three_nodes};
 use serde_json::{Value, json};
 
 fn add_webhook(admin: &AdminClient) -> HttpServer {
     let server = HttpServer::start(None);
     server.respond("/hook", 200, "");
-    ok(admin.send("PUT", "/api/v1/alert-webhooks/pager", &json!({"url": format!("{}/hook", server.origin)})));
+    expect_success(admin.send(
+        "PUT",
+        "/api/v1/alert-webhooks/pager",
+        &json!({"url": format!("{}/hook", server.origin)}),
+    ));
     server
 }
 
 /// The events that the webhook has received for one kind of alert.
-fn events(server: &HttpServer, kind: &str) -> Vec<Value> {
+fn received_events(server: &HttpServer, kind: &str) -> Vec<Value> {
     let all = server.requests().into_iter().map(|request| serde_json::from_str::<Value>(&request.body).unwrap());
     all.filter(|event| event["alert"]["kind"] == kind).collect()
 }
 
 #[track_caller]
 fn wait_for_event(server: &HttpServer, kind: &str, state: &str) {
-    let has_arrived = || events(server, kind).iter().any(|event| event["state"] == state);
+    let has_arrived = || received_events(server, kind).iter().any(|event| event["state"] == state);
     wait_until(&format!("the webhook learns that {kind} {state}"), SLOW_TIMEOUT, has_arrived);
 }
 
-fn states(server: &HttpServer, kind: &str) -> Vec<Value> {
-    events(server, kind).iter().map(|event| event["state"].clone()).collect()
+fn received_alert_states(server: &HttpServer, kind: &str) -> Vec<Value> {
+    received_events(server, kind).iter().map(|event| event["state"].clone()).collect()
 }
 
 #[test]
 fn a_cluster_reports_an_alert_once_although_the_sending_node_fails() {
-    let [mut first, second, third] = three_nodes(&[]);
+    let [mut first, second, third] = start_three_nodes(&[]);
     let server = add_webhook(&second);
     let mut subscriber = third.broker.v5("subscriber");
     subscriber.subscribe("$SYS/broker/alerts/bridge_down", 1);
     let mut remote = Broker::prepare(&[]);
     let bridge = json!({"address": format!("mqtt://127.0.0.1:{}", remote.port()), "topics": ["up/# out 1"]});
-    ok(second.send("PUT", "/api/v1/bridges/hub", &bridge));
+    expect_success(second.send("PUT", "/api/v1/bridges/hub", &bridge));
     wait_for_event(&server, "bridge_down", "began");
     let published: Value = serde_json::from_str(&subscriber.expect_publish().text()).unwrap();
-    assert_eq!(published, events(&server, "bridge_down")[0]);
+    assert_eq!(published, received_events(&server, "bridge_down")[0]);
 
     // At their next alert check, the other nodes read and save the state of the node that sends notifications.
     for node in [&second, &third] {
@@ -51,7 +55,7 @@ fn a_cluster_reports_an_alert_once_although_the_sending_node_fails() {
     first.broker.kill();
     remote.start_again();
     wait_for_event(&server, "bridge_down", "cleared");
-    assert_eq!(states(&server, "bridge_down"), ["began", "cleared"]);
+    assert_eq!(received_alert_states(&server, "bridge_down"), ["began", "cleared"]);
     let count = |message| {
         let logs = [&first, &second, &third].map(|node| node.broker.log()).concat();
         logs.lines().filter(|line| line.contains(message) && line.contains("bridge_down")).count()
@@ -62,12 +66,12 @@ fn a_cluster_reports_an_alert_once_although_the_sending_node_fails() {
 
 #[test]
 fn a_node_without_a_quorum_reports_it() {
-    let [mut first, mut second, third] = three_nodes(&[]);
+    let [mut first, mut second, third] = start_three_nodes(&[]);
     let server = add_webhook(&first);
     first.broker.kill();
     second.broker.kill();
     wait_for_event(&server, "not_acknowledging", "began");
-    assert_eq!(events(&server, "not_acknowledging")[0]["sender"], "n2");
+    assert_eq!(received_events(&server, "not_acknowledging")[0]["sender"], "n2");
     third.broker.wait_log(&["alert began", "not_acknowledging"]);
 }
 
@@ -97,10 +101,10 @@ fn a_failed_notification_is_retried_after_a_crash() {
     admin.broker.wait_log(&["alert began"]);
     admin.broker.kill();
     server.respond("/hook", 200, "");
-    let failed = events(&server, "bridge_down").len();
+    let failed = received_events(&server, "bridge_down").len();
     admin.broker.start_again();
-    wait_until("the request is repeated", SLOW_TIMEOUT, || events(&server, "bridge_down").len() > failed);
-    let all = events(&server, "bridge_down");
+    wait_until("the request is repeated", SLOW_TIMEOUT, || received_events(&server, "bridge_down").len() > failed);
+    let all = received_events(&server, "bridge_down");
     assert!(all.iter().all(|event| event["id"] == all[0]["id"]), "{all:?}");
     assert_eq!(admin.broker.log().matches("alert began").count(), 1);
 }

@@ -2,23 +2,23 @@
 
 use crate::http::AdminClient;
 use crate::support::{Connect, WAIT_TIMEOUT, wait_until};
-use crate::team::{ok, three_nodes};
+use crate::team::{expect_success, start_three_nodes};
 use serde_json::{Value, json};
 
-fn payloads(admin: &AdminClient, queue: &str) -> Vec<String> {
+fn queued_payloads(admin: &AdminClient, queue: &str) -> Vec<String> {
     let path = format!("/api/v1/queues/{}/messages?limit=7", queue.replace('/', "%2F").replace('#', "%23"));
     admin.list_all(&path).iter().map(|item| item["payload_preview"].as_str().unwrap().to_owned()).collect()
 }
 
-fn numbers() -> Vec<String> {
+fn expected_payloads() -> Vec<String> {
     (0..20).map(|number: u8| number.to_string()).collect()
 }
 
 #[test]
 fn sessions_groups_and_bridges_are_browsed_from_every_node() {
-    let nodes = three_nodes(&[]);
+    let nodes = start_three_nodes(&[]);
     let bridge = json!({"address": "mqtt://127.0.0.1:1", "topics": ["t/# out 1"]});
-    ok(nodes[0].send("PUT", "/api/v1/bridges/hub", &bridge));
+    expect_success(nodes[0].send("PUT", "/api/v1/bridges/hub", &bridge));
     for (id, filter) in [("historian", "t/#"), ("worker", "$share/workers/t/#")] {
         let mut client = Connect::v5(id).persistent().open(&nodes[1].broker);
         client.subscribe(filter, 1);
@@ -26,15 +26,17 @@ fn sessions_groups_and_bridges_are_browsed_from_every_node() {
     }
     wait_until("both are offline", WAIT_TIMEOUT, || nodes[1].get("/api/v1/status").json()["clients"]["connected"] == 0);
     let mut publisher = nodes[0].broker.v5("publisher");
-    numbers().iter().for_each(|payload| assert_eq!(publisher.publish("t/a", payload, 1), 0));
+    expected_payloads().iter().for_each(|payload| assert_eq!(publisher.publish("t/a", payload, 1), 0));
     for node in &nodes {
         for queue in ["historian", "$share/workers/t/#", "$bridge/hub"] {
-            wait_until(&format!("{queue} is complete"), WAIT_TIMEOUT, || payloads(node, queue) == numbers());
+            wait_until(&format!("{queue} is complete"), WAIT_TIMEOUT, || {
+                queued_payloads(node, queue) == expected_payloads()
+            });
         }
         assert_eq!(node.get("/api/v1/queues/nobody/messages").status, 404);
     }
     let mut historian = Connect::v5("historian").persistent().open(&nodes[2].broker);
-    numbers().iter().for_each(|payload| drop(historian.expect_payload(payload)));
+    expected_payloads().iter().for_each(|payload| drop(historian.expect_payload(payload)));
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! Single sign-on with the tokens that a proxy passes on.
 
-use crate::http::{AdminClient, bearer};
+use crate::http::{AdminClient, bearer_header};
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::in_seconds;
 use crate::support::{Connect, WAIT_TIMEOUT};
-use crate::team::{Credential, ok};
+use crate::team::{Credential, expect_success};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
@@ -36,7 +36,7 @@ impl Provider {
     }
 
     fn credential(&self, changes: &Value) -> Credential {
-        [bearer(&self.token(changes))]
+        [bearer_header(&self.token(changes))]
     }
 
     /// Returns a broker configuration that accepts the tokens of devices, and with `sso` also those of people.
@@ -58,8 +58,13 @@ fn groups_decide_the_role_and_the_audit_log_names_the_person() {
     let provider = Provider::start(1);
     let admin = AdminClient::configured(&provider.config(Some(ROLES)));
     for (groups, role) in [(json!(["staff"]), "viewer"), (json!(["root", "staff"]), "administrator")] {
-        let who =
-            ok(admin.request("GET", "/api/v1/login", &provider.credential(&json!({"groups": groups})), None)).json();
+        let who = expect_success(admin.request(
+            "GET",
+            "/api/v1/login",
+            &provider.credential(&json!({"groups": groups})),
+            None,
+        ))
+        .json();
         assert_eq!([&who["role"], &who["account"], &who["method"]], [role, "alice@example.org", "sso"]);
     }
     assert_eq!(admin.status_for(&provider.credential(&json!({"groups": ["sales"]}))), 403);
@@ -69,7 +74,7 @@ fn groups_decide_the_role_and_the_audit_log_names_the_person() {
     // The proxy adds the token to every request of a browser, including those that a foreign page causes.
     let foreign = [operator[0].clone(), "Origin: http://other.example".to_owned()];
     assert_eq!(admin.request("POST", "/api/v1/reload", &foreign, None).status, 401);
-    ok(admin.request("POST", "/api/v1/reload", &operator, None));
+    expect_success(admin.request("POST", "/api/v1/reload", &operator, None));
     assert_eq!(admin.audit_lines().last().unwrap(), "alice@example.org: reload: ok");
 
     let streams = admin.open_streams(&operator);

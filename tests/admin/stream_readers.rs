@@ -5,7 +5,7 @@ use crate::streams::{PLANT_STREAM, publish_numbers};
 use crate::support::secrets::password_line;
 use crate::support::wire::{Prop, Value};
 use crate::support::{Client, Connect, Publish, WAIT_TIMEOUT, prop, wait_until};
-use crate::team::{ok, three_nodes};
+use crate::team::{expect_success, start_three_nodes};
 use serde_json::json;
 use std::ops::Range;
 
@@ -47,10 +47,10 @@ fn a_reader_starts_at_an_offset_or_a_time_and_learns_both() {
     let admin = AdminClient::open(&[PLANT_STREAM]);
     let mut publisher = admin.broker.v5("publisher");
     publish_numbers(&mut publisher, "plant/a", 1..10);
-    let time = admin.next_millisecond(&mut publisher);
+    let time = admin.wait_for_next_millisecond(&mut publisher);
     let forged = Publish::new("plant/a", "later").qos(1).retain().prop(prop::user("stream-offset", "forged"));
     publisher.publish_as(forged.prop(prop::user("own", "kept")));
-    let recorded = admin.history("filter=plant/a").pop().unwrap();
+    let recorded = admin.stream_messages("filter=plant/a").pop().unwrap();
     for (start, first) in
         [("earliest", "1"), ("0", "1"), ("4", "4"), ("-1h", "1"), ("1000000000000000", "1"), (&time, "later")]
     {
@@ -134,7 +134,7 @@ fn invalid_stream_subscriptions_get_a_reason_code_and_a_log_line() {
     publisher.publish("$stream/plant", "an ordinary topic", 1);
     reader.expect_payload("an ordinary topic");
 
-    ok(admin.send("PUT", "/api/v1/streams/plant", &json!({"topics": ["plant/#"]})));
+    expect_success(admin.send("PUT", "/api/v1/streams/plant", &json!({"topics": ["plant/#"]})));
     assert_eq!(publisher.publish("$stream/plant", "forged", 1), 0x87);
     for (filter, code, cause) in [
         ("$stream/plnat", 0x8f, "no such stream"),
@@ -200,8 +200,8 @@ fn a_reader_needs_access_to_the_stream_and_gets_only_its_own_topics() {
 
 #[test]
 fn a_reader_continues_on_another_node() {
-    let [mut first, second, third] = three_nodes(&[]);
-    ok(second.send("PUT", "/api/v1/streams/plant", &json!({"topics": ["plant/#"]})));
+    let [mut first, second, third] = start_three_nodes(&[]);
+    expect_success(second.send("PUT", "/api/v1/streams/plant", &json!({"topics": ["plant/#"]})));
     let connect = Connect::v5("reader").persistent();
     let (mut reader, mut transient) = (connect.open(&first.broker), third.broker.v5("transient"));
     reader.subscribe("$stream/plant@latest", 2);

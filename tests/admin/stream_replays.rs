@@ -5,17 +5,17 @@ use crate::stream_readers::user_property;
 use crate::streams::{PLANT_STREAM, publish_numbers};
 use crate::support::http_server::HttpServer;
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
-use crate::team::{SLOW_TIMEOUT, ok, three_nodes};
+use crate::team::{SLOW_TIMEOUT, expect_success, start_three_nodes};
 use serde_json::{Value, json};
 
 fn add_bridge(admin: &AdminClient, remote: &Broker, mode: &str) {
     let address = format!("mqtt://127.0.0.1:{}", remote.port());
     let bridge = json!({"address": address, "topics": ["plant/a out 2"], "queue_messages": 400, "mode": mode});
-    ok(admin.send("PUT", "/api/v1/bridges/hub", &bridge));
+    expect_success(admin.send("PUT", "/api/v1/bridges/hub", &bridge));
 }
 
 fn start_replay(admin: &AdminClient, bridge: &str) -> Value {
-    ok(admin.send("POST", "/api/v1/replays", &json!({"bridge": bridge, "filter": "plant/#"}))).json()
+    expect_success(admin.send("POST", "/api/v1/replays", &json!({"bridge": bridge, "filter": "plant/#"}))).json()
 }
 
 fn latest_replay(admin: &AdminClient) -> Value {
@@ -42,10 +42,10 @@ fn a_replay_waits_for_room_resumes_after_a_kill_and_keeps_the_retained_value() {
     wait_until("a quarter of the queue is full", WAIT_TIMEOUT, || backlog(&admin) == 100);
     admin.broker.crash();
     assert!(latest_replay(&admin)["state"] == "running" && backlog(&admin) <= 101);
-    ok(admin.send("POST", "/api/v1/bridges/hub/resume", &Value::Null));
+    expect_success(admin.send("POST", "/api/v1/bridges/hub/resume", &Value::Null));
     let mut replayed = std::iter::repeat_with(|| receiver.expect_publish())
         .filter(|message| user_property(message, "stream-time").is_some());
-    for recorded in admin.history("filter=plant/a") {
+    for recorded in admin.stream_messages("filter=plant/a") {
         let message = replayed.next().unwrap();
         assert_eq!(
             [&*message.text(), user_property(&message, "stream-time").unwrap()],
@@ -73,13 +73,13 @@ fn a_cancelled_replay_queues_nothing_more() {
     let id = start_replay(&admin, "hub")["id"].as_str().unwrap().to_owned();
     wait_until("the replay is in progress", WAIT_TIMEOUT, || latest_replay(&admin)["queued"] == 100);
     assert!(admin.ctl(&["replay", "cancel", &id]).contains("cancelled"));
-    ok(admin.send("POST", "/api/v1/bridges/hub/resume", &Value::Null));
+    expect_success(admin.send("POST", "/api/v1/bridges/hub/resume", &Value::Null));
     (0..100).for_each(|number| drop(receiver.expect_payload(number.to_string())));
     receiver.expect_nothing();
 
-    ok(admin.send("POST", "/api/v1/bridges/hub/pause", &Value::Null));
+    expect_success(admin.send("POST", "/api/v1/bridges/hub/pause", &Value::Null));
     start_replay(&admin, "hub");
-    ok(admin.delete("/api/v1/bridges/hub"));
+    expect_success(admin.delete("/api/v1/bridges/hub"));
     wait_until("the replay fails", WAIT_TIMEOUT, || latest_replay(&admin)["error"] == "the bridge was removed");
 }
 
@@ -88,12 +88,12 @@ fn a_sink_that_is_added_late_gets_the_original_times() {
     let (admin, server) = (AdminClient::open(&[PLANT_STREAM]), HttpServer::start(None));
     server.respond("/", 200, "");
     publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 0..3);
-    admin.next_millisecond(&mut admin.broker.v5("publisher"));
+    admin.wait_for_next_millisecond(&mut admin.broker.v5("publisher"));
     let sink = json!({"address": format!("{}/", server.origin), "topics": ["plant/a out 1"], "format": "raw"});
-    ok(admin.send("PUT", "/api/v1/bridges/hook", &sink));
+    expect_success(admin.send("PUT", "/api/v1/bridges/hook", &sink));
     start_replay(&admin, "hook");
     wait_until("all arrive", WAIT_TIMEOUT, || server.requests().len() == 3);
-    for (request, recorded) in server.requests().iter().zip(admin.history("filter=plant/a")) {
+    for (request, recorded) in server.requests().iter().zip(admin.stream_messages("filter=plant/a")) {
         let time = format!("mqtt-time: {}", recorded["arrived_at"].as_str().unwrap());
         assert!(request.body == recorded["payload"] && request.head.contains(&time), "{request:?} {recorded}");
     }
@@ -101,8 +101,8 @@ fn a_sink_that_is_added_late_gets_the_original_times() {
 
 #[test]
 fn a_replay_queues_each_message_once_although_every_node_is_killed() {
-    let (mut nodes, remote) = (three_nodes(&[]), Broker::start());
-    ok(nodes[0].send("PUT", "/api/v1/streams/plant", &json!({"topics": ["plant/#"]})));
+    let (mut nodes, remote) = (start_three_nodes(&[]), Broker::start());
+    expect_success(nodes[0].send("PUT", "/api/v1/streams/plant", &json!({"topics": ["plant/#"]})));
     publish_numbers(&mut nodes[0].broker.v5("publisher"), "plant/a", 0..3_000);
     let mut receiver = Connect::v5("receiver").persistent().open(&remote);
     receiver.subscribe("plant/#", 1);

@@ -2,7 +2,7 @@
 
 use crate::http::AdminClient;
 use crate::support::{Client, Connect, Disk, Publish, WAIT_TIMEOUT, Will, missing, prop, wait_until};
-use crate::team::{SLOW_TIMEOUT, ok, three_nodes};
+use crate::team::{SLOW_TIMEOUT, expect_success, start_three_nodes};
 use serde_json::{Value, json};
 use std::ops::Range;
 
@@ -20,15 +20,15 @@ pub(crate) fn publish_numbers(client: &mut Client, topic: &str, numbers: Range<u
 
 impl AdminClient {
     pub(crate) fn stream(&self, name: &str) -> Value {
-        ok(self.get(&format!("/api/v1/streams/{name}"))).json()
+        expect_success(self.get(&format!("/api/v1/streams/{name}"))).json()
     }
 
-    pub(crate) fn history(&self, query: &str) -> Vec<Value> {
+    pub(crate) fn stream_messages(&self, query: &str) -> Vec<Value> {
         self.list_all(&format!("/api/v1/stream-messages?limit=1000&{query}"))
     }
 
     fn payloads(&self, query: &str) -> Vec<String> {
-        self.history(query).iter().map(|item| item["payload"].as_str().unwrap().to_owned()).collect()
+        self.stream_messages(query).iter().map(|item| item["payload"].as_str().unwrap().to_owned()).collect()
     }
 
     fn has_alert(&self, kind: &str) -> bool {
@@ -37,7 +37,7 @@ impl AdminClient {
 
     /// Waits for the broker's clock to advance. Returns a time that is later than all messages so far, and not later
     /// than any future one.
-    pub(crate) fn next_millisecond(&self, client: &mut Client) -> String {
+    pub(crate) fn wait_for_next_millisecond(&self, client: &mut Client) -> String {
         let mut probe = || {
             client.publish("plant/clock", "", 1);
             self.stream("plant")["newest_at"].as_str().unwrap().to_owned()
@@ -75,19 +75,19 @@ fn messages_from_every_source_are_recorded_once() {
     let admin =
         AdminClient::open(&[PLANT_STREAM, "mqtt.delayed_publish=true", r#"streams.all.topics=["plant/+", "+/a"]"#]);
     let bridge = json!({"address": format!("mqtt://127.0.0.1:{}", remote.port()), "topics": ["plant/# in 1"]});
-    ok(admin.send("PUT", "/api/v1/bridges/hub", &bridge));
+    expect_success(admin.send("PUT", "/api/v1/bridges/hub", &bridge));
     let mut members = ["one", "two"].map(|id| Connect::v5(id).persistent().open(&admin.broker));
     members.iter_mut().for_each(|member| assert_eq!(member.subscribe("$share/g/plant/#", 1), 1));
     let mut device = Connect::v5("device").will(Will::new("plant/a", "will")).open(&admin.broker);
     device.retain("plant/a", "retained", 1);
     device.publish("$delayed/1/plant/a", "delayed", 1);
     device.publish_as(Publish::new("plant/a", "expiring").qos(1).prop(prop::message_expiry(1)));
-    ok(admin.send("POST", "/api/v1/publish", &json!({"topic": "plant/a", "payload": "api"})));
+    expect_success(admin.send("POST", "/api/v1/publish", &json!({"topic": "plant/a", "payload": "api"})));
     device.rst();
     let mut remote_publisher = remote.v5("far");
     wait_until("the bridge subscribes", WAIT_TIMEOUT, || remote_publisher.publish("plant/a", "bridged", 1) == 0);
     for stream in ["stream=plant", "stream=all"] {
-        wait_until("all are recorded", WAIT_TIMEOUT, || admin.history(stream).len() >= 6);
+        wait_until("all are recorded", WAIT_TIMEOUT, || admin.stream_messages(stream).len() >= 6);
         let mut payloads = admin.payloads(stream);
         payloads.sort();
         assert_eq!(payloads, ["api", "bridged", "delayed", "expiring", "retained", "will"]);
@@ -115,7 +115,7 @@ fn qos0_messages_share_their_syncs() {
         syncs(admin) - before
     };
     assert!(count_syncs(&AdminClient::open(&[PLANT_STREAM])) < 20.0);
-    let nodes = three_nodes(&[PLANT_STREAM]);
+    let nodes = start_three_nodes(&[PLANT_STREAM]);
     assert!(count_syncs(&nodes[2]) < 100.0);
 }
 
@@ -124,18 +124,18 @@ fn a_query_selects_by_time_and_filter_in_each_format() {
     let admin = AdminClient::open(&[PLANT_STREAM]);
     let mut publisher = admin.broker.v5("publisher");
     publish_numbers(&mut publisher, "plant/a", 0..1_500);
-    let from = admin.next_millisecond(&mut publisher);
+    let from = admin.wait_for_next_millisecond(&mut publisher);
     publish_numbers(&mut publisher, "plant/a", 1_500..3_000);
     publisher.publish("plant/b", "=SUM(A1)\n\"x\"", 1);
     publisher.publish("plant/b", [0, 255], 1);
     admin.broker.checkpoint();
-    let to = admin.next_millisecond(&mut publisher);
+    let to = admin.wait_for_next_millisecond(&mut publisher);
     publish_numbers(&mut publisher, "plant/a", 3_000..3_100);
 
     let expected: Vec<String> = (1_500..3_000).map(|number| number.to_string()).collect();
     assert_eq!(admin.payloads(&format!("filter=plant/a&from={from}&to={to}")), expected);
-    assert_eq!(admin.history("filter=plant/a&from=-1h").len(), 3_100);
-    assert!(admin.history("to=-1h").is_empty());
+    assert_eq!(admin.stream_messages("filter=plant/a&from=-1h").len(), 3_100);
+    assert!(admin.stream_messages("to=-1h").is_empty());
     let lines = admin.ctl(&["history", "plant/a", "--from", &from, "--to", &to, "--format", "jsonl"]);
     assert!(lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["payload"].clone()).eq(expected));
     let csv = admin.ctl(&["history", "plant/b", "--from", "-1h", "--format", "csv"]);
@@ -152,7 +152,7 @@ fn a_plot_preserves_peaks() {
     for numbers in [100..1_000, 99_999..100_000, 0..1, 100..1_000] {
         publish_numbers(&mut publisher, "plant/a", numbers);
     }
-    let plot = ok(admin.get("/api/v1/stream-plot/plant%2Fa?buckets=3")).json();
+    let plot = expect_success(admin.get("/api/v1/stream-plot/plant%2Fa?buckets=3")).json();
     let values: Vec<f64> =
         plot["series"][0]["points"].as_array().unwrap().iter().map(|point| point[1].as_f64().unwrap()).collect();
     assert!(values.len() <= 6 && values.contains(&99_999.0) && values.contains(&0.0), "{plot}");
@@ -166,14 +166,14 @@ fn a_stream_is_trimmed_by_size_and_age_but_a_lowered_limit_waits() {
     admin.ctl(&["stream", "set", "brief", "--topic", "plant/#", "--max-age", "1s"]);
     publish_numbers(&mut admin.broker.v5("publisher"), "plant/a", 1..2_001);
     wait_until("the stream is trimmed", WAIT_TIMEOUT, || admin.stream("plant")["bytes"].as_u64() <= Some(65_536));
-    let kept = admin.history("stream=plant");
+    let kept = admin.stream_messages("stream=plant");
     assert!(kept.len() > 400 && kept.iter().all(|item| item["payload"].as_str() == Some(&item["offset"].to_string())));
 
     assert!(admin.ctl(&["stream", "set", "plant", "--max-bytes", "4KiB"]).contains("ctl stream trim plant"));
     // One task trims both streams, so the expiry in `brief` shows that it has also run for `plant`.
     admin.broker.v5("publisher").publish("plant/a", "last", 1);
     wait_until("the messages have expired", WAIT_TIMEOUT, || admin.stream("brief")["messages"] == 0);
-    assert!(admin.history("stream=plant").len() > 400);
+    assert!(admin.stream_messages("stream=plant").len() > 400);
     wait_until("an alert warns", WAIT_TIMEOUT, || admin.has_alert("stream_limit_lowered"));
     for command in ["trim", "remove"] {
         let refusal = admin.broker.ctl_command(&["stream", command, "plant"]).output().unwrap();
@@ -228,12 +228,12 @@ fn a_stream_that_is_removed_from_the_configuration_at_once_keeps_its_messages() 
 
 #[test]
 fn all_nodes_record_a_stream_that_only_one_has_configured() {
-    let nodes = three_nodes(&[PLANT_STREAM]);
+    let nodes = start_three_nodes(&[PLANT_STREAM]);
     for node in &nodes {
         wait_until("the node knows the stream", WAIT_TIMEOUT, || node.get("/api/v1/streams/plant").status == 200);
         assert_eq!(node.send("PUT", "/api/v1/streams/plant", &json!({"max_age": "1s"})).status, 409);
     }
-    ok(nodes[0].send("PUT", "/api/v1/streams/hall", &json!({"topics": ["hall/#"]})));
+    expect_success(nodes[0].send("PUT", "/api/v1/streams/hall", &json!({"topics": ["hall/#"]})));
     for (number, node) in nodes.iter().enumerate() {
         let mut publisher = node.broker.v5("publisher");
         for (topic, qos) in [("hall/a", 0), ("hall/a", 1), ("plant/a", 2)] {
@@ -241,7 +241,7 @@ fn all_nodes_record_a_stream_that_only_one_has_configured() {
         }
     }
     for (query, count) in [("filter=hall/a", 6), ("filter=plant/a", 3)] {
-        let histories = nodes.each_ref().map(|node| node.history(query));
+        let histories = nodes.each_ref().map(|node| node.stream_messages(query));
         assert!(histories.iter().all(|history| history.len() == count && *history == histories[0]), "{histories:?}");
     }
 }

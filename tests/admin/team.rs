@@ -1,6 +1,6 @@
 //! Helpers for the tests of accounts, the audit log and notifications.
 
-use crate::http::{AdminClient, Response, bearer};
+use crate::http::{AdminClient, Response, bearer_header};
 use crate::support::broker::free_port;
 use crate::support::{Client, Connect, Stream, WAIT_TIMEOUT, secs, wait_until};
 use serde_json::{Value, json};
@@ -35,26 +35,30 @@ impl Streams {
 }
 
 #[track_caller]
-pub(crate) fn ok(response: Response) -> Response {
+pub(crate) fn expect_success(response: Response) -> Response {
     assert!(response.status < 300, "{}: {}", response.status, response.text());
     response
 }
 
 #[track_caller]
-pub(crate) fn cookie_of(response: &Response) -> Credential {
+pub(crate) fn session_cookie_of(response: &Response) -> Credential {
     [format!("Cookie: {}", response.header("set-cookie").unwrap().split(';').next().unwrap())]
 }
 
 impl AdminClient {
     #[track_caller]
     pub(crate) fn add_account(&self, name: &str, role: &str) {
-        ok(self.send("POST", "/api/v1/accounts", &json!({"name": name, "role": role, "password": PASSWORD})));
+        expect_success(self.send(
+            "POST",
+            "/api/v1/accounts",
+            &json!({"name": name, "role": role, "password": PASSWORD}),
+        ));
     }
 
     #[track_caller]
     pub(crate) fn add_key(&self, name: &str, role: &str) -> Credential {
-        let created = ok(self.send("POST", "/api/v1/api-keys", &json!({"name": name, "role": role})));
-        [bearer(created.json()["key"].as_str().unwrap())]
+        let created = expect_success(self.send("POST", "/api/v1/api-keys", &json!({"name": name, "role": role})));
+        [bearer_header(created.json()["key"].as_str().unwrap())]
     }
 
     pub(crate) fn try_log_in(&self, name: &str, password: &str) -> Response {
@@ -63,7 +67,7 @@ impl AdminClient {
 
     #[track_caller]
     pub(crate) fn log_in(&self, name: &str) -> Credential {
-        cookie_of(&ok(self.try_log_in(name, PASSWORD)))
+        session_cookie_of(&expect_success(self.try_log_in(name, PASSWORD)))
     }
 
     /// Sends a request that every role may send, and returns the HTTP status.
@@ -120,7 +124,7 @@ impl AdminClient {
 
 /// Starts a cluster of three nodes. Only the last one gets the settings `different`.
 #[track_caller]
-pub(crate) fn three_nodes(different: &[&str]) -> [AdminClient; 3] {
+pub(crate) fn start_three_nodes(different: &[&str]) -> [AdminClient; 3] {
     let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let mut nodes = [0, 1, 2].map(|index| {
         let own = [

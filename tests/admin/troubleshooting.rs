@@ -13,7 +13,7 @@ pub(crate) fn explain(admin: &AdminClient, about: &str) -> Value {
 }
 
 /// The texts of all sentences whose `about` field has this value.
-pub(crate) fn sentences(response: &Value, about: &str) -> Vec<String> {
+pub(crate) fn sentences_about(response: &Value, about: &str) -> Vec<String> {
     let answers = response["answers"].as_array().unwrap().iter();
     let all = answers.flat_map(|response| response["sentences"].as_array().unwrap());
     all.filter(|sentence| sentence["about"] == about)
@@ -41,7 +41,7 @@ fn a_refused_publisher_is_found_by_client_id_user_topic_and_address() {
         press.publish("hall/press/temp", "71", 1);
     }
     for about in ["press-1", "shop floor", "hall/press/temp", "127.0.0.1"] {
-        let reported = sentences(&explain(&admin, &about.replace(' ', "%20")), "refused_publish").join("\n");
+        let reported = sentences_about(&explain(&admin, &about.replace(' ', "%20")), "refused_publish").join("\n");
         assert!(
             reported.contains("press-1") && reported.contains("hall/press/temp") && reported.contains("4 times"),
             "{about}: {reported}"
@@ -49,9 +49,9 @@ fn a_refused_publisher_is_found_by_client_id_user_topic_and_address() {
         assert!(reported.contains("rules:1: deny everyone"), "{about}: {reported}");
     }
     let first = ["The last message on this topic was not delivered: press-1 was refused."];
-    assert_eq!(sentences(&explain(&admin, "hall/press/temp"), "published"), first);
+    assert_eq!(sentences_about(&explain(&admin, "hall/press/temp"), "published"), first);
     assert_eq!(
-        sentences(&explain(&admin, "hall/lamp"), "published"),
+        sentences_about(&explain(&admin, "hall/lamp"), "published"),
         ["The broker has no record of a message on this topic."]
     );
     let pair = admin.get("/api/v1/explain?client=panel&topic=hall%2Fpress%2Ftemp").json();
@@ -67,13 +67,13 @@ fn a_refused_publisher_is_found_by_client_id_user_topic_and_address() {
     // For an accepted message, `explain` names its publisher and receivers.
     press.publish("hall/lamp", "on", 1);
     let lamp = explain(&admin, "hall/lamp");
-    assert_eq!(sentences(&lamp, "published"), ["press-1 published last."]);
-    assert_eq!(sentences(&lamp, "receivers"), ["panel receives this topic."]);
+    assert_eq!(sentences_about(&lamp, "published"), ["press-1 published last."]);
+    assert_eq!(sentences_about(&lamp, "receivers"), ["panel receives this topic."]);
     press.disconnect();
     wait_until("the disconnection is explained", secs(10), || {
-        !sentences(&explain(&admin, "press-1"), "disconnected").is_empty()
+        !sentences_about(&explain(&admin, "press-1"), "disconnected").is_empty()
     });
-    assert_eq!(sentences(&explain(&admin, "hall/lamp"), "published"), ["press-1 published last."]);
+    assert_eq!(sentences_about(&explain(&admin, "hall/lamp"), "published"), ["press-1 published last."]);
     assert_eq!(admin.get("/api/v1/explain?about=nobody").status, 404);
 }
 
@@ -86,9 +86,9 @@ fn a_bridge_that_is_down_is_found_by_its_name_and_from_a_client() {
     lamp.publish("hall/lamp", "on", 1);
     wait_until("the bridge raises an alert", secs(30), || alert_kinds(&admin) == ["bridge_down"]);
     let alert = admin.get("/api/v1/alerts").json()["alerts"][0]["text"].as_str().unwrap().to_owned();
-    assert_eq!(sentences(&explain(&admin, "hub"), "connection"), [&*alert]);
+    assert_eq!(sentences_about(&explain(&admin, "hub"), "connection"), [&*alert]);
     let note = format!("A bridge problem may affect this client: {alert}");
-    assert_eq!(sentences(&explain(&admin, "meter"), "receivers"), [note]);
+    assert_eq!(sentences_about(&explain(&admin, "meter"), "receivers"), [note]);
     assert!(!explain(&admin, "lamp").to_string().contains("A bridge problem"));
 }
 
@@ -104,7 +104,7 @@ fn a_full_queue_and_repeated_takeovers_raise_alerts() {
         publisher.publish("t", "x", 1);
     }
     wait_until("the full queue is told", secs(10), || alert_kinds(&admin) == ["queue_full"]);
-    let queue = sentences(&explain(&admin, "away"), "queue").join("");
+    let queue = sentences_about(&explain(&admin, "away"), "queue").join("");
     assert!(queue.contains("full") && queue.contains("new messages are dropped"), "{queue}");
     for _ in 0..7 {
         drop(admin.broker.v5("twin"));
@@ -113,7 +113,7 @@ fn a_full_queue_and_repeated_takeovers_raise_alerts() {
         drop(one);
     }
     wait_until("the twins are told", secs(10), || alert_kinds(&admin).contains(&"client_taken_over".to_owned()));
-    let ends = sentences(&explain(&admin, "twin"), "disconnected").join("\n");
+    let ends = sentences_about(&explain(&admin, "twin"), "disconnected").join("\n");
     assert!(ends.contains("another connection took over the client ID"), "{ends}");
 }
 
@@ -216,7 +216,7 @@ fn responses_to_retained_changes_are_accurate_when_a_queue_is_full() {
     away.disconnect();
     wait_until("the full queue refuses a message", secs(10), || client.publish("a/x", "fills it", 1) == 0x97);
     assert_eq!(admin.send("PUT", "/api/v1/retained/a%2F0", &json!({"payload": "new"})).status, 409);
-    assert_eq!(sentences(&explain(&admin, "a/0"), "published"), ["client published last."]);
+    assert_eq!(sentences_about(&explain(&admin, "a/0"), "published"), ["client published last."]);
     assert_eq!(admin.delete("/api/v1/retained/a%2F0?notify=true").status, 204);
     assert_eq!(admin.delete("/api/v1/retained?filter=a%2F%23&notify=true").json()["deleted"], 2);
     assert_eq!(admin.delete("/api/v1/retained/-?name=..").status, 204);

@@ -2,7 +2,8 @@
 
 use crate::support::{Connect, Packet, Random, Read, V5, V311, Will, ms, secs, wait_until};
 use crate::target::{
-    AttackedBroker, VERSION_WITHOUT_DISCONNECT, client_hello, garbage, is_closed, send_until_closed, wait_all_closed,
+    AttackedBroker, VERSION_WITHOUT_DISCONNECT, client_hello, is_closed, random_bytes, send_until_closed,
+    wait_all_closed,
 };
 use std::thread;
 use std::time::Instant;
@@ -15,7 +16,7 @@ const PARTIAL_UPGRADE_REQUEST: &[u8] =
 fn thousands_of_silent_sockets_time_out() {
     let target = AttackedBroker::start("connect_timeout = \"2s\"\nhalf_open = 2000");
     let hello = client_hello();
-    let is_ongoing = target.attack_period();
+    let is_ongoing = target.start_attack_timer();
     loop {
         let mut silent: Vec<_> = (0..1_500)
             .map(|number| match number % 3 {
@@ -32,7 +33,7 @@ fn thousands_of_silent_sockets_time_out() {
                 }
             })
             .collect();
-        target.honest_login("late");
+        target.time_honest_login("late");
         wait_all_closed("silent sockets", secs(15), &mut silent);
         if !is_ongoing() {
             break;
@@ -51,7 +52,7 @@ fn silent_sockets_of_one_address_leave_room_for_others() {
         silent.iter().filter(|stream| is_closed(stream)).count() == 800
     });
     for number in 0..10 {
-        target.honest_login(&format!("late-{number}"));
+        target.time_honest_login(&format!("late-{number}"));
     }
     target.wait_log(&["refused", "too many connections from this address"]);
     target.finish(48);
@@ -64,7 +65,7 @@ fn clients_that_send_a_byte_a_second_time_out() {
     let connect = Connect::v311(&"d".repeat(2_000)).encode();
     // Most clients send a CONNECT byte by byte. The others connect normally, and then send a PUBLISH that way.
     let mut drip: Vec<_> = (0..900).map(|_| target.socket(target.port)).collect();
-    let mut connected: Vec<_> = (0..100).map(|n| target.attacker(V311, &format!("drip-{n}"))).collect();
+    let mut connected: Vec<_> = (0..100).map(|n| target.connect_attacker(V311, &format!("drip-{n}"))).collect();
     let publish = [&[0x30, 0xff, 0x7f, 0, 8][..], &b"attack/1".repeat(100)].concat();
     for at in 0..6 {
         for stream in &drip {
@@ -93,15 +94,15 @@ fn a_flood_of_wills_does_not_affect_other_clients() {
     let mut clients: Vec<_> = (0..count)
         .map(|number| {
             let will = Will::new(&format!("attack/will/{number}"), &payload).qos(1);
-            target.attacker_with(&Connect::v5(&format!("will-{number}")).will(will))
+            target.connect_attacker_with(&Connect::v5(&format!("will-{number}")).will(will))
         })
         .collect();
-    target.honest_login("late");
+    target.time_honest_login("late");
     while let Some(client) = clients.pop() {
         client.rst();
     }
     wait_until("all are gone", secs(30), || target.log().matches("reset by peer").count() >= count);
-    target.honest_login("later");
+    target.time_honest_login("later");
     target.finish(200);
 }
 
@@ -112,7 +113,7 @@ fn oversized_wills_are_refused() {
     for number in 0..200 {
         let will = Will::new("attack/will", vec![b'w'; 60 * 1024]).qos(1);
         let connect = Connect::v5(&format!("will-{number}")).will(will).user("mallory", Some(b"x"));
-        let mut client = target.peer(V5);
+        let mut client = target.open_raw_client(V5);
         client.try_send(&connect.encode());
         assert!(matches!(client.read_packet(secs(15)), Read::Packet(Packet::Connack { code: 0x95, .. })));
     }
@@ -123,12 +124,12 @@ fn oversized_wills_are_refused() {
 #[test]
 fn rapid_takeovers_are_rate_limited() {
     let target = AttackedBroker::start("takeovers_per_minute = 30");
-    let is_ongoing = target.attack_period();
+    let is_ongoing = target.start_attack_timer();
     let (mut taken, mut refused) = (0, 0);
     let mut last = None;
-    let connect = Connect::v5("pong").user("mallory", Some(crate::target::CANARY.as_bytes()));
+    let connect = Connect::v5("pong").user("mallory", Some(crate::target::ATTACKER_PASSWORD.as_bytes()));
     while is_ongoing() || refused == 0 {
-        let mut client = target.peer(V5);
+        let mut client = target.open_raw_client(V5);
         client.send(&connect.encode());
         match client.read_packet(secs(15)) {
             Read::Packet(Packet::Connack { code: 0, .. }) => {
@@ -149,13 +150,13 @@ fn rapid_takeovers_are_rate_limited() {
 #[test]
 fn garbage_closes_the_connection_on_every_listener() {
     let target = AttackedBroker::start("connect_timeout = \"1s\"");
-    let is_ongoing = target.attack_period();
+    let is_ongoing = target.start_attack_timer();
     let mut random = Random(11);
     let mut rounds = 0;
     while is_ongoing() || rounds < 50 {
         let port = [target.port, target.tls_port][rounds % 2];
         let stream = target.socket(port);
-        let mut bytes = garbage(&mut random, 3_000);
+        let mut bytes = random_bytes(&mut random, 3_000);
         match rounds % 5 {
             0 => bytes[0] = 0x10,
             1 => bytes[0] = b'G',
@@ -164,7 +165,7 @@ fn garbage_closes_the_connection_on_every_listener() {
         }
         send_until_closed(&stream, &bytes);
         if rounds % 4 == 0 {
-            let mut client = target.attacker(VERSION_WITHOUT_DISCONNECT, "garbage");
+            let mut client = target.connect_attacker(VERSION_WITHOUT_DISCONNECT, "garbage");
             client.try_send(&bytes);
             client.fin();
         }

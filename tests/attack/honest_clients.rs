@@ -10,7 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 /// The number of honest clients.
-pub const USERS: usize = 20;
+pub const HONEST_CLIENT_COUNT: usize = 20;
 /// The time between two messages of a client.
 const MESSAGE_INTERVAL: Duration = ms(20);
 /// The number of messages that are measured before the attack.
@@ -18,7 +18,7 @@ const BASELINE_MESSAGES: u64 = 600;
 /// Returns the latency that is always tolerated, because the test machine may have other work. The value is lower in a
 /// long test run, which has the machine to itself.
 fn min_tolerated_latency() -> Duration {
-    if target::seconds().is_some() { ms(250) } else { secs(2) }
+    if target::configured_attack_seconds().is_some() { ms(250) } else { secs(2) }
 }
 
 /// The password of the honest clients. Its hash has only one iteration, because their logins are not measured.
@@ -32,9 +32,9 @@ struct SharedState {
     attacked: AtomicBool,
     is_stopped: AtomicBool,
     /// The number of acknowledged messages of each client.
-    acknowledged: [AtomicU64; USERS],
+    acknowledged: [AtomicU64; HONEST_CLIENT_COUNT],
     subscribed: AtomicUsize,
-    done: Barrier,
+    finish_barrier: Barrier,
 }
 
 /// The running honest clients.
@@ -60,21 +60,23 @@ impl HonestClients {
             is_stopped: AtomicBool::new(false),
             acknowledged: std::array::from_fn(|_| AtomicU64::new(0)),
             subscribed: AtomicUsize::new(0),
-            done: Barrier::new(USERS),
+            finish_barrier: Barrier::new(HONEST_CLIENT_COUNT),
         });
-        let threads = (0..USERS)
+        let threads = (0..HONEST_CLIENT_COUNT)
             .map(|number| {
                 let shared = Arc::clone(&shared);
                 thread::spawn(move || HonestClient::new(&shared, number).run())
             })
             .collect();
         let honest_clients = Self { shared, threads };
-        wait_until("the honest clients are at work", secs(60), || honest_clients.sent() >= BASELINE_MESSAGES);
+        wait_until("the honest clients are at work", secs(60), || {
+            honest_clients.total_acknowledged() >= BASELINE_MESSAGES
+        });
         honest_clients.shared.attacked.store(true, Ordering::SeqCst);
         honest_clients
     }
 
-    fn sent(&self) -> u64 {
+    fn total_acknowledged(&self) -> u64 {
         assert!(self.threads.iter().all(|thread| !thread.is_finished()), "an honest client has failed");
         self.shared.acknowledged.iter().map(|count| count.load(Ordering::SeqCst)).sum()
     }
@@ -88,8 +90,8 @@ impl HonestClients {
 
     /// Waits until all clients together have sent some more messages.
     fn wait_for_progress(&self) {
-        let enough = self.sent() + USERS as u64 * 5;
-        wait_until("the honest clients are still at work", secs(30), || self.sent() >= enough);
+        let enough = self.total_acknowledged() + HONEST_CLIENT_COUNT as u64 * 5;
+        wait_until("the honest clients are still at work", secs(30), || self.total_acknowledged() >= enough);
     }
 
     /// Stops all clients and returns a report. Panics if a message was lost or the latency was too high.
@@ -136,12 +138,12 @@ impl<'a> HonestClient<'a> {
         assert_eq!(client.subscribe(&format!("ring/{number}"), 1), 1);
         shared.subscribed.fetch_add(1, Ordering::SeqCst);
         // Messages to a client that is not subscribed yet would be lost.
-        wait_until("all are subscribed", secs(60), || shared.subscribed.load(Ordering::SeqCst) == USERS);
+        wait_until("all are subscribed", secs(60), || shared.subscribed.load(Ordering::SeqCst) == HONEST_CLIENT_COUNT);
         Self { shared, client, number, sent: 0, received: 0, latencies: Latencies::default() }
     }
 
     fn run(mut self) -> Latencies {
-        let next = format!("ring/{}", (self.number + 1) % USERS);
+        let next = format!("ring/{}", (self.number + 1) % HONEST_CLIENT_COUNT);
         while !self.shared.is_stopped.load(Ordering::SeqCst) {
             self.sent += 1;
             let now = self.shared.start.elapsed().as_nanos();
@@ -158,8 +160,8 @@ impl<'a> HonestClient<'a> {
                 }
             }
         }
-        self.shared.done.wait();
-        let before = (self.number + USERS - 1) % USERS;
+        self.shared.finish_barrier.wait();
+        let before = (self.number + HONEST_CLIENT_COUNT - 1) % HONEST_CLIENT_COUNT;
         let expected = self.shared.acknowledged[before].load(Ordering::SeqCst);
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while self.received < expected {

@@ -1,7 +1,10 @@
 //! Attacks on authentication: guessed credentials and forged client addresses.
 
 use crate::support::{Client, Connect, Packet, Read, Stream, V5, V311, ms, secs, wait_until};
-use crate::target::{ATTACKER, AttackedBroker, BALANCER, CANARY, connect_from, is_closed, send_until_closed};
+use crate::target::{
+    ATTACKER_ADDRESS, ATTACKER_PASSWORD, AttackedBroker, LOAD_BALANCER_ADDRESS, connect_from, is_closed,
+    send_until_closed,
+};
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -10,7 +13,7 @@ use std::thread;
 #[test]
 fn a_flood_of_wrong_passwords_leads_to_a_ban() {
     let target = AttackedBroker::start_with_config("", "");
-    let is_ongoing = target.attack_period();
+    let is_ongoing = target.start_attack_timer();
     let codes: [AtomicUsize; 256] = std::array::from_fn(|_| AtomicUsize::new(0));
     let count = |code: usize| codes[code].load(Ordering::SeqCst);
     // Continue at least until an address is banned.
@@ -26,7 +29,7 @@ fn a_flood_of_wrong_passwords_leads_to_a_ban() {
                     let source = Ipv4Addr::new(127, 0, 1 + thread, 1 + (number % 2) as u8);
                     let user = if number % 2 == 0 { "mallory".to_owned() } else { format!("nobody-{number}") };
                     let mut client = Client::over(Stream::Tcp(connect_from(source, target.port).unwrap()), V5);
-                    let password = format!("{CANARY}-{number}");
+                    let password = format!("{ATTACKER_PASSWORD}-{number}");
                     client.try_send(&Connect::v5("guess").user(&user, Some(password.as_bytes())).encode());
                     match client.read_packet(secs(20)) {
                         Read::Packet(Packet::Connack { code, .. }) => {
@@ -38,7 +41,7 @@ fn a_flood_of_wrong_passwords_leads_to_a_ban() {
             });
         }
         while is_ongoing() {
-            target.honest_login("late");
+            target.time_honest_login("late");
             thread::sleep(ms(50));
         }
     });
@@ -54,7 +57,7 @@ fn a_flood_of_wrong_passwords_leads_to_a_ban() {
 #[test]
 fn long_unknown_user_names_are_not_stored() {
     let target = AttackedBroker::start("");
-    let is_ongoing = target.attack_period();
+    let is_ongoing = target.start_attack_timer();
     let name = "x".repeat(65_000);
     let mut number = 0_u32;
     while is_ongoing() || number < 2_000 {
@@ -75,11 +78,11 @@ fn long_unknown_user_names_are_not_stored() {
 #[test]
 fn forged_proxy_headers_are_rejected() {
     let target = AttackedBroker::start("connect_timeout = \"2s\"");
-    let connect = Connect::v311("proxied").user("mallory", Some(CANARY.as_bytes())).encode();
+    let connect = Connect::v311("proxied").user("mallory", Some(ATTACKER_PASSWORD.as_bytes())).encode();
     let header = b"PROXY TCP4 10.9.9.9 127.0.0.1 1000 1883\r\n";
     // Send a header from an untrusted address and to a listener without PROXY protocol, then malformed headers from the
     // load balancer.
-    for (source, port) in [(ATTACKER, target.proxy_port), (BALANCER, target.port)] {
+    for (source, port) in [(ATTACKER_ADDRESS, target.proxy_port), (LOAD_BALANCER_ADDRESS, target.port)] {
         let stream = connect_from(source, port).unwrap();
         send_until_closed(&stream, header);
         send_until_closed(&stream, &connect);
@@ -92,14 +95,15 @@ fn forged_proxy_headers_are_rejected() {
     for header in
         [&long[..], &short, b"PROXY TCP4 \r\n", b"PROXY TCP4 10.9.9.9.9 1 2 3\r\n", &endless, b"PROXY", &connect]
     {
-        let streams: Vec<_> = (0..50).map(|_| connect_from(BALANCER, target.proxy_port).unwrap()).collect();
+        let streams: Vec<_> =
+            (0..50).map(|_| connect_from(LOAD_BALANCER_ADDRESS, target.proxy_port).unwrap()).collect();
         for stream in &streams {
             send_until_closed(stream, header);
         }
         wait_until("all are closed", secs(10), || streams.iter().all(is_closed));
     }
     // A valid header is still accepted.
-    let mut client = Client::over(Stream::Tcp(connect_from(BALANCER, target.proxy_port).unwrap()), V311);
+    let mut client = Client::over(Stream::Tcp(connect_from(LOAD_BALANCER_ADDRESS, target.proxy_port).unwrap()), V311);
     client.send(header);
     client.send(&connect);
     assert!(matches!(client.read_packet(secs(10)), Read::Packet(Packet::Connack { code: 0, .. })));

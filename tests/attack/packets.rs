@@ -2,18 +2,18 @@
 
 use crate::support::wire::{PUBACK, PUBREC, PUBREL, packet};
 use crate::support::{Connect, Packet, Publish, Read, V5, V311, Will, ms, prop, secs};
-use crate::target::{AttackedBroker, CANARY};
+use crate::target::{ATTACKER_PASSWORD, AttackedBroker};
 
 /// Attackers subscribe to everything and read nothing.
 #[test]
 fn subscribers_that_do_not_read_are_disconnected() {
     let target = AttackedBroker::start("write_timeout = \"3s\"\noutbox_max = \"4MiB\"");
-    let is_ongoing = target.attack_period();
-    let mut non_readers: Vec<_> = (0..3).map(|number| target.attacker(V5, &format!("deaf-{number}"))).collect();
+    let is_ongoing = target.start_attack_timer();
+    let mut non_readers: Vec<_> = (0..3).map(|number| target.connect_attacker(V5, &format!("deaf-{number}"))).collect();
     for (qos, client) in non_readers.iter_mut().enumerate() {
         client.subscribe("#", qos as u8);
     }
-    let mut publisher = target.attacker(V311, "loud");
+    let mut publisher = target.connect_attacker(V311, "loud");
     let payload = vec![b'x'; 50_000];
     let mut sent = 0;
     while is_ongoing() || sent < 400 {
@@ -33,17 +33,17 @@ fn oversized_packets_and_fields_are_rejected() {
         "",
         "[mqtt]\nmax_packet_size = \"256KiB\"\nmax_user_properties = 16\nmax_topic_levels = 32",
     );
-    let is_ongoing = target.attack_period();
+    let is_ongoing = target.start_attack_timer();
     let long = "u".repeat(65_535);
     loop {
         // A CONNECT that is too large as a whole, and one with the longest possible field.
         for connect in [
             Connect::v5(&long).user(&long, Some(&[b'p'; 65_535])),
             Connect::v5("big").will(Will::new(&long, vec![0; 65_535])),
-            Connect::v5("").user(&long, Some(CANARY.as_bytes())),
+            Connect::v5("").user(&long, Some(ATTACKER_PASSWORD.as_bytes())),
             (0..100).fold(Connect::v5("props"), |connect, _| connect.prop(prop::user("k", "v"))),
         ] {
-            let mut client = target.peer(V5);
+            let mut client = target.open_raw_client(V5);
             client.try_send(&connect.encode());
             match client.read_packet(secs(15)) {
                 Read::Closed | Read::Packet(Packet::Connack { code: 0x80.., .. }) => {}
@@ -60,7 +60,7 @@ fn oversized_packets_and_fields_are_rejected() {
             (Publish::new("attack/a", "x").prop(prop::topic_alias(65_535)).encode(V5), &[0x94]),
             (Publish::new("", "x").prop(prop::topic_alias(1)).encode(V5), &[0x82, 0x94]),
         ] {
-            let mut client = target.attacker(V5, "big");
+            let mut client = target.connect_attacker(V5, "big");
             client.try_send(&bytes);
             match client.expect_closed().as_slice() {
                 [] => {}
@@ -80,7 +80,7 @@ fn oversized_packets_and_fields_are_rejected() {
 #[test]
 fn topic_aliases_for_long_topics_use_bounded_memory() {
     let target = AttackedBroker::start("");
-    let mut clients: Vec<_> = (0..20).map(|number| target.attacker(V5, &format!("alias-{number}"))).collect();
+    let mut clients: Vec<_> = (0..20).map(|number| target.connect_attacker(V5, &format!("alias-{number}"))).collect();
     for client in &mut clients {
         for alias in 1..=64 {
             let topic = format!("attack/{alias}/{}", "t".repeat(60_000));
@@ -101,7 +101,7 @@ fn a_flood_of_subscriptions_is_limited() {
         AttackedBroker::start_with_config("max_subscriptions_total = 3000", "[mqtt]\nmax_subscriptions = 1000");
     let mut codes = [0; 256];
     for bomber in 0..4 {
-        let mut client = target.attacker(V5, &format!("bomb-{bomber}"));
+        let mut client = target.connect_attacker(V5, &format!("bomb-{bomber}"));
         for round in 0..15 {
             let filters: Vec<String> = (0..100)
                 .map(|number| match number % 3 {
@@ -126,8 +126,8 @@ fn a_flood_of_subscriptions_is_limited() {
 #[test]
 fn a_flood_of_retained_messages_is_limited() {
     let target = AttackedBroker::start("retained_messages = 1000");
-    let is_ongoing = target.attack_period();
-    let mut client = target.attacker(V5, "bomb");
+    let is_ongoing = target.start_attack_timer();
+    let mut client = target.connect_attacker(V5, "bomb");
     let mut codes = [0; 256];
     let mut number = 0;
     while is_ongoing() || codes[0x97] < 500 {
@@ -142,7 +142,7 @@ fn a_flood_of_retained_messages_is_limited() {
     }
     let kept: i32 = codes[..0x80].iter().sum();
     assert!(kept <= 1_200, "{kept} kept");
-    let mut old = target.attacker(V311, "old");
+    let mut old = target.connect_attacker(V311, "old");
     old.send_publish(Publish::new("attack/r/old", "x").qos(1).retain());
     assert_eq!(old.expect_closed(), [], "older versions have no reason code");
     target.wait_log(&["\"old\"", "0x97"]);
@@ -153,10 +153,10 @@ fn a_flood_of_retained_messages_is_limited() {
 #[test]
 fn exhausting_packet_identifiers_affects_only_the_attacker() {
     let target = AttackedBroker::start_with_config("", "[mqtt]\nreceive_maximum = 100");
-    let is_ongoing = target.attack_period();
+    let is_ongoing = target.start_attack_timer();
     loop {
         // QoS 2 messages without PUBREL, beyond the receive maximum.
-        let mut greedy = target.attacker(V5, "greedy");
+        let mut greedy = target.connect_attacker(V5, "greedy");
         for id in 1..=65_535_u16 {
             if !greedy.try_send(&Publish::new("attack/q2", "x").qos(2).id(id).encode(V5)) {
                 break;
@@ -165,7 +165,7 @@ fn exhausting_packet_identifiers_affects_only_the_attacker() {
         let last = greedy.expect_closed().pop();
         assert!(matches!(last, None | Some(Packet::Disconnect { code: 0x93, .. })), "{last:?}");
         // Repeat one packet identifier.
-        let mut same = target.attacker(V5, "same");
+        let mut same = target.connect_attacker(V5, "same");
         for _ in 0..5_000 {
             same.send(&Publish::new("attack/q2", "x").qos(2).id(7).dup().encode(V5));
         }
@@ -173,7 +173,7 @@ fn exhausting_packet_identifiers_affects_only_the_attacker() {
             assert!(same.wait_ack(PUBREC, 7) < 0x80);
         }
         // PUBREL for all unknown identifiers.
-        let mut unknown = target.attacker(V5, "unknown");
+        let mut unknown = target.connect_attacker(V5, "unknown");
         let release: Vec<u8> = (1..=65_535_u16).flat_map(|id| packet(0x62, &id.to_be_bytes())).collect();
         let mut writer = unknown.writer();
         let writing = std::thread::spawn(move || std::io::Write::write_all(&mut writer, &release).is_ok());

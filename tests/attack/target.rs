@@ -1,6 +1,6 @@
 //! A broker with limits and honest clients, and the checks after an attack.
 
-use crate::honest_clients::{HonestClients, PASSWORD, PASSWORD_HASH, USERS};
+use crate::honest_clients::{HONEST_CLIENT_COUNT, HonestClients, PASSWORD, PASSWORD_HASH};
 use crate::support::broker::free_port;
 use crate::support::{Client, Connect, Packet, Random, Read, Stream, V311, secs, wait_until};
 use nightjar::auth::hash::Hash;
@@ -17,17 +17,17 @@ use std::time::{Duration, Instant};
 const SECONDS_VARIABLE: &str = "NIGHTJAR_ATTACK_SECONDS";
 
 /// The configured duration of attacks in seconds.
-pub fn seconds() -> Option<u64> {
+pub fn configured_attack_seconds() -> Option<u64> {
     std::env::var(SECONDS_VARIABLE).ok().and_then(|text| text.parse().ok())
 }
 
 /// The address of attackers. The honest clients use 127.0.0.1.
-pub const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+pub const ATTACKER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 /// The only address whose PROXY headers are trusted.
-pub const BALANCER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
+pub const LOAD_BALANCER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
 
 /// The password of every attacker, which must never appear in a log.
-pub const CANARY: &str = "canary-password-of-mallory";
+pub const ATTACKER_PASSWORD: &str = "canary-password-of-mallory";
 
 const RULES: &str = "\
 allow user honest-*  to all                on ring/#
@@ -43,7 +43,7 @@ pub struct AttackedBroker {
     pub proxy_port: u16,
     directory: tempfile::TempDir,
     honest_clients: Option<HonestClients>,
-    before_kib: u64,
+    baseline_resident_kib: u64,
     _serial_guard: MutexGuard<'static, ()>,
 }
 
@@ -59,7 +59,7 @@ impl AttackedBroker {
         let serial_guard = SERIAL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let directory = tempfile::Builder::new().prefix("nightjar-attack-").tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
-        fs::write(path("passwords"), passwords()).unwrap();
+        fs::write(path("passwords"), password_file_text()).unwrap();
         fs::write(path("rules"), RULES).unwrap();
         let certificates = Command::new(env!("CARGO_BIN_EXE_nightjar"))
             .args(["cert", "dev"])
@@ -84,7 +84,7 @@ key = "{dir}/tls/server.key"
 address = "127.0.0.1:{proxy_port}"
 anonymous = false
 proxy_protocol = true
-trusted_proxies = ["{BALANCER}"]
+trusted_proxies = ["{LOAD_BALANCER_ADDRESS}"]
 [auth]
 password_file = "{dir}/passwords"
 [access]
@@ -112,7 +112,7 @@ level = "debug"
             proxy_port,
             directory,
             honest_clients: None,
-            before_kib: 0,
+            baseline_resident_kib: 0,
             _serial_guard: serial_guard,
         };
         wait_until("the broker takes connections", secs(60), || {
@@ -120,26 +120,26 @@ level = "debug"
             [port, tls_port, proxy_port].iter().all(|port| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_ok())
         });
         target.honest_clients = Some(HonestClients::start(port));
-        target.before_kib = target.resident_kib();
+        target.baseline_resident_kib = target.resident_kib();
         target
     }
 
     /// Ends the test. Asserts that the honest clients were unaffected, and that memory grew by at most `mib`.
     #[track_caller]
     pub fn finish(mut self, mib: u64) {
-        let grown = self.resident_kib().saturating_sub(self.before_kib) / 1024;
+        let grown = self.resident_kib().saturating_sub(self.baseline_resident_kib) / 1024;
         assert!(grown <= mib, "memory grew by {grown} MiB");
         let report = self.honest_clients.take().unwrap().finish();
         assert!(self.child.try_wait().unwrap().is_none(), "the process has ended");
         let log = self.log();
         assert!(!log.contains("panicked"), "a panic");
-        assert!(!log.contains(CANARY), "a password in the log");
+        assert!(!log.contains(ATTACKER_PASSWORD), "a password in the log");
         println!("memory grew by {grown} MiB; {report}");
     }
 
     /// Starts the attack's timer. The returned closure is true for the configured duration, or by default for a second.
-    pub fn attack_period(&self) -> impl Fn() -> bool + use<> {
-        let end = Instant::now() + secs(seconds().unwrap_or(1));
+    pub fn start_attack_timer(&self) -> impl Fn() -> bool + use<> {
+        let end = Instant::now() + secs(configured_attack_seconds().unwrap_or(1));
         move || Instant::now() < end
     }
 
@@ -167,24 +167,24 @@ level = "debug"
 
     /// Opens a TCP connection from the attacker's address.
     pub fn socket(&self, port: u16) -> TcpStream {
-        connect_from(ATTACKER, port).unwrap()
+        connect_from(ATTACKER_ADDRESS, port).unwrap()
     }
 
     /// Opens a connection from the attacker's address, without sending CONNECT.
-    pub fn peer(&self, version: u8) -> Client {
+    pub fn open_raw_client(&self, version: u8) -> Client {
         Client::over(Stream::Tcp(self.socket(self.port)), version)
     }
 
     /// Connects an attacker that has a valid password and may use every topic.
     #[track_caller]
-    pub fn attacker(&self, version: u8, id: &str) -> Client {
-        self.attacker_with(&Connect::of(version, id))
+    pub fn connect_attacker(&self, version: u8, id: &str) -> Client {
+        self.connect_attacker_with(&Connect::of(version, id))
     }
 
     #[track_caller]
-    pub fn attacker_with(&self, connect: &Connect) -> Client {
-        let connect = connect.clone().user("mallory", Some(CANARY.as_bytes()));
-        let mut client = self.peer(connect.version());
+    pub fn connect_attacker_with(&self, connect: &Connect) -> Client {
+        let connect = connect.clone().user("mallory", Some(ATTACKER_PASSWORD.as_bytes()));
+        let mut client = self.open_raw_client(connect.version());
         client.send(&connect.encode());
         match client.read_packet(secs(15)) {
             Read::Packet(Packet::Connack { code: 0, .. }) => client,
@@ -194,7 +194,7 @@ level = "debug"
 
     /// Connects a new honest client. Returns how long that took.
     #[track_caller]
-    pub fn honest_login(&self, id: &str) -> Duration {
+    pub fn time_honest_login(&self, id: &str) -> Duration {
         let start = Instant::now();
         let connect = Connect::v311(id).user("honest-0", Some(PASSWORD.as_bytes()));
         let client = connect.try_open(self.port, secs(15)).expect("an honest client is accepted");
@@ -274,16 +274,16 @@ pub fn client_hello() -> Vec<u8> {
 }
 
 /// Returns the password file of all users. It is computed once, since hashing is slow.
-fn passwords() -> &'static str {
+fn password_file_text() -> &'static str {
     static FILE: OnceLock<String> = OnceLock::new();
     FILE.get_or_init(|| {
-        let honest = (0..USERS).map(|number| format!("honest-{number}:{PASSWORD_HASH}\n"));
-        honest.chain([format!("mallory:{}\n", Hash::make(CANARY.as_bytes()).to_text())]).collect()
+        let honest = (0..HONEST_CLIENT_COUNT).map(|number| format!("honest-{number}:{PASSWORD_HASH}\n"));
+        honest.chain([format!("mallory:{}\n", Hash::make(ATTACKER_PASSWORD.as_bytes()).to_text())]).collect()
     })
 }
 
 /// Random bytes.
-pub fn garbage(random: &mut Random, length: u64) -> Vec<u8> {
+pub fn random_bytes(random: &mut Random, length: u64) -> Vec<u8> {
     (0..length).map(|_| random.next() as u8).collect()
 }
 

@@ -2,13 +2,13 @@
 
 use crate::support::wire::packet;
 use crate::support::{Connect, Publish, V311, ms, secs, wait_until};
-use crate::target::{AttackedBroker, CANARY, is_closed, send_until_closed, wait_all_closed};
+use crate::target::{ATTACKER_PASSWORD, AttackedBroker, is_closed, send_until_closed, wait_all_closed};
 use std::io::Read as _;
 use std::net::TcpStream;
 use std::thread;
 use std::time::Instant;
 
-const UPGRADE: &[u8] = b"GET /mqtt HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+const UPGRADE_REQUEST: &[u8] = b"GET /mqtt HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
 
 const TEXT: u8 = 0x81;
@@ -16,13 +16,13 @@ const BINARY: u8 = 0x82;
 const PING: u8 = 0x89;
 
 /// A masked frame (RFC 6455 section 5.2) with a mask of zeros.
-fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
-    let mut bytes = header(first, payload.len() as u64);
+fn masked_frame(first: u8, payload: &[u8]) -> Vec<u8> {
+    let mut bytes = masked_frame_header(first, payload.len() as u64);
     bytes.extend_from_slice(payload);
     bytes
 }
 
-fn header(first: u8, length: u64) -> Vec<u8> {
+fn masked_frame_header(first: u8, length: u64) -> Vec<u8> {
     let mut bytes = vec![first];
     match length {
         0..126 => bytes.push(0x80 | length as u8),
@@ -42,7 +42,7 @@ fn header(first: u8, length: u64) -> Vec<u8> {
 /// Opens a WebSocket without CONNECT.
 fn open_websocket(target: &AttackedBroker) -> TcpStream {
     let stream = target.socket(target.port);
-    send_until_closed(&stream, UPGRADE);
+    send_until_closed(&stream, UPGRADE_REQUEST);
     let mut answer = Vec::new();
     while !answer.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
@@ -56,7 +56,10 @@ fn open_websocket(target: &AttackedBroker) -> TcpStream {
 /// Opens a WebSocket and sends CONNECT.
 fn connect_websocket(target: &AttackedBroker, id: &str) -> TcpStream {
     let stream = open_websocket(target);
-    send_until_closed(&stream, &frame(BINARY, &Connect::v311(id).user("mallory", Some(CANARY.as_bytes())).encode()));
+    send_until_closed(
+        &stream,
+        &masked_frame(BINARY, &Connect::v311(id).user("mallory", Some(ATTACKER_PASSWORD.as_bytes())).encode()),
+    );
     let mut answer = [0; 6];
     (&stream).read_exact(&mut answer).unwrap();
     assert_eq!(answer, [0x82, 4, 0x20, 2, 0, 0]);
@@ -67,24 +70,24 @@ fn connect_websocket(target: &AttackedBroker, id: &str) -> TcpStream {
 #[test]
 fn invalid_websocket_frames_close_the_connection() {
     let target = AttackedBroker::start("connect_timeout = \"2s\"");
-    let is_ongoing = target.attack_period();
-    let connect = Connect::v311("frames").user("mallory", Some(CANARY.as_bytes())).encode();
-    let mut unmasked = frame(BINARY, &connect);
+    let is_ongoing = target.start_attack_timer();
+    let connect = Connect::v311("frames").user("mallory", Some(ATTACKER_PASSWORD.as_bytes())).encode();
+    let mut unmasked = masked_frame(BINARY, &connect);
     unmasked[1] &= 0x7f;
     let bad: Vec<(&str, Vec<u8>)> = vec![
         ("unmasked", unmasked),
-        ("of 2^63 bytes", header(BINARY, 1 << 63)),
-        ("of 2^63 - 1 bytes", header(BINARY, (1 << 63) - 1)),
-        ("a gigabyte", header(BINARY, 1 << 30)),
-        ("text", frame(TEXT, b"CONNECT, please")),
-        ("a fragmented ping", frame(PING & 0x7f, b"x")),
-        ("a ping of 126 bytes", frame(PING, &[0; 126])),
-        ("a continuation of nothing", frame(0x80, b"x")),
-        ("a reserved opcode", frame(0x83, b"x")),
-        ("reserved bits", frame(BINARY | 0x70, b"x")),
-        ("a second beginning", [frame(2, b"x"), frame(2, b"x")].concat()),
-        ("garbage within", frame(BINARY, &[0xff; 100])),
-        ("a close of one byte", frame(0x88, &[3])),
+        ("of 2^63 bytes", masked_frame_header(BINARY, 1 << 63)),
+        ("of 2^63 - 1 bytes", masked_frame_header(BINARY, (1 << 63) - 1)),
+        ("a gigabyte", masked_frame_header(BINARY, 1 << 30)),
+        ("text", masked_frame(TEXT, b"CONNECT, please")),
+        ("a fragmented ping", masked_frame(PING & 0x7f, b"x")),
+        ("a ping of 126 bytes", masked_frame(PING, &[0; 126])),
+        ("a continuation of nothing", masked_frame(0x80, b"x")),
+        ("a reserved opcode", masked_frame(0x83, b"x")),
+        ("reserved bits", masked_frame(BINARY | 0x70, b"x")),
+        ("a second beginning", [masked_frame(2, b"x"), masked_frame(2, b"x")].concat()),
+        ("garbage within", masked_frame(BINARY, &[0xff; 100])),
+        ("a close of one byte", masked_frame(0x88, &[3])),
     ];
     loop {
         for (case, bytes) in &bad {
@@ -107,7 +110,7 @@ fn invalid_websocket_frames_close_the_connection() {
 #[test]
 fn websocket_clients_that_ping_without_reading_are_disconnected() {
     let target = AttackedBroker::start("connect_timeout = \"3s\"\nwrite_timeout = \"2s\"");
-    let pings = frame(PING, &[7; 125]).repeat(2_000);
+    let pings = masked_frame(PING, &[7; 125]).repeat(2_000);
     let streams: Vec<_> =
         (0..6)
             .map(|number| {
@@ -123,7 +126,7 @@ fn websocket_clients_that_ping_without_reading_are_disconnected() {
             // The responses must fill the socket buffers, however slow the broker is. The limit is about 130 MB.
             scope.spawn(|| (0..500).all(|_| send_until_closed(stream, &pings)));
         }
-        target.honest_login("late");
+        target.time_honest_login("late");
     });
     let mut streams = streams;
     wait_all_closed("clients that ping without reading", secs(10), &mut streams);
@@ -135,8 +138,8 @@ fn websocket_clients_that_ping_without_reading_are_disconnected() {
 #[test]
 fn packet_floods_do_not_starve_other_clients() {
     let target = AttackedBroker::start("");
-    let is_ongoing = target.attack_period();
-    let framed = frame(BINARY, &packet(0xc0, &[]).repeat(30_000));
+    let is_ongoing = target.start_attack_timer();
+    let framed = masked_frame(BINARY, &packet(0xc0, &[]).repeat(30_000));
     let plain = packet(0x70, &[0, 9]).repeat(20_000);
     thread::scope(|scope| {
         for number in 0..2 {
@@ -149,12 +152,12 @@ fn packet_floods_do_not_starve_other_clients() {
                     thread::spawn(move || std::io::copy(&mut &reader, &mut std::io::sink()));
                     while is_ongoing() && send_until_closed(&stream, framed) {}
                 } else {
-                    let mut client = target.attacker(V311, &id);
+                    let mut client = target.connect_attacker(V311, &id);
                     while is_ongoing() && client.try_send(plain) {}
                 }
             });
         }
-        target.honest_login("late");
+        target.time_honest_login("late");
     });
     target.finish(128);
 }
@@ -163,7 +166,7 @@ fn packet_floods_do_not_starve_other_clients() {
 #[test]
 fn endless_http_requests_are_closed() {
     let target = AttackedBroker::start("connect_timeout = \"3s\"");
-    let is_ongoing = target.attack_period();
+    let is_ongoing = target.start_attack_timer();
     let fields = b"X-Filler: ffffffffffffffffffffffff\r\n".repeat(1_000);
     let long = [&b"X-Filler: "[..], &[b'f'; 33_000]].concat();
     loop {
@@ -203,7 +206,7 @@ fn a_flood_after_a_rejected_upgrade_is_cut_off() {
         }
     });
     assert!(start.elapsed() < secs(5), "the flood was accepted for {:?}", start.elapsed());
-    target.honest_login("late");
+    target.time_honest_login("late");
     target.finish(32);
 }
 
@@ -216,16 +219,16 @@ fn unfinished_websocket_frames_time_out() {
     for (number, stream) in streams.iter().enumerate() {
         // A complete frame with half a packet, half a frame, or a first fragment.
         let bytes = match number % 3 {
-            0 => frame(BINARY, &publish[..50_000]),
-            1 => [header(BINARY, publish.len() as u64), publish[..50_000].to_vec()].concat(),
-            _ => frame(BINARY & 0x7f, &publish[..50_000]),
+            0 => masked_frame(BINARY, &publish[..50_000]),
+            1 => [masked_frame_header(BINARY, publish.len() as u64), publish[..50_000].to_vec()].concat(),
+            _ => masked_frame(BINARY & 0x7f, &publish[..50_000]),
         };
         assert!(send_until_closed(stream, &bytes));
     }
     // Occasional pings do not extend the time limit of a packet.
     for _ in 0..4 {
         for stream in &streams {
-            send_until_closed(stream, &frame(PING, b"?"));
+            send_until_closed(stream, &masked_frame(PING, b"?"));
         }
         thread::sleep(ms(300));
     }
@@ -233,7 +236,7 @@ fn unfinished_websocket_frames_time_out() {
     target.wait_log(&["half-1", "timeout while receiving a packet"]);
     // Small complete packets still work.
     let good = connect_websocket(&target, "good");
-    send_until_closed(&good, &frame(BINARY, &packet(0xc0, &[])));
+    send_until_closed(&good, &masked_frame(BINARY, &packet(0xc0, &[])));
     let mut answer = [0; 4];
     (&good).read_exact(&mut answer).unwrap();
     assert_eq!(answer, [0x82, 2, 0xd0, 0]);

@@ -1,16 +1,16 @@
 //! The login service and clients without credentials.
 
 use crate::support::{Broker, Connect};
-use crate::{connect, with_service, writable_topics};
+use crate::{connect_as_ann, start_with_login_service, writable_topics};
 use serde_json::{Value, json};
 
-const ALLOW: &str = r#"{"result": "allow"}"#;
+const ALLOW_RESPONSE: &str = r#"{"result": "allow"}"#;
 
-fn is_admitted(broker: &Broker) -> bool {
+fn accepts_anonymous_client(broker: &Broker) -> bool {
     Connect::v5("probe").open_any(broker).1 == 0
 }
 
-fn reconfigure(broker: &Broker, old: &str, new: &str) {
+fn edit_config_and_reload(broker: &Broker, old: &str, new: &str) {
     broker.configure(&std::fs::read_to_string(broker.config_path()).unwrap().replace(old, new));
     let result = broker.reload();
     assert!(!result.contains("not reloaded"), "{result}");
@@ -19,12 +19,12 @@ fn reconfigure(broker: &Broker, old: &str, new: &str) {
 #[test]
 fn the_service_decides_only_if_the_listener_allows_anonymous_clients() {
     for (format, user, approval, abstention) in [
-        ("emqx", json!(""), ALLOW, r#"{"result": "ignore"}"#),
+        ("emqx", json!(""), ALLOW_RESPONSE, r#"{"result": "ignore"}"#),
         ("emqx4", json!("undefined"), "", "ignore"),
         ("vernemq", json!(null), r#"{"result": "ok"}"#, r#"{"result": "next"}"#),
     ] {
         for anonymous in [true, false] {
-            let (service, broker) = with_service(format, &format!("anonymous = {anonymous}"), "");
+            let (service, broker) = start_with_login_service(format, &format!("anonymous = {anonymous}"), "");
             let responses = [
                 (200, approval, true),
                 (200, abstention, format == "emqx4"),
@@ -34,7 +34,11 @@ fn the_service_decides_only_if_the_listener_allows_anonymous_clients() {
             ];
             for (status, body, admits) in responses {
                 service.respond("/", status, body);
-                assert_eq!(is_admitted(&broker), anonymous && admits, "{format}, {anonymous}: {status} {body}");
+                assert_eq!(
+                    accepts_anonymous_client(&broker),
+                    anonymous && admits,
+                    "{format}, {anonymous}: {status} {body}"
+                );
             }
             let sent =
                 service.requests().first().map(|request| request.body.parse::<Value>().unwrap()["username"].take());
@@ -46,14 +50,14 @@ fn the_service_decides_only_if_the_listener_allows_anonymous_clients() {
 #[test]
 fn other_formats_and_listeners_skip_the_service_for_anonymous_clients() {
     for (format, listener) in [("nightjar", ""), ("go-auth-status", ""), ("emqx", "authentication = []")] {
-        let (service, broker) = with_service(format, &format!("anonymous = true\n{listener}"), "");
-        assert!(is_admitted(&broker) && service.requests().is_empty(), "{format}");
+        let (service, broker) = start_with_login_service(format, &format!("anonymous = true\n{listener}"), "");
+        assert!(accepts_anonymous_client(&broker) && service.requests().is_empty(), "{format}");
     }
 }
 
 #[test]
 fn each_anonymous_client_gets_its_own_permissions() {
-    let (service, broker) = with_service("emqx", "anonymous = true", "");
+    let (service, broker) = start_with_login_service("emqx", "anonymous = true", "");
     let clients = ["a", "b"].map(|name| {
         service.respond("/", 200, json!({"result": "allow", "acl": {"pub": [name]}}));
         broker.v5(name)
@@ -64,26 +68,28 @@ fn each_anonymous_client_gets_its_own_permissions() {
 #[test]
 fn a_reload_applies_the_anonymous_setting() {
     // The second service gives the client a user name.
-    for (format, approval) in [("emqx", ALLOW), ("vernemq", r#"{"result": "ok", "modifiers": {"username": "bob"}}"#)] {
-        let (service, broker) = with_service(format, "anonymous = true", "");
+    for (format, approval) in
+        [("emqx", ALLOW_RESPONSE), ("vernemq", r#"{"result": "ok", "modifiers": {"username": "bob"}}"#)]
+    {
+        let (service, broker) = start_with_login_service(format, "anonymous = true", "");
         service.respond("/", 200, approval);
-        let (mut guest, mut user) = (broker.v5("guest"), connect(&broker, "user", "pw"));
+        let (mut guest, mut user) = (broker.v5("guest"), connect_as_ann(&broker, "user", "pw"));
         broker.reload();
         guest.ping();
-        reconfigure(&broker, "anonymous = true", "anonymous = false");
+        edit_config_and_reload(&broker, "anonymous = true", "anonymous = false");
         guest.expect_closed();
         user.ping();
-        assert!(!is_admitted(&broker), "{format}");
-        reconfigure(&broker, "anonymous = false", "anonymous = true");
-        assert!(is_admitted(&broker), "{format}");
+        assert!(!accepts_anonymous_client(&broker), "{format}");
+        edit_config_and_reload(&broker, "anonymous = false", "anonymous = true");
+        assert!(accepts_anonymous_client(&broker), "{format}");
     }
 }
 
 #[test]
 fn a_reload_disconnects_clients_that_now_need_an_approval() {
-    let (_service, broker) = with_service("go-auth-status", "anonymous = true", "");
+    let (_service, broker) = start_with_login_service("go-auth-status", "anonymous = true", "");
     let mut guest = broker.v5("guest");
-    reconfigure(&broker, "go-auth-status", "emqx4");
+    edit_config_and_reload(&broker, "go-auth-status", "emqx4");
     guest.expect_closed();
-    assert!(!is_admitted(&broker));
+    assert!(!accepts_anonymous_client(&broker));
 }

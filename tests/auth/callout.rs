@@ -5,16 +5,19 @@ use crate::support::secrets::Authority;
 use crate::support::service::run_before_start;
 use crate::support::wire::text;
 use crate::support::{Broker, Connect, Packet, Stream};
-use crate::{LISTENER, connect, full_topic, login, nightjar, with_service, writable_topics};
+use crate::{
+    LISTENER, connect_as_ann, login_reason_code, observe_full_topic, run_nightjar, start_with_login_service,
+    writable_topics,
+};
 use serde_json::{Value, json};
 
 pub(crate) const TLS: &str =
     "certificate = \"{folder}/chain\"\nkey = \"{folder}/key\"\nclient_ca = \"{folder}/ca\"\nidentity = \"cn\"\n";
-const ALLOW: &str = r#"{"allow": true}"#;
+const ALLOW_RESPONSE: &str = r#"{"allow": true}"#;
 
-fn start(auth: &str) -> (HttpServer, Broker) {
+fn start_service_and_broker(auth: &str) -> (HttpServer, Broker) {
     let service = HttpServer::start(None);
-    let broker = crate::start(&format!("http_url = \"{}/\"\n{auth}", service.origin), &[]);
+    let broker = crate::start_with_auth(&format!("http_url = \"{}/\"\n{auth}", service.origin), &[]);
     (service, broker)
 }
 
@@ -22,7 +25,7 @@ fn start(auth: &str) -> (HttpServer, Broker) {
 fn each_format_accepts_only_its_own_approvals() {
     // Any 2xx status is an approval in go-auth-status, unless the body has restrictions of another format.
     let responses = [
-        (200, ALLOW, "nightjar auto"),
+        (200, ALLOW_RESPONSE, "nightjar auto"),
         (200, r#"{"result": "allow", "is_superuser": false}"#, "emqx auto"),
         (200, r#"{"result": "ok", "modifiers": {"max_inflight_messages": 5}}"#, "vernemq auto"),
         (200, r#"{"result": "ok", "modifiers": {"max_message_size": 1024}}"#, ""),
@@ -40,16 +43,16 @@ fn each_format_accepts_only_its_own_approvals() {
         (200, r#"{"ok": false}"#, ""),
         (200, "<html>", ""),
         (200, "{}", ""),
-        (400, ALLOW, ""),
-        (500, ALLOW, ""),
+        (400, ALLOW_RESPONSE, ""),
+        (500, ALLOW_RESPONSE, ""),
     ];
     for format in ["nightjar", "emqx", "vernemq", "go-auth-json", "go-auth-text", "go-auth-status", "auto"] {
-        let (service, broker) = start(&format!("http_format = \"{format}\"\nhttp_cache = \"0s\""));
+        let (service, broker) = start_service_and_broker(&format!("http_format = \"{format}\"\nhttp_cache = \"0s\""));
         for (status, body, accepting) in responses {
             service.respond("/", status, body);
             let expected = accepting.contains(format)
                 || (format == "go-auth-status" && status < 300 && !body.contains("modifiers"));
-            assert_eq!(login(&broker, "c", "ann", "pw") == 0, expected, "{format}: {status} {body}");
+            assert_eq!(login_reason_code(&broker, "c", "ann", "pw") == 0, expected, "{format}: {status} {body}");
         }
     }
 }
@@ -57,8 +60,8 @@ fn each_format_accepts_only_its_own_approvals() {
 #[test]
 fn requests_have_the_fields_of_their_format() {
     let request = |auth: &str| {
-        let (service, broker) = start(auth);
-        login(&broker, "c", "ann", "a&b");
+        let (service, broker) = start_service_and_broker(auth);
+        login_reason_code(&broker, "c", "ann", "a&b");
         service.requests().remove(0)
     };
     let fields: Value = request("http_format = \"emqx\"").body.parse().unwrap();
@@ -79,47 +82,50 @@ fn requests_have_the_fields_of_their_format() {
 
 #[test]
 fn an_emqx_response_may_have_permissions() {
-    let (service, broker) = start("http_format = \"emqx\"");
+    let (service, broker) = start_service_and_broker("http_format = \"emqx\"");
     for (is_superuser, expected) in [(false, &["a"][..]), (true, &["a", "b"])] {
         service.respond("/", 200, json!({"result": "allow", "is_superuser": is_superuser, "acl": {"pub": ["a"]}}));
-        assert_eq!(writable_topics(&mut connect(&broker, &is_superuser.to_string(), "pw"), &["a", "b"]), expected);
+        assert_eq!(
+            writable_topics(&mut connect_as_ann(&broker, &is_superuser.to_string(), "pw"), &["a", "b"]),
+            expected
+        );
     }
 }
 
 #[test]
 fn a_response_may_replace_the_mount_point_of_the_listener() {
-    let (service, broker) = with_service("nightjar", "mount_point = 't/'", "");
-    service.respond("/", 200, ALLOW);
-    let mut observer = connect(&broker, "observer", "pw");
+    let (service, broker) = start_with_login_service("nightjar", "mount_point = 't/'", "");
+    service.respond("/", 200, ALLOW_RESPONSE);
+    let mut observer = connect_as_ann(&broker, "observer", "pw");
     for (assigned, topic) in [(json!(null), "x"), (json!("t/a"), "a/x"), (json!("t/b/"), "b/x")] {
         service.respond("/", 200, json!({"allow": true, "mount_point": assigned}));
-        assert_eq!(full_topic(&mut connect(&broker, "c", "pw"), &mut observer), topic);
+        assert_eq!(observe_full_topic(&mut connect_as_ann(&broker, "c", "pw"), &mut observer), topic);
     }
 }
 
 #[test]
 fn a_configured_mount_point_field_is_required() {
-    let (service, broker) = with_service("emqx", "", "http_mount_point_field = 'client_attrs.tns'");
+    let (service, broker) = start_with_login_service("emqx", "", "http_mount_point_field = 'client_attrs.tns'");
     let assign = |tenant: &Value| {
         service.respond("/", 200, json!({"result": "allow", "mount_point": "other", "client_attrs": {"tns": tenant}}));
     };
     assign(&json!(7));
-    let mut observer = connect(&broker, "observer", "pw");
+    let mut observer = connect_as_ann(&broker, "observer", "pw");
     assign(&json!("7/a"));
-    assert_eq!(full_topic(&mut connect(&broker, "c", "pw"), &mut observer), "a/x");
+    assert_eq!(observe_full_topic(&mut connect_as_ann(&broker, "c", "pw"), &mut observer), "a/x");
     for invalid in json!([null, "", true, ["a"], "+", "a/#", "$SYS", "%c"]).as_array().unwrap() {
         assign(invalid);
-        assert_eq!(login(&broker, "c", "ann", "pw"), Connect::CLOSED, "{invalid}");
+        assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), Connect::CLOSED, "{invalid}");
     }
     broker.wait_log(&["client_attrs.tns: expected"]);
     service.respond("/", 204, "");
-    assert_eq!(login(&broker, "c", "ann", "pw"), Connect::CLOSED, "an approval without a body");
+    assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), Connect::CLOSED, "an approval without a body");
 }
 
 #[test]
 fn a_404_is_reported_as_a_probable_misconfiguration() {
-    let (_service, broker) = start("");
-    assert_eq!(login(&broker, "pump", "ann", "pw"), 0x86);
+    let (_service, broker) = start_service_and_broker("");
+    assert_eq!(login_reason_code(&broker, "pump", "ann", "pw"), 0x86);
     broker.wait_log(&["WARN", "404", "auth.http_url"]);
     broker.wait_log(&["refused", "pump", "404"]);
 }
@@ -127,16 +133,19 @@ fn a_404_is_reported_as_a_probable_misconfiguration() {
 #[test]
 fn kicking_a_client_invalidates_its_cached_login() {
     const ASSIGNED_CLIENT_IDENTIFIER: u8 = 0x12;
-    let (service, broker) = start("http_cache = \"1h\"");
+    let (service, broker) = start_service_and_broker("http_cache = \"1h\"");
     for client_id in ["pump", ""] {
-        service.respond("/", 200, ALLOW);
-        connect(&broker, client_id, "pw");
+        service.respond("/", 200, ALLOW_RESPONSE);
+        connect_as_ann(&broker, client_id, "pw");
         service.respond("/", 403, "");
         let mut client = Connect::v5(client_id).user("ann", Some(b"pw")).send_to(&broker);
         let Packet::Connack { code: 0, props, .. } = client.recv() else { panic!("the login is cached") };
         client.ping();
-        nightjar(&broker, &["ctl", "clients", "kick", text(&props, ASSIGNED_CLIENT_IDENTIFIER).unwrap_or(client_id)]);
-        assert_eq!(login(&broker, client_id, "ann", "pw"), 0x86);
+        run_nightjar(
+            &broker,
+            &["ctl", "clients", "kick", text(&props, ASSIGNED_CLIENT_IDENTIFIER).unwrap_or(client_id)],
+        );
+        assert_eq!(login_reason_code(&broker, client_id, "ann", "pw"), 0x86);
     }
 }
 
@@ -161,13 +170,13 @@ fn the_service_decides_about_each_certificate() {
 fn https_uses_the_system_trust_store() {
     let authority = Authority::new();
     let service = HttpServer::start(Some(&authority.sign("localhost", 1)));
-    service.respond("/", 200, ALLOW);
+    service.respond("/", 200, ALLOW_RESPONSE);
     for (trusted, code) in [(&authority, 0), (&Authority::new(), Connect::CLOSED)] {
         let mut broker = Broker::prepare(&[&format!("auth.http_url={}/", service.origin)]);
         broker.write("ca", &trusted.certificate());
         let export = format!("export SSL_CERT_FILE='{}/ca'", broker.scratch().display());
         run_before_start(&mut broker, &export);
         broker.start_again();
-        assert_eq!(login(&broker, "c", "ann", "pw"), code);
+        assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), code);
     }
 }

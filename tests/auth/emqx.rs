@@ -3,22 +3,22 @@
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::in_seconds;
 use crate::support::{Connect, Publish};
-use crate::{RULES, connect, full_topic, login, with_service, writable_topics};
+use crate::{RULES, connect_as_ann, login_reason_code, observe_full_topic, start_with_login_service, writable_topics};
 use serde_json::{Value, json};
 
 const CLOSED: u8 = Connect::CLOSED;
 /// The `http_format` values for EMQX 4 services. Earlier releases recommended the second one.
-const VERSION_4: [&str; 2] = ["emqx4", "go-auth-status"];
+const EMQX_4_FORMATS: [&str; 2] = ["emqx4", "go-auth-status"];
 
-fn allow(service: &HttpServer, mut fields: Value) {
+fn respond_with_allow(service: &HttpServer, mut fields: Value) {
     fields["result"] = "allow".into();
     service.respond("/", 200, fields);
 }
 
 #[test]
 fn version_4_approves_with_the_status() {
-    for (column, format) in VERSION_4.into_iter().enumerate() {
-        let (service, broker) = with_service(format, "", "");
+    for (column, format) in EMQX_4_FORMATS.into_iter().enumerate() {
+        let (service, broker) = start_with_login_service(format, "", "");
         for (status, body, codes) in [
             (200, "", [0, 0]),
             (200, "welcome", [0, 0]),
@@ -35,40 +35,41 @@ fn version_4_approves_with_the_status() {
             (500, "", [CLOSED, CLOSED]),
         ] {
             service.respond("/", status, body);
-            assert_eq!(login(&broker, "c", "ann", "pw"), codes[column], "{format}: {status} {body}");
+            assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), codes[column], "{format}: {status} {body}");
         }
     }
 }
 
 #[test]
 fn version_4_confines_a_client_to_its_mountpoint() {
-    for format in VERSION_4 {
-        let (service, broker) = with_service(format, "", "");
+    for format in EMQX_4_FORMATS {
+        let (service, broker) = start_with_login_service(format, "", "");
         let [mut root, mut a, mut b] = ["", "a/", "b-"].map(|prefix| {
             service.respond("/", 200, json!({"mountpoint": prefix}));
-            connect(&broker, &format!("{prefix}client"), "pw")
+            connect_as_ann(&broker, &format!("{prefix}client"), "pw")
         });
         assert_eq!(a.subscribe("#", 1), 1);
-        assert_eq!([&mut b, &mut a].map(|client| full_topic(client, &mut root)), ["b-x", "a/x"], "{format}");
+        assert_eq!([&mut b, &mut a].map(|client| observe_full_topic(client, &mut root)), ["b-x", "a/x"], "{format}");
         root.publish("a/y", "last", 1);
         assert_eq!(["where", "last"].map(|payload| a.expect_payload(payload).topic), ["x", "y"], "{format}");
         for invalid in [r#""%c/""#, r#""+/""#, r#""$SYS/""#, "7", "unquoted/"] {
             service.respond("/", 200, format!(r#"{{"mountpoint": {invalid}}}"#));
-            assert_eq!(login(&broker, "c", "ann", "pw"), CLOSED, "{format}: {invalid}");
+            assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), CLOSED, "{format}: {invalid}");
         }
     }
 }
 
 #[test]
 fn a_superuser_is_exempt_from_all_rules() {
-    let (service, broker) = with_service("emqx", "", &format!("{RULES}[mqtt]\nclient_events = ['connected']"));
+    let (service, broker) =
+        start_with_login_service("emqx", "", &format!("{RULES}[mqtt]\nclient_events = ['connected']"));
     let acl = json!([{"permission": "deny", "action": "all", "topic": "a"}]);
     for (values, code) in
         [(json!([false, "false", 0, "0", -1, "", "yes", null, []]), 0x87), (json!([true, "true", 1, "1", 2]), 1)]
     {
         for value in values.as_array().unwrap() {
-            allow(&service, json!({"is_superuser": value, "acl": acl}));
-            let mut client = connect(&broker, "c", "pw");
+            respond_with_allow(&service, json!({"is_superuser": value, "acl": acl}));
+            let mut client = connect_as_ann(&broker, "c", "pw");
             assert_eq!(
                 ["a", "b", "$SYS/x", "$events/#"].map(|filter| client.subscribe(filter, 1)),
                 [code; 4],
@@ -76,9 +77,9 @@ fn a_superuser_is_exempt_from_all_rules() {
             );
         }
     }
-    let mut monitor = connect(&broker, "monitor", "pw");
+    let mut monitor = connect_as_ann(&broker, "monitor", "pw");
     monitor.subscribe("$events/#", 1);
-    let _pump = connect(&broker, "pump", "pw");
+    let _pump = connect_as_ann(&broker, "pump", "pw");
     let event =
         std::iter::repeat_with(|| monitor.expect_publish()).find(|event| event.text().contains("pump")).unwrap();
     assert_eq!(monitor.publish(&event.topic, "x", 1), 0x87, "only the broker publishes events");
@@ -86,7 +87,7 @@ fn a_superuser_is_exempt_from_all_rules() {
 
 #[test]
 fn rule_fields_are_loosely_typed() {
-    let (service, broker) = with_service("emqx", "", RULES);
+    let (service, broker) = start_with_login_service("emqx", "", RULES);
     let message = |qos| Publish::new("a", "x").qos(qos);
     // Whether QoS 1, QoS 2 and retained QoS 1 are allowed; `None` if the login fails.
     for (field, values, expected) in [
@@ -107,7 +108,7 @@ fn rule_fields_are_loosely_typed() {
         for value in values.as_array().unwrap() {
             let mut rule = json!({"permission": "allow", "action": "publish", "topics": ["a"]});
             rule[field] = value.clone();
-            allow(&service, json!({"acl": [rule]}));
+            respond_with_allow(&service, json!({"acl": [rule]}));
             let (mut client, code) = Connect::v5("c").user("ann", Some(b"pw")).open_any(&broker);
             let messages = [message(1), message(2), message(1).retain()];
             let allowed = (code == 0).then(|| messages.map(|message| client.publish_as(message) < 0x80));
@@ -118,22 +119,22 @@ fn rule_fields_are_loosely_typed() {
 
 #[test]
 fn a_response_may_be_form_encoded() {
-    let (service, broker) = with_service("emqx", "", RULES);
+    let (service, broker) = start_with_login_service("emqx", "", RULES);
     for (is_superuser, expected) in [(false, &["open/a"][..]), (true, &["open/a", "b"])] {
         service.respond("/", 200, format!("result=allow&is_superuser={is_superuser}"));
-        assert_eq!(writable_topics(&mut connect(&broker, "c", "pw"), &["open/a", "b"]), expected);
+        assert_eq!(writable_topics(&mut connect_as_ann(&broker, "c", "pw"), &["open/a", "b"]), expected);
     }
     for (body, code) in
         [("result=deny", 0x86), ("result=ignore", 0x86), ("is_superuser=true", CLOSED), ("result=allow&acl=a", CLOSED)]
     {
         service.respond("/", 200, body);
-        assert_eq!(login(&broker, "c", "ann", "pw"), code, "{body}");
+        assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), code, "{body}");
     }
 }
 
 #[test]
 fn rules_are_relative_to_the_mount_point() {
-    let (service, broker) = with_service("emqx", "mount_point = 't/%u/'", RULES);
+    let (service, broker) = start_with_login_service("emqx", "mount_point = 't/%u/'", RULES);
     let rule = |permission, topic| json!({"permission": permission, "action": "all", "topic": topic});
     for acl in [
         json!({"all": ["a/${clientid}"]}),
@@ -142,8 +143,8 @@ fn rules_are_relative_to_the_mount_point() {
         // A deny that was written for the full topic still holds.
         json!([rule("deny", "t/ann/a/secret"), rule("allow", "a/#")]),
     ] {
-        allow(&service, json!({"acl": acl}));
-        let (mut client, topics) = (connect(&broker, "c", "pw"), ["a/c", "a/secret", "b"]);
+        respond_with_allow(&service, json!({"acl": acl}));
+        let (mut client, topics) = (connect_as_ann(&broker, "c", "pw"), ["a/c", "a/secret", "b"]);
         assert_eq!(topics.map(|filter| client.subscribe(filter, 1)), [1, 0x87, 0x87], "{acl}");
         assert_eq!(writable_topics(&mut client, &topics), ["a/c"], "{acl}");
         assert_eq!(client.expect_publish().topic, "a/c");
@@ -152,14 +153,14 @@ fn rules_are_relative_to_the_mount_point() {
 
 #[test]
 fn clientid_override_applies_to_sessions_and_rules() {
-    let (service, broker) = with_service("emqx", "", "");
-    allow(&service, json!({"clientid_override": "pump", "acl": {"pub": ["${clientid}"]}}));
-    let mut first = connect(&broker, "sent", "pw");
+    let (service, broker) = start_with_login_service("emqx", "", "");
+    respond_with_allow(&service, json!({"clientid_override": "pump", "acl": {"pub": ["${clientid}"]}}));
+    let mut first = connect_as_ann(&broker, "sent", "pw");
     assert_eq!(writable_topics(&mut first, &["sent", "pump"]), ["pump"]);
-    allow(&service, json!({"clientid_override": ""}));
-    connect(&broker, "sent", "pw");
+    respond_with_allow(&service, json!({"clientid_override": ""}));
+    connect_as_ann(&broker, "sent", "pw");
     first.ping();
-    connect(&broker, "pump", "pw");
+    connect_as_ann(&broker, "pump", "pw");
     first.expect_disconnect(&[0x8e]);
 }
 
@@ -170,10 +171,10 @@ fn a_field_that_cannot_be_enforced_fails_the_login() {
         ("expire_at", json!(in_seconds(600)), json!(in_seconds(600) * 1_000), "not milliseconds"),
         ("clientid_override", json!("hub"), json!("$bridge/hub"), "assigned client ID is not valid"),
     ] {
-        let (service, broker) = with_service("emqx", "", "");
+        let (service, broker) = start_with_login_service("emqx", "", "");
         for (value, code) in [(valid, 0), (invalid, CLOSED)] {
-            allow(&service, json!({field: value}));
-            assert_eq!(login(&broker, "c", "ann", "pw"), code, "{field}: {value}");
+            respond_with_allow(&service, json!({field: value}));
+            assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), code, "{field}: {value}");
         }
         broker.wait_log(&[cause]);
     }

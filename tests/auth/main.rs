@@ -23,13 +23,13 @@ const RULES: &str = "[access]\nrules = \"{folder}/rules\"\n";
 const SECRET: &str = "a secret that signs tokens";
 
 /// Starts a broker with these lines in `[auth]`.
-fn start(auth: &str, files: &[(&str, &str)]) -> Broker {
+fn start_with_auth(auth: &str, files: &[(&str, &str)]) -> Broker {
     Broker::configured(&format!("{LISTENER}[auth]\n{auth}"), files)
 }
 
-/// Starts a login service, and a broker that does not cache its responses. The rules file applies only if `lines`, which
-/// follow `[auth]`, contain [`RULES`].
-fn with_service(format: &str, listener: &str, lines: &str) -> (HttpServer, Broker) {
+/// Starts a login service, and a broker that does not cache its responses. The rules file applies only if `lines`,
+/// which follow `[auth]`, contain [`RULES`].
+fn start_with_login_service(format: &str, listener: &str, lines: &str) -> (HttpServer, Broker) {
     let service = HttpServer::start(None);
     let auth = format!("http_url = '{}/'\nhttp_format = '{format}'\nhttp_cache = '0s'", service.origin);
     let config = format!("{LISTENER}{listener}\n[auth]\n{auth}\n{lines}");
@@ -38,18 +38,18 @@ fn with_service(format: &str, listener: &str, lines: &str) -> (HttpServer, Broke
 
 /// Publishes to `x`, and returns the topic on which the observer receives the message.
 #[track_caller]
-fn full_topic(client: &mut Client, observer: &mut Client) -> String {
+fn observe_full_topic(client: &mut Client, observer: &mut Client) -> String {
     assert_eq!((observer.subscribe("#", 1), client.publish("x", "where", 1)), (1, 0));
     observer.expect_payload("where").topic
 }
 
 /// Tries to connect with these credentials, and returns the reason code of CONNACK.
-fn login(broker: &Broker, client_id: &str, user: &str, password: &str) -> u8 {
+fn login_reason_code(broker: &Broker, client_id: &str, user: &str, password: &str) -> u8 {
     Connect::v5(client_id).user(user, Some(password.as_bytes())).open_any(broker).1
 }
 
 #[track_caller]
-fn connect(broker: &Broker, client_id: &str, password: &str) -> Client {
+fn connect_as_ann(broker: &Broker, client_id: &str, password: &str) -> Client {
     Connect::v5(client_id).user("ann", Some(password.as_bytes())).open(broker)
 }
 
@@ -59,7 +59,7 @@ fn writable_topics<'t>(client: &mut Client, topics: &[&'t str]) -> Vec<&'t str> 
 }
 
 /// Valid claims with `changes` applied. A null value removes a claim.
-fn claims(changes: &Value) -> Value {
+fn claims_with(changes: &Value) -> Value {
     let mut claims = json!({"sub": "ann", "iss": "tests", "aud": "mqtt", "exp": in_seconds(3_600)});
     let fields = claims.as_object_mut().unwrap();
     fields.extend(changes.as_object().unwrap().clone());
@@ -68,12 +68,12 @@ fn claims(changes: &Value) -> Value {
 }
 
 fn signed_token(changes: &Value) -> String {
-    token(SECRET, &claims(changes).to_string())
+    token(SECRET, &claims_with(changes).to_string())
 }
 
 /// Runs `nightjar`, asserts that it succeeds, and returns its standard output and standard error.
 #[track_caller]
-fn nightjar(broker: &Broker, arguments: &[&str]) -> String {
+fn run_nightjar(broker: &Broker, arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     let output = command.args(arguments).arg("--data").arg(broker.data()).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();

@@ -1,7 +1,7 @@
 //! Comments in the rules file, and warnings about its rules.
 
 use crate::support::Broker;
-use crate::{LISTENER, RULES, nightjar, writable_topics};
+use crate::{LISTENER, RULES, run_nightjar, writable_topics};
 
 #[test]
 fn comments_grant_nothing_and_ineffective_rules_are_reported() {
@@ -11,7 +11,7 @@ fn comments_grant_nothing_and_ineffective_rules_are_reported() {
     assert_eq!(writable_topics(&mut broker.v5("guest"), &["public/a", "door", "lobby"]), ["public/a"]);
     broker.wait_log(&["WARN", "rules:2: this deny rule is shadowed"]);
     for command in [&["check-config", "--config", broker.config_path().to_str().unwrap()][..], &["ctl", "reload"]] {
-        let output = nightjar(&broker, command);
+        let output = run_nightjar(&broker, command);
         assert!(output.matches("is shadowed").count() == 20 && output.contains("5 more warnings"), "{output}");
     }
 }
@@ -21,6 +21,6 @@ fn a_reload_that_removes_the_rules_warns() {
     let broker = Broker::configured(&format!("{LISTENER}{RULES}"), &[("rules", "allow anonymous to publish on a\n")]);
     let config = std::fs::read_to_string(broker.config_path()).unwrap();
     std::fs::write(broker.config_path(), config.replace("\nrules =", "\n# rules =")).unwrap();
-    assert!(nightjar(&broker, &["ctl", "reload"]).contains("the access rules were removed"));
-    assert!(!nightjar(&broker, &["ctl", "reload"]).contains("removed"));
+    assert!(run_nightjar(&broker, &["ctl", "reload"]).contains("the access rules were removed"));
+    assert!(!run_nightjar(&broker, &["ctl", "reload"]).contains("removed"));
 }

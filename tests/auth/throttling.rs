@@ -3,7 +3,7 @@
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::{Authority, in_seconds, password_line};
 use crate::support::{Broker, Connect, Stream};
-use crate::{LISTENER, SECRET, login, signed_token, start};
+use crate::{LISTENER, SECRET, login_reason_code, signed_token, start_with_auth};
 use serde_json::json;
 
 #[test]
@@ -13,11 +13,11 @@ fn two_hundred_stale_devices_do_not_lock_out_valid_clients() {
     let service = HttpServer::start(None);
     for method in ["password_file = \"{folder}/passwords\"".to_owned(), format!("http_url = \"{}/\"", service.origin)] {
         for shared_name in [false, true] {
-            let broker = start(&method, &[("passwords", &passwords)]);
+            let broker = start_with_auth(&method, &[("passwords", &passwords)]);
             let login = |device: usize, password: &str| {
                 service.respond("/", 200, json!({"allow": password == "current"}));
                 let id = device.to_string();
-                login(&broker, &id, if shared_name { "fleet" } else { &id }, password)
+                login_reason_code(&broker, &id, if shared_name { "fleet" } else { &id }, password)
             };
             for round in 0..3 {
                 (0..200).for_each(|device| assert_eq!(login(device, &format!("old{device}")), 0x86));
@@ -52,9 +52,9 @@ fn tokens_and_certificates_are_verified_while_their_address_is_throttled() {
 
 #[test]
 fn expired_tokens_are_not_counted_as_guesses() {
-    let broker = start(&format!("backoff_after = 1\njwt_secret = \"{SECRET}\""), &[]);
+    let broker = start_with_auth(&format!("backoff_after = 1\njwt_secret = \"{SECRET}\""), &[]);
     for age in 100..300 {
-        assert_eq!(login(&broker, "pump", "jwt", &signed_token(&json!({"exp": in_seconds(-age)}))), 0x86);
+        assert_eq!(login_reason_code(&broker, "pump", "jwt", &signed_token(&json!({"exp": in_seconds(-age)}))), 0x86);
     }
-    assert_eq!(login(&broker, "pump", "jwt", &signed_token(&json!({}))), 0);
+    assert_eq!(login_reason_code(&broker, "pump", "jwt", &signed_token(&json!({}))), 0);
 }

@@ -2,11 +2,14 @@
 
 use crate::support::Broker;
 use crate::support::secrets::{in_seconds, token};
-use crate::{RULES, SECRET, claims, connect, full_topic, login, nightjar, signed_token, writable_topics};
+use crate::{
+    RULES, SECRET, claims_with, connect_as_ann, login_reason_code, observe_full_topic, run_nightjar, signed_token,
+    writable_topics,
+};
 use serde_json::{Value, json};
 
-fn start(auth: &str, rules: &str) -> Broker {
-    crate::start(&format!("jwt_secret = \"{SECRET}\"\n{auth}"), &[("rules", rules)])
+fn start_with_jwt(auth: &str, rules: &str) -> Broker {
+    crate::start_with_auth(&format!("jwt_secret = \"{SECRET}\"\n{auth}"), &[("rules", rules)])
 }
 
 #[test]
@@ -14,22 +17,22 @@ fn a_configured_claim_that_is_missing_grants_nothing() {
     for setting in
         ["jwt_publish_claim = \"acl.pbu\"", "jwt_subscribe_claim = \"subscribe\"", "jwt_acl_claim = \"acls\""]
     {
-        let broker = start(setting, "");
-        let mut client = connect(&broker, "c", &signed_token(&json!({"acl": {"pub": ["a"]}})));
+        let broker = start_with_jwt(setting, "");
+        let mut client = connect_as_ann(&broker, "c", &signed_token(&json!({"acl": {"pub": ["a"]}})));
         assert_eq!((client.publish("a", "x", 1), client.subscribe("a", 1)), (0x87, 0x87), "{setting}");
         broker.wait_log(&["WARN", "lacks the configured permission claim"]);
     }
-    assert_eq!(connect(&start("", ""), "c", &signed_token(&json!({}))).subscribe("#", 1), 1);
+    assert_eq!(connect_as_ann(&start_with_jwt("", ""), "c", &signed_token(&json!({}))).subscribe("#", 1), 1);
 }
 
 #[test]
 fn claims_may_be_nested_and_have_dots_in_their_names() {
     let auth =
         format!("jwt_publish_claim = \"acl.pub\"\njwt_groups_claim = \"https://example.org/mqtt.roles\"\n{RULES}");
-    let broker = start(&auth, "allow group ops to publish on ops");
+    let broker = start_with_jwt(&auth, "allow group ops to publish on ops");
     let token =
         signed_token(&json!({"acl": {"pub": ["up/${clientid}"]}, "https://example.org/mqtt": {"roles": ["ops"]}}));
-    assert_eq!(writable_topics(&mut connect(&broker, "c", &token), &["up/c", "up/d", "ops"]), ["up/c", "ops"]);
+    assert_eq!(writable_topics(&mut connect_as_ann(&broker, "c", &token), &["up/c", "up/d", "ops"]), ["up/c", "ops"]);
 }
 
 #[test]
@@ -41,18 +44,19 @@ fn both_acl_formats_of_emqx_are_enforced() {
         {"permission": "allow", "action": "subscribe", "topic": "eq t/#"},
     ]}));
     for (setting, rules) in [("rules", "allow everyone to all on open/#"), ("mosquitto_acl", "pattern open/#")] {
-        let broker = start(&format!("jwt_acl_claim = \"acl\"\n[access]\n{setting} = \"{{folder}}/rules\""), rules);
+        let broker =
+            start_with_jwt(&format!("jwt_acl_claim = \"acl\"\n[access]\n{setting} = \"{{folder}}/rules\""), rules);
         let topics = ["t/ann", "t/bob", "open/c", "open/c/d", "other"];
         let object = signed_token(&json!({"acl": {"all": ["t/${username}"]}}));
-        assert_eq!(writable_topics(&mut connect(&broker, "c", &object), &topics), ["t/ann"]);
-        assert_eq!(connect(&broker, "c/d", &list).publish("open/c/d", "x", 1), 0x87);
-        let mut client = connect(&broker, "c", &list);
+        assert_eq!(writable_topics(&mut connect_as_ann(&broker, "c", &object), &topics), ["t/ann"]);
+        assert_eq!(connect_as_ann(&broker, "c/d", &list).publish("open/c/d", "x", 1), 0x87);
+        let mut client = connect_as_ann(&broker, "c", &list);
         assert_eq!(writable_topics(&mut client, &topics), ["t/ann", "t/bob", "open/c/d"]);
         assert_eq!((client.retain("t/1", "x", 1), client.publish("t/1", "x", 2)), (0x87, 0x87));
         assert_eq!((client.subscribe("t/#", 1), client.publish("t/1", "delivered", 1)), (1, 0));
         client.expect_payload("delivered");
         for rule in [json!({"permission": "Deny", "action": "all", "topic": "#"}), json!("#")] {
-            assert_eq!(login(&broker, "c", "", &signed_token(&json!({"acl": [rule]}))), 0x86);
+            assert_eq!(login_reason_code(&broker, "c", "", &signed_token(&json!({"acl": [rule]}))), 0x86);
         }
     }
 }
@@ -61,9 +65,9 @@ fn both_acl_formats_of_emqx_are_enforced() {
 fn the_binding_to_the_client_identifier_is_a_setting() {
     let tokens = [json!({}), json!({"client_id": "c"}), json!({"client_id": "app", "scope": "mqtt", "device": "c"})];
     for (setting, accepted) in [("auto", [true, true, false]), ("none", [true; 3]), ("device", [false, false, true])] {
-        let broker = start(&format!("jwt_client_id_claim = \"{setting}\""), "");
+        let broker = start_with_jwt(&format!("jwt_client_id_claim = \"{setting}\""), "");
         assert_eq!(
-            tokens.each_ref().map(|token| login(&broker, "c", "", &signed_token(token)) == 0),
+            tokens.each_ref().map(|token| login_reason_code(&broker, "c", "", &signed_token(token)) == 0),
             accepted,
             "{setting}"
         );
@@ -79,21 +83,28 @@ fn a_token_needs_one_of_the_audiences() {
         ("'web,app'", [false, false, true, false, false]),
         ("'any'", [true; 5]),
     ] {
-        let broker = start(&format!("jwt_audience = {setting}"), "");
-        assert_eq!(tokens.each_ref().map(|token| login(&broker, "c", "", token) == 0), accepted, "{setting}");
+        let broker = start_with_jwt(&format!("jwt_audience = {setting}"), "");
+        assert_eq!(
+            tokens.each_ref().map(|token| login_reason_code(&broker, "c", "", token) == 0),
+            accepted,
+            "{setting}"
+        );
     }
 }
 
 #[test]
 fn a_configured_mount_point_claim_is_required() {
-    let broker = start("jwt_mount_point_claim = 'org.id'", "");
+    let broker = start_with_jwt("jwt_mount_point_claim = 'org.id'", "");
     let token_for = |tenant: &Value| signed_token(&json!({"org": {"id": tenant}}));
-    let mut observer = connect(&broker, "observer", &token_for(&json!(7)));
+    let mut observer = connect_as_ann(&broker, "observer", &token_for(&json!(7)));
     for (tenant, topic) in [("7", "x"), ("7/a", "a/x"), ("7/b/", "b/x")] {
-        assert_eq!(full_topic(&mut connect(&broker, "c", &token_for(&tenant.into())), &mut observer), topic);
+        assert_eq!(
+            observe_full_topic(&mut connect_as_ann(&broker, "c", &token_for(&tenant.into())), &mut observer),
+            topic
+        );
     }
     for invalid in json!([null, "", true, ["a"], "+", "a/#", "$SYS", "%c"]).as_array().unwrap() {
-        assert_eq!(login(&broker, "c", "", &token_for(invalid)), 0x86, "{invalid}");
+        assert_eq!(login_reason_code(&broker, "c", "", &token_for(invalid)), 0x86, "{invalid}");
     }
     broker.wait_log(&["refused", "org.id", "mount point"]);
 }
@@ -105,15 +116,15 @@ fn only_the_configured_claim_makes_a_superuser() {
     for (setting, allowed) in
         [("jwt_superuser_claim = 'is_superuser'", [true, true, false, false, false]), ("", [false; 5])]
     {
-        let broker = start(&format!("{setting}\n{RULES}"), "deny everyone to all on secret");
-        let may_subscribe = |token: &String| connect(&broker, "c", token).subscribe("secret", 1) == 1;
+        let broker = start_with_jwt(&format!("{setting}\n{RULES}"), "deny everyone to all on secret");
+        let may_subscribe = |token: &String| connect_as_ann(&broker, "c", token).subscribe("secret", 1) == 1;
         assert_eq!(tokens.each_ref().map(may_subscribe), allowed, "{setting}");
     }
 }
 
 #[test]
 fn the_log_and_explain_give_the_reason_for_a_refusal() {
-    let broker = start("jwt_issuer = \"tests\"\njwt_audience = \"mqtt\"", "");
+    let broker = start_with_jwt("jwt_issuer = \"tests\"\njwt_audience = \"mqtt\"", "");
     for (number, (token, reason)) in (0..).zip([
         (signed_token(&json!({"exp": in_seconds(-600)})), "has expired"),
         (signed_token(&json!({"nbf": in_seconds(600)})), "not valid yet"),
@@ -123,15 +134,15 @@ fn the_log_and_explain_give_the_reason_for_a_refusal() {
         (signed_token(&json!({"iss": "other"})), "issuer does not match"),
         (signed_token(&json!({"sub": null})), "auth.jwt_user_claim"),
         (signed_token(&json!({"client_id": "app"})), "auth.jwt_client_id_claim"),
-        (token("another secret", &claims(&json!({})).to_string()), "signature is invalid"),
+        (token("another secret", &claims_with(&json!({})).to_string()), "signature is invalid"),
         (crate::providers::SigningKey::ed25519("k").sign("JWT", &json!({})), "unknown key"),
         (format!("Bearer {}", signed_token(&json!({}))), "without the prefix"),
         ("opaque".to_owned(), "contain no JWT"),
     ]) {
         let client_id = format!("device{number:02}");
-        assert_eq!(login(&broker, &client_id, "jwt", &token), 0x86);
+        assert_eq!(login_reason_code(&broker, &client_id, "jwt", &token), 0x86);
         assert!(!broker.wait_log(&["refused", &client_id, reason]).contains("eyJ"));
-        let explained = nightjar(&broker, &["ctl", "explain", &client_id]);
+        let explained = run_nightjar(&broker, &["ctl", "explain", &client_id]);
         assert!(explained.contains(reason), "{reason}: {explained}");
     }
 }

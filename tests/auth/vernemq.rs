@@ -2,21 +2,21 @@
 
 use crate::support::Connect;
 use crate::support::http_server::HttpServer;
-use crate::{connect, login, with_service};
+use crate::{connect_as_ann, login_reason_code, start_with_login_service};
 use serde_json::{Value, json};
 
-const DEFAULT_TREE: &str = "mount_point = 'default/'";
+const DEFAULT_MOUNT_POINT_SETTING: &str = "mount_point = 'default/'";
 
-fn allow(service: &HttpServer, modifiers: &Value) {
+fn respond_with_modifiers(service: &HttpServer, modifiers: &Value) {
     service.respond("/", 200, json!({"result": "ok", "modifiers": modifiers}));
 }
 
 #[test]
 fn each_mountpoint_has_its_own_topics_and_client_ids() {
-    let (service, broker) = with_service("vernemq", DEFAULT_TREE, "");
+    let (service, broker) = start_with_login_service("vernemq", DEFAULT_MOUNT_POINT_SETTING, "");
     let mut clients = ["", "a", "ab"].map(|tree| {
-        allow(&service, &json!({"mountpoint": tree}));
-        let mut client = connect(&broker, "sensor-1", "pw");
+        respond_with_modifiers(&service, &json!({"mountpoint": tree}));
+        let mut client = connect_as_ann(&broker, "sensor-1", "pw");
         assert_eq!(client.subscribe("#", 1), 1);
         (tree, client)
     });
@@ -31,8 +31,8 @@ fn each_mountpoint_has_its_own_topics_and_client_ids() {
         (json!({"subscriber_id": {"mountpoint": "a", "client_id": "sensor-1"}}), a),
         (json!({"mountpoint": "ab", "client_id": "sensor-1"}), ab),
     ] {
-        allow(&service, &modifiers);
-        connect(&broker, "other", "pw");
+        respond_with_modifiers(&service, &modifiers);
+        connect_as_ann(&broker, "other", "pw");
         replaced.expect_disconnect(&[0x8e]);
     }
     default.ping();
@@ -47,12 +47,12 @@ fn the_listener_must_enforce_each_restriction() {
         ("publish_rate = 10", "max_message_rate", json!(10), json!(9), "a publish_rate"),
         ("", "mountpoint", json!(""), json!("a"), "a different mount_point"),
         ("mount_point = '%u/'", "mountpoint", json!(""), json!("a"), "a different mount_point"),
-        (DEFAULT_TREE, "mountpoint", json!("def"), json!("default"), "a different mount_point"),
+        (DEFAULT_MOUNT_POINT_SETTING, "mountpoint", json!("def"), json!("default"), "a different mount_point"),
     ] {
-        let (service, broker) = with_service("vernemq", listener, "");
+        let (service, broker) = start_with_login_service("vernemq", listener, "");
         for (value, code) in [(accepted, 0), (refused, 0x87)] {
-            allow(&service, &json!({modifier: value}));
-            assert_eq!(login(&broker, "c", "ann", "pw"), code, "{listener}: {modifier} {value}");
+            respond_with_modifiers(&service, &json!({modifier: value}));
+            assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), code, "{listener}: {modifier} {value}");
         }
         broker.wait_log(&[modifier, advice]);
     }
@@ -60,14 +60,14 @@ fn the_listener_must_enforce_each_restriction() {
 
 #[test]
 fn an_unknown_or_invalid_modifier_fails_the_login() {
-    let (service, broker) = with_service("vernemq", DEFAULT_TREE, "");
+    let (service, broker) = start_with_login_service("vernemq", DEFAULT_MOUNT_POINT_SETTING, "");
     let harmless = json!([null, [], {}, {"retry_interval": 20, "allow_publish": false}]);
     let invalid = json!([{"max_topics": 1}, {"mountpoint": "a/b"}, {"mountpoint": "+"}, {"subscriber_id": ["a", "c"]},
         {"max_message_size": "small"}, [{"mountpoint": "a"}]]);
     for (cases, code) in [(harmless, 0), (invalid, Connect::CLOSED)] {
         for modifiers in cases.as_array().unwrap() {
-            allow(&service, modifiers);
-            assert_eq!(login(&broker, "c", "ann", "pw"), code, "{modifiers}");
+            respond_with_modifiers(&service, modifiers);
+            assert_eq!(login_reason_code(&broker, "c", "ann", "pw"), code, "{modifiers}");
         }
     }
     broker.wait_log(&["max_topics", "is not supported"]);

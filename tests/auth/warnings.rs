@@ -1,13 +1,13 @@
 //! Warnings about mount points, and about each source of rules.
 
 use crate::support::Broker;
-use crate::{LISTENER, RULES, SECRET, connect, nightjar, signed_token, with_service};
+use crate::{LISTENER, RULES, SECRET, connect_as_ann, run_nightjar, signed_token, start_with_login_service};
 use serde_json::json;
 
-const MOUNTED: &str = "mount_point = 't/%u/'\n[mqtt]\nqueue_prefix = true\ndelayed_publish = true\n";
-const DENY: &str = "deny everyone to all on t/+/secret";
-/// Filters for a [`MOUNTED`] listener, each with a substring of its expected warning, if any.
-const FILTERS: [(&str, Option<&str>); 6] = [
+const MOUNT_POINT_CONFIG: &str = "mount_point = 't/%u/'\n[mqtt]\nqueue_prefix = true\ndelayed_publish = true\n";
+const DENY_RULE: &str = "deny everyone to all on t/+/secret";
+/// Filters for a [`MOUNT_POINT_CONFIG`] listener, each with a substring of its expected warning, if any.
+const FILTERS_WITH_WARNINGS: [(&str, Option<&str>); 6] = [
     ("t/%u/data/#", None),
     ("+/ann/state", None),
     ("data/#", Some("including the mount point")),
@@ -27,7 +27,7 @@ fn assert_warning(output: &str, expected: Option<&str>, case: &str) {
 fn check_config(lines: &str, rules: &str) -> String {
     let broker = Broker::prepare_with_config(&format!("{LISTENER}{lines}"), &[]);
     broker.write("rules", rules);
-    nightjar(&broker, &["check-config", "--config", broker.config_path().to_str().unwrap()])
+    run_nightjar(&broker, &["check-config", "--config", broker.config_path().to_str().unwrap()])
 }
 
 #[test]
@@ -49,8 +49,8 @@ fn likely_mistakes_in_a_mount_point_are_reported() {
 #[test]
 fn filters_in_files_that_cannot_match_are_reported() {
     for (setting, rule) in [("rules", "allow everyone to all on"), ("mosquitto_acl", "pattern readwrite")] {
-        let config = format!("{MOUNTED}[access]\n{setting} = '{{folder}}/rules'\n");
-        for (filter, expected) in FILTERS {
+        let config = format!("{MOUNT_POINT_CONFIG}[access]\n{setting} = '{{folder}}/rules'\n");
+        for (filter, expected) in FILTERS_WITH_WARNINGS {
             let line = format!("{rule} {filter}");
             assert_warning(&check_config(&config, &line), expected, &line);
         }
@@ -77,11 +77,14 @@ fn overridden_lines_in_a_mosquitto_acl_are_reported() {
 fn ctl(broker: &Broker, line: &str) -> String {
     let password = format!("--password-file={}/password", broker.scratch().display());
     let words = line.split(' ').map(|word| if word == "PASSWORD" { &password } else { word });
-    nightjar(broker, &["ctl"].into_iter().chain(words).collect::<Vec<_>>())
+    run_nightjar(broker, &["ctl"].into_iter().chain(words).collect::<Vec<_>>())
 }
 
-fn with_role() -> Broker {
-    let broker = Broker::configured(&format!("{LISTENER}{MOUNTED}{RULES}"), &[("rules", DENY), ("password", SECRET)]);
+fn start_with_role() -> Broker {
+    let broker = Broker::configured(
+        &format!("{LISTENER}{MOUNT_POINT_CONFIG}{RULES}"),
+        &[("rules", DENY_RULE), ("password", SECRET)],
+    );
     for line in ["user init admin PASSWORD", "role add device", "user add ann --role device PASSWORD"] {
         ctl(&broker, line);
     }
@@ -90,8 +93,8 @@ fn with_role() -> Broker {
 
 #[test]
 fn filters_in_roles_that_cannot_match_are_reported() {
-    let mut broker = with_role();
-    for (filter, expected) in FILTERS {
+    let mut broker = start_with_role();
+    for (filter, expected) in FILTERS_WITH_WARNINGS {
         assert_warning(&ctl(&broker, &format!("role allow device publish {filter}")), expected, filter);
     }
     assert_warning(&ctl(&broker, "role allow device subscribe $share/g/t/%u/a"), None, "a shared subscription");
@@ -102,7 +105,7 @@ fn filters_in_roles_that_cannot_match_are_reported() {
 #[test]
 fn a_deny_that_a_role_overrides_is_reported_until_it_is_fixed() {
     const WARNING: &str = "rules:1: this deny is overridden for user ann";
-    let broker = with_role();
+    let broker = start_with_role();
     for (line, warns) in [
         ("reload", false),
         ("role allow device publish t/%u/#", true),
@@ -125,13 +128,14 @@ fn expect_credentials_warning(broker: &Broker, client_id: &str, part: &str) {
 
 #[test]
 fn mistakes_in_a_token_are_reported() {
-    let config = format!("{LISTENER}{MOUNTED}{RULES}[auth]\njwt_secret = '{SECRET}'");
-    let correct: Vec<_> = FILTERS.iter().filter(|(_, warning)| warning.is_none()).map(|(filter, _)| filter).collect();
-    let mistakes = FILTERS.into_iter().filter_map(|(filter, warning)| Some((filter, warning?)));
+    let config = format!("{LISTENER}{MOUNT_POINT_CONFIG}{RULES}[auth]\njwt_secret = '{SECRET}'");
+    let correct: Vec<_> =
+        FILTERS_WITH_WARNINGS.iter().filter(|(_, warning)| warning.is_none()).map(|(filter, _)| filter).collect();
+    let mistakes = FILTERS_WITH_WARNINGS.into_iter().filter_map(|(filter, warning)| Some((filter, warning?)));
     for (filter, warning) in mistakes.chain([("t/ann/#", "rules:1: this deny is overridden")]) {
-        let broker = Broker::configured(&config, &[("rules", DENY)]);
-        connect(&broker, "correct", &signed_token(&json!({"publish": correct})));
-        connect(&broker, "mistaken", &signed_token(&json!({"publish": [filter]})));
+        let broker = Broker::configured(&config, &[("rules", DENY_RULE)]);
+        connect_as_ann(&broker, "correct", &signed_token(&json!({"publish": correct})));
+        connect_as_ann(&broker, "mistaken", &signed_token(&json!({"publish": [filter]})));
         expect_credentials_warning(&broker, "mistaken", warning);
     }
 }
@@ -144,10 +148,10 @@ fn mistakes_in_a_response_are_reported() {
         (("t", "data"), "no final slash"),
         (("t/{user}/", "data"), "is used literally"),
     ] {
-        let (service, broker) = with_service("emqx", "", "");
+        let (service, broker) = start_with_login_service("emqx", "", "");
         for (client_id, (prefix, filter)) in [("correct", ("t/", "data")), ("mistaken", mistake)] {
             service.respond("/", 200, json!({"result": "allow", "mountpoint": prefix, "acl": {"pub": [filter]}}));
-            connect(&broker, client_id, "pw");
+            connect_as_ann(&broker, client_id, "pw");
         }
         expect_credentials_warning(&broker, "mistaken", warning);
     }

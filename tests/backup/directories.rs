@@ -1,7 +1,7 @@
 //! The effect of a restore or an import on the target directory and on unrelated files in it.
 
 use crate::support::{Broker, Disk, missing, need, secs};
-use crate::{back_up, run, run_failing, run_ok, write_lines};
+use crate::{back_up, run_failing, run_nightjar, run_ok, write_lines};
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -25,9 +25,9 @@ fn restart_and_expect_retained(broker: &mut Broker) {
 }
 
 /// Lists a directory recursively.
-fn entries(directory: &Path) -> Vec<PathBuf> {
+fn list_recursively(directory: &Path) -> Vec<PathBuf> {
     let own = fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path());
-    let mut all: Vec<_> = own.flat_map(|path| entries(&path).into_iter().chain([path])).collect();
+    let mut all: Vec<_> = own.flat_map(|path| list_recursively(&path).into_iter().chain([path])).collect();
     all.sort();
     all
 }
@@ -59,12 +59,12 @@ fn restore_and_import_keep_unrelated_files() {
     };
     let foreign = broker.scratch().join("foreign");
     fill(&foreign);
-    let before = entries(&foreign);
+    let before = list_recursively(&foreign);
     for (command, input) in [("restore", &file), ("import", &lines)] {
         assert!(run_failing(1, &[&"store", &command, input, &"--data", &foreign]).contains("contains \"cluster\""));
     }
     assert!(run_failing(1, &[&"store", &"set-aside", &"--data", &foreign]).contains("not a data directory"));
-    assert_eq!(entries(&foreign), before);
+    assert_eq!(list_recursively(&foreign), before);
 
     // The data directory of a broker that has stored nothing also accepts a restore.
     let mut unused = Broker::start();
@@ -73,7 +73,7 @@ fn restore_and_import_keep_unrelated_files() {
     run_ok(&[&"store", &"restore", &unused.data().join("snapshot-monday.backup"), &"--data", &unused.data()]);
     run_ok(&[&"store", &"import", &lines, &"--data", &unused.data()]);
     restart_and_expect_retained(&mut unused);
-    assert!(names.iter().all(|name| unused.data().join(name).is_file()), "{:?}", entries(&unused.data()));
+    assert!(names.iter().all(|name| unused.data().join(name).is_file()), "{:?}", list_recursively(&unused.data()));
 }
 
 #[test]
@@ -139,10 +139,10 @@ fn files_created_as_root_belong_to_the_data_directory_owner() {
     fs::create_dir(data.join("backups")).unwrap();
     let kept = data.join("backups/monday");
     fs::rename(file, &kept).unwrap();
-    let all = || entries(&data).into_iter().chain([data.clone()]);
+    let all = || list_recursively(&data).into_iter().chain([data.clone()]);
     all().for_each(|path| chown(path, Some(owner), Some(owner)).unwrap());
     let check = |arguments: &[&dyn AsRef<std::ffi::OsStr>], code| {
-        let output = run(&[&[&"store" as _][..], arguments, &[&"--data", &data]].concat());
+        let output = run_nightjar(&[&[&"store" as _][..], arguments, &[&"--data", &data]].concat());
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         assert_eq!(all().find(|path| path.metadata().unwrap().uid() != owner), None, "{output:?}");
     };

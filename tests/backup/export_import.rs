@@ -1,13 +1,13 @@
 //! The JSON Lines export, and importing it.
 
 use crate::support::{Broker, Connect, Packet, Publish, Read, Will, prop, secs};
-use crate::{back_up, of_type, parse, run, run_failing, run_ok, start_imported, write_lines};
+use crate::{back_up, lines_of_type, parse_json_lines, run_failing, run_nightjar, run_ok, start_imported, write_lines};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs;
 
 /// A stopped broker with a retained message of each kind, and two sessions.
-pub(crate) fn stopped_broker() -> Broker {
+pub(crate) fn stopped_broker_with_data() -> Broker {
     let mut broker = Broker::start();
     for (id, filter) in [("reader", "orders/#"), ("other", "other/#")] {
         let mut client = Connect::v5(id).clean(false).expiry(7200).open(&broker);
@@ -27,7 +27,7 @@ pub(crate) fn stopped_broker() -> Broker {
 }
 
 /// Reads all retained messages through this client.
-pub(crate) fn retained(mut reader: crate::support::Client) -> BTreeMap<String, Vec<u8>> {
+pub(crate) fn read_retained_messages(mut reader: crate::support::Client) -> BTreeMap<String, Vec<u8>> {
     reader.subscribe("#", 0);
     let mut found = BTreeMap::new();
     while let Read::Packet(packet) = reader.read_packet(secs(1)) {
@@ -40,13 +40,13 @@ pub(crate) fn retained(mut reader: crate::support::Client) -> BTreeMap<String, V
 
 #[test]
 fn an_edited_export_can_be_imported() {
-    let broker = stopped_broker();
+    let broker = stopped_broker_with_data();
     let text = run_ok(&[&"store", &"export", &"--data", &broker.data()]);
-    let lines = parse(&text);
-    let queued = of_type(&lines, "queued");
+    let lines = parse_json_lines(&text);
+    let queued = lines_of_type(&lines, "queued");
     let order = queued.iter().find(|line| line["client_id"] == "reader").unwrap();
     assert_eq!((order["topic"].as_str(), order["payload"].as_str()), (Some("orders/7"), Some("three blue chairs")));
-    let kept = of_type(&lines, "retained");
+    let kept = lines_of_type(&lines, "retained");
     let find = |topic: &str| kept.iter().find(|line| line["topic"] == topic).unwrap();
     assert_eq!((find("sensors/1")["payload"].as_str(), find("sensors/1")["qos"].as_u64()), (Some("21.5 °C"), Some(1)));
     assert_eq!(find("sensors/1")["user_properties"][0][1], "attic");
@@ -66,22 +66,22 @@ fn an_edited_export_can_be_imported() {
     reader.expect_payload("four red ones");
     new.v5("p").publish("orders/8", "next", 1);
     reader.expect_payload("next");
-    let found = retained(new.v5("r"));
+    let found = read_retained_messages(new.v5("r"));
     assert_eq!(found.keys().collect::<Vec<_>>(), ["doors/1", "sensors/1", "sensors/2"]);
     assert_eq!(found["sensors/2"], [0, 159, 146, 150]);
 }
 
 #[test]
 fn export_and_import_filter_by_client_and_topic() {
-    let mut broker = stopped_broker();
+    let mut broker = stopped_broker_with_data();
     broker.start_again();
     let file = broker.scratch().join("backup");
     back_up(&broker.data(), &file);
     let count = |arguments: &[&str]| {
         let mut all: Vec<&dyn AsRef<std::ffi::OsStr>> = vec![&"store", &"export", &"--backup", &file];
         arguments.iter().for_each(|argument| all.push(argument));
-        let lines = parse(&run_ok(&all));
-        ["retained", "session", "subscription", "queued"].map(|kind| of_type(&lines, kind).len())
+        let lines = parse_json_lines(&run_ok(&all));
+        ["retained", "session", "subscription", "queued"].map(|kind| lines_of_type(&lines, kind).len())
     };
     assert_eq!(count(&[]), [3, 2, 2, 2]);
     assert_eq!(count(&["--retained", "sensors/#"]), [2, 0, 0, 0]);
@@ -147,13 +147,13 @@ fn invalid_input_is_rejected_with_its_line_number() {
 
 #[test]
 fn an_import_into_existing_data_is_atomic() {
-    let mut broker = stopped_broker();
+    let mut broker = stopped_broker_with_data();
     // After the kill, the newest changes exist only in the journal.
     broker.start_again();
     broker.v5("p").retain("doors/2", "shut", 1);
     broker.kill();
     let (file, data) = (broker.scratch().join("lines"), broker.data());
-    let export = || parse(&run_ok(&[&"store", &"export", &"--data", &data])).split_off(1);
+    let export = || parse_json_lines(&run_ok(&[&"store", &"export", &"--data", &data])).split_off(1);
     let retain = |topic: &str, payload: &str| json!({"type": "retained", "topic": topic, "payload": payload});
     let queue =
         |client_id: &str| json!({"type": "queued", "client_id": client_id, "topic": "t", "payload": "more", "qos": 1});
@@ -174,7 +174,7 @@ fn an_import_into_existing_data_is_atomic() {
     broker.start_again();
     broker.v5("p").retain("new", "changed", 1);
     broker.crash();
-    let found = retained(broker.v5("r"));
+    let found = read_retained_messages(broker.v5("r"));
     let text = |topic: &str| String::from_utf8(found[topic].clone()).unwrap();
     assert_eq!(
         ["doors/1", "doors/2", "twice", "new", "sensors/1"].map(text),
@@ -194,7 +194,7 @@ fn the_expiry_of_a_will_is_an_interval() {
     let _client = Connect::v5("s").will(will).open(&broker);
     broker.kill();
     let export = run_ok(&[&"store", &"export", &"--data", &broker.data()]);
-    let will = of_type(&parse(&export), "session")[0]["will"].clone();
+    let will = lines_of_type(&parse_json_lines(&export), "session")[0]["will"].clone();
     assert!(will["expiry_seconds"] == 600 && will["expires_at"].is_null(), "{will}");
     let imported = start_imported(&export);
     let mut reader = imported.v5("r");
@@ -214,14 +214,14 @@ fn export_reports_omissions_and_an_unconfigured_bridge_queues_nothing() {
     crate::support::wait_until("the bridge has a session", secs(30), || broker.v5("p").publish("a/1", "x", 1) == 0);
     run_ok(&[&"ctl", &"--data", &data, &"user", &"init", &"admin", &"--password-file", &password]);
     broker.terminate();
-    let exported = run(&[&"store", &"export", &"--data", &data]);
+    let exported = run_nightjar(&[&"store", &"export", &"--data", &data]);
     let (export, output_text) =
         (String::from_utf8(exported.stdout).unwrap(), String::from_utf8(exported.stderr).unwrap());
     assert!(
         output_text.contains("users, groups and roles are not") && output_text.contains("no bridge settings"),
         "{output_text}"
     );
-    assert_eq!(of_type(&parse(&export), "queued")[0]["client_id"], "$bridge/hub");
+    assert_eq!(lines_of_type(&parse_json_lines(&export), "queued")[0]["client_id"], "$bridge/hub");
     let no_subscribers = 0x10;
     assert_eq!(start_imported(&export).v5("p").publish("a/1", "x", 1), no_subscribers);
 }

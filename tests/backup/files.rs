@@ -2,7 +2,7 @@
 
 use crate::support::broker::program;
 use crate::support::{Broker, Connect, list_files, secs, wait_until};
-use crate::{back_up, run, run_ok, start_restored};
+use crate::{back_up, run_nightjar, run_ok, start_restored};
 use nightjar_backup::{BackupError, Source, inspect_from};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
@@ -21,7 +21,7 @@ fn a_backup_file_is_private_and_a_failed_backup_leaves_no_file() {
     assert!(output_text.contains("0 sessions, 0 queued and 1 retained message"), "{output_text}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     broker.kill();
-    let refused = run(&[&"ctl", &"--data", &broker.data(), &"backup", &directory.join("none")]);
+    let refused = run_nightjar(&[&"ctl", &"--data", &broker.data(), &"backup", &directory.join("none")]);
     assert_eq!(refused.status.code(), Some(7), "{refused:?}");
     assert_eq!(list_files(&directory).len(), 1, "a failed backup leaves no file");
 }
@@ -57,7 +57,7 @@ fn a_corrupt_or_truncated_backup_is_rejected_with_the_offset() {
 
     fs::write(&damaged, &whole[..whole.len() - 1]).unwrap();
     let data = broker.scratch().join("new");
-    let refused = run(&[&"store", &"restore", &damaged, &"--data", &data]);
+    let refused = run_nightjar(&[&"store", &"restore", &damaged, &"--data", &data]);
     let output_text = String::from_utf8(refused.stderr).unwrap();
     assert!(refused.status.code() == Some(2) && output_text.contains("damaged or cut off at offset"), "{output_text}");
     assert!(!data.exists(), "the restore created no directory");

@@ -1,8 +1,8 @@
 //! `import --to`: publishing to another server, and reporting the messages that it rejects.
 
-use crate::export_import::{retained, stopped_broker};
+use crate::export_import::{read_retained_messages, stopped_broker_with_data};
 use crate::support::{Broker, Connect, Mosquitto, secs};
-use crate::{run, run_failing, run_ok, write_lines};
+use crate::{run_failing, run_nightjar, run_ok, write_lines};
 use serde_json::json;
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -14,7 +14,7 @@ fn address(port: u16) -> String {
 
 #[test]
 fn retained_messages_are_published_to_any_server() {
-    let broker = stopped_broker();
+    let broker = stopped_broker_with_data();
     let file = broker.scratch().join("lines");
     fs::write(&file, run_ok(&[&"store", &"export", &"--data", &broker.data()])).unwrap();
     let (nightjar, mosquitto, qos0_only) = (Broker::start(), Mosquitto::start(), Mosquitto::with("max_qos 0"));
@@ -22,7 +22,7 @@ fn retained_messages_are_published_to_any_server() {
         let output_text = run_ok(&[&"store", &"import", &file, &"--to", &address(port), &"--retained", &"sensors/#"]);
         assert!(output_text.contains("2 retained messages"), "{output_text}");
         assert_eq!(output_text.contains("QoS 0 only"), port == qos0_only.port(), "{output_text}");
-        let found = retained(Connect::v311("r").try_open(port, secs(5)).unwrap());
+        let found = read_retained_messages(Connect::v311("r").try_open(port, secs(5)).unwrap());
         assert_eq!(found["sensors/1"], "21.5 °C".as_bytes());
         assert_eq!(found.len(), 2, "{found:?}");
     }
@@ -49,13 +49,13 @@ fn rejected_messages_are_reported_and_do_not_block_the_import() {
         ("open/2", "x"),
     ];
     write_lines(&file, messages.map(retain));
-    let output = run(&[&"store", &"import", &file, &"--to", &address(port)]);
+    let output = run_nightjar(&[&"store", &"import", &file, &"--to", &address(port)]);
     let output_text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     for part in [": 2 retained", "1 were skipped", "3 were refused", "line 2, \"shut\"", "packet too large", "line 4, "]
     {
         assert!(output.status.code() == Some(1) && output_text.contains(part), "{part}: {output_text}");
     }
-    assert_eq!(retained(mosquitto.client(4, "r")).keys().collect::<Vec<_>>(), ["open/1", "open/2"]);
+    assert_eq!(read_retained_messages(mosquitto.client(4, "r")).keys().collect::<Vec<_>>(), ["open/1", "open/2"]);
 }
 
 /// Reads the body of the next packet, which must be shorter than 128 bytes.
@@ -93,7 +93,7 @@ fn import_reports_an_mqtt_3_fallback_and_the_progress_before_a_disconnect() {
                 read_body(&mut stream);
             }
         });
-        let output = run(&[&"store", &"import", &file, &"--to", &address(port)]);
+        let output = run_nightjar(&[&"store", &"import", &file, &"--to", &address(port)]);
         assert_eq!(output.status.success(), answers == 2, "{output:?}");
         let output_text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(expected.iter().all(|part| output_text.contains(part)), "{output_text}");

@@ -3,16 +3,16 @@
 use crate::cluster::Cluster;
 use crate::support::wire::{PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Client, Connect, Publish, prop, secs, wait_until};
-use crate::{back_up, of_type, parse, run_ok, start_imported, start_restored, write_lines};
+use crate::{back_up, lines_of_type, parse_json_lines, run_ok, start_imported, start_restored, write_lines};
 use serde_json::json;
 use std::path::Path;
 
-fn persistent(client_id: &str) -> Connect {
+fn persistent_connect(client_id: &str) -> Connect {
     Connect::v5(client_id).clean(false).expiry(3600).manual()
 }
 
-fn open(client_id: &str, port: u16) -> Client {
-    persistent(client_id).try_open(port, secs(30)).unwrap()
+fn open_persistent_session(client_id: &str, port: u16) -> Client {
+    persistent_connect(client_id).try_open(port, secs(30)).unwrap()
 }
 
 /// Publishes at QoS 2, and waits for PUBREC.
@@ -24,7 +24,7 @@ fn publish_until_pubrec(publisher: &mut Client, text: &str, id: u16, dup: bool) 
 }
 
 #[track_caller]
-fn release(publisher: &mut Client, id: u16) {
+fn send_pubrel_and_wait(publisher: &mut Client, id: u16) {
     publisher.ack(PUBREL, id);
     publisher.wait_ack(PUBCOMP, id);
 }
@@ -39,13 +39,13 @@ fn receive_until_pubrel(client: &mut Client, text: &str) -> Publish {
 }
 
 /// Starts two brokers from a backup: one by a restore, and one by an export and import.
-fn restored_and_imported(file: &Path) -> [Broker; 2] {
+fn start_restored_and_imported(file: &Path) -> [Broker; 2] {
     [start_restored(file, &[]), start_imported(&run_ok(&[&"store", &"export", &"--backup", &file]))]
 }
 
 /// Takes a backup with an open QoS 2 exchange in each state. Returns the packet identifiers sent to the subscriber.
 fn back_up_open_exchanges(port: u16, data: &Path, file: &Path) -> [u16; 2] {
-    let (mut client, mut publisher) = (open("s", port), open("p", port));
+    let (mut client, mut publisher) = (open_persistent_session("s", port), open_persistent_session("p", port));
     client.subscribe("a", 2);
     publish_until_pubrec(&mut publisher, "first", 7, false);
     let first = receive_until_pubrel(&mut client, "first");
@@ -59,11 +59,11 @@ fn back_up_open_exchanges(port: u16, data: &Path, file: &Path) -> [u16; 2] {
 /// packet identifier of the first new message.
 fn complete_open_exchanges(port: u16, [first, second]: [u16; 2]) -> u16 {
     // The broker recognizes both a retransmission and a different message that reuses a packet identifier.
-    let mut publisher = open("p", port);
+    let mut publisher = open_persistent_session("p", port);
     publish_until_pubrec(&mut publisher, "first", 7, true);
     publish_until_pubrec(&mut publisher, "third", 8, false);
-    [7, 8].into_iter().for_each(|id| release(&mut publisher, id));
-    let mut client = open("s", port);
+    [7, 8].into_iter().for_each(|id| send_pubrel_and_wait(&mut publisher, id));
+    let mut client = open_persistent_session("s", port);
     client.wait_ack(PUBREL, first);
     let (repeated, third) = (receive_until_pubrel(&mut client, "second"), receive_until_pubrel(&mut client, "third"));
     assert_eq!((repeated.id, repeated.dup, third.dup), (second, true, false));
@@ -81,7 +81,7 @@ fn standalone_exchanges_resume_and_new_packet_ids_vary_between_restores() {
     let file = broker.scratch().join("backup");
     let ids = back_up_open_exchanges(broker.port(), &broker.data(), &file);
     broker.kill();
-    let mut new_ids = restored_and_imported(&file).map(|new| complete_open_exchanges(new.port(), ids)).to_vec();
+    let mut new_ids = start_restored_and_imported(&file).map(|new| complete_open_exchanges(new.port(), ids)).to_vec();
     new_ids.push(complete_open_exchanges(start_restored(&file, &[]).port(), ids));
     assert!(new_ids.iter().any(|id| *id != new_ids[0]), "{new_ids:?}");
 }
@@ -92,23 +92,24 @@ fn cluster_exchanges_resume_on_one_node_and_leave_no_stale_state() {
     let file = cluster[0].scratch().join("backup");
     let ids = back_up_open_exchanges(cluster.port(0), &cluster[1].data(), &file);
     (0..3).for_each(|node| cluster.kill(node));
-    let [mut restored, imported] = restored_and_imported(&file);
+    let [mut restored, imported] = start_restored_and_imported(&file);
     complete_open_exchanges(imported.port(), ids);
     // The standalone broker's handling of these exchanges survives a crash.
-    publish_until_pubrec(&mut open("p", restored.port()), "first", 7, true);
+    publish_until_pubrec(&mut open_persistent_session("p", restored.port()), "first", 7, true);
     restored.crash();
     complete_open_exchanges(restored.port(), ids);
 
     // After a restore to a cluster, a completed exchange is forgotten: the same payload and identifier are a new
     // message.
-    publish_until_pubrec(&mut open("p", restored.port()), "open", 9, false);
+    publish_until_pubrec(&mut open_persistent_session("p", restored.port()), "open", 9, false);
     back_up(&restored.data(), &file);
     restored.kill();
     let mut cluster = Cluster::prepare(3);
     run_ok(&[&"store", &"restore", &file, &"--data", &cluster[1].data()]);
     cluster.launch_all();
-    cluster.wait_all();
-    let (mut publisher, mut client) = (open("p", cluster.port(0)), open("s", cluster.port(2)));
+    cluster.wait_until_all_serving();
+    let (mut publisher, mut client) =
+        (open_persistent_session("p", cluster.port(0)), open_persistent_session("s", cluster.port(2)));
     publish_until_pubrec(&mut publisher, "open", 9, true);
     publish_until_pubrec(&mut publisher, "first", 7, false);
     assert!(client.expect_payload("open").dup);
@@ -118,7 +119,7 @@ fn cluster_exchanges_resume_on_one_node_and_leave_no_stale_state() {
 #[test]
 fn an_exported_session_keeps_its_packet_ids() {
     let mut broker = Broker::start();
-    let (mut client, mut publisher) = (open("s", broker.port()), broker.v311("p"));
+    let (mut client, mut publisher) = (open_persistent_session("s", broker.port()), broker.v311("p"));
     client.subscribe("a", 2);
     publisher.publish("a", "first", 2);
     let first = receive_until_pubrel(&mut client, "first");
@@ -128,7 +129,7 @@ fn an_exported_session_keeps_its_packet_ids() {
     publisher.publish("a", "third", 1);
     broker.terminate();
     let new = start_imported(&run_ok(&[&"store", &"export", &"--data", &broker.data(), &"--client", &"s"]));
-    let mut client = open("s", new.port());
+    let mut client = open_persistent_session("s", new.port());
     client.wait_ack(PUBREL, first.id);
     let (again, third) = (client.expect_payload("second"), client.expect_payload("third"));
     assert_eq!((again.id, again.dup, third.id, third.dup), (second.id, true, second.id + 1, false));
@@ -155,7 +156,7 @@ fn a_queue_longer_than_the_packet_id_space_is_delivered() {
 #[test]
 fn messages_that_expire_after_the_backup_are_not_delivered() {
     let broker = Broker::start();
-    let mut client = open("s", broker.port());
+    let mut client = open_persistent_session("s", broker.port());
     client.subscribe("a", 2);
     client.disconnect();
     let mut publisher = broker.v5("p");
@@ -169,15 +170,15 @@ fn messages_that_expire_after_the_backup_are_not_delivered() {
     let later = broker.scratch().join("later");
     wait_until("the messages expire", secs(60), || back_up(&broker.data(), &later).contains(" 1 queued"));
     early.start_again();
-    for new in [early].into_iter().chain(restored_and_imported(&file)) {
-        open("s", new.port()).expect_payload("lasting");
+    for new in [early].into_iter().chain(start_restored_and_imported(&file)) {
+        open_persistent_session("s", new.port()).expect_payload("lasting");
     }
 }
 
 #[test]
 fn in_flight_shared_messages_stay_with_their_group_members() {
     let mut broker = Broker::start();
-    let member = persistent("w").receive_maximum(2);
+    let member = persistent_connect("w").receive_maximum(2);
     let (mut worker, mut publisher) = (member.open(&broker), broker.v5("p"));
     worker.subscribe("$share/g/j", 2);
     publisher.publish("j", "received", 2);
@@ -190,15 +191,15 @@ fn in_flight_shared_messages_stay_with_their_group_members() {
     broker.terminate();
     let jobs = |export: &str| {
         let state = |job: &&serde_json::Value| job["state"].as_str().unwrap_or("waiting").to_owned();
-        of_type(&parse(export), "queued").iter().map(state).collect::<Vec<_>>()
+        lines_of_type(&parse_json_lines(export), "queued").iter().map(state).collect::<Vec<_>>()
     };
     let export = run_ok(&[&"store", &"export", &"--data", &broker.data()]);
     assert_eq!(jobs(&export), ["received", "sent", "waiting"]);
     assert_eq!(jobs(&run_ok(&[&"store", &"export", &"--backup", &file])), ["received", "sent", "maybe_sent"]);
     assert_eq!(jobs(&run_ok(&[&"store", &"export", &"--backup", &file, &"--client", &"w"])), ["received", "sent"]);
 
-    for new in restored_and_imported(&file) {
-        let mut other = open("other", new.port());
+    for new in start_restored_and_imported(&file) {
+        let mut other = open_persistent_session("other", new.port());
         other.subscribe("$share/g/j", 2);
         assert!(other.expect_payload("waiting").dup);
         new.v5("p").publish("j", "new", 2);
@@ -213,7 +214,7 @@ fn in_flight_shared_messages_stay_with_their_group_members() {
     run_ok(&[&"store", &"import", &lines, &"--data", &new.data(), &"--client", &"w"]);
     assert_eq!(jobs(&run_ok(&[&"store", &"export", &"--data", &new.data()])), ["waiting", "received", "sent"]);
     new.start_again();
-    let mut other = open("other", new.port());
+    let mut other = open_persistent_session("other", new.port());
     other.subscribe("$share/g/j", 2);
     other.expect_payload("waiting");
     other.expect_nothing();

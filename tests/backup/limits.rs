@@ -1,7 +1,7 @@
 //! Limits for messages that do not arrive over MQTT.
 
 use crate::support::{Broker, secs, wait_until};
-use crate::{of_type, parse, run, run_failing, run_ok, write_lines};
+use crate::{lines_of_type, parse_json_lines, run_failing, run_nightjar, run_ok, write_lines};
 use serde_json::json;
 
 #[test]
@@ -33,8 +33,8 @@ fn long_lines_are_imported_completely() {
     let payload = "\",".repeat(1 << 20);
     write_lines(&file, ["a", "b"].map(|topic| json!({"type": "retained", "topic": topic, "payload": payload})));
     run_ok(&[&"store", &"import", &file, &"--data", &data]);
-    let lines = parse(&run_ok(&[&"store", &"export", &"--data", &data]));
-    assert_eq!(of_type(&lines, "retained").iter().filter(|line| line["payload"] == payload).count(), 2);
+    let lines = parse_json_lines(&run_ok(&[&"store", &"export", &"--data", &data]));
+    assert_eq!(lines_of_type(&lines, "retained").iter().filter(|line| line["payload"] == payload).count(), 2);
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn http_publish_applies_the_topic_limits() {
     wait_until("the admin API is open", secs(10), || data.join("admin.sock").exists());
     run_ok(&[&"ctl", &"--data", &data, &"publish", &"ab/cd", &"x"]);
     for (topic, setting) in [("a/b/c", "mqtt.max_topic_levels"), ("abcdef", "mqtt.max_topic_length")] {
-        let output = run(&[&"ctl", &"--data", &data, &"publish", &topic, &"x"]);
+        let output = run_nightjar(&[&"ctl", &"--data", &data, &"publish", &topic, &"x"]);
         assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(setting), "{output:?}");
     }
 }

@@ -11,13 +11,13 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 /// The publish rate, in messages per second.
-const RATE: u64 = 2_000;
+const MESSAGES_PER_SECOND: u64 = 2_000;
 /// The number of topics. All messages are retained.
-const TOPICS: u64 = 500;
+const TOPIC_COUNT: u64 = 500;
 /// The number of acknowledged messages before the backup starts.
 const MESSAGES_BEFORE_BACKUP: u64 = 4_000;
 
-/// Publishes numbered messages at [`RATE`] until it is stopped or the connection closes.
+/// Publishes numbered messages at [`MESSAGES_PER_SECOND`] until it is stopped or the connection closes.
 struct Load {
     acknowledged: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -32,9 +32,10 @@ impl Load {
             let mut client = Connect::v311("publisher").try_open(port, secs(10)).unwrap();
             let (begin, mut sent) = (Instant::now(), 0);
             while !stop_requested.load(Ordering::Relaxed) {
-                let due = begin.elapsed().as_millis() as u64 * RATE / 1000;
+                let due = begin.elapsed().as_millis() as u64 * MESSAGES_PER_SECOND / 1000;
                 while sent < due {
-                    let message = Publish::new(&format!("load/{}", sent % TOPICS), sent.to_string()).qos(1).retain();
+                    let message =
+                        Publish::new(&format!("load/{}", sent % TOPIC_COUNT), sent.to_string()).qos(1).retain();
                     client.send_publish(message);
                     sent += 1;
                 }
@@ -61,7 +62,7 @@ impl Load {
     }
 }
 
-fn subscribe(port: u16) {
+fn create_offline_subscriber(port: u16) {
     let mut queue = Connect::v311("queue").clean(false).try_open(port, secs(30)).unwrap();
     queue.subscribe("load/#", 1);
     queue.disconnect();
@@ -92,14 +93,14 @@ fn assert_restored(port: u16, before: u64) {
     assert!(next >= before, "{next} of {before} messages are there");
     let mut reader = Connect::v311("reader").try_open(port, secs(10)).unwrap();
     reader.subscribe("load/#", 0);
-    let mut kept = vec![None; TOPICS as usize];
+    let mut kept = vec![None; TOPIC_COUNT as usize];
     while let Read::Packet(packet) = reader.read_packet(secs(2)) {
         let Packet::Publish(message) = packet else { continue };
         let topic: usize = message.topic.strip_prefix("load/").unwrap().parse().unwrap();
         kept[topic] = Some(message.text().parse::<u64>().unwrap());
     }
     for (topic, kept) in (0..).zip(kept) {
-        let newest = (before - 1 - topic) / TOPICS * TOPICS + topic;
+        let newest = (before - 1 - topic) / TOPIC_COUNT * TOPIC_COUNT + topic;
         assert!(kept.is_some_and(|kept| kept >= newest), "topic {topic}: {kept:?}, not {newest} or later");
     }
 }
@@ -107,7 +108,7 @@ fn assert_restored(port: u16, before: u64) {
 #[test]
 fn a_standalone_backup_under_load_has_all_acknowledged_messages() {
     let mut broker = Broker::start();
-    subscribe(broker.port());
+    create_offline_subscriber(broker.port());
     let file = broker.scratch().join("backup");
     let before = back_up_under_load(broker.port(), &broker.data(), &file);
     broker.kill();
@@ -117,7 +118,7 @@ fn a_standalone_backup_under_load_has_all_acknowledged_messages() {
 #[test]
 fn a_cluster_backup_under_load_restores_to_one_node() {
     let mut cluster = Cluster::start(3);
-    subscribe(cluster.port(1));
+    create_offline_subscriber(cluster.port(1));
     let file = cluster[0].scratch().join("backup");
     let before = back_up_under_load(cluster.port(0), &cluster[2].data(), &file);
     (0..3).for_each(|node| cluster.kill(node));
@@ -127,13 +128,13 @@ fn a_cluster_backup_under_load_restores_to_one_node() {
 #[test]
 fn a_standalone_backup_under_load_restores_to_a_cluster() {
     let mut broker = Broker::start();
-    subscribe(broker.port());
+    create_offline_subscriber(broker.port());
     let file = broker.scratch().join("backup");
     let before = back_up_under_load(broker.port(), &broker.data(), &file);
     broker.kill();
     let mut cluster = Cluster::prepare(3);
     run_ok(&[&"store", &"restore", &file, &"--data", &cluster[1].data()]);
     cluster.launch_all();
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
     assert_restored(cluster.port(2), before);
 }

@@ -33,14 +33,14 @@ use std::process::{Command, Output};
 use support::{Broker, broker::program, wait_until};
 
 /// Runs `nightjar` with these arguments.
-fn run(arguments: &[&dyn AsRef<OsStr>]) -> Output {
+fn run_nightjar(arguments: &[&dyn AsRef<OsStr>]) -> Output {
     Command::new(program()).args(arguments.iter().map(|argument| argument.as_ref())).output().unwrap()
 }
 
 /// Runs `nightjar`, asserts that it succeeds, and returns its standard output.
 #[track_caller]
 fn run_ok(arguments: &[&dyn AsRef<OsStr>]) -> String {
-    let output = run(arguments);
+    let output = run_nightjar(arguments);
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -48,7 +48,7 @@ fn run_ok(arguments: &[&dyn AsRef<OsStr>]) -> String {
 /// Runs `nightjar`, asserts that it exits with `code`, and returns its standard error.
 #[track_caller]
 fn run_failing(code: i32, arguments: &[&dyn AsRef<OsStr>]) -> String {
-    let output = run(arguments);
+    let output = run_nightjar(arguments);
     assert_eq!(output.status.code(), Some(code), "{output:?}");
     String::from_utf8(output.stderr).unwrap()
 }
@@ -59,11 +59,11 @@ fn write_lines(file: &Path, lines: impl IntoIterator<Item = Value>) {
     out.flush().unwrap();
 }
 
-fn parse(text: &str) -> Vec<Value> {
+fn parse_json_lines(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"))).collect()
 }
 
-fn of_type<'a>(lines: &'a [Value], kind: &str) -> Vec<&'a Value> {
+fn lines_of_type<'a>(lines: &'a [Value], kind: &str) -> Vec<&'a Value> {
     lines.iter().filter(|line| line["type"] == kind).collect()
 }
 

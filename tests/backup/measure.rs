@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Publishes `count` retained messages of 120 bytes, each on its own topic, and queues them for an offline session.
-fn fill(port: u16, count: u32) {
+fn fill_broker(port: u16, count: u32) {
     let mut queue = Connect::v311("queue").clean(false).try_open(port, secs(10)).unwrap();
     queue.subscribe("kept/#", 1);
     queue.disconnect();
@@ -37,18 +37,18 @@ fn fill(port: u16, count: u32) {
 }
 
 /// The peak resident memory of a process, in MiB.
-fn peak_memory(pid: u32) -> u64 {
+fn peak_memory_mib(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or("0 kB");
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap_or_default() / 1024
 }
 
 /// Runs a command, and returns its duration and peak memory.
-fn measure(arguments: &[&str]) -> (Duration, u64) {
+fn measure_command(arguments: &[&str]) -> (Duration, u64) {
     let (begin, mut memory) = (Instant::now(), 0);
     let mut child = Command::new(program()).args(arguments).stdout(Stdio::null()).spawn().unwrap();
     loop {
-        memory = memory.max(peak_memory(child.id()));
+        memory = memory.max(peak_memory_mib(child.id()));
         if let Some(status) = child.try_wait().unwrap() {
             assert!(status.success(), "{arguments:?}");
             return (begin.elapsed(), memory);
@@ -57,13 +57,13 @@ fn measure(arguments: &[&str]) -> (Duration, u64) {
     }
 }
 
-fn text(path: &Path) -> &str {
+fn path_as_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
 /// Imports `count` retained and `count` queued messages, backs them up and restores them. Returns the peak memory of
 /// each step in MiB. For the backup, that is the memory of `ctl` plus the broker's growth.
-fn round_trip(count: u32) -> [(&'static str, u64); 3] {
+fn measure_round_trip(count: u32) -> [(&'static str, u64); 3] {
     let settings = ["store.shards=1", "session.queue_messages=unlimited", "session.queue_bytes=unlimited"];
     let mut broker = Broker::prepare(&settings);
     let [lines, file, new] = ["lines", "backup", "new"].map(|name| broker.scratch().join(name));
@@ -74,22 +74,22 @@ fn round_trip(count: u32) -> [(&'static str, u64); 3] {
     let session = json!({"type": "session", "client_id": "s"});
     write_lines(&lines, (0..count).map(retained).chain([session]).chain((0..count).map(queued)));
     let step = |what: &'static str, arguments: &[&str]| {
-        let (time, memory) = measure(arguments);
+        let (time, memory) = measure_command(arguments);
         println!("{what} of {count} and {count} messages: {time:.1?}, {memory} MiB");
         assert!(time < secs(600), "{what} takes more than minutes");
         (what, memory)
     };
-    let import = step("import", &["store", "import", text(&lines), "--data", text(&data)]);
+    let import = step("import", &["store", "import", path_as_str(&lines), "--data", path_as_str(&data)]);
     broker.start_again();
     wait_until("the admin API is open", secs(60), || data.join("admin.sock").exists());
-    let before = peak_memory(broker.pid());
-    let (what, of_ctl) = step("backup", &["ctl", "--data", text(&data), "backup", text(&file)]);
-    let after = peak_memory(broker.pid());
+    let before = peak_memory_mib(broker.pid());
+    let (what, of_ctl) = step("backup", &["ctl", "--data", path_as_str(&data), "backup", path_as_str(&file)]);
+    let after = peak_memory_mib(broker.pid());
     println!("the file has {} MiB; the broker had {before} MiB, then {after}", file.metadata().unwrap().len() >> 20);
     broker.kill();
-    let restore = step("restore", &["store", "restore", text(&file), "--data", text(&new)]);
+    let restore = step("restore", &["store", "restore", path_as_str(&file), "--data", path_as_str(&new)]);
     let last = Command::new("sh")
-        .args(["-c", &format!("{} store export --data {} | tail -1", program(), text(&new))])
+        .args(["-c", &format!("{} store export --data {} | tail -1", program(), path_as_str(&new))])
         .output();
     let end: serde_json::Value = serde_json::from_slice(&last.unwrap().stdout).unwrap();
     assert_eq!(end, json!({"type": "end", "retained": count, "sessions": 1, "queued": count, "damaged": 0}));
@@ -102,7 +102,7 @@ fn two_million_messages_round_trip_in_minutes_with_bounded_memory() {
     let count = std::env::var("MESSAGES").map_or(1_000_000, |count| count.parse().unwrap());
     // Compare with a run of a quarter of the messages, which already fills the caches. The additional messages total
     // 200 MiB, far more than the allowed growth.
-    for ((what, of_quarter), (_, of_all)) in round_trip(count / 4).into_iter().zip(round_trip(count)) {
+    for ((what, of_quarter), (_, of_all)) in measure_round_trip(count / 4).into_iter().zip(measure_round_trip(count)) {
         assert!(of_all <= of_quarter + 64, "{what}: {of_quarter} MiB, and {of_all} for four times as many");
     }
 }
@@ -112,7 +112,7 @@ fn two_million_messages_round_trip_in_minutes_with_bounded_memory() {
 fn a_backup_at_most_doubles_acknowledgement_latency() {
     const ROUNDS: usize = 7;
     let broker = Broker::start();
-    fill(broker.port(), 200_000);
+    fill_broker(broker.port(), 200_000);
     let (data, file) = (broker.data(), broker.scratch().join("backup"));
     let p99 = |what: &str| {
         let mut latencies = burst::publish(broker.port(), "t/x", 10_000, 4).latencies;

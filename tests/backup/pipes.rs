@@ -2,7 +2,7 @@
 
 use crate::support::broker::program;
 use crate::support::{Broker, secs, wait_until};
-use crate::{back_up, of_type, parse, run_ok};
+use crate::{back_up, lines_of_type, parse_json_lines, run_ok};
 use std::fs;
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -12,23 +12,23 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-const RETAINED: usize = 10;
-const LINE: &[u8] = b"{\"type\":\"retained\",\"topic\":\"a\",\"payload\":\"x\"}\n";
+const RETAINED_COUNT: usize = 10;
+const EXPORT_LINE: &[u8] = b"{\"type\":\"retained\",\"topic\":\"a\",\"payload\":\"x\"}\n";
 
 /// Runs a shell command in `directory`, in which `$N` is the program.
-fn shell(directory: &Path, line: &str) -> Output {
+fn run_shell(directory: &Path, line: &str) -> Output {
     let mut command = Command::new("bash");
     command.args(["-o", "pipefail", "-c", line]).env("N", program()).current_dir(directory).output().unwrap()
 }
 
-fn store(directory: &Path, arguments: &str) -> Command {
+fn store_command(directory: &Path, arguments: &str) -> Command {
     let mut command = Command::new(program());
     command.arg("store").args(arguments.split(' ')).current_dir(directory);
     command
 }
 
-fn retained_in(data: &Path) -> usize {
-    of_type(&parse(&run_ok(&[&"store", &"export", &"--data", &data])), "retained").len()
+fn count_retained_in(data: &Path) -> usize {
+    lines_of_type(&parse_json_lines(&run_ok(&[&"store", &"export", &"--data", &data])), "retained").len()
 }
 
 fn is_empty(directory: &Path) -> bool {
@@ -41,7 +41,7 @@ fn backups_and_exports_can_be_piped() {
     let directory = directory.path();
     // The messages exceed the buffer of a pipe.
     let mut publisher = broker.v311("p");
-    (0..RETAINED).for_each(|n| assert_eq!(publisher.retain(&format!("a/{n}"), "x".repeat(50_000), 1), 0));
+    (0..RETAINED_COUNT).for_each(|n| assert_eq!(publisher.retain(&format!("a/{n}"), "x".repeat(50_000), 1), 0));
     back_up(&broker.data(), &directory.join("backup"));
     fs::create_dir(directory.join("existing")).unwrap();
     let live = format!("$N ctl --data '{}' backup - | $N store restore - --data live", broker.data().display());
@@ -54,14 +54,14 @@ fn backups_and_exports_can_be_piped() {
         ("$N store restore <(cat backup) --data substituted", "substituted"),
         ("cat backup | $N store export --backup - | $N store import - --data imported", "imported"),
     ] {
-        let output = shell(directory, line);
+        let output = run_shell(directory, line);
         assert!(output.status.success(), "{line}: {output:?}");
-        assert_eq!(retained_in(&directory.join(data)), RETAINED, "{line}");
+        assert_eq!(count_retained_in(&directory.join(data)), RETAINED_COUNT, "{line}");
     }
-    let checked = shell(directory, "cat backup | $N store restore - --dry-run");
+    let checked = run_shell(directory, "cat backup | $N store restore - --dry-run");
     assert!(checked.status.success() && checked.stdout.starts_with(b"standard input: "), "{checked:?}");
 
-    let truncated = shell(directory, "$N store restore - --data truncated < <(head -c 1000 backup)");
+    let truncated = run_shell(directory, "$N store restore - --data truncated < <(head -c 1000 backup)");
     assert_eq!(truncated.status.code(), Some(2), "{truncated:?}");
     assert!(truncated.stderr.starts_with(b"standard input "), "{truncated:?}");
     assert!(!directory.join("truncated").exists());
@@ -72,11 +72,11 @@ fn backups_and_exports_can_be_piped() {
 fn standard_input_can_be_a_socket() {
     let directory = tempfile::tempdir().unwrap();
     let (mut ours, theirs) = UnixStream::pair().unwrap();
-    ours.write_all(LINE).unwrap();
+    ours.write_all(EXPORT_LINE).unwrap();
     drop(ours);
-    let output = store(directory.path(), "import - --data data").stdin(OwnedFd::from(theirs)).output().unwrap();
+    let output = store_command(directory.path(), "import - --data data").stdin(OwnedFd::from(theirs)).output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    assert_eq!(retained_in(&directory.path().join("data")), 1);
+    assert_eq!(count_retained_in(&directory.path().join("data")), 1);
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn invalid_input_is_reported_and_leaves_no_file() {
         ("$N store restore - --data data < /dev/null", "standard input: expected a pipe or a redirected file"),
         (both.as_str(), "cannot both"),
     ] {
-        let output = shell(directory.path(), line);
+        let output = run_shell(directory.path(), line);
         assert_eq!(output.status.code(), Some(2), "{line}: {output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(expected), "{line}: {output:?}");
         assert!(is_empty(directory.path()), "{line}");
@@ -102,8 +102,8 @@ fn invalid_input_is_reported_and_leaves_no_file() {
 fn the_temporary_copy_is_private_and_does_not_survive_a_kill() {
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path().canonicalize().unwrap();
-    let mut child = store(&directory, "import - --data data").stdin(Stdio::piped()).spawn().unwrap();
-    child.stdin.as_mut().unwrap().write_all(LINE).unwrap();
+    let mut child = store_command(&directory, "import - --data data").stdin(Stdio::piped()).spawn().unwrap();
+    child.stdin.as_mut().unwrap().write_all(EXPORT_LINE).unwrap();
     let descriptors = format!("/proc/{}/fd", child.id());
     let copy = || {
         let mut open = fs::read_dir(&descriptors).unwrap().flatten().map(|entry| entry.path());

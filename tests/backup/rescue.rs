@@ -1,7 +1,7 @@
 //! An export of a damaged data directory contains all readable data, and reports the damage.
 
 use crate::support::Broker;
-use crate::{of_type, parse, run, run_ok, write_lines};
+use crate::{lines_of_type, parse_json_lines, run_nightjar, run_ok, write_lines};
 use serde_json::json;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,17 +9,17 @@ use std::path::{Path, PathBuf};
 /// Exports a damaged data directory. Returns the export and its number of retained messages.
 #[track_caller]
 fn export_damaged(data: &Path) -> (String, usize) {
-    let output = run(&[&"store", &"export", &"--data", &data]);
+    let output = run_nightjar(&[&"store", &"export", &"--data", &data]);
     let (export, output_text) = (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
-    let lines = parse(&export);
+    let lines = parse_json_lines(&export);
     assert!(output.status.success() && output_text.contains("from a damaged store"), "{output_text}");
-    assert!(!of_type(&lines, "damage").is_empty());
-    let count = of_type(&lines, "retained").len();
+    assert!(!lines_of_type(&lines, "damage").is_empty());
+    let count = lines_of_type(&lines, "retained").len();
     (export, count)
 }
 
 /// Flips a bit in each occurrence of `text` in the database files.
-fn damage(data: &Path, text: &str) {
+fn flip_bit_in_text(data: &Path, text: &str) {
     let file = data.join("sled/db");
     let mut bytes = fs::read(&file).unwrap();
     let found = bytes.windows(text.len()).enumerate().filter(|(_, part)| *part == text.as_bytes());
@@ -34,7 +34,7 @@ fn payload(n: usize) -> String {
 }
 
 /// Imports `count` retained messages into a new data directory below `directory`, and returns its path.
-fn import(directory: &Path, count: usize) -> PathBuf {
+fn import_retained_messages(directory: &Path, count: usize) -> PathBuf {
     let (data, file) = (directory.join("data"), directory.join("lines"));
     write_lines(
         &file,
@@ -48,23 +48,23 @@ fn import(directory: &Path, count: usize) -> PathBuf {
 fn a_damaged_page_loses_only_its_own_rows() {
     let directory = tempfile::tempdir().unwrap();
     // Enough messages to fill several sled segments.
-    let data = import(directory.path(), 10_000);
-    damage(&data, "P000100");
+    let data = import_retained_messages(directory.path(), 10_000);
+    flip_bit_in_text(&data, "P000100");
     let (export, count) = export_damaged(&data);
     assert!((9_800..10_000).contains(&count), "{count}");
     let raw = run_ok(&[&"store", &"export", &"--data", &data, &"--raw"]);
     assert!(raw.lines().filter(|line| line.starts_with("row ")).count() > 1_000);
     let file = directory.path().join("lines");
     fs::write(&file, export).unwrap();
-    let imported = run(&[&"store", &"import", &file, &"--data", &directory.path().join("new")]);
+    let imported = run_nightjar(&[&"store", &"import", &file, &"--data", &directory.path().join("new")]);
     assert!(imported.status.success() && String::from_utf8(imported.stderr).unwrap().contains("from a damaged store"));
 }
 
 #[test]
 fn damage_in_the_newest_segment_loses_only_later_writes() {
     let directory = tempfile::tempdir().unwrap();
-    let data = import(directory.path(), 2_000);
-    damage(&data, "P001600");
+    let data = import_retained_messages(directory.path(), 2_000);
+    flip_bit_in_text(&data, "P001600");
     let (_, count) = export_damaged(&data);
     // The rest of the 256 KiB write batch that contains the damage is also lost.
     assert!((1_600 - 256..=1_600).contains(&count), "{count}");
@@ -80,7 +80,7 @@ fn rows_of_damaged_tables_are_recovered_from_the_journal() {
         broker.restart();
     }
     broker.terminate();
-    damage(&broker.data(), "P000010");
+    flip_bit_in_text(&broker.data(), "P000010");
     assert_eq!(export_damaged(&broker.data()).1, 150);
 }
 
@@ -96,6 +96,6 @@ fn missing_tables_are_reported_as_damage() {
     broker.checkpoint();
     broker.terminate();
     fs::remove_dir_all(broker.data().join("sled")).unwrap();
-    let damage = format!("{:?}", of_type(&parse(&export_damaged(&broker.data()).0), "damage"));
+    let damage = format!("{:?}", lines_of_type(&parse_json_lines(&export_damaged(&broker.data()).0), "damage"));
     assert!(damage.contains("rows are lost"), "{damage}");
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-fn status(broker: &Broker) -> Value {
+fn backup_status(broker: &Broker) -> Value {
     wait_until("the admin API is open", secs(10), || broker.data().join("admin.sock").exists());
     let answer = run_ok(&[&"ctl", &"--data", &broker.data(), &"--json", &"status"]);
     serde_json::from_str::<Value>(&answer).unwrap()["backup"].clone()
@@ -31,7 +31,7 @@ fn the_newest_files_are_kept() {
     assert!((1..=4).contains(&names().len()), "{:?}", names());
     let mode = |path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(copy.clone()), mode(directory.clone())), (0o600, 0o700), "a copy has the mode of the file");
-    let status = status(&broker);
+    let status = backup_status(&broker);
     assert!(status["every_seconds"] == 1 && status["last_at"].is_string() && status["error"].is_null(), "{status}");
     let restored = start_restored(&copy, &[]);
     let mut reader = restored.v311("r");
@@ -42,8 +42,8 @@ fn the_newest_files_are_kept() {
 #[test]
 fn a_failed_backup_is_reported_in_the_status_and_the_log() {
     let broker = Broker::with(&["backup.every=1h", "backup.folder=/dev/null/backups"]);
-    wait_until("the backup fails", secs(30), || status(&broker)["error"].is_string());
-    let status = status(&broker);
+    wait_until("the backup fails", secs(30), || backup_status(&broker)["error"].is_string());
+    let status = backup_status(&broker);
     assert!(status["error"].as_str().unwrap().contains("/dev/null/backups"), "{status}");
     broker.wait_log(&["ERROR", "the scheduled backup failed", "/dev/null/backups"]);
 }
@@ -64,9 +64,10 @@ fn scheduled_backups_respect_the_free_space_floor() {
     let mut broker = Broker::prepare(&["backup.every=1h", "store.free_space_floor=100MiB"]);
     let _disk = Disk::tmpfs(&broker.data(), 100).unwrap_or_else(|why| missing(&why));
     broker.start_again();
-    wait_until("the backup fails", secs(30), || status(&broker)["error"].is_string());
-    assert!(status(&broker)["last_at"].is_null() && list_files(&broker.data().join("backups")).is_empty());
-    let output_text = String::from_utf8(crate::run(&[&"ctl", &"--data", &broker.data(), &"status"]).stdout).unwrap();
+    wait_until("the backup fails", secs(30), || backup_status(&broker)["error"].is_string());
+    assert!(backup_status(&broker)["last_at"].is_null() && list_files(&broker.data().join("backups")).is_empty());
+    let output_text =
+        String::from_utf8(crate::run_nightjar(&[&"ctl", &"--data", &broker.data(), &"status"]).stdout).unwrap();
     assert!(output_text.contains("backups: the backup would leave less than store.free_space_floor"), "{output_text}");
     broker.kill();
 }

@@ -4,32 +4,33 @@
 //!
 //! `NIGHTJAR_BRIDGE_ROUNDS` sets the number of rounds (default 10), and `NIGHTJAR_BRIDGE_SEED` repeats a run.
 
-use super::streams::{Guarantee, Streams, check, check_acknowledged_arrived, number_from_env};
+use super::streams::{Guarantee, Streams, check_acknowledged_arrived, check_guarantee, number_from_env};
 use super::support::{Broker, Mosquitto, Proxy, Random, V5, V311, ms, wait_until};
-use super::{WAIT_TIMEOUT, config, queued};
+use super::{WAIT_TIMEOUT, bridge_queue_length, config_with_listener};
 use std::collections::HashSet;
 use std::time::Duration;
 
 /// The rule sets that the bridge cycles through. Each one forwards every published topic.
-const RULES: [&str; 3] =
+const RULE_SETS: [&str; 3] =
     [r##"["out/# out 2", "in/# in 2"]"##, r##"["# both 2"]"##, r##"["+/+ both 2", "in/# in 1", "out/# out 1"]"##];
 
 /// The fault or configuration change of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Event {
-    Kill,
-    Cut,
-    Down,
-    Stall,
-    Delay,
+    LocalCrash,
+    LinkCut,
+    LinkDown,
+    LinkStall,
+    LinkDelay,
     RemoteCrash,
     NewRules,
     NewClientId,
     /// Toggles the link of a third broker, whose bridges to the other two form a ring.
-    ThirdLink,
+    ToggleThirdLink,
 }
 
-const LOCAL_FAULTS: [Event; 5] = [Event::Kill, Event::Cut, Event::Down, Event::Stall, Event::Delay];
+const LOCAL_FAULTS: [Event; 5] =
+    [Event::LocalCrash, Event::LinkCut, Event::LinkDown, Event::LinkStall, Event::LinkDelay];
 const CONFIG_CHANGES: [Event; 2] = [Event::NewRules, Event::NewClientId];
 
 /// A remote broker that the test can crash.
@@ -102,7 +103,7 @@ fn bridge_config(name: &str, port: u16, rules: &str, lines: &str) -> String {
 /// Whether the bridge is connected with the client ID `crash{name}`, which implies that it has ended its previous
 /// session.
 fn is_connected_as(broker: &Broker, name: u64) -> bool {
-    let mut client = super::subscriber(broker.port(), "looks", &["$SYS/broker/connection/hub/session"]);
+    let mut client = super::connect_subscriber(broker.port(), "looks", &["$SYS/broker/connection/hub/session"]);
     client.expect_publish().text().contains(&format!("\"crash{name}\""))
 }
 
@@ -113,18 +114,19 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
     let proxy = Proxy::recording(remote.port(), if version == "5" { V5 } else { V311 });
     let settings = |rules: usize, name: u64| {
         let lines = format!("version = \"{version}\"\nclient_id = \"crash{name}\"");
-        config(&bridge_config("hub", proxy.port(), RULES[rules % RULES.len()], &lines))
+        config_with_listener(&bridge_config("hub", proxy.port(), RULE_SETS[rules % RULE_SETS.len()], &lines))
     };
     let (mut rules, mut name, mut is_third_link_down) = (0, 0, false);
     let mut broker = Broker::configured(&settings(rules, name), &[]);
-    super::wait_state(&broker, "1");
+    super::wait_for_bridge_state(&broker, "1");
     let (here, there) = (broker.port(), remote.port());
     let third_link = Proxy::to(there);
-    let third = events.contains(&Event::ThirdLink).then(|| {
+    let third = events.contains(&Event::ToggleThirdLink).then(|| {
         let third = super::start_bridged(
-            &(bridge_config("hub", third_link.port(), RULES[1], "") + &bridge_config("site", here, RULES[1], "")),
+            &(bridge_config("hub", third_link.port(), RULE_SETS[1], "")
+                + &bridge_config("site", here, RULE_SETS[1], "")),
         );
-        super::wait_state(&third, "1");
+        super::wait_for_bridge_state(&third, "1");
         third
     });
     let streams = Streams::run(&[here], &[there], || {
@@ -133,25 +135,25 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
             let event = events[random.below(events.len() as u64) as usize];
             println!("round {round}: {event:?}");
             match event {
-                Event::Kill => {
+                Event::LocalCrash => {
                     broker.kill();
                     std::thread::sleep(ms(random.below(100)));
                     broker.start_again();
                 }
-                Event::Cut => proxy.cut(),
-                Event::Down => {
+                Event::LinkCut => proxy.cut(),
+                Event::LinkDown => {
                     proxy.down();
                     std::thread::sleep(ms(random.below(600)));
                     proxy.up();
                 }
-                Event::Stall => {
+                Event::LinkStall => {
                     // A half-open connection, which the bridge has to detect by itself.
                     proxy.stall();
                     std::thread::sleep(ms(random.below(2_500)));
                     proxy.cut();
                     proxy.up();
                 }
-                Event::Delay => {
+                Event::LinkDelay => {
                     proxy.delay(ms(random.below(30)));
                     std::thread::sleep(ms(300));
                     proxy.delay(Duration::ZERO);
@@ -165,13 +167,13 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
                         is_connected_as(&broker, name)
                     });
                 }
-                Event::ThirdLink => {
+                Event::ToggleThirdLink => {
                     is_third_link_down = !is_third_link_down;
                     if is_third_link_down { third_link.down() } else { third_link.up() }
                 }
             }
             // The admin API must report the queue in every round.
-            queued(&broker);
+            bridge_queue_length(&broker);
         }
         third_link.up();
         // Gives the last messages time to arrive.
@@ -182,7 +184,7 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
         let [there, here] = proxy.acknowledged();
         out.iter().for_each(|stream| check_acknowledged_arrived(stream, |message| !there.contains(message)));
         inbound.iter().for_each(|stream| check_acknowledged_arrived(stream, |message| here.contains(message)));
-        return wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+        return wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     }
     let [ours, theirs] = proxy.republished();
     assert!(ours.is_empty(), "the bridge published these twice: {ours:?}");
@@ -194,9 +196,9 @@ fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
     // A restarted mosquitto also repeats messages to its own subscribers.
     let repeats_out = third.is_some() || remote.guarantee() == Guarantee::AtLeastOnce;
     let out_guarantee = if repeats_out { Guarantee::AtLeastOnce } else { Guarantee::InOrder };
-    out.iter().for_each(|stream| check(stream, out_guarantee, &HashSet::new()));
-    inbound.iter().for_each(|stream| check(stream, guarantee, &again));
-    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+    out.iter().for_each(|stream| check_guarantee(stream, out_guarantee, &HashSet::new()));
+    inbound.iter().for_each(|stream| check_guarantee(stream, guarantee, &again));
+    wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     let Some(third) = third else { return streams.check_retained_values(&[here, there]) };
     // Until a bridge reconnects, mosquitto retains whichever copy arrived last. Values published at mosquitto have no
     // timestamp, so only those published at Nightjar are checked.
@@ -209,7 +211,7 @@ fn nothing_is_lost_between_two_nightjars_despite_kills_and_disconnects() {
     run_rounds(Broker::start(), "5", &[&LOCAL_FAULTS[..], &[Event::RemoteCrash], &CONFIG_CHANGES].concat());
 }
 
-fn mosquitto() -> Mosquitto {
+fn start_persistent_mosquitto() -> Mosquitto {
     Mosquitto::with(
         "persistence true\npersistence_location {folder}/\nautosave_interval 1\nmax_queued_messages 0\n\
          max_inflight_messages 1000\n",
@@ -218,22 +220,26 @@ fn mosquitto() -> Mosquitto {
 
 #[test]
 fn nothing_is_lost_with_a_mosquitto_despite_local_kills_and_disconnects() {
-    run_rounds(mosquitto(), "5", &LOCAL_FAULTS);
+    run_rounds(start_persistent_mosquitto(), "5", &LOCAL_FAULTS);
 }
 
 #[test]
 fn nothing_is_lost_with_a_mosquitto_despite_new_rules_and_client_ids() {
-    run_rounds(mosquitto(), "5", &[&LOCAL_FAULTS[..], &CONFIG_CHANGES].concat());
+    run_rounds(start_persistent_mosquitto(), "5", &[&LOCAL_FAULTS[..], &CONFIG_CHANGES].concat());
 }
 
 #[test]
 fn nothing_is_lost_in_a_ring_with_a_mosquitto() {
-    run_rounds(mosquitto(), "5", &[&LOCAL_FAULTS[..], &[Event::ThirdLink], &CONFIG_CHANGES].concat());
+    run_rounds(
+        start_persistent_mosquitto(),
+        "5",
+        &[&LOCAL_FAULTS[..], &[Event::ToggleThirdLink], &CONFIG_CHANGES].concat(),
+    );
 }
 
 #[test]
 fn nothing_is_lost_with_a_mosquitto_despite_restarts_of_both_brokers() {
-    run_rounds(mosquitto(), "3.1.1", &[&LOCAL_FAULTS[..], &[Event::RemoteCrash]].concat());
+    run_rounds(start_persistent_mosquitto(), "3.1.1", &[&LOCAL_FAULTS[..], &[Event::RemoteCrash]].concat());
 }
 
 /// Messages that mosquitto acknowledged but did not save are its own loss. The bridge must not lose any that one side
@@ -241,7 +247,7 @@ fn nothing_is_lost_with_a_mosquitto_despite_restarts_of_both_brokers() {
 #[test]
 fn the_bridge_loses_nothing_when_mosquitto_is_killed() {
     run_rounds(
-        MosquittoWithoutPersistence(mosquitto()),
+        MosquittoWithoutPersistence(start_persistent_mosquitto()),
         "3.1.1",
         &[&LOCAL_FAULTS[..], &[Event::RemoteCrash; 3]].concat(),
     );

@@ -3,9 +3,12 @@
 //!
 //! `NIGHTJAR_LOOP_SECONDS` sets how long each test publishes.
 
-use super::memory::expect_value;
+use super::memory::expect_retained_value;
 use super::support::{Broker, Client, Connect, Mosquitto, Packet, Proxy, Read, SILENCE_TIMEOUT, ms, wait_until};
-use super::{WAIT_TIMEOUT, config, hub, mosquitto_bridge, publish, subscriber, wait_state, wait_until_bridged};
+use super::{
+    WAIT_TIMEOUT, config_with_listener, connect_subscriber, hub_bridge_config, mosquitto_bridge_config, publish,
+    wait_for_bridge_state, wait_until_bridged,
+};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -31,7 +34,7 @@ struct Collector {
 
 impl Collector {
     fn connect(port: u16) -> Self {
-        Self { client: subscriber(port, "counts", &["loop/#"]), messages: BTreeMap::new(), count: 0 }
+        Self { client: connect_subscriber(port, "counts", &["loop/#"]), messages: BTreeMap::new(), count: 0 }
     }
 
     /// Reads until the connection is idle. `timeout` maps the number of messages received so far to the idle time.
@@ -107,8 +110,8 @@ fn expect_each_message_once(ports: &[u16], may_repeat: bool) {
     }
 }
 
-fn nightjar(tables: &str) -> Broker {
-    Broker::configured(&config(tables), &[])
+fn start_nightjar(tables: &str) -> Broker {
+    Broker::configured(&config_with_listener(tables), &[])
 }
 
 /// Without loop detection stamps, a message may arrive three times until its broker has detected the loop.
@@ -123,9 +126,9 @@ fn wait_for_loop_detection(brokers: &[&Broker], version: &str) {
 /// Tests three brokers in a ring, each with a bridge to the next.
 fn run_ring(version: &str) {
     let lines = format!("version = \"{version}\"");
-    let (first, second, third) = (nightjar(""), nightjar(""), nightjar(""));
+    let (first, second, third) = (start_nightjar(""), start_nightjar(""), start_nightjar(""));
     for (from, to) in [(&first, &second), (&second, &third), (&third, &first)] {
-        from.configure(&config(&two_way_bridge("next", to.port(), &lines)));
+        from.configure(&config_with_listener(&two_way_bridge("next", to.port(), &lines)));
         from.reload();
     }
     let brokers = [&first, &second, &third];
@@ -152,9 +155,10 @@ fn a_ring_of_three_delivers_once_with_mqtt_3_1_1() {
 
 /// Tests a broker that has two bridges to the same hub.
 fn run_two_bridges_to_one_hub(version: &str) {
-    let hub = nightjar("");
+    let hub = start_nightjar("");
     let lines = format!("version = \"{version}\"");
-    let broker = nightjar(&(two_way_bridge("one", hub.port(), &lines) + &two_way_bridge("two", hub.port(), &lines)));
+    let broker =
+        start_nightjar(&(two_way_bridge("one", hub.port(), &lines) + &two_way_bridge("two", hub.port(), &lines)));
     wait_until("both bridges are there", WAIT_TIMEOUT, || broker.log().matches("connected bridge=").count() > 1);
     wait_until_bridged(broker.port(), hub.port(), "joined/1", "joined/1");
     wait_until_bridged(hub.port(), broker.port(), "joined/2", "joined/2");
@@ -177,8 +181,10 @@ fn run_star_around_mosquitto(version: &str) {
     // Mosquitto would drop messages that are queued for the counting client.
     let hub = Mosquitto::with("max_queued_messages 0\nmax_inflight_messages 1000\n");
     let lines = format!("version = \"{version}\"");
-    let brokers =
-        [nightjar(&two_way_bridge("hub", hub.port(), &lines)), nightjar(&two_way_bridge("hub", hub.port(), &lines))];
+    let brokers = [
+        start_nightjar(&two_way_bridge("hub", hub.port(), &lines)),
+        start_nightjar(&two_way_bridge("hub", hub.port(), &lines)),
+    ];
     let ports = [brokers[0].port(), brokers[1].port(), hub.port()];
     for (from, to) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
         wait_until_bridged(ports[from], ports[to], &format!("joined/{from}/{to}"), &format!("joined/{from}/{to}"));
@@ -195,9 +201,9 @@ fn two_brokers_bridged_to_one_mosquitto_deliver_once() {
 #[test]
 fn two_bridges_in_opposite_directions_deliver_once() {
     let lines = "version = \"5\"";
-    let first = nightjar("");
-    let second = nightjar(&two_way_bridge("back", first.port(), lines));
-    first.configure(&config(&two_way_bridge("there", second.port(), lines)));
+    let first = start_nightjar("");
+    let second = start_nightjar(&two_way_bridge("back", first.port(), lines));
+    first.configure(&config_with_listener(&two_way_bridge("there", second.port(), lines)));
     first.reload();
     let ports = [first.port(), second.port()];
     wait_until_bridged(ports[0], ports[1], "joined/1", "joined/1");
@@ -211,13 +217,17 @@ fn two_bridges_in_opposite_directions_deliver_once() {
 #[test]
 fn opposite_bridges_of_nightjar_and_mosquitto_deliver_once() {
     for (ours, theirs) in [("3.1.1", "mqttv311"), ("5", "mqttv50"), ("5", "mqttv311")] {
-        let broker = nightjar("");
+        let broker = start_nightjar("");
         let lines = format!("bridge_protocol_version {theirs}\ntopic # both 2\n");
         let limits = "max_queued_messages 0\nmax_inflight_messages 1000\n";
-        let mosquitto = Mosquitto::with(&(limits.to_owned() + &mosquitto_bridge(broker.port(), &lines)));
+        let mosquitto = Mosquitto::with(&(limits.to_owned() + &mosquitto_bridge_config(broker.port(), &lines)));
         let ports = [broker.port(), mosquitto.port()];
         wait_until_bridged(ports[0], ports[1], "joined/1", "joined/1");
-        broker.configure(&config(&two_way_bridge("hub", mosquitto.port(), &format!("version = \"{ours}\""))));
+        broker.configure(&config_with_listener(&two_way_bridge(
+            "hub",
+            mosquitto.port(),
+            &format!("version = \"{ours}\""),
+        )));
         broker.reload();
         broker.wait_log(&["the remote has a bridge to here too"]);
         wait_until_bridged(ports[1], ports[0], "joined/2", "joined/2");
@@ -229,13 +239,14 @@ fn opposite_bridges_of_nightjar_and_mosquitto_deliver_once() {
 #[test]
 fn a_remote_bridge_that_remaps_topics_does_not_suppress_the_local_bridge() {
     for theirs in [2, 1] {
-        let broker = nightjar("");
-        let mosquitto = Mosquitto::with(&mosquitto_bridge(broker.port(), &format!("topic t/# in {theirs} site/ \"\"")));
+        let broker = start_nightjar("");
+        let mosquitto =
+            Mosquitto::with(&mosquitto_bridge_config(broker.port(), &format!("topic t/# in {theirs} site/ \"\"")));
         wait_until_bridged(broker.port(), mosquitto.port(), "t/joined", "site/t/joined");
-        broker.configure(&config(&hub(mosquitto.port(), r##"["t/# both 1"]"##, "")));
+        broker.configure(&config_with_listener(&hub_bridge_config(mosquitto.port(), r##"["t/# both 1"]"##, "")));
         broker.reload();
         broker.wait_log(&["the remote has a bridge to here too"]);
-        let mut there = ["t/x", "site/t/x"].map(|topic| subscriber(mosquitto.port(), topic, &[topic]));
+        let mut there = ["t/x", "site/t/x"].map(|topic| connect_subscriber(mosquitto.port(), topic, &[topic]));
         for payload in ["before it is known", "after"] {
             publish(broker.port(), "t/x", payload, 1);
             there.iter_mut().for_each(|client| drop(client.expect_payload(payload)));
@@ -246,13 +257,13 @@ fn a_remote_bridge_that_remaps_topics_does_not_suppress_the_local_bridge() {
 
 #[test]
 fn the_bridge_with_the_higher_qos_forwards_when_two_overlap() {
-    let broker = nightjar("");
-    let mosquitto = Mosquitto::with(&mosquitto_bridge(broker.port(), "topic t/# both 1"));
+    let broker = start_nightjar("");
+    let mosquitto = Mosquitto::with(&mosquitto_bridge_config(broker.port(), "topic t/# both 1"));
     wait_until_bridged(broker.port(), mosquitto.port(), "t/joined", "t/joined");
-    broker.configure(&config(&hub(mosquitto.port(), r##"["t/# both 0"]"##, "")));
+    broker.configure(&config_with_listener(&hub_bridge_config(mosquitto.port(), r##"["t/# both 0"]"##, "")));
     broker.reload();
     broker.wait_log(&["the remote has a bridge to here too"]);
-    let mut there = subscriber(mosquitto.port(), "there", &["t/x"]);
+    let mut there = connect_subscriber(mosquitto.port(), "there", &["t/x"]);
     for number in 0..5 {
         publish(broker.port(), "t/x", &number.to_string(), 1);
         assert_eq!(there.expect_payload(number.to_string()).qos, 1);
@@ -264,20 +275,20 @@ fn the_bridge_with_the_higher_qos_forwards_when_two_overlap() {
 /// Returns how many messages each broker delivers.
 fn count_deliveries_after_link_outage(hub: u16, version: &str) -> Vec<usize> {
     let (link, lines) = (Proxy::to(hub), format!("version = \"{version}\"\nloop_window = \"1s\""));
-    let first = nightjar(&two_way_bridge("hub", hub, &lines));
+    let first = start_nightjar(&two_way_bridge("hub", hub, &lines));
     let second =
-        nightjar(&(two_way_bridge("hub", link.port(), &lines) + &two_way_bridge("first", first.port(), &lines)));
-    [&first, &second].into_iter().for_each(|broker| wait_state(broker, "1"));
+        start_nightjar(&(two_way_bridge("hub", link.port(), &lines) + &two_way_bridge("first", first.port(), &lines)));
+    [&first, &second].into_iter().for_each(|broker| wait_for_bridge_state(broker, "1"));
     wait_until("both bridges are connected", WAIT_TIMEOUT, || second.log().matches("connected bridge=").count() > 1);
     link.down();
-    wait_state(&second, "0");
+    wait_for_bridge_state(&second, "0");
     let mut seen = [hub, first.port(), second.port()].map(Collector::connect);
     publish(hub, "loop/hub", "waits", 2);
     publish(second.port(), "loop/second", "waits", 2);
     // Wait longer than `loop_window`.
     std::thread::sleep(ms(2_200));
     link.up();
-    wait_state(&second, "1");
+    wait_for_bridge_state(&second, "1");
     let count = |seen: &mut Collector| {
         seen.read(|count| match count {
             0 | 1 => WAIT_TIMEOUT,
@@ -300,16 +311,16 @@ fn messages_queued_during_a_link_outage_do_not_loop_in_a_ring() {
 
 #[test]
 fn a_ring_agrees_on_the_newest_of_three_values() {
-    let brokers = [nightjar(""), nightjar(""), nightjar("")];
+    let brokers = [start_nightjar(""), start_nightjar(""), start_nightjar("")];
     for (number, broker) in brokers.iter().enumerate() {
         broker.v5("client").retain("t/x", number.to_string(), 1);
         // Timestamps have millisecond resolution.
         std::thread::sleep(ms(5));
     }
     for (number, broker) in brokers.iter().enumerate() {
-        broker.configure(&config(&two_way_bridge("hub", brokers[(number + 1) % 3].port(), "")));
+        broker.configure(&config_with_listener(&two_way_bridge("hub", brokers[(number + 1) % 3].port(), "")));
         broker.reload();
     }
-    brokers.iter().for_each(|broker| wait_state(broker, "1"));
-    expect_value(brokers.each_ref().map(Broker::port), "t/x", Some("2"));
+    brokers.iter().for_each(|broker| wait_for_bridge_state(broker, "1"));
+    expect_retained_value(brokers.each_ref().map(Broker::port), "t/x", Some("2"));
 }

@@ -29,16 +29,16 @@ use support::{Broker, Client, Connect, WAIT_TIMEOUT, wait_until};
 /// Starts a broker with these bridge tables.
 #[track_caller]
 fn start_bridged(tables: &str) -> Broker {
-    Broker::configured(&config(tables), &[])
+    Broker::configured(&config_with_listener(tables), &[])
 }
 
 /// Returns a configuration with one listener, followed by `tables`.
-fn config(tables: &str) -> String {
+fn config_with_listener(tables: &str) -> String {
     format!("[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\n{tables}")
 }
 
 /// Returns the configuration table of a bridge named `hub` to a local port, followed by `lines`.
-fn hub(port: u16, topics: &str, lines: &str) -> String {
+fn hub_bridge_config(port: u16, topics: &str, lines: &str) -> String {
     format!(
         "[bridges.hub]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = {topics}\nretry_base = \"100ms\"\n\
          retry_cap = \"500ms\"\n{lines}\n"
@@ -47,7 +47,7 @@ fn hub(port: u16, topics: &str, lines: &str) -> String {
 
 /// Waits until the state topic of the bridge `hub` has this value.
 #[track_caller]
-fn wait_state(broker: &Broker, state: &str) {
+fn wait_for_bridge_state(broker: &Broker, state: &str) {
     let mut client = broker.v5(&format!("state-{state}-{}", support::broker::free_port()));
     client.subscribe("$SYS/broker/connection/hub/state", 1);
     client.recv_where(&format!("state {state}"), |packet| match packet {
@@ -57,7 +57,7 @@ fn wait_state(broker: &Broker, state: &str) {
 }
 
 /// The number of messages in the queue of the bridge `hub`, according to the admin API.
-fn queued(broker: &Broker) -> u64 {
+fn bridge_queue_length(broker: &Broker) -> u64 {
     let mut ctl = std::process::Command::new(env!("CARGO_BIN_EXE_nightjar"));
     let ctl = ctl.args(["ctl", "--json", "--data"]).arg(broker.data()).args(["sessions", "show", "$bridge/hub"]);
     let output = ctl.output().unwrap();
@@ -68,7 +68,7 @@ fn queued(broker: &Broker) -> u64 {
 
 /// Returns the value of a metric. `name` includes the labels.
 #[track_caller]
-fn metric(broker: &Broker, name: &str) -> u64 {
+fn metric_value(broker: &Broker, name: &str) -> u64 {
     let mut admin_socket = UnixStream::connect(broker.data().join("admin.sock")).unwrap();
     admin_socket.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
     let mut page = String::new();
@@ -85,7 +85,7 @@ fn expect_payloads(client: &mut Client, count: usize) -> Vec<String> {
 
 /// Connects a client to `port`, and subscribes it to `filters` at QoS 2.
 #[track_caller]
-fn subscriber(port: u16, id: &str, filters: &[&str]) -> Client {
+fn connect_subscriber(port: u16, id: &str, filters: &[&str]) -> Client {
     let mut client = support::mosquitto::open(port, &Connect::v5(id));
     for filter in filters {
         client.subscribe(filter, 2);
@@ -102,14 +102,14 @@ fn publish(port: u16, topic: &str, payload: &str, qos: u8) {
 }
 
 /// Returns a mosquitto configuration for a bridge to `port`.
-fn mosquitto_bridge(port: u16, lines: &str) -> String {
+fn mosquitto_bridge_config(port: u16, lines: &str) -> String {
     format!("connection nightjar\naddress 127.0.0.1:{port}\nrestart_timeout 1\n{lines}\n")
 }
 
 /// Waits until a message that is published on one side arrives on the other.
 #[track_caller]
 fn wait_until_bridged(from: u16, to: u16, topic: &str, as_topic: &str) {
-    let mut probe = subscriber(to, &format!("joined-{}", support::broker::free_port()), &[as_topic]);
+    let mut probe = connect_subscriber(to, &format!("joined-{}", support::broker::free_port()), &[as_topic]);
     let mut number = 0;
     wait_until("the bridge forwards a message", WAIT_TIMEOUT, || {
         number += 1;

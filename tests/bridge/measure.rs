@@ -10,7 +10,7 @@
 
 use super::support::burst::{publish, receive};
 use super::support::{Broker, Mosquitto, Packet, Read, V311, ms, processor_time, secs, wait_until};
-use super::{config, mosquitto_bridge, wait_state, wait_until_bridged};
+use super::{config_with_listener, mosquitto_bridge_config, wait_for_bridge_state, wait_until_bridged};
 use std::fs;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -22,12 +22,12 @@ fn cpu_micros(pid: u32) -> u64 {
     processor_time(pid).as_micros() as u64
 }
 
-fn rate(count: u64, time: Duration) -> f64 {
+fn messages_per_second(count: u64, time: Duration) -> f64 {
     count as f64 / time.as_secs_f64()
 }
 
 /// The MQTT version of both bridges.
-fn version() -> String {
+fn mqtt_version() -> String {
     std::env::var("MEASURE_VERSION").unwrap_or_else(|_| "5".to_owned())
 }
 
@@ -44,18 +44,18 @@ impl MeasuredBroker {
              retry_cap = \"200ms\"\nmax_inflight = {}\nversion = \"{}\"\nqueue_messages = \"unlimited\"\nqueue_bytes = \
              \"unlimited\"\n",
             std::env::var("MEASURE_INFLIGHT").unwrap_or_else(|_| "1000".to_owned()),
-            version()
+            mqtt_version()
         );
-        let broker = Broker::configured(&config(&table), &[]);
-        wait_state(&broker, "1");
+        let broker = Broker::configured(&config_with_listener(&table), &[]);
+        wait_for_bridge_state(&broker, "1");
         Self::Nightjar(broker)
     }
 
     fn mosquitto(remote: u16) -> Self {
-        let name = if version() == "5" { "mqttv50" } else { "mqttv311" };
+        let name = if mqtt_version() == "5" { "mqttv50" } else { "mqttv311" };
         let lines = format!("topic a/# out 1\ncleansession false\nbridge_protocol_version {name}\n");
         let limits = "max_queued_messages 0\nmax_inflight_messages 1000\nset_tcp_nodelay true\nsys_interval 1\n";
-        let middle = Mosquitto::with(&(limits.to_owned() + &mosquitto_bridge(remote, &lines)));
+        let middle = Mosquitto::with(&(limits.to_owned() + &mosquitto_bridge_config(remote, &lines)));
         wait_until_bridged(middle.port(), remote, "a/joined", "a/joined");
         Self::Mosquitto(middle)
     }
@@ -98,7 +98,7 @@ fn measure_processor_time_and_latency() {
             let time = receive(remote.port(), "a/load", COUNT, true, load);
             let each = (cpu_micros(pid) - before) as f64 / COUNT as f64;
             // Measure the latency to the remote with one message at a time.
-            let mut seen = super::subscriber(remote.port(), "seen", &["a/one"]);
+            let mut seen = super::connect_subscriber(remote.port(), "seen", &["a/one"]);
             let mut client = super::support::mosquitto::open(port, &super::support::Connect::v311("one"));
             let mut times: Vec<Duration> = (0..500)
                 .map(|_| {
@@ -111,7 +111,7 @@ fn measure_processor_time_and_latency() {
             times.sort();
             println!(
                 "round {round} {name}: {:.0} msg/s, {each:.2} us a message, latency p50 {:?} p99 {:?}",
-                rate(COUNT, time),
+                messages_per_second(COUNT, time),
                 times[250],
                 times[495]
             );
@@ -125,7 +125,7 @@ fn measure_a_backlog_of_a_million() {
     let count: u64 = std::env::var("MEASURE_BACKLOG").map_or(1_000_000, |count| count.parse().unwrap());
     for round in 0..2 {
         let remote = start_remote();
-        let direct = rate(count, publish(remote.port(), "a/direct", count, WINDOW).time);
+        let direct = messages_per_second(count, publish(remote.port(), "a/direct", count, WINDOW).time);
         println!(
             "round {round}: directly {direct:.0} msg/s, {:.2} us a message at the remote",
             cpu_micros(remote.pid()) as f64 / count as f64
@@ -137,7 +137,7 @@ fn measure_a_backlog_of_a_million() {
                 if name == "nightjar" { MeasuredBroker::nightjar(port) } else { MeasuredBroker::mosquitto(port) };
             remote.kill();
             std::thread::sleep(ms(500));
-            let enqueue = rate(count, publish(middle.port(), "a/load", count, WINDOW).time);
+            let enqueue = messages_per_second(count, publish(middle.port(), "a/load", count, WINDOW).time);
             // Gives the disk time to write.
             std::thread::sleep(secs(10));
             let (pid, waiting) = (middle.pid(), resident_kib(middle.pid()));
@@ -192,6 +192,6 @@ fn measure_receive_rate(remote: &Mosquitto, count: u64) -> JoinHandle<f64> {
         let [(begin, first_count), .., (end, last_count)] = counts[..] else {
             panic!("too few to measure: {counts:?}")
         };
-        rate(last_count - first_count, end - begin)
+        messages_per_second(last_count - first_count, end - begin)
     })
 }

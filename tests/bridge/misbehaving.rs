@@ -2,7 +2,7 @@
 
 use super::support::broker::free_port;
 use super::support::{Broker, Proxy, SILENCE_TIMEOUT, ms, secs, wait_until};
-use super::{WAIT_TIMEOUT, hub, publish, queued, start_bridged, subscriber};
+use super::{WAIT_TIMEOUT, bridge_queue_length, connect_subscriber, hub_bridge_config, publish, start_bridged};
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
@@ -75,7 +75,7 @@ pub(crate) fn start_closing_remote(reasons: &'static [u8]) -> u16 {
 
 /// Asserts that the broker still serves local clients.
 #[track_caller]
-fn expect_working(broker: &Broker) {
+fn expect_local_clients_served(broker: &Broker) {
     let mut client = broker.v5("unharmed");
     client.subscribe("unharmed", 2);
     client.publish("unharmed", "x", 2);
@@ -108,10 +108,11 @@ fn malformed_packets_from_a_remote_do_not_exhaust_memory() {
             }
         }
     });
-    let broker = start_bridged(&hub(port, r##"["a/# both 1"]"##, "version = \"5\"\nconnect_timeout = \"1s\"\n"));
+    let broker =
+        start_bridged(&hub_bridge_config(port, r##"["a/# both 1"]"##, "version = \"5\"\nconnect_timeout = \"1s\"\n"));
     let before = broker.resident_kib();
     wait_until("every malformed response was sent twice", secs(60), || count.load(Ordering::Relaxed) > 14);
-    expect_working(&broker);
+    expect_local_clients_served(&broker);
     let after = broker.resident_kib();
     assert!(after < before + 48 * 1024, "{before} KiB before, {after} KiB after");
 }
@@ -133,13 +134,13 @@ fn a_remote_that_hangs_is_disconnected() {
         });
         let lines =
             format!("version = \"5\"\nconnect_timeout = \"1s\"\nkeep_alive = \"1s\"\nnotifications = {notifications}");
-        let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, &lines));
+        let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, &lines));
         publish(broker.port(), "a/x", "kept", 1);
         broker.wait_log(&["timed out waiting for CONNACK"]);
         broker.wait_log(&[error]);
         wait_until("the bridge keeps reconnecting", secs(30), || count.load(Ordering::Relaxed) > 4);
-        expect_working(&broker);
-        assert_eq!(queued(&broker), 1);
+        expect_local_clients_served(&broker);
+        assert_eq!(bridge_queue_length(&broker), 1);
     }
 }
 
@@ -155,7 +156,7 @@ fn a_refusing_remote_is_tried_with_other_versions_and_then_less_often() {
         let _ = stream.write_all(CONNACK_311);
         while read_packet(&mut stream).is_some() {}
     });
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, ""));
+    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, ""));
     broker.wait_log(&["connected bridge=\"hub\"", "speech=\"MQTT 3.1.1\""]);
 
     let (port, count) = start_fake_remote(|mut stream, _| {
@@ -174,7 +175,7 @@ fn a_refusing_remote_is_tried_with_other_versions_and_then_less_often() {
     // second.
     std::thread::sleep(secs(1));
     assert!(count.load(Ordering::Relaxed) <= seen + 2);
-    expect_working(&broker);
+    expect_local_clients_served(&broker);
 }
 
 #[test]
@@ -185,11 +186,11 @@ fn a_remote_that_rejects_a_long_identifier_at_3_1_is_reported_with_the_length_li
     });
     let id = "x".repeat(24);
     let lines = format!("version = \"3.1\"\nclient_id = \"{id}\"\nbridge_flag = false\n");
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, &lines));
+    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, &lines));
     broker.wait_log(&["cannot reach the remote broker", "MQTT 3.1 allows client identifiers of at most 23 bytes"]);
     // The default client identifier is short enough, with or without a clean start.
     let lines = "version = \"3.1\"\nclean_start = true\n";
-    expect_working(&start_bridged(&hub(port, r##"["a/# out 1"]"##, lines)));
+    expect_local_clients_served(&start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, lines)));
 }
 
 #[test]
@@ -218,15 +219,15 @@ fn after_a_refusal_during_startup_the_best_version_is_used_again() {
     let proxy = Proxy::to(remote.port());
     // The proxy accepts connections and closes them immediately.
     proxy.down();
-    let broker = start_bridged(&hub(proxy.port(), r##"["a/# both 1"]"##, "client_id = \"ours\"\n"));
+    let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["a/# both 1"]"##, "client_id = \"ours\"\n"));
     broker.v5("retains").retain("a/kept", "kept", 1);
-    let mut there = subscriber(remote.port(), "there", &["a/#"]);
-    let mut state = subscriber(remote.port(), "state", &["$SYS/broker/connection/ours/state"]);
+    let mut there = connect_subscriber(remote.port(), "there", &["a/#"]);
+    let mut state = connect_subscriber(remote.port(), "state", &["$SYS/broker/connection/ours/state"]);
     broker.wait_log(&["closed before CONNACK"]);
     proxy.up();
     // The bridge may have tried one more version, which the remote does not notice.
     broker.wait_log(&["connected bridge=\"hub\"", "speech=\"MQTT 5, to Nightjar node"]);
-    super::wait_state(&broker, "1");
+    super::wait_for_bridge_state(&broker, "1");
     state.expect_payload("1");
     state.expect_nothing();
     // The remote may already have an empty session for the bridge, and must still get the retained messages.
@@ -256,9 +257,9 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
     });
     let lines = "version = \"3.1.1\"\ndead_letter = \"dead/\"\n";
     let broker = start_bridged(
-        &hub(port, r##"["a/# out 1"]"##, lines).replace("retry_cap = \"500ms\"", "retry_cap = \"100ms\""),
+        &hub_bridge_config(port, r##"["a/# out 1"]"##, lines).replace("retry_cap = \"500ms\"", "retry_cap = \"100ms\""),
     );
-    let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);
+    let mut dead = connect_subscriber(broker.port(), "dead", &["dead/#"]);
     let mut client = broker.v5("client");
     let wanted = ["one", "two", "poison", "three", "four"];
     for payload in wanted {
@@ -275,7 +276,7 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
     got.dedup();
     assert_eq!(got, ["one", "two", "three", "four"]);
     assert_eq!(dead.expect_payload("poison").topic, "dead/a/x");
-    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     dead.expect_nothing_for(SILENCE_TIMEOUT);
 }
 
@@ -283,11 +284,11 @@ fn a_message_that_makes_the_remote_close_becomes_a_dead_letter() {
 fn a_remote_that_lost_its_session_gets_all_messages() {
     // The remote loses its data at each kill, so the bridge must not treat any of its messages as a duplicate.
     let mut remote = Broker::with(&["store.durability=memory"]);
-    let broker = start_bridged(&hub(remote.port(), r##"["a/# both 2"]"##, ""));
+    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["a/# both 2"]"##, ""));
     for round in 0..5 {
-        super::wait_state(&broker, "1");
-        let mut there = subscriber(remote.port(), "there", &["a/out"]);
-        let mut here = subscriber(broker.port(), "here", &["a/in"]);
+        super::wait_for_bridge_state(&broker, "1");
+        let mut there = connect_subscriber(remote.port(), "there", &["a/out"]);
+        let mut here = connect_subscriber(broker.port(), "here", &["a/in"]);
         for number in 0..5 {
             publish(broker.port(), "a/out", &format!("{round} {number}"), 2);
             there.expect_payload(format!("{round} {number}"));
@@ -298,11 +299,11 @@ fn a_remote_that_lost_its_session_gets_all_messages() {
         let mut client = remote.v5("client");
         client.send_publish(super::support::Publish::new("a/in", "under way").qos(2));
         remote.kill();
-        super::wait_state(&broker, "0");
+        super::wait_for_bridge_state(&broker, "0");
         std::thread::sleep(ms(20));
         remote.start_again();
     }
-    assert_eq!(queued(&broker), 0);
+    assert_eq!(bridge_queue_length(&broker), 0);
 }
 
 #[test]
@@ -320,7 +321,7 @@ fn a_bridge_acknowledges_in_order_including_dropped_messages() {
                 }
             }
         });
-        let _broker = start_bridged(&hub(port, r#"["a in 2"]"#, "version = \"3.1.1\""));
+        let _broker = start_bridged(&hub_bridge_config(port, r#"["a in 2"]"#, "version = \"3.1.1\""));
         assert_eq!([1, 2, 3].map(|_| acknowledged.recv_timeout(WAIT_TIMEOUT).unwrap()), [1, 2, 3], "QoS {qos}");
     }
 }

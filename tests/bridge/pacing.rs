@@ -3,7 +3,7 @@
 use super::refusing::{Reaction, bridge_status_field, contains_text, start_remote};
 use super::support::burst::publish_all;
 use super::support::{Publish, ms, wait_until};
-use super::{WAIT_TIMEOUT, hub, queued, start_bridged, wait_state};
+use super::{WAIT_TIMEOUT, bridge_queue_length, hub_bridge_config, start_bridged, wait_for_bridge_state};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
@@ -40,9 +40,11 @@ fn a_refused_topic_waits_in_order_while_others_flow_and_survives_a_kill() {
         let (port, connections, accepted) =
             start_limited_remote(move |_, body| contains_text(body, "limited") && !open.load(Ordering::Relaxed));
         // One retry per second leaves the test time to act between two of them.
-        let table = hub(port, r##"["a/# out 2"]"##, "").replace("\"100ms\"", "\"1s\"").replace("\"500ms\"", "\"1s\"");
+        let table = hub_bridge_config(port, r##"["a/# out 2"]"##, "")
+            .replace("\"100ms\"", "\"1s\"")
+            .replace("\"500ms\"", "\"1s\"");
         let mut broker = start_bridged(&table);
-        wait_state(&broker, "1");
+        wait_for_bridge_state(&broker, "1");
         let mut client = broker.v5("client");
         for number in 0..20 {
             client.publish("a/limited", [number], qos);
@@ -60,7 +62,7 @@ fn a_refused_topic_waits_in_order_while_others_flow_and_survives_a_kill() {
         // After a kill, messages on the other topic may be repeated.
         let limited = std::iter::repeat_with(|| expect_accepted(&accepted, 1)[0]).filter(|number| *number < 100);
         assert_eq!(Vec::from_iter(limited.take(20)), Vec::from_iter(0..20), "QoS {qos}");
-        wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+        wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
         assert_eq!(connections.load(Ordering::Relaxed), 1 + usize::from(is_killed));
     }
 }
@@ -79,11 +81,12 @@ fn a_retained_backlog_is_delivered_despite_a_quota_per_topic() {
             counted.fetch_add(is_refused.into(), Ordering::Relaxed);
             is_refused
         });
-        let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, &format!("max_inflight = 10\n{lines}")));
-        wait_state(&broker, "1");
+        let broker =
+            start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, &format!("max_inflight = 10\n{lines}")));
+        wait_for_bridge_state(&broker, "1");
         let mut client = broker.v5("client");
         (0..=100).for_each(|number| assert!(client.retain("a/value", [number], 1) < 0x80));
-        wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+        wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
         let mut messages: Vec<_> = accepted.try_iter().collect();
         assert_eq!(messages.iter().rfind(|(_, retain)| *retain), Some(&(100, true)), "{lines}");
         if is_within_quota {
@@ -107,8 +110,8 @@ fn a_deferred_message_is_retried_after_packet_identifiers_wrap() {
         }
         contains_text(body, "a/limited") && !open.load(Ordering::Relaxed)
     });
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "max_inflight = 2\nqueue_messages = 3"));
-    wait_state(&broker, "1");
+    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, "max_inflight = 2\nqueue_messages = 3"));
+    wait_for_bridge_state(&broker, "1");
     let (guard, mut client) = (stall.lock().unwrap(), broker.v5("client"));
     client.publish("a/limited", [1], 1);
     client.publish("a/slow", [2], 1);
@@ -118,6 +121,6 @@ fn a_deferred_message_is_retried_after_packet_identifiers_wrap() {
     assert_eq!(expect_accepted(&accepted, 1), [2]);
     is_open.store(true, Ordering::Relaxed);
     assert_eq!(expect_accepted(&accepted, 2), [1, 3]);
-    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     assert_eq!(connections.load(Ordering::Relaxed), 1);
 }

@@ -4,7 +4,10 @@
 use super::misbehaving::{read_packet, start_fake_remote};
 use super::support::broker::free_port;
 use super::support::{Broker, Connect, Mosquitto, Proxy, SILENCE_TIMEOUT, secs, wait_until};
-use super::{WAIT_TIMEOUT, config, hub, publish, queued, start_bridged, subscriber, wait_state};
+use super::{
+    WAIT_TIMEOUT, bridge_queue_length, config_with_listener, connect_subscriber, hub_bridge_config, publish,
+    start_bridged, wait_for_bridge_state,
+};
 use std::io::Write as _;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -69,7 +72,8 @@ pub(crate) fn start_remote(
     (port, arrived)
 }
 
-/// Whether a packet contains `text`. Do not search for hexadecimal digits alone: they also occur in loop detection stamps.
+/// Whether a packet contains `text`. Do not search for hexadecimal digits alone: they also occur in loop detection
+/// stamps.
 pub(crate) fn contains_text(body: &[u8], text: &str) -> bool {
     body.windows(text.len()).any(|part| part == text.as_bytes())
 }
@@ -85,7 +89,7 @@ pub(crate) fn bridge_status_field(broker: &Broker, field: &str) -> String {
 
 /// Publishes ten messages at QoS 1, and expects all of them at the remote.
 #[track_caller]
-fn expect_all(broker: &Broker, arrived: &Receiver<(u8, String)>) {
+fn expect_all_forwarded(broker: &Broker, arrived: &Receiver<(u8, String)>) {
     let mut client = broker.v5("client");
     for number in 0..10 {
         client.publish("a/x", number.to_string(), 1);
@@ -94,7 +98,7 @@ fn expect_all(broker: &Broker, arrived: &Receiver<(u8, String)>) {
         let (_, payload) = arrived.recv_timeout(WAIT_TIMEOUT).expect("a message");
         assert_eq!(payload, number.to_string());
     }
-    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(broker) == 0);
 }
 
 #[test]
@@ -104,8 +108,8 @@ fn a_remote_that_disconnects_on_the_state_topic_gets_all_messages() {
             if first >> 4 == 3 && contains_text(body, "$SYS") { Reaction::Close } else { Reaction::Normal }
         });
         let version = if is_v5 { "version = \"5\"\n" } else { "version = \"3.1.1\"\n" };
-        let broker = start_bridged(&hub(port, r##"["a/# out 1", "b/# in 1"]"##, version));
-        expect_all(&broker, &arrived);
+        let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1", "b/# in 1"]"##, version));
+        expect_all_forwarded(&broker, &arrived);
         broker.wait_log(&["the connection fails after this packet", "state"]);
         assert_eq!(bridge_status_field(&broker, "limitations"), "the bridge's state topic");
     }
@@ -122,7 +126,7 @@ fn connections_lost_during_connect_do_not_disable_the_retain_flag() {
             }
             _ => Reaction::Normal,
         });
-        let broker = start_bridged(&hub(port, r#"["kept out 1"]"#, &format!("version = \"{version}\"")));
+        let broker = start_bridged(&hub_bridge_config(port, r#"["kept out 1"]"#, &format!("version = \"{version}\"")));
         broker.v5("client").retain("kept", "x", 1);
         assert_eq!(seen.recv_timeout(WAIT_TIMEOUT), Ok(true), "MQTT {version}, {lost} lost");
     }
@@ -138,10 +142,10 @@ fn a_wrongly_disabled_retain_flag_is_restored_on_the_next_connection() {
         _ => Reaction::Normal,
     });
     let link = Proxy::to(port);
-    let broker = start_bridged(&hub(link.port(), r#"["kept out 1"]"#, "version = \"5\""));
+    let broker = start_bridged(&hub_bridge_config(link.port(), r#"["kept out 1"]"#, "version = \"5\""));
     broker.v5("client").retain("kept", "x", 1);
     assert_eq!(seen.recv_timeout(WAIT_TIMEOUT), Ok(false));
-    wait_until("the message is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the message is acknowledged", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     link.cut();
     assert!(std::iter::from_fn(|| seen.recv_timeout(WAIT_TIMEOUT).ok()).any(|is_retained| is_retained));
 }
@@ -156,8 +160,8 @@ fn a_restarting_remote_gets_the_connect_that_it_accepted_before() {
         _ => Reaction::Normal,
     });
     let link = Proxy::to(port);
-    let broker = start_bridged(&hub(link.port(), r#"["kept out 1"]"#, ""));
-    wait_state(&broker, "1");
+    let broker = start_bridged(&hub_bridge_config(link.port(), r#"["kept out 1"]"#, ""));
+    wait_for_bridge_state(&broker, "1");
     link.cut();
     let connects: Vec<_> = (0..5).map(|_| seen.recv_timeout(WAIT_TIMEOUT).unwrap()).collect();
     assert!(connects.iter().all(|connect| *connect == connects[0]), "{connects:?}");
@@ -171,8 +175,9 @@ fn a_bridge_without_notifications_sends_no_sys_topic() {
         named.fetch_or(contains_text(body, "$SYS"), Ordering::Relaxed);
         Reaction::Normal
     });
-    let broker = start_bridged(&hub(port, r##"["a/# both 1"]"##, "version = \"3.1.1\"\nnotifications = false\n"));
-    expect_all(&broker, &arrived);
+    let broker =
+        start_bridged(&hub_bridge_config(port, r##"["a/# both 1"]"##, "version = \"3.1.1\"\nnotifications = false\n"));
+    expect_all_forwarded(&broker, &arrived);
     assert!(!is_named.load(Ordering::Relaxed));
 }
 
@@ -184,12 +189,12 @@ fn a_refused_filter_is_shown_and_the_others_work() {
             _ => Reaction::Normal,
         });
         let lines = "version = \"3.1.1\"\nmax_filters = 1\n";
-        let broker = start_bridged(&hub(port, r##"["a/# out 1", "secret/# in 1", "b/# in 1"]"##, lines));
-        expect_all(&broker, &arrived);
+        let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1", "secret/# in 1", "b/# in 1"]"##, lines));
+        expect_all_forwarded(&broker, &arrived);
         wait_until("the filter is shown", WAIT_TIMEOUT, || {
             bridge_status_field(&broker, "refused_filters") == "secret/#"
         });
-        wait_state(&broker, "1");
+        wait_for_bridge_state(&broker, "1");
     }
 }
 
@@ -204,8 +209,8 @@ fn a_remote_that_refuses_the_will_is_connected_without_one() {
                 if first >> 4 == 1 && has_will(body) { Reaction::Refuse(5) } else { Reaction::Normal }
             },
         );
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
-    expect_all(&broker, &arrived);
+    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
+    expect_all_forwarded(&broker, &arrived);
     // A remote that refuses user properties in CONNECT also gets the messages.
     let (port, arrived) = start_remote(true, |first, body| {
         if first >> 4 == 1 && contains_text(body, "nightjar-bridge") {
@@ -214,19 +219,19 @@ fn a_remote_that_refuses_the_will_is_connected_without_one() {
             Reaction::Normal
         }
     });
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"5\"\n"));
-    expect_all(&broker, &arrived);
+    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, "version = \"5\"\n"));
+    expect_all_forwarded(&broker, &arrived);
 }
 
 #[test]
 fn refused_credentials_are_not_mistaken_for_a_refused_will() {
     let (port, arrived) =
         start_remote(false, |first, _| if first >> 4 == 1 { Reaction::Refuse(5) } else { Reaction::Normal });
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
+    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
     broker.wait_log(&["cannot reach the remote broker", "refused: not authorized (0x87)"]);
     publish(broker.port(), "a/x", "kept", 1);
     assert!(arrived.recv_timeout(secs(1)).is_err());
-    assert_eq!(queued(&broker), 1);
+    assert_eq!(bridge_queue_length(&broker), 1);
     assert!(bridge_status_field(&broker, "queue.waits_for").starts_with("a connection: "));
 }
 
@@ -239,15 +244,19 @@ fn a_remote_that_ignores_mqtt_5_is_retried_with_3_1_1() {
                 if first >> 4 == 1 && body[6] == 5 { Reaction::Silence } else { Reaction::Normal }
             },
         );
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "connect_timeout = \"1s\"\nbridge_flag = false\n"));
-    expect_all(&broker, &arrived);
+    let broker = start_bridged(&hub_bridge_config(
+        port,
+        r##"["a/# out 1"]"##,
+        "connect_timeout = \"1s\"\nbridge_flag = false\n",
+    ));
+    expect_all_forwarded(&broker, &arrived);
     assert_eq!(bridge_status_field(&broker, "speaks"), "MQTT 3.1.1");
 }
 
 /// The documented limits of each hosted service: preset, protocol level, maximum QoS, retain support, and whether
 /// CONNECT may have user properties. A service closes the connection on a violation. None accepts the bridge flag or
 /// `$SYS` topics.
-const SERVICES: [(&str, u8, u8, bool, bool); 7] = [
+const HOSTED_SERVICE_LIMITS: [(&str, u8, u8, bool, bool); 7] = [
     ("aws-iot", 5, 1, true, true),
     ("azure-iot-hub", 4, 1, false, true),
     ("azure-event-grid", 5, 1, true, false),
@@ -259,7 +268,7 @@ const SERVICES: [(&str, u8, u8, bool, bool); 7] = [
 
 #[test]
 fn each_preset_sends_nothing_that_its_service_refuses() {
-    for (preset, level, max_qos, retains, takes_user_properties) in SERVICES {
+    for (preset, level, max_qos, retains, takes_user_properties) in HOSTED_SERVICE_LIMITS {
         let (violation, seen) = channel();
         let violation = Mutex::new(violation);
         let (port, arrived) = start_remote(level == 5, move |first, body| {
@@ -276,7 +285,7 @@ fn each_preset_sends_nothing_that_its_service_refuses() {
             Reaction::Close
         });
         let lines = format!("preset = \"{preset}\"\nclient_id = \"gateway7\"\n");
-        let broker = start_bridged(&hub(port, r##"["a/# out 2", "b/# in 2"]"##, &lines));
+        let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 2", "b/# in 2"]"##, &lines));
         broker.v5("client").retain("a/x", "kept", 2);
         assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((max_qos, "kept".to_owned())), "{preset}");
         assert!(seen.try_recv().is_err(), "{preset}");
@@ -294,7 +303,7 @@ fn no_message_is_discarded_while_the_remote_disconnects_on_every_message() {
         if closes { Reaction::Close } else { Reaction::Normal }
     });
     let lines = "version = \"3.1.1\"\nnotifications = false\n";
-    let broker = start_bridged(&hub(port, r##"["+ out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
+    let broker = start_bridged(&hub_bridge_config(port, r##"["+ out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
     let mut client = broker.v5("client");
     for number in 0..10 {
         client.publish(&number.to_string(), number.to_string(), 1);
@@ -317,13 +326,13 @@ fn a_message_that_is_never_acknowledged_does_not_hold_up_the_others() {
         if first >> 4 == 3 && contains_text(body, "poison") { Reaction::Silence } else { Reaction::Normal }
     });
     let lines = "version = \"3.1.1\"\nack_timeout = \"1s\"\ndead_letter = \"dead/\"\n";
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, lines));
-    let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);
+    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, lines));
+    let mut dead = connect_subscriber(broker.port(), "dead", &["dead/#"]);
     publish(broker.port(), "a/x", "poison", 1);
     publish(broker.port(), "a/x", "good", 1);
     while arrived.recv_timeout(WAIT_TIMEOUT).expect("the good one").1 != "good" {}
     assert_eq!(dead.expect_payload("poison").topic, "dead/a/x");
-    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
 }
 
 #[test]
@@ -334,7 +343,7 @@ fn a_remote_that_disconnects_on_a_retained_will_still_gets_messages() {
         let closes = (first >> 4 == 1 && is_refused(body)) || (first >> 4 == 3 && first & 1 != 0);
         if closes { Reaction::Close } else { Reaction::Normal }
     });
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
+    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
     broker.v5("client").retain("a/x", "kept", 1);
     assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "kept".to_owned())));
 }
@@ -344,13 +353,14 @@ fn a_remote_that_disconnects_on_qos_2_gets_qos_1() {
     let (port, arrived) = start_remote(false, |first, _| {
         if (first >> 4 == 3 && first & 4 != 0) || first >> 4 == 6 { Reaction::Close } else { Reaction::Normal }
     });
-    let table = hub(port, r##"["a/# out 2"]"##, "version = \"3.1.1\"\n").replace("\"500ms\"", "\"100ms\"");
+    let table =
+        hub_bridge_config(port, r##"["a/# out 2"]"##, "version = \"3.1.1\"\n").replace("\"500ms\"", "\"100ms\"");
     let broker = start_bridged(&table);
     // Send two messages, because one success at QoS 1 could also mean that the remote has just recovered.
     for payload in ["first", "second"] {
         publish(broker.port(), "a/x", payload, 2);
         assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, payload.to_owned())));
-        wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+        wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     }
     assert_eq!(bridge_status_field(&broker, "set_aside.closed_at"), "0");
     wait_until("the limitation is shown", WAIT_TIMEOUT, || {
@@ -368,7 +378,7 @@ fn a_remote_that_recovers_from_repeated_disconnects_gets_retain_flags() {
         _ => Reaction::Normal,
     });
     let lines = "version = \"3.1.1\"\nnotifications = false\n";
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
+    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
     broker.v5("client").retain("a/x", "value", 1);
     values.recv_timeout(WAIT_TIMEOUT).expect("the value with its flag");
 }
@@ -378,7 +388,7 @@ fn several_poison_messages_do_not_block_the_others() {
     let (port, arrived) = start_remote(false, |first, body| {
         if first >> 4 == 3 && contains_text(body, "poison") { Reaction::Close } else { Reaction::Normal }
     });
-    let table = hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\nnotifications = false\n");
+    let table = hub_bridge_config(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\nnotifications = false\n");
     let broker = start_bridged(&table.replace("\"500ms\"", "\"100ms\""));
     let mut client = broker.v5("client");
     ["a/1", "a/2"].into_iter().for_each(|topic| assert_eq!(client.publish(topic, "poison", 1), 0));
@@ -399,10 +409,10 @@ fn timeouts_allow_for_a_large_message_in_the_socket_buffer() {
         Reaction::Normal
     });
     let lines = "version = \"3.1.1\"\nack_timeout = \"1s\"\nkeep_alive = \"1s\"\n";
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, lines));
-    wait_state(&broker, "1");
+    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, lines));
+    wait_for_bridge_state(&broker, "1");
     publish(broker.port(), "a/large", &"x".repeat(50_000), 1);
-    wait_until("the message is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the message is acknowledged", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     assert_eq!(arrived.try_iter().count(), 1);
 }
 
@@ -427,10 +437,12 @@ fn lost_connections_are_not_mistaken_for_a_lack_of_qos_2() {
     // accepted QoS 2.
     losses.iter().for_each(|left| left.store(5, Ordering::Relaxed));
     let lines = "version = \"3.1.1\"\nnotifications = false\n";
-    let broker = start_bridged(&hub(port, r##"["a/# out 2", "b/# in 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
+    let broker = start_bridged(
+        &hub_bridge_config(port, r##"["a/# out 2", "b/# in 1"]"##, lines).replace("\"500ms\"", "\"100ms\""),
+    );
     publish(broker.port(), "a/x", "first", 2);
     assert_eq!(arrived.recv_timeout(2 * WAIT_TIMEOUT), Ok((2, "first".to_owned())));
-    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     losses.iter().zip([0, 6]).for_each(|(left, count)| left.store(count, Ordering::Relaxed));
     publish(broker.port(), "a/x", "second", 2);
     assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((2, "second".to_owned())));
@@ -442,8 +454,8 @@ fn a_message_that_is_repeatedly_refused_as_over_quota_becomes_a_dead_letter() {
         if first >> 4 == 3 && contains_text(body, "poison") { Reaction::Refuse(0x97) } else { Reaction::Normal }
     });
     let lines = "version = \"5\"\ndead_letter = \"dead/\"\n";
-    let broker = start_bridged(&hub(port, r##"["a/# out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
-    let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);
+    let broker = start_bridged(&hub_bridge_config(port, r##"["a/# out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
+    let mut dead = connect_subscriber(broker.port(), "dead", &["dead/#"]);
     publish(broker.port(), "a/x", "poison", 1);
     wait_until("the message is reported as suspect", WAIT_TIMEOUT, || bridge_status_field(&broker, "suspect") == "a/x");
     (0..8).for_each(|_| assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "poison".to_owned()))));
@@ -455,7 +467,7 @@ fn a_message_that_is_repeatedly_refused_as_over_quota_becomes_a_dead_letter() {
         bridge_status_field(&broker, "set_aside.refused") != "0"
     });
     assert_eq!(dead.expect_payload("poison").topic, "dead/a/x");
-    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     assert_eq!(bridge_status_field(&broker, "set_aside.refused"), "1");
 }
 
@@ -464,8 +476,8 @@ fn a_remote_without_retained_messages_is_connected() {
     let nightjar = Broker::with(&["mqtt.retain_available=false"]);
     let mosquitto = Mosquitto::with("retain_available false\n");
     for remote in [nightjar.port(), mosquitto.port()] {
-        let broker = start_bridged(&hub(remote, r##"["a/# out 1"]"##, "version = \"5\"\n"));
-        let mut there = subscriber(remote, "there", &["a/#"]);
+        let broker = start_bridged(&hub_bridge_config(remote, r##"["a/# out 1"]"##, "version = \"5\"\n"));
+        let mut there = connect_subscriber(remote, "there", &["a/#"]);
         broker.v5("client").retain("a/x", "value", 1);
         assert!(!there.expect_payload("value").retain);
         assert_eq!(bridge_status_field(&broker, "limitations"), "retained messages");
@@ -476,14 +488,14 @@ fn a_remote_without_retained_messages_is_connected() {
 fn client_limits_and_unrelated_reloads_do_not_affect_a_bridge() {
     let remote = Broker::start();
     let limits = |number| format!("[limits]\nmax_connections = 1\npublish_rate = {number}\n");
-    let table = hub(remote.port(), r##"["a/# both 1"]"##, "");
-    let broker = Broker::configured(&config(&format!("{}{table}", limits(100))), &[]);
+    let table = hub_bridge_config(remote.port(), r##"["a/# both 1"]"##, "");
+    let broker = Broker::configured(&config_with_listener(&format!("{}{table}", limits(100))), &[]);
     broker.wait_log(&["connected bridge=\"hub\""]);
     let only = Connect::v5("only").open(&broker);
     let connected = || broker.log().matches("connected bridge=\"hub\"").count();
-    broker.configure(&config(&format!("{}{table}", limits(200))));
+    broker.configure(&config_with_listener(&format!("{}{table}", limits(200))));
     broker.reload();
-    let mut there = subscriber(remote.port(), "there", &["a/#"]);
+    let mut there = connect_subscriber(remote.port(), "there", &["a/#"]);
     only.disconnect();
     publish(broker.port(), "a/x", "after the reload", 1);
     there.expect_payload("after the reload");
@@ -494,13 +506,13 @@ fn client_limits_and_unrelated_reloads_do_not_affect_a_bridge() {
 fn a_full_queue_with_a_drop_policy_does_not_hold_up_a_bridge() {
     let remote = Broker::start();
     let lines = "[session]\nqueue_overflow = \"drop_newest\"\nqueue_messages = 1\n";
-    let table = hub(remote.port(), r##"["a/# in 1"]"##, "");
-    let broker = Broker::configured(&config(&format!("{lines}{table}")), &[]);
-    wait_state(&broker, "1");
+    let table = hub_bridge_config(remote.port(), r##"["a/# in 1"]"##, "");
+    let broker = Broker::configured(&config_with_listener(&format!("{lines}{table}")), &[]);
+    wait_for_bridge_state(&broker, "1");
     let mut away = Connect::v5("away").persistent().open(&broker);
     away.subscribe("a/#", 1);
     away.disconnect();
-    let mut here = subscriber(broker.port(), "here", &["a/#"]);
+    let mut here = connect_subscriber(broker.port(), "here", &["a/#"]);
     let mut client = remote.v5("client");
     for number in 0..20 {
         client.publish("a/x", number.to_string(), 1);
@@ -513,9 +525,9 @@ fn a_full_queue_with_a_drop_policy_does_not_hold_up_a_bridge() {
 fn a_dead_letter_that_cannot_be_stored_stays_in_the_queue() {
     let remote = Broker::with(&["mqtt.max_packet_size=1KiB"]);
     let lines = "[session]\nqueue_overflow = \"refuse\"\nqueue_messages = 1\n";
-    let table = hub(remote.port(), r##"["a/# out 1"]"##, "dead_letter = \"dead/\"\n");
-    let broker = Broker::configured(&config(&format!("{lines}{table}")), &[]);
-    wait_state(&broker, "1");
+    let table = hub_bridge_config(remote.port(), r##"["a/# out 1"]"##, "dead_letter = \"dead/\"\n");
+    let broker = Broker::configured(&config_with_listener(&format!("{lines}{table}")), &[]);
+    wait_for_bridge_state(&broker, "1");
     let keeps = Connect::v5("keeps").persistent();
     let mut client = keeps.open(&broker);
     client.subscribe("dead/#", 1);
@@ -523,16 +535,16 @@ fn a_dead_letter_that_cannot_be_stored_stays_in_the_queue() {
     publish(broker.port(), "dead/x", "fills the queue", 1);
     publish(broker.port(), "a/x", &"x".repeat(2_000), 1);
     broker.wait_log(&["this broker cannot store a dead letter at present"]);
-    assert_eq!(queued(&broker), 1);
+    assert_eq!(bridge_queue_length(&broker), 1);
     let mut client = keeps.open(&broker);
     client.expect_payload("fills the queue");
     assert_eq!(client.expect_publish().topic, "dead/a/x");
-    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     client.expect_nothing_for(SILENCE_TIMEOUT);
 }
 
 /// Runs openssl in `directory`. An underscore in `arguments` represents a space within an argument.
-fn openssl(directory: &std::path::Path, arguments: &str) {
+fn run_openssl(directory: &std::path::Path, arguments: &str) {
     let arguments = arguments.split(' ').map(|argument| argument.replace('_', " "));
     let output = Command::new("openssl").current_dir(directory).args(arguments).output().expect("openssl");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -542,9 +554,9 @@ fn openssl(directory: &std::path::Path, arguments: &str) {
 fn the_error_for_a_certificate_without_alt_names_suggests_working_settings() {
     let mut mosquitto = Mosquitto::prepare();
     let folder = mosquitto.folder().to_owned();
-    openssl(&folder, "req -new -x509 -days 30 -keyout ca.key -out ca.crt -nodes -subj /CN=My_CA");
-    openssl(&folder, "req -new -newkey rsa:2048 -nodes -keyout server.key -out server.csr -subj /CN=localhost");
-    openssl(&folder, "x509 -req -in server.csr -CA ca.crt -CAkey ca.key -CAcreateserial -out server.crt -days 30");
+    run_openssl(&folder, "req -new -x509 -days 30 -keyout ca.key -out ca.crt -nodes -subj /CN=My_CA");
+    run_openssl(&folder, "req -new -newkey rsa:2048 -nodes -keyout server.key -out server.csr -subj /CN=localhost");
+    run_openssl(&folder, "x509 -req -in server.csr -CA ca.crt -CAkey ca.key -CAcreateserial -out server.crt -days 30");
     let plain = free_port();
     mosquitto.configure(&format!(
         "allow_anonymous true\nlistener {} 127.0.0.1\ncafile {{folder}}/ca.crt\ncertfile {{folder}}/server.crt\n\
@@ -564,13 +576,13 @@ fn the_error_for_a_certificate_without_alt_names_suggests_working_settings() {
     let error_line = broker.wait_log(&["cannot reach the remote broker", "`common_name = true`", "fingerprint"]);
     let fingerprint = error_line.split("fingerprint = ").nth(1).expect("it is there").split('`').next().unwrap();
     let fingerprint = fingerprint.replace('\\', "");
-    broker.configure(&config(&table("localhost", "common_name = true")));
+    broker.configure(&config_with_listener(&table("localhost", "common_name = true")));
     broker.reload();
-    wait_state(&broker, "1");
+    wait_for_bridge_state(&broker, "1");
     // The host name must match the certificate, unless a fingerprint is pinned.
     let broker = start_bridged(&table("127.0.0.1", "common_name = true"));
     broker.wait_log(&["cannot reach the remote broker", "is for", "localhost"]);
-    broker.configure(&config(&table("127.0.0.1", &format!("fingerprint = {fingerprint}"))));
+    broker.configure(&config_with_listener(&table("127.0.0.1", &format!("fingerprint = {fingerprint}"))));
     broker.reload();
-    wait_state(&broker, "1");
+    wait_for_bridge_state(&broker, "1");
 }

@@ -2,7 +2,10 @@
 
 use super::support::wire::prop;
 use super::support::{Broker, Connect, Mosquitto, Packet, Publish, V5};
-use super::{config, expect_payloads, hub, publish, start_bridged, subscriber, wait_state};
+use super::{
+    config_with_listener, connect_subscriber, expect_payloads, hub_bridge_config, publish, start_bridged,
+    wait_for_bridge_state,
+};
 use std::process::Command;
 
 const VERSIONS: [&str; 2] = ["5", "3.1.1"];
@@ -14,9 +17,9 @@ fn version_setting(version: &str) -> String {
 /// Publishes at every QoS in both directions, and checks the remapped topics on the other side.
 #[track_caller]
 fn expect_forwarding_both_ways(broker: &Broker, mosquitto: u16) {
-    wait_state(broker, "1");
-    let mut there = subscriber(mosquitto, "there", &["away/#"]);
-    let mut here = subscriber(broker.port(), "here", &["home/#"]);
+    wait_for_bridge_state(broker, "1");
+    let mut there = connect_subscriber(mosquitto, "there", &["away/#"]);
+    let mut here = connect_subscriber(broker.port(), "here", &["home/#"]);
     for qos in 0..=2 {
         publish(broker.port(), "home/out/x", &format!("out {qos}"), qos);
         let message = there.expect_publish();
@@ -39,7 +42,7 @@ const RULES: &str = r##"["out/# out 2 home/ away/", "in/# in 2 home/ away/"]"##;
 fn a_bridge_to_mosquitto_works_over_tcp() {
     for version in VERSIONS {
         let mosquitto = Mosquitto::start();
-        let broker = start_bridged(&hub(mosquitto.port(), RULES, &version_setting(version)));
+        let broker = start_bridged(&hub_bridge_config(mosquitto.port(), RULES, &version_setting(version)));
         expect_forwarding_both_ways(&broker, mosquitto.port());
     }
 }
@@ -116,7 +119,7 @@ fn a_remote_without_a_valid_certificate_gets_nothing() {
     };
     let broker = start_bridged(&table("ca = \"/etc/ssl/certs/ca-certificates.crt\"\n"));
     broker.wait_log(&["cannot reach the remote broker", "TLS: invalid peer certificate"]);
-    broker.configure(&config(&table("insecure = true\n")));
+    broker.configure(&config_with_listener(&table("insecure = true\n")));
     broker.reload();
     expect_forwarding_both_ways(&broker, plain);
 }
@@ -135,7 +138,11 @@ fn a_changed_password_file_is_used_for_the_next_connect() {
         mosquitto.port()
     ));
     let broker = Broker::configured(
-        &config(&hub(mosquitto.port(), RULES, "username = \"bridge\"\npassword_file = \"{folder}/token\"\n")),
+        &config_with_listener(&hub_bridge_config(
+            mosquitto.port(),
+            RULES,
+            "username = \"bridge\"\npassword_file = \"{folder}/token\"\n",
+        )),
         &[("token", "first\n")],
     );
     mosquitto.launch_with_tcp_probe();
@@ -149,9 +156,9 @@ fn overlapping_rules_send_one_copy() {
     let mosquitto = Mosquitto::start();
     let rules =
         r##"["a/# out 1 \"\" first/", "a/b out 2 \"\" second/", "# out 0 \"\" third/", "a/# out 1 \"\" first/"]"##;
-    let broker = start_bridged(&hub(mosquitto.port(), rules, ""));
-    wait_state(&broker, "1");
-    let mut there = subscriber(mosquitto.port(), "there", &["first/#", "second/#", "third/#"]);
+    let broker = start_bridged(&hub_bridge_config(mosquitto.port(), rules, ""));
+    wait_for_bridge_state(&broker, "1");
+    let mut there = connect_subscriber(mosquitto.port(), "there", &["first/#", "second/#", "third/#"]);
     publish(broker.port(), "a/b", "x", 2);
     let first = there.expect_payload("x");
     // A message of QoS 0 may overtake one of QoS 2.
@@ -168,8 +175,8 @@ fn overlapping_rules_receive_one_copy_with_the_highest_qos() {
         // This is the default of mosquitto 2.0. It affects only versions before MQTT 5.
         let mosquitto = Mosquitto::with("allow_duplicate_messages false");
         let rules = r##"["# in 0", "a/# in 1", "+/b in 2"]"##;
-        let mut broker = start_bridged(&hub(mosquitto.port(), rules, &version_setting(version)));
-        wait_state(&broker, "1");
+        let mut broker = start_bridged(&hub_bridge_config(mosquitto.port(), rules, &version_setting(version)));
+        wait_for_bridge_state(&broker, "1");
         let here = Connect::v5("here").persistent();
         let mut client = here.open(&broker);
         client.subscribe("+/+", 2);
@@ -186,7 +193,7 @@ fn overlapping_rules_receive_one_copy_with_the_highest_qos() {
         topics.iter().for_each(|(topic, _)| publish(mosquitto.port(), topic, &format!("{topic} again"), 2));
         broker.launch();
         broker.wait_ready();
-        wait_state(&broker, "1");
+        wait_for_bridge_state(&broker, "1");
         let mut client = here.open(&broker);
         let mut again = expect_payloads(&mut client, topics.len());
         again.sort();
@@ -198,10 +205,10 @@ fn overlapping_rules_receive_one_copy_with_the_highest_qos() {
 #[test]
 fn an_empty_pattern_maps_a_single_topic() {
     let mosquitto = Mosquitto::start();
-    let broker = start_bridged(&hub(mosquitto.port(), r#"["\"\" both 1 here/it there/that"]"#, ""));
-    wait_state(&broker, "1");
-    let mut there = subscriber(mosquitto.port(), "there", &["#"]);
-    let mut here = subscriber(broker.port(), "here", &["#"]);
+    let broker = start_bridged(&hub_bridge_config(mosquitto.port(), r#"["\"\" both 1 here/it there/that"]"#, ""));
+    wait_for_bridge_state(&broker, "1");
+    let mut there = connect_subscriber(mosquitto.port(), "there", &["#"]);
+    let mut here = connect_subscriber(broker.port(), "here", &["#"]);
     publish(broker.port(), "here/it", "out", 1);
     assert_eq!(there.expect_payload("out").topic, "there/that");
     here.expect_payload("out");
@@ -214,22 +221,22 @@ fn retain_flags_are_kept_or_dropped_as_the_rule_says() {
     for version in VERSIONS {
         let mosquitto = Mosquitto::start();
         let rules = r#"["kept/# both 1", "dropped/# both 1 retain=drop"]"#;
-        let broker = start_bridged(&hub(mosquitto.port(), rules, &version_setting(version)));
-        wait_state(&broker, "1");
-        let mut probe = subscriber(mosquitto.port(), "probe", &["kept/o", "dropped/o"]);
+        let broker = start_bridged(&hub_bridge_config(mosquitto.port(), rules, &version_setting(version)));
+        wait_for_bridge_state(&broker, "1");
+        let mut probe = connect_subscriber(mosquitto.port(), "probe", &["kept/o", "dropped/o"]);
         let mut client = broker.v5("out");
         client.retain("kept/o", "x", 1);
         client.retain("dropped/o", "x", 1);
         expect_payloads(&mut probe, 2);
-        let mut late_subscriber = subscriber(mosquitto.port(), "late", &["kept/o", "dropped/o"]);
+        let mut late_subscriber = connect_subscriber(mosquitto.port(), "late", &["kept/o", "dropped/o"]);
         assert_eq!(late_subscriber.expect_publish().topic, "kept/o");
         late_subscriber.expect_nothing();
-        let mut probe = subscriber(broker.port(), "probe", &["kept/i", "dropped/i"]);
+        let mut probe = connect_subscriber(broker.port(), "probe", &["kept/i", "dropped/i"]);
         let mut client = mosquitto.client(V5, "in");
         client.retain("kept/i", "x", 1);
         client.retain("dropped/i", "x", 1);
         expect_payloads(&mut probe, 2);
-        let mut late_subscriber = subscriber(broker.port(), "late", &["kept/i", "dropped/i"]);
+        let mut late_subscriber = connect_subscriber(broker.port(), "late", &["kept/i", "dropped/i"]);
         assert_eq!(late_subscriber.expect_publish().topic, "kept/i");
         late_subscriber.expect_nothing();
     }
@@ -239,19 +246,19 @@ fn retain_flags_are_kept_or_dropped_as_the_rule_says() {
 fn older_retained_messages_are_sent_once_in_both_directions() {
     let mosquitto = Mosquitto::start();
     mosquitto.client(V5, "in").retain("there", "x", 1);
-    let broker = start_bridged(&hub(mosquitto.port(), r##"["# both 1"]"##, "mode = \"paused\"\n"));
+    let broker = start_bridged(&hub_bridge_config(mosquitto.port(), r##"["# both 1"]"##, "mode = \"paused\"\n"));
     broker.v5("out").retain("here", "y", 1);
-    let mut seen = subscriber(broker.port(), "seen", &["there"]);
-    broker.configure(&config(&hub(mosquitto.port(), r##"["# both 1"]"##, "")));
+    let mut seen = connect_subscriber(broker.port(), "seen", &["there"]);
+    broker.configure(&config_with_listener(&hub_bridge_config(mosquitto.port(), r##"["# both 1"]"##, "")));
     broker.reload();
     seen.expect_payload("x");
-    let mut there = subscriber(mosquitto.port(), "there", &["here"]);
+    let mut there = connect_subscriber(mosquitto.port(), "there", &["here"]);
     there.expect_payload("y");
     // A new connection of the same session does not repeat them.
     let lines = "keep_alive = \"59s\"\n";
-    broker.configure(&config(&hub(mosquitto.port(), r##"["# both 1"]"##, lines)));
+    broker.configure(&config_with_listener(&hub_bridge_config(mosquitto.port(), r##"["# both 1"]"##, lines)));
     broker.reload();
-    wait_state(&broker, "1");
+    wait_for_bridge_state(&broker, "1");
     seen.expect_nothing();
     there.expect_nothing();
 }
@@ -259,8 +266,8 @@ fn older_retained_messages_are_sent_once_in_both_directions() {
 #[test]
 fn properties_of_mqtt_5_are_forwarded_and_the_expiry_decreases() {
     let mut mosquitto = Mosquitto::start();
-    let broker = start_bridged(&hub(mosquitto.port(), r##"["# both 2"]"##, ""));
-    wait_state(&broker, "1");
+    let broker = start_bridged(&hub_bridge_config(mosquitto.port(), r##"["# both 2"]"##, ""));
+    wait_for_bridge_state(&broker, "1");
     let message = |topic: &str| {
         Publish::new(topic, "p")
             .qos(1)
@@ -283,21 +290,21 @@ fn properties_of_mqtt_5_are_forwarded_and_the_expiry_decreases() {
             }
         }
     };
-    let mut there = subscriber(mosquitto.port(), "there", &["out"]);
+    let mut there = connect_subscriber(mosquitto.port(), "there", &["out"]);
     broker.v5("out").publish_as(message("out"));
     assert_properties(&there.expect_publish(), &message("out"), 90);
-    let mut here = subscriber(broker.port(), "here", &["in"]);
+    let mut here = connect_subscriber(broker.port(), "here", &["in"]);
     mosquitto.client(V5, "in").publish_as(message("in"));
     assert_properties(&here.expect_publish(), &message("in"), 90);
     // A message that expires while the remote is offline does not arrive.
     mosquitto.kill();
-    wait_state(&broker, "0");
+    wait_for_bridge_state(&broker, "0");
     let mut client = broker.v5("late");
     client.publish_as(Publish::new("out", "stale").qos(1).prop(prop::message_expiry(1)));
     client.publish("out", "fresh", 1);
     std::thread::sleep(std::time::Duration::from_millis(1_100));
     mosquitto.launch();
-    let mut there = subscriber(mosquitto.port(), "there", &["out"]);
+    let mut there = connect_subscriber(mosquitto.port(), "there", &["out"]);
     there.recv_where("the fresh one", |packet| match packet {
         Packet::Publish(publish) if publish.payload == b"stale" => panic!("it had expired"),
         Packet::Publish(publish) => (publish.payload == b"fresh").then_some(()),

@@ -1,12 +1,12 @@
 //! Retained messages converge after an outage, whichever side changed them.
 
 use super::support::{Broker, Client, Mosquitto, Packet, Proxy, Read, ms, wait_until};
-use super::{WAIT_TIMEOUT, hub, start_bridged, subscriber, wait_state};
+use super::{WAIT_TIMEOUT, connect_subscriber, hub_bridge_config, start_bridged, wait_for_bridge_state};
 use std::collections::BTreeMap;
 
 /// Returns the retained messages that match `r/#`, by topic.
-fn retained(port: u16) -> BTreeMap<String, String> {
-    let mut client = subscriber(port, "looks", &["r/#"]);
+fn read_retained_messages(port: u16) -> BTreeMap<String, String> {
+    let mut client = connect_subscriber(port, "looks", &["r/#"]);
     let mut found = BTreeMap::new();
     while let Read::Packet(Packet::Publish(message)) = client.read_packet(ms(150)) {
         found.insert(message.topic, String::from_utf8(message.payload).unwrap());
@@ -22,7 +22,7 @@ fn wait_until_both_retain(one: u16, other: u16, wanted: &[(&str, &str)]) {
     let mut last = (BTreeMap::new(), BTreeMap::new());
     let start = std::time::Instant::now();
     while start.elapsed() < WAIT_TIMEOUT {
-        last = (retained(one), retained(other));
+        last = (read_retained_messages(one), read_retained_messages(other));
         if last == (wanted.clone(), wanted.clone()) {
             return;
         }
@@ -35,9 +35,9 @@ fn wait_until_both_retain(one: u16, other: u16, wanted: &[(&str, &str)]) {
 fn change_during_an_outage(remote: u16, version: &str, qos: u8, keeps_qos0: bool) {
     let proxy = Proxy::to(remote);
     let lines = format!("version = \"{version}\"\n");
-    let broker = start_bridged(&hub(proxy.port(), &format!(r##"["r/# both {qos}"]"##), &lines));
+    let broker = start_bridged(&hub_bridge_config(proxy.port(), &format!(r##"["r/# both {qos}"]"##), &lines));
     let here = broker.port();
-    wait_state(&broker, "1");
+    wait_for_bridge_state(&broker, "1");
     let open = |port: u16, id: &str| super::support::mosquitto::open(port, &super::Connect::v5(id));
     let (mut ours, mut theirs) = (open(here, "ours"), open(remote, "theirs"));
     let set = |client: &mut Client, topic: &str, value: &str| client.retain(&format!("r/{topic}"), value, qos);
@@ -48,10 +48,10 @@ fn change_during_an_outage(remote: u16, version: &str, qos: u8, keeps_qos0: bool
         ["same", "ours", "theirs", "both", "gone-here", "gone-there"].iter().map(|topic| (*topic, "old")).collect();
     wait_until_both_retain(here, remote, &old);
     proxy.down();
-    wait_state(&broker, "0");
+    wait_for_bridge_state(&broker, "0");
     // Wait until the remote has noticed the outage too. Until then, it would write QoS 0 messages to the dead
     // connection.
-    let mut state = subscriber(remote, "state", &["$SYS/broker/connection/+/state"]);
+    let mut state = connect_subscriber(remote, "state", &["$SYS/broker/connection/+/state"]);
     while state.expect_publish().payload != b"0" {}
     set(&mut ours, "ours", "new");
     set(&mut ours, "gone-here", "");
@@ -102,19 +102,19 @@ fn a_first_transfer_that_is_interrupted_is_completed() {
         let mosquitto = Mosquitto::with("max_queued_messages 0\n");
         let proxy = Proxy::to(mosquitto.port());
         proxy.down();
-        let broker = start_bridged(&hub(proxy.port(), r##"["r/# both 0"]"##, "version = \"5\"\n"));
+        let broker = start_bridged(&hub_bridge_config(proxy.port(), r##"["r/# both 0"]"##, "version = \"5\"\n"));
         let (from, to) = if outgoing { (broker.port(), mosquitto.port()) } else { (mosquitto.port(), broker.port()) };
         let mut client = super::support::mosquitto::open(from, &super::Connect::v5("fills"));
         for number in 0..count {
             client.retain(&format!("r/{number}"), "x".repeat(500), 0);
         }
         client.publish("done", "", 1);
-        let mut live = subscriber(to, "live", &["r/#"]);
+        let mut live = connect_subscriber(to, "live", &["r/#"]);
         proxy.up();
         // Cut the link as soon as the first message arrives.
         live.expect_publish();
         proxy.cut();
-        wait_until("all are there", WAIT_TIMEOUT, || retained(to).len() == count);
+        wait_until("all are there", WAIT_TIMEOUT, || read_retained_messages(to).len() == count);
     }
 }
 
@@ -123,8 +123,8 @@ fn a_first_transfer_that_is_interrupted_is_completed() {
 #[test]
 fn a_bridge_with_a_backlog_sends_each_value_with_its_retain_flag() {
     let remote = Mosquitto::start();
-    let broker = start_bridged(&hub(remote.port(), r##"["r/# both 1"]"##, "max_inflight = 1\n"));
-    wait_state(&broker, "1");
+    let broker = start_bridged(&hub_bridge_config(remote.port(), r##"["r/# both 1"]"##, "max_inflight = 1\n"));
+    wait_for_bridge_state(&broker, "1");
     let mut there = remote.client(5, "there");
     // Subscription options: QoS 1 and Retain As Published.
     there.subscribe("r/#", 0b1001);

@@ -5,14 +5,14 @@ use super::support::broker::free_port;
 use super::support::client::ack_bytes;
 use super::support::wire::PUBREL;
 use super::support::{Broker, Client, Connect, Packet, Proxy, Read, V5, V311, ms, secs, wait_until};
-use super::{WAIT_TIMEOUT, hub, publish, queued, start_bridged, wait_state};
+use super::{WAIT_TIMEOUT, bridge_queue_length, hub_bridge_config, publish, start_bridged, wait_for_bridge_state};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// The number of messages that are published around each kill of a broker.
-const COUNT: usize = 200;
+const MESSAGES_PER_KILL: usize = 200;
 
 /// A third-party broker, and the commands that start it on a port with its own directory.
 struct Server {
@@ -140,7 +140,7 @@ impl Server {
         self.try_open(port, id).unwrap_or_else(|| panic!("{} refuses the connection", self.name))
     }
 
-    fn subscriber(&self, port: u16, filter: &str) -> Client {
+    fn connect_subscriber(&self, port: u16, filter: &str) -> Client {
         let mut client = self.open(port, "subscriber");
         client.subscribe(filter, 1);
         client
@@ -169,11 +169,11 @@ struct LostMessages {
     by_remote: usize,
 }
 
-fn missing(found: &BTreeSet<usize>, link: &Proxy) -> LostMessages {
+fn count_lost_messages(found: &BTreeSet<usize>, link: &Proxy) -> LostMessages {
     let [acknowledged, _] = link.acknowledged();
     let is_acknowledged =
         |number: &usize| acknowledged.contains(&("out/n".to_owned(), number.to_string().into_bytes()));
-    let lost = (0..COUNT).filter(|number| !found.contains(number));
+    let lost = (0..MESSAGES_PER_KILL).filter(|number| !found.contains(number));
     let (by_remote, by_bridge): (Vec<_>, Vec<_>) = lost.partition(is_acknowledged);
     LostMessages { by_bridge: by_bridge.len(), by_remote: by_remote.len() }
 }
@@ -184,13 +184,13 @@ fn ctl(broker: &Broker, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn status(broker: &Broker) -> serde_json::Value {
+fn bridge_status(broker: &Broker) -> serde_json::Value {
     serde_json::from_str(&ctl(broker, &["bridge", "show", "hub"])).expect("a bridge")
 }
 
 /// Returns the limitations that the bridge has detected in the remote.
-fn limitations(broker: &Broker) -> String {
-    let status = status(broker);
+fn detected_limitations(broker: &Broker) -> String {
+    let status = bridge_status(broker);
     let all = status["limitations"].as_array().into_iter().flatten().filter_map(serde_json::Value::as_str);
     all.collect::<Vec<_>>().join(", ")
 }
@@ -213,13 +213,16 @@ fn test_server(server: &Server) -> String {
     let port = free_port();
     let mut remote = server.start(port, directory.path());
     let link = Proxy::recording(port, server.version);
-    let mut broker =
-        start_bridged(&hub(link.port(), r##"["out/# out 2", "in/# in 2"]"##, "connect_timeout = \"2s\"\n"));
+    let mut broker = start_bridged(&hub_bridge_config(
+        link.port(),
+        r##"["out/# out 2", "in/# in 2"]"##,
+        "connect_timeout = \"2s\"\n",
+    ));
     wait_until(&format!("the bridge to {} is connected", server.name), secs(60), || {
-        status(&broker)["state"] == "connected"
+        bridge_status(&broker)["state"] == "connected"
     });
     let session = Connect::v5("here").persistent();
-    let (mut there, mut here) = (server.subscriber(port, "out/#"), session.open(&broker));
+    let (mut there, mut here) = (server.connect_subscriber(port, "out/#"), session.open(&broker));
     here.subscribe("in/#", 2);
     let yes = |works: bool| if works { "yes" } else { "no" };
     let mut cells = Vec::new();
@@ -251,40 +254,40 @@ fn test_server(server: &Server) -> String {
     let mut late = server.open(port, "late");
     late.send_subscribe(&[("out/kept", 1)], &[]);
     cells.push(yes(receives_payload(&mut late, "kept")).to_owned());
-    let lacks = limitations(&broker);
+    let lacks = detected_limitations(&broker);
 
     // Kill the local broker while it has messages for the remote.
     let mut client = broker.v5("client");
-    (0..COUNT).for_each(|number| assert!(client.publish("out/n", number.to_string(), 1) < 0x80));
+    (0..MESSAGES_PER_KILL).for_each(|number| assert!(client.publish("out/n", number.to_string(), 1) < 0x80));
     broker.kill();
     let mut absent = server.open(port, "while it is away");
-    for number in 0..COUNT {
+    for number in 0..MESSAGES_PER_KILL {
         absent.send_publish(super::support::Publish::new("in/n", number.to_string()).qos(1));
     }
     broker.start_again();
-    let missing = missing(&collect_numbers(&mut there, COUNT), &link);
+    let missing = count_lost_messages(&collect_numbers(&mut there, MESSAGES_PER_KILL), &link);
     assert_eq!(missing.by_bridge, 0, "{}: lost by a kill of ours", server.name);
     let mut lost = missing.by_remote;
     let mut here = session.open(&broker);
-    cells.push(yes(collect_numbers(&mut here, COUNT).len() == COUNT).to_owned());
-    wait_until("the bridge is connected again", secs(60), || status(&broker)["state"] == "connected");
+    cells.push(yes(collect_numbers(&mut here, MESSAGES_PER_KILL).len() == MESSAGES_PER_KILL).to_owned());
+    wait_until("the bridge is connected again", secs(60), || bridge_status(&broker)["state"] == "connected");
 
     // The remote is killed, and the bridge queues messages for it.
     drop(remote);
-    wait_state(&broker, "0");
+    wait_for_bridge_state(&broker, "0");
     let mut client = broker.v5("client");
-    (0..COUNT).for_each(|number| assert!(client.publish("out/n", number.to_string(), 1) < 0x80));
+    (0..MESSAGES_PER_KILL).for_each(|number| assert!(client.publish("out/n", number.to_string(), 1) < 0x80));
     ctl(&broker, &["bridge", "pause", "hub"]);
     remote = server.start(port, directory.path());
-    let mut there = server.subscriber(port, "out/#");
+    let mut there = server.connect_subscriber(port, "out/#");
     ctl(&broker, &["bridge", "resume", "hub"]);
-    let missing = self::missing(&collect_numbers(&mut there, COUNT), &link);
+    let missing = count_lost_messages(&collect_numbers(&mut there, MESSAGES_PER_KILL), &link);
     assert_eq!(missing.by_bridge, 0, "{}: lost by a kill of the remote", server.name);
     lost += missing.by_remote;
-    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&broker) == 0);
-    let status = status(&broker);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
+    let status = bridge_status(&broker);
     assert_eq!(status["set_aside"]["closed_at"], 0, "{status}");
-    cells.push(if lost == 0 { "nothing".to_owned() } else { format!("{lost} of {}", 2 * COUNT) });
+    cells.push(if lost == 0 { "nothing".to_owned() } else { format!("{lost} of {}", 2 * MESSAGES_PER_KILL) });
     cells.push(status["speaks"].as_str().unwrap_or_default().to_owned());
     cells.push(if lacks.is_empty() { "nothing".to_owned() } else { lacks });
     drop(remote);

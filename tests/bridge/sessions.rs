@@ -3,10 +3,13 @@
 
 use super::misbehaving::{read_packet, start_fake_remote};
 use super::refusing::{Reaction, contains_text, start_remote};
-use super::streams::{Guarantee, Streams, check};
+use super::streams::{Guarantee, Streams, check_guarantee};
 use super::support::directory::copy_directory;
 use super::support::{Broker, Connect, Mosquitto, Proxy, ms, wait_until};
-use super::{WAIT_TIMEOUT, config, expect_payloads, hub, publish, queued, start_bridged, subscriber, wait_state};
+use super::{
+    WAIT_TIMEOUT, bridge_queue_length, config_with_listener, connect_subscriber, expect_payloads, hub_bridge_config,
+    publish, start_bridged, wait_for_bridge_state,
+};
 use std::collections::HashSet;
 use std::io::Write as _;
 use std::sync::Mutex;
@@ -14,9 +17,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
 
 /// Returns the configuration of a bridge with a primary and a fallback address.
-fn with_fallback([first, second]: [u16; 2], topics: &str, lines: &str) -> String {
+fn bridge_config_with_fallback([first, second]: [u16; 2], topics: &str, lines: &str) -> String {
     let addresses = format!("[\"mqtt://127.0.0.1:{first}\", \"mqtt://127.0.0.1:{second}\"]");
-    let table = hub(first, topics, &format!("primary_check_interval = \"1s\"\n{lines}"));
+    let table = hub_bridge_config(first, topics, &format!("primary_check_interval = \"1s\"\n{lines}"));
     table.replace(&format!("\"mqtt://127.0.0.1:{first}\""), &addresses)
 }
 
@@ -36,12 +39,12 @@ fn an_unfinished_qos_2_flow_at_the_primary_is_released_after_failback() {
     });
     let (link, second) = (Proxy::to(first), Mosquitto::start());
     let lines = "version = \"3.1.1\"\nnotifications = false\n";
-    let mut broker = start_bridged(&with_fallback([link.port(), second.port()], r#"["t out 2"]"#, lines));
+    let mut broker = start_bridged(&bridge_config_with_fallback([link.port(), second.port()], r#"["t out 2"]"#, lines));
     publish(broker.port(), "t", "x", 2);
     // Expect two PUBRELs: one before the message, because the session was already present, and one after it.
     let id = [0; 2].map(|_| releases.recv_timeout(WAIT_TIMEOUT).expect("PUBREL"));
     link.down();
-    wait_until("the second one has answered PUBREL", WAIT_TIMEOUT, || queued(&broker) == 0);
+    wait_until("the second one has answered PUBREL", WAIT_TIMEOUT, || bridge_queue_length(&broker) == 0);
     broker.crash();
     link.up();
     assert_eq!(releases.recv_timeout(WAIT_TIMEOUT).as_ref(), Ok(&id[1]));
@@ -56,15 +59,18 @@ fn failback_to_the_primary_waits_for_in_flight_messages() {
     first.down();
     second.delay(ms(10));
     let lines = "version = \"5\"\n";
-    let broker =
-        start_bridged(&with_fallback([first.port(), second.port()], r##"["out/# out 2", "in/# in 1"]"##, lines));
-    wait_state(&broker, "1");
+    let broker = start_bridged(&bridge_config_with_fallback(
+        [first.port(), second.port()],
+        r##"["out/# out 2", "in/# in 1"]"##,
+        lines,
+    ));
+    wait_for_bridge_state(&broker, "1");
     let streams = Streams::run(&[broker.port()], &[remote.port()], || {
-        wait_until("messages are in flight", WAIT_TIMEOUT, || queued(&broker) > 0);
+        wait_until("messages are in flight", WAIT_TIMEOUT, || bridge_queue_length(&broker) > 0);
         first.up();
         broker.wait_log(&["connected bridge=", &format!(":{}", first.port())]);
     });
-    streams.out.iter().for_each(|stream| check(stream, Guarantee::Unordered, &HashSet::new()));
+    streams.out.iter().for_each(|stream| check_guarantee(stream, Guarantee::Unordered, &HashSet::new()));
 }
 
 #[test]
@@ -85,10 +91,15 @@ fn ending_the_old_session_is_retried_after_a_lost_connection_and_a_busy_remote()
         8 if is_renamed.load(Ordering::Relaxed) && !has_closed.swap(true, Ordering::Relaxed) => Reaction::Close,
         _ => Reaction::Normal,
     });
-    let with_client_id =
-        |name: &str| config(&hub(port, r##"["t/# in 1"]"##, &format!("client_id = \"{name}\"\nversion = \"5\"")));
+    let with_client_id = |name: &str| {
+        config_with_listener(&hub_bridge_config(
+            port,
+            r##"["t/# in 1"]"##,
+            &format!("client_id = \"{name}\"\nversion = \"5\""),
+        ))
+    };
     let broker = Broker::configured(&with_client_id("first"), &[]);
-    wait_state(&broker, "1");
+    wait_for_bridge_state(&broker, "1");
     broker.configure(&with_client_id("second"));
     broker.reload();
     assert_eq!([0; 2].map(|_| names.recv_timeout(WAIT_TIMEOUT)), [Ok(false), Ok(true)]);
@@ -97,9 +108,11 @@ fn ending_the_old_session_is_retried_after_a_lost_connection_and_a_busy_remote()
 #[test]
 fn a_copied_data_directory_with_a_new_client_id_does_not_end_the_original_session() {
     let remote = Mosquitto::start();
-    let with_client_id = |name: &str| config(&hub(remote.port(), r#"["t in 1"]"#, &format!("client_id = \"{name}\"")));
+    let with_client_id = |name: &str| {
+        config_with_listener(&hub_bridge_config(remote.port(), r#"["t in 1"]"#, &format!("client_id = \"{name}\"")))
+    };
     let mut original = Broker::configured(&with_client_id("first"), &[]);
-    wait_state(&original, "1");
+    wait_for_bridge_state(&original, "1");
     let offline = Connect::v5("away").persistent();
     offline.open(&original).subscribe("t", 1);
     original.terminate();
@@ -108,7 +121,7 @@ fn a_copied_data_directory_with_a_new_client_id_does_not_end_the_original_sessio
     copy_directory(&original.data(), &copy.data());
     copy.start_again();
     copy.wait_log(&["is a copy", "first"]);
-    wait_state(&copy, "1");
+    wait_for_bridge_state(&copy, "1");
     // The original broker does drain its old session after a change of client ID, even across a restart.
     original.configure(&with_client_id("third"));
     original.start_again();
@@ -125,7 +138,8 @@ fn a_remote_gets_no_pubrel_from_a_bridge_without_qos_2() {
             let _ = packets.send(kind >> 4);
         }
     });
-    let broker = start_bridged(&hub(port, r#"["t out 1"]"#, "version = \"3.1.1\"\nnotifications = false\n"));
+    let broker =
+        start_bridged(&hub_bridge_config(port, r#"["t out 1"]"#, "version = \"3.1.1\"\nnotifications = false\n"));
     publish(broker.port(), "t", "x", 1);
     let mut kinds = std::iter::from_fn(|| kinds.recv_timeout(WAIT_TIMEOUT).ok());
     assert_eq!(kinds.find(|kind| [3, 6].contains(kind)), Some(3));
@@ -142,10 +156,15 @@ fn a_remote_that_rejects_the_old_client_id_gets_messages_under_the_new_one() {
         1 if is_revoked.load(Ordering::Relaxed) => Reaction::Close,
         _ => Reaction::Normal,
     });
-    let with_client_id =
-        |name: &str| config(&hub(port, r#"["t out 1"]"#, &format!("client_id = \"{name}\"\nversion = \"5\"")));
+    let with_client_id = |name: &str| {
+        config_with_listener(&hub_bridge_config(
+            port,
+            r#"["t out 1"]"#,
+            &format!("client_id = \"{name}\"\nversion = \"5\""),
+        ))
+    };
     let broker = Broker::configured(&with_client_id("first"), &[]);
-    wait_state(&broker, "1");
+    wait_for_bridge_state(&broker, "1");
     broker.configure(&with_client_id("second"));
     broker.reload();
     broker.wait_log(&["cannot remove the previous session", "first"]);
@@ -158,14 +177,19 @@ fn a_bridge_is_drained_only_when_nothing_waits_at_the_remote() {
     const COUNT: usize = 30;
     let remote = Mosquitto::start();
     let link = Proxy::to(remote.port());
-    let in_mode =
-        |mode: &str| config(&hub(link.port(), r#"["t in 1"]"#, &format!("receive_maximum = 1\nmode = \"{mode}\"")));
+    let in_mode = |mode: &str| {
+        config_with_listener(&hub_bridge_config(
+            link.port(),
+            r#"["t in 1"]"#,
+            &format!("receive_maximum = 1\nmode = \"{mode}\""),
+        ))
+    };
     let broker = Broker::configured(&in_mode("running"), &[]);
-    wait_state(&broker, "1");
+    wait_for_bridge_state(&broker, "1");
     broker.configure(&in_mode("paused"));
     broker.reload();
-    wait_state(&broker, "0");
-    let (mut here, mut there) = (subscriber(broker.port(), "here", &["t"]), remote.client(5, "there"));
+    wait_for_bridge_state(&broker, "0");
+    let (mut here, mut there) = (connect_subscriber(broker.port(), "here", &["t"]), remote.client(5, "there"));
     (0..COUNT).for_each(|number| assert_eq!(there.publish("t", number.to_string(), 1), 0));
     link.delay(ms(30));
     broker.configure(&in_mode("draining"));
@@ -179,8 +203,8 @@ fn the_qos_2_window_fits_mosquittos_default_limit_before_mqtt_5() {
     let remote = Mosquitto::start();
     let link = Proxy::to(remote.port());
     link.down();
-    let broker = start_bridged(&hub(link.port(), r#"["t out 2"]"#, "version = \"3.1.1\""));
-    let (mut client, mut there) = (broker.v5("client"), subscriber(remote.port(), "there", &["t"]));
+    let broker = start_bridged(&hub_bridge_config(link.port(), r#"["t out 2"]"#, "version = \"3.1.1\""));
+    let (mut client, mut there) = (broker.v5("client"), connect_subscriber(remote.port(), "there", &["t"]));
     (0..COUNT).for_each(|number| assert_eq!(client.publish("t", number.to_string(), 2), 0));
     link.up();
     assert_eq!(expect_payloads(&mut there, COUNT), (0..COUNT).map(|number| number.to_string()).collect::<Vec<_>>());
@@ -195,21 +219,21 @@ fn a_new_client_id_with_an_existing_session_delivers_the_backlog_of_both() {
         predecessor.disconnect();
         let bridge = |client_id: &str, mode: &str| {
             let lines = format!("version = \"{version}\"\nclient_id = \"{client_id}\"\nmode = \"{mode}\"");
-            config(&hub(remote.port(), r##"["+/x in 2"]"##, &lines))
+            config_with_listener(&hub_bridge_config(remote.port(), r##"["+/x in 2"]"##, &lines))
         };
         let broker = Broker::configured(&bridge("one", "running"), &[]);
-        wait_state(&broker, "1");
-        let mut here = subscriber(broker.port(), "here", &["#"]);
+        wait_for_bridge_state(&broker, "1");
+        let mut here = connect_subscriber(broker.port(), "here", &["#"]);
         broker.configure(&bridge("one", "paused"));
         broker.reload();
-        wait_state(&broker, "0");
+        wait_for_bridge_state(&broker, "0");
         // Both sessions use packet identifier 1 for their first message. The old session gets both messages.
         publish(remote.port(), "old/x", "only for one", 2);
         publish(remote.port(), "earlier/x", "for both", 2);
         broker.configure(&bridge("two", "running"));
         broker.reload();
         assert_eq!(expect_payloads(&mut here, 3), ["for both", "only for one", "for both"], "MQTT {version}");
-        wait_state(&broker, "1");
+        wait_for_bridge_state(&broker, "1");
         publish(remote.port(), "new/x", "after the change", 2);
         here.expect_payload("after the change");
     }

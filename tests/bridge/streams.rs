@@ -41,19 +41,19 @@ impl Drop for StopOnDrop<'_> {
 }
 
 /// Connects to the first of these ports that accepts the client.
-fn open(connect: &Connect, ports: &[u16]) -> Option<Client> {
+fn connect_to_any(connect: &Connect, ports: &[u16]) -> Option<Client> {
     ports.iter().find_map(|port| connect.try_open(*port, secs(5)))
 }
 
 /// Publishes through one of `ports` while `running` is set, and then until the last message is acknowledged. After a
 /// disconnect, resends the unacknowledged message with the same session and packet identifier.
-fn publish(ports: &[u16], stream: &Stream, running: &AtomicBool, stopped: &AtomicBool) {
+fn run_publisher(ports: &[u16], stream: &Stream, running: &AtomicBool, stopped: &AtomicBool) {
     let connect = Connect::v5(&format!("publishes {}", stream.topic)).persistent();
     let (mut next, is_retained) = (0, stream.topic.ends_with("kept"));
     // The message in flight: its identifier, and whether PUBREC has arrived.
     let mut in_flight: Option<(u16, bool)> = None;
     while !stopped.load(Ordering::Relaxed) && (running.load(Ordering::Relaxed) || in_flight.is_some()) {
-        let Some(mut client) = open(&connect, ports) else {
+        let Some(mut client) = connect_to_any(&connect, ports) else {
             std::thread::sleep(ms(20));
             continue;
         };
@@ -107,12 +107,12 @@ fn wait_for_ack(client: &mut Client, kind: u8, id: u16) -> bool {
 }
 
 /// Receives and records messages on one of the `ports`, with a persistent session and manual acknowledgements.
-fn receive(ports: &[u16], name: &str, streams: &[Stream], stopped: &AtomicBool) {
+fn run_subscriber(ports: &[u16], name: &str, streams: &[Stream], stopped: &AtomicBool) {
     let connect = Connect::v5(name).persistent().manual();
     // QoS 2 messages that await their PUBREL. Until then, a PUBLISH with the same identifier is a duplicate.
     let mut seen: HashMap<u16, u64> = HashMap::new();
     while !stopped.load(Ordering::Relaxed) {
-        let Some(mut client) = open(&connect, ports) else {
+        let Some(mut client) = connect_to_any(&connect, ports) else {
             std::thread::sleep(ms(20));
             continue;
         };
@@ -174,7 +174,7 @@ pub(crate) fn check_acknowledged_arrived(stream: &Stream, is_due: impl Fn(&Messa
 
 /// Checks that a stream meets `guarantee`. `republished` holds the messages that the proxy saw the remote send twice,
 /// which may be duplicated.
-pub(crate) fn check(stream: &Stream, guarantee: Guarantee, republished: &HashSet<(String, Vec<u8>)>) {
+pub(crate) fn check_guarantee(stream: &Stream, guarantee: Guarantee, republished: &HashSet<(String, Vec<u8>)>) {
     let (acknowledged, arrived) = (*stream.acknowledged.lock().unwrap(), stream.arrived.lock().unwrap());
     let excused = |number: u64| republished.contains(&(stream.topic.clone(), number.to_string().into_bytes()));
     let repeated = republished.iter().filter(|(topic, _)| *topic == stream.topic).count();
@@ -244,9 +244,9 @@ impl Streams {
                     .expect("the broker accepts the client");
                 streams.iter().for_each(|stream| assert_eq!(client.subscribe(&stream.topic, 2), 2));
                 client.disconnect();
-                scope.spawn(move || receive(to, "receives", streams, stopped));
+                scope.spawn(move || run_subscriber(to, "receives", streams, stopped));
                 for stream in streams.iter().chain([retained]) {
-                    publishers.push(scope.spawn(move || publish(from, stream, running, stopped)));
+                    publishers.push(scope.spawn(move || run_publisher(from, stream, running, stopped)));
                 }
             }
             meanwhile();

@@ -4,20 +4,23 @@
 //! hub. Both have queued messages, some of them in flight. `NIGHTJAR_OLD_BIN=PROGRAM cargo test --test bridge upgrade
 //! -- --ignored` regenerates the archive.
 
-use super::memory::expect_value;
+use super::memory::expect_retained_value;
 use super::support::{Broker, Connect, Proxy, SILENCE_TIMEOUT, ms, wait_until};
-use super::{WAIT_TIMEOUT, config, expect_payloads, hub, publish, queued, wait_state};
+use super::{
+    WAIT_TIMEOUT, bridge_queue_length, config_with_listener, expect_payloads, hub_bridge_config, publish,
+    wait_for_bridge_state,
+};
 use std::process::Command;
 
 const ARCHIVE: &str = "tests/bridge/5e8adba.tar.gz";
 const RULES: &str = r##"["out/# out 2", "in/# in 2", "in/+ in 1", "kept/# both 1"]"##;
 const COUNT: usize = 40;
 
-fn reader() -> Connect {
+fn reader_connect() -> Connect {
     Connect::v5("reads").clean(false).expiry(u32::MAX)
 }
 
-fn run(command: &mut Command) {
+fn run_successfully(command: &mut Command) {
     assert!(command.status().unwrap().success(), "{command:?}");
 }
 
@@ -32,17 +35,18 @@ fn regenerate_the_archive() {
     };
     let mut remote = start(Broker::prepare(&[]));
     let proxy = Proxy::to(remote.port());
-    let mut site = start(Broker::prepare_with_config(&config(&hub(proxy.port(), RULES, "")), &[]));
-    wait_state(&site, "1");
+    let mut site =
+        start(Broker::prepare_with_config(&config_with_listener(&hub_bridge_config(proxy.port(), RULES, "")), &[]));
+    wait_for_bridge_state(&site, "1");
     for (broker, filter) in [(&site, "in/#"), (&remote, "out/#")] {
-        let mut client = reader().open(broker);
+        let mut client = reader_connect().open(broker);
         client.subscribe(filter, 2);
         client.disconnect();
     }
     let (mut ours, mut theirs) = (site.v5("ours"), remote.v5("theirs"));
     for topic in ["kept/same", "kept/ours", "kept/theirs", "kept/gone"] {
         ours.retain(topic, "old", 1);
-        expect_value([site.port(), remote.port()], topic, Some("old"));
+        expect_retained_value([site.port(), remote.port()], topic, Some("old"));
     }
     // Delay the link, so that the cut interrupts QoS 2 flows at each of their steps.
     proxy.delay(ms(100));
@@ -60,28 +64,33 @@ fn regenerate_the_archive() {
     let directory = tempfile::tempdir().unwrap();
     for (broker, name) in [(&mut site, "site"), (&mut remote, "hub")] {
         broker.kill();
-        run(Command::new("cp").arg("-r").arg(broker.data()).arg(directory.path().join(name)));
+        run_successfully(Command::new("cp").arg("-r").arg(broker.data()).arg(directory.path().join(name)));
     }
-    run(Command::new("tar")
-        .args(["--numeric-owner", "--exclude=admin.*", "-czf", ARCHIVE, "-C"])
-        .arg(directory.path())
-        .args(["site", "hub"]));
+    run_successfully(
+        Command::new("tar")
+            .args(["--numeric-owner", "--exclude=admin.*", "-czf", ARCHIVE, "-C"])
+            .arg(directory.path())
+            .args(["site", "hub"]),
+    );
 }
 
 #[test]
 fn an_upgraded_bridge_delivers_the_backlog_of_the_previous_release() {
     let start = |mut broker: Broker, name: &str| {
-        run(Command::new("tar").args(["-xzf", ARCHIVE, "-C"]).arg(broker.scratch()).arg(name));
+        run_successfully(Command::new("tar").args(["-xzf", ARCHIVE, "-C"]).arg(broker.scratch()).arg(name));
         std::fs::rename(broker.scratch().join(name), broker.data()).unwrap();
         broker.start_again();
         broker
     };
     let remote = start(Broker::prepare(&[]), "hub");
-    let site = start(Broker::prepare_with_config(&config(&hub(remote.port(), RULES, "")), &[]), "site");
+    let site = start(
+        Broker::prepare_with_config(&config_with_listener(&hub_bridge_config(remote.port(), RULES, "")), &[]),
+        "site",
+    );
     site.wait_log(&["connected bridge=", "session_present=true"]);
     for (from, to, topic) in [(&site, &remote, "out/x"), (&remote, &site, "in/x")] {
         publish(from.port(), topic, &COUNT.to_string(), 2);
-        let mut client = reader().open(to);
+        let mut client = reader_connect().open(to);
         assert_eq!(
             expect_payloads(&mut client, COUNT + 1),
             (0..=COUNT).map(|number| number.to_string()).collect::<Vec<_>>()
@@ -89,7 +98,7 @@ fn an_upgraded_bridge_delivers_the_backlog_of_the_previous_release() {
         client.expect_nothing_for(SILENCE_TIMEOUT);
     }
     for (topic, value) in [("same", Some("old")), ("ours", Some("new")), ("theirs", Some("new")), ("gone", None)] {
-        expect_value([site.port(), remote.port()], &format!("kept/{topic}"), value);
+        expect_retained_value([site.port(), remote.port()], &format!("kept/{topic}"), value);
     }
-    wait_until("the queue is empty", WAIT_TIMEOUT, || queued(&site) == 0);
+    wait_until("the queue is empty", WAIT_TIMEOUT, || bridge_queue_length(&site) == 0);
 }

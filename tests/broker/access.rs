@@ -7,15 +7,15 @@ use crate::support::wire::PUBREC;
 use crate::support::{Broker, Connect, Publish, Stream, V5, V31, V311, VERSIONS, Will, prop};
 
 const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
-const AUTH: &str = "[auth]\npassword_file = \"{folder}/passwords\"\n";
-const RULES: &str = "[access]\nrules = \"{folder}/rules\"\n";
-const ACL: &str = "[access]\nmosquitto_acl = \"{folder}/rules\"\n";
+const PASSWORD_FILE_CONFIG: &str = "[auth]\npassword_file = \"{folder}/passwords\"\n";
+const RULES_FILE_CONFIG: &str = "[access]\nrules = \"{folder}/rules\"\n";
+const MOSQUITTO_ACL_CONFIG: &str = "[access]\nmosquitto_acl = \"{folder}/rules\"\n";
 
 /// A broker with the users `ann`, `bob` and `root`. Each password is the user's name.
 #[track_caller]
 fn start_with_rules(access: &str, rules: &str) -> Broker {
     let users: String = ["ann", "bob", "root"].iter().map(|user| password_line(user, user)).collect();
-    Broker::configured(&format!("{LISTENER}{AUTH}{access}"), &[("passwords", &users), ("rules", rules)])
+    Broker::configured(&format!("{LISTENER}{PASSWORD_FILE_CONFIG}{access}"), &[("passwords", &users), ("rules", rules)])
 }
 
 fn connect_as(version: u8, user: &str) -> Connect {
@@ -35,7 +35,7 @@ const ROOT_AND_ANN_ACL: &str = "user root\ntopic #\ntopic $SYS/#\nuser ann\ntopi
 
 #[test]
 fn forbidden_messages_are_not_delivered() {
-    for (access, rules) in [(RULES, ROOT_AND_ANN_RULES), (ACL, ROOT_AND_ANN_ACL)] {
+    for (access, rules) in [(RULES_FILE_CONFIG, ROOT_AND_ANN_RULES), (MOSQUITTO_ACL_CONFIG, ROOT_AND_ANN_ACL)] {
         let broker = start_with_rules(access, rules);
         let mut root = connect_as(V5, "root").open(&broker);
         root.subscribe("#", 2);
@@ -61,7 +61,7 @@ fn forbidden_messages_are_not_delivered() {
 
 #[test]
 fn a_refused_publish_frees_its_identifier_and_its_quota() {
-    let broker = start_with_rules(RULES, ROOT_AND_ANN_RULES);
+    let broker = start_with_rules(RULES_FILE_CONFIG, ROOT_AND_ANN_RULES);
     let mut ann = connect_as(V5, "ann").open(&broker);
     for _ in 0..3_000 {
         ann.send_publish(Publish::new("closed", "x").qos(2).id(7));
@@ -72,7 +72,7 @@ fn a_refused_publish_frees_its_identifier_and_its_quota() {
 
 #[test]
 fn a_topic_alias_does_not_bypass_the_rules() {
-    let broker = start_with_rules(RULES, "allow user root to all on #\nallow user ann to publish on a\n");
+    let broker = start_with_rules(RULES_FILE_CONFIG, "allow user root to all on #\nallow user ann to publish on a\n");
     let mut root = connect_as(V5, "root").open(&broker);
     root.subscribe("#", 1);
     let mut ann = connect_as(V5, "ann").open(&broker);
@@ -88,7 +88,7 @@ fn a_topic_alias_does_not_bypass_the_rules() {
 
 #[test]
 fn older_clients_can_be_disconnected_for_a_forbidden_publish() {
-    let broker = start_with_rules(&format!("{RULES}denied_publish = \"disconnect\"\n"), ROOT_AND_ANN_RULES);
+    let broker = start_with_rules(&format!("{RULES_FILE_CONFIG}denied_publish = \"disconnect\"\n"), ROOT_AND_ANN_RULES);
     for version in [V31, V311] {
         let mut ann = connect_as(version, "ann").open(&broker);
         ann.send_publish(Publish::new("closed", "denied").qos(1));
@@ -103,7 +103,7 @@ fn older_clients_can_be_disconnected_for_a_forbidden_publish() {
 fn retain_qos_and_share_are_separate_permissions() {
     let rules = "allow user root to all on #\ndeny user ann to retain, share on t/#\n\
         allow user ann to all at qos 0-1 on t/#\n";
-    let broker = start_with_rules(RULES, rules);
+    let broker = start_with_rules(RULES_FILE_CONFIG, rules);
     let mut ann = connect_as(V5, "ann").open(&broker);
     assert_eq!(ann.subscribe_many(&[("t/a", 2), ("$share/g/t/a", 1), ("t/#", 0)], &[]), [1, 0x87, 0]);
     assert_eq!(ann.publish("t/b", "x", 1), 0);
@@ -118,7 +118,7 @@ fn retain_qos_and_share_are_separate_permissions() {
 fn placeholders_in_a_rule_are_replaced_by_the_clients_names() {
     let rules = "allow authenticated to all on u/%u/# c/%c/#\nallow user root to all on #\n\
         allow anonymous to subscribe on public\n";
-    let broker = start_with_rules(RULES, rules);
+    let broker = start_with_rules(RULES_FILE_CONFIG, rules);
     let mut ann = connect_as(V5, "ann").open(&broker);
     let filters = [("u/ann/x", 0), ("u/bob/x", 0), ("c/ann-client/#", 0), ("c/+/x", 0), ("u/+/x", 0), ("public", 0)];
     assert_eq!(ann.subscribe_many(&filters, &[]), [0, 0x87, 0, 0x87, 0x87, 0x87]);
@@ -131,7 +131,7 @@ fn placeholders_in_a_rule_are_replaced_by_the_clients_names() {
 
 #[test]
 fn a_connect_with_a_forbidden_will_is_refused() {
-    let broker = start_with_rules(RULES, ROOT_AND_ANN_RULES);
+    let broker = start_with_rules(RULES_FILE_CONFIG, ROOT_AND_ANN_RULES);
     let mut root = connect_as(V5, "root").open(&broker);
     root.subscribe("#", 1);
     for version in VERSIONS {
@@ -146,7 +146,7 @@ fn a_connect_with_a_forbidden_will_is_refused() {
 
 #[test]
 fn mosquittos_acl_accepts_a_forbidden_will_and_drops_it_later() {
-    let broker = start_with_rules(ACL, ROOT_AND_ANN_ACL);
+    let broker = start_with_rules(MOSQUITTO_ACL_CONFIG, ROOT_AND_ANN_ACL);
     let mut root = connect_as(V5, "root").open(&broker);
     root.subscribe("#", 1);
     for version in VERSIONS {
@@ -161,7 +161,7 @@ fn mosquittos_acl_accepts_a_forbidden_will_and_drops_it_later() {
 fn mosquittos_acl_grants_subscriptions_and_checks_each_delivery() {
     let acl = "topic read public\npattern readwrite u/%u/#\npattern read c/%c\nuser root\ntopic #\nuser ann\n\
         topic read news/#\ntopic deny news/secret\n";
-    let broker = start_with_rules(ACL, acl);
+    let broker = start_with_rules(MOSQUITTO_ACL_CONFIG, acl);
     let mut root = connect_as(V5, "root").open(&broker);
     assert_eq!(root.retain("news/secret", "no", 1), 0);
     assert_eq!(root.retain("news/old", "retained", 1), 0);
@@ -185,7 +185,7 @@ fn mosquittos_acl_grants_subscriptions_and_checks_each_delivery() {
         assert_eq!(ann.publish("public", "x", 1), refused);
         assert_eq!(anonymous.publish("public", "x", 1), refused);
     }
-    let empty = start_with_rules(ACL, "");
+    let empty = start_with_rules(MOSQUITTO_ACL_CONFIG, "");
     let mut nobody = empty.v5("nobody");
     assert_eq!((nobody.subscribe("a", 1), nobody.publish("a", "x", 1)), (1, 0x87));
     nobody.expect_nothing();
@@ -194,7 +194,7 @@ fn mosquittos_acl_grants_subscriptions_and_checks_each_delivery() {
 #[test]
 fn receiving_can_be_denied_below_a_granted_filter() {
     let rules = "deny user ann to receive on a/secret\nallow everyone to all on #\n";
-    let broker = start_with_rules(RULES, rules);
+    let broker = start_with_rules(RULES_FILE_CONFIG, rules);
     let mut root = connect_as(V5, "root").open(&broker);
     for (topic, text) in [("a/secret", "no"), ("a/open", "retained")] {
         root.retain(topic, text, 1);
@@ -226,8 +226,11 @@ fn receiving_can_be_denied_below_a_granted_filter() {
 fn messages_that_a_session_may_not_receive_are_not_queued() {
     // Mosquitto's ACL grants every subscription, but forbidden messages must not be queued.
     for (access, rules) in [
-        (ACL, ROOT_AND_ANN_ACL),
-        (RULES, "deny user ann to receive on #\nallow user ann to subscribe on #\nallow user root to all on #\n"),
+        (MOSQUITTO_ACL_CONFIG, ROOT_AND_ANN_ACL),
+        (
+            RULES_FILE_CONFIG,
+            "deny user ann to receive on #\nallow user ann to subscribe on #\nallow user root to all on #\n",
+        ),
     ] {
         let full = format!("[session]\nqueue_messages = 1\nqueue_overflow = \"refuse\"\n{access}");
         let mut broker = start_with_rules(&full, rules);
@@ -253,7 +256,7 @@ fn a_reload_revokes_access_to_queued_messages() {
     let restricted = format!("deny user ann to all on secret/#\n{ALL}");
     for version in [V311, V5] {
         for restart in [false, true] {
-            let mut broker = start_with_rules(RULES, ALL);
+            let mut broker = start_with_rules(RULES_FILE_CONFIG, ALL);
             let mut ann = connect_as(version, "ann").persistent().open(&broker);
             assert_eq!(ann.subscribe_many(&[("secret/#", 1), ("open", 2), ("$share/g/secret/s", 1)], &[]), [1, 2, 1]);
             ann.disconnect();
@@ -288,7 +291,7 @@ fn a_reload_revokes_access_to_queued_messages() {
 #[test]
 fn a_reload_revokes_permissions_of_connected_clients() {
     const ALL: &str = "allow everyone to all on #\n";
-    let broker = start_with_rules(RULES, ALL);
+    let broker = start_with_rules(RULES_FILE_CONFIG, ALL);
     let mut root = connect_as(V5, "root").open(&broker);
     let open = |version| Connect::of(version, &format!("ann-{version}")).user("ann", Some(b"ann")).open(&broker);
     let mut clients = VERSIONS.map(open);
@@ -318,7 +321,7 @@ fn a_reload_revokes_permissions_of_connected_clients() {
 #[test]
 fn a_delayed_will_is_authorized_when_it_is_published() {
     const ALL: &str = "allow everyone to all on #\n";
-    let broker = start_with_rules(RULES, ALL);
+    let broker = start_with_rules(RULES_FILE_CONFIG, ALL);
     let mut root = connect_as(V5, "root").open(&broker);
     root.subscribe("will/#", 1);
     let drop_with_will = |topic: &str| {
@@ -335,7 +338,7 @@ fn a_delayed_will_is_authorized_when_it_is_published() {
 
 #[test]
 fn a_will_published_after_a_crash_is_authorized_again() {
-    let mut broker = start_with_rules(RULES, "allow everyone to all on #\n");
+    let mut broker = start_with_rules(RULES_FILE_CONFIG, "allow everyone to all on #\n");
     let mut root = connect_as(V5, "root").persistent().open(&broker);
     root.subscribe("will/#", 1);
     let held = ["will/secret", "will/open"]
@@ -350,7 +353,8 @@ fn a_will_published_after_a_crash_is_authorized_again() {
 
 #[test]
 fn messages_denied_to_one_group_member_do_not_block_other_messages() {
-    let broker = start_with_rules(RULES, "deny user ann to receive on t/secret\nallow everyone to all on #\n");
+    let broker =
+        start_with_rules(RULES_FILE_CONFIG, "deny user ann to receive on t/secret\nallow everyone to all on #\n");
     let root = connect_as(V5, "root").persistent();
     let mut client = root.open(&broker);
     client.subscribe("$share/g/t/#", 1);
@@ -370,7 +374,7 @@ fn messages_denied_to_one_group_member_do_not_block_other_messages() {
 #[test]
 fn an_offline_session_queues_by_the_rules_of_its_unauthenticated_user_name() {
     let rules = "user ann\ntopic t/#\nuser bob\ntopic t/bob\n";
-    let mut broker = Broker::configured(&format!("{LISTENER}{ACL}"), &[("rules", rules)]);
+    let mut broker = Broker::configured(&format!("{LISTENER}{MOSQUITTO_ACL_CONFIG}"), &[("rules", rules)]);
     let session = |user| connect_as(V5, user).persistent().clean(false);
     for user in ["ann", "bob"] {
         let mut client = session(user).open(&broker);
@@ -394,7 +398,9 @@ fn an_offline_session_queues_by_the_rules_of_its_unauthenticated_user_name() {
 fn a_listener_can_disable_access_rules() {
     let port = free_port();
     let config = |rules: bool| {
-        format!("{LISTENER}{ACL}[listeners.inner]\naddress = \"127.0.0.1:{port}\"\naccess_rules = {rules}\n")
+        format!(
+            "{LISTENER}{MOSQUITTO_ACL_CONFIG}[listeners.inner]\naddress = \"127.0.0.1:{port}\"\naccess_rules = {rules}\n"
+        )
     };
     let mut broker = Broker::configured(&config(false), &[("rules", "topic open/#\n")]);
     let inner = |connect: Connect| connect.open_over(Stream::tcp(port));

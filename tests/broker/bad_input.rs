@@ -111,7 +111,7 @@ fn illegal_properties_close_the_connection() {
 }
 
 /// Builds a CONNECT packet from its fields.
-fn connect(name: &[u8], level: u8, flags: u8, rest: &[u8]) -> Vec<u8> {
+fn connect_packet(name: &[u8], level: u8, flags: u8, rest: &[u8]) -> Vec<u8> {
     let mut b = field(name);
     b.extend([level, flags, 0, 60]);
     if level & 0x7f == V5 {
@@ -139,39 +139,39 @@ fn illegal_connects_are_refused() {
         seen
     };
     for (level, name) in VERSIONS_WITH_NAMES {
-        expect_refused(level, &connect(b"MQTX", level, 2, id));
-        expect_refused(level, &connect(b"", level, 2, id));
-        expect_refused(level, &connect(b"mqtt", level, 2, id));
-        expect_refused(level, &connect(name, level, 2, &[])); // no client id
-        expect_refused(level, &connect(name, level, 2, &[0, 9, 0x63]));
-        expect_refused(level, &connect(name, level, 2, &[0, 1, 0xff]));
-        expect_refused(level, &connect(name, level, 2, &[0, 3, 0x61, 0, 0x62]));
-        expect_refused(level, &connect(name, level, 2 | 4 | 0x18, &[id, &[0, 1, 0x77, 0, 1, 0x78]].concat())); // Will QoS 3
-        expect_refused(level, &connect(name, level, 2 | 4, id)); // Will Flag without a will
-        expect_refused(level, &connect(name, level, 2, &[id, &[0]].concat())); // trailing byte
+        expect_refused(level, &connect_packet(b"MQTX", level, 2, id));
+        expect_refused(level, &connect_packet(b"", level, 2, id));
+        expect_refused(level, &connect_packet(b"mqtt", level, 2, id));
+        expect_refused(level, &connect_packet(name, level, 2, &[])); // no client id
+        expect_refused(level, &connect_packet(name, level, 2, &[0, 9, 0x63]));
+        expect_refused(level, &connect_packet(name, level, 2, &[0, 1, 0xff]));
+        expect_refused(level, &connect_packet(name, level, 2, &[0, 3, 0x61, 0, 0x62]));
+        expect_refused(level, &connect_packet(name, level, 2 | 4 | 0x18, &[id, &[0, 1, 0x77, 0, 1, 0x78]].concat())); // Will QoS 3
+        expect_refused(level, &connect_packet(name, level, 2 | 4, id)); // Will Flag without a will
+        expect_refused(level, &connect_packet(name, level, 2, &[id, &[0]].concat())); // trailing byte
         // MQTT 3.1 ignores these bits, and allows the User Name Flag without a user name.
         if level > V31 {
-            expect_refused(level, &connect(name, level, 3, id)); // reserved flag [MQTT-3.1.2-3]
-            expect_refused(level, &connect(name, level, 2 | 8, id)); // Will QoS without a will [MQTT-3.1.2-13]
-            expect_refused(level, &connect(name, level, 2 | 0x20, id)); // Will Retain without a will [MQTT-3.1.2-15]
-            expect_refused(level, &connect(name, level, 2 | 0x80, id)); // User Name Flag without a name
+            expect_refused(level, &connect_packet(name, level, 3, id)); // reserved flag [MQTT-3.1.2-3]
+            expect_refused(level, &connect_packet(name, level, 2 | 8, id)); // Will QoS without a will [MQTT-3.1.2-13]
+            expect_refused(level, &connect_packet(name, level, 2 | 0x20, id)); // Will Retain without a will [MQTT-3.1.2-15]
+            expect_refused(level, &connect_packet(name, level, 2 | 0x80, id)); // User Name Flag without a name
         }
         if level == V311 {
-            expect_refused(level, &connect(name, level, 2 | 0x40, &[id, &[0, 1, 0x70]].concat())); // [MQTT-3.1.2-22]
+            expect_refused(level, &connect_packet(name, level, 2 | 0x40, &[id, &[0, 1, 0x70]].concat())); // [MQTT-3.1.2-22]
         }
         expect_refused(level, &packet(0x10, &[]));
     }
     // An unknown protocol level gets a 3.1.1 or v5 CONNACK with an error, or the connection is closed [MQTT-3.1.2-2].
     let mut c = broker.socket();
-    c.try_send(&connect(b"MQTT", 6, 2, id));
+    c.try_send(&connect_packet(b"MQTT", 6, 2, id));
     let bytes = c.bytes_until_closed();
     assert!(matches!(bytes.as_slice(), [] | [0x20, 2, 0, 1] | [0x20, _, 0, 0x84, ..]), "{bytes:x?}");
-    expect_refused(V311, &connect(b"MQTT", 3, 2, id));
-    expect_refused(V311, &connect(b"MQIsdp", 4, 2, id));
-    expect_refused(V311, &connect(b"MQTT", 0, 2, id));
+    expect_refused(V311, &connect_packet(b"MQTT", 3, 2, id));
+    expect_refused(V311, &connect_packet(b"MQIsdp", 4, 2, id));
+    expect_refused(V311, &connect_packet(b"MQTT", 0, 2, id));
     // The fixed header flags are reserved [MQTT-2.1.3-1], but MQTT 3.1 ignores them.
     for (level, name) in VERSIONS_WITH_NAMES {
-        let mut bytes = connect(name, level, 2, id);
+        let mut bytes = connect_packet(name, level, 2, id);
         bytes[0] |= 2;
         if level > V31 {
             expect_refused(level, &bytes);

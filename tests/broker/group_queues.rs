@@ -10,11 +10,11 @@ use crate::support::{Broker, Client, Connect, Publish, Read, V311, ms, processor
 use std::collections::HashMap;
 use std::time::Instant;
 
-const RULES: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\n\
+const CONFIG_WITH_RULES: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\n\
                      rules = \"{folder}/rules\"\n";
 
 /// Creates an offline member with a persistent session, and returns its CONNECT.
-fn offline_member(broker: &Broker, id: &str) -> Connect {
+fn create_offline_member(broker: &Broker, id: &str) -> Connect {
     let connect = Connect::v5(id).persistent();
     let mut client = connect.open(broker);
     client.subscribe("$share/g/t/#", 1);
@@ -39,7 +39,7 @@ fn accepted_jobs_survive_when_members_leave_a_full_group() {
                 client.subscribe("$share/g/t/#", 1);
                 client.disconnect();
             }
-            if departure == "expiry" && id != "one" { Connect::v5(id) } else { offline_member(&broker, id) }
+            if departure == "expiry" && id != "one" { Connect::v5(id) } else { create_offline_member(&broker, id) }
         });
         let mut publisher = broker.v5("p");
         let accepted = publish_numbers(&mut publisher, "t/1", 0..290);
@@ -63,7 +63,7 @@ fn accepted_jobs_survive_when_members_leave_a_full_group() {
 #[test]
 fn jobs_stay_on_disk_when_the_last_persistent_member_leaves() {
     let mut broker = Broker::with(&["session.transient_queue_messages=20"]);
-    let last = offline_member(&broker, "last");
+    let last = create_offline_member(&broker, "last");
     let accepted = publish_numbers(&mut broker.v5("p"), "t/1", 0..300);
     let mut slow = Connect::v5("slow").receive_maximum(1).manual().open(&broker);
     slow.subscribe("$share/g/t/#", 1);
@@ -127,7 +127,7 @@ fn one_worker_gets_the_jobs_of_a_publisher_in_their_order() {
 #[test]
 fn jobs_only_an_unavailable_member_may_receive_do_not_block_others() {
     let rules = "deny client one to receive on t/b\ndeny client two to receive on t/a\nallow everyone to all on #\n";
-    let broker = Broker::configured(RULES, &[("rules", rules)]);
+    let broker = Broker::configured(CONFIG_WITH_RULES, &[("rules", rules)]);
     for expiry in [300, 0] {
         let connect = |id| Connect::v5(id).expiry(expiry).receive_maximum(1).manual();
         let mut one = connect("one").open(&broker);
@@ -214,7 +214,7 @@ fn a_job_too_large_for_one_member_goes_to_another() {
 #[test]
 fn a_job_too_large_for_a_reconnected_member_goes_to_another() {
     let broker = Broker::start();
-    let large = offline_member(&broker, "large");
+    let large = create_offline_member(&broker, "large");
     let connect = Connect::v5("small").persistent().manual();
     let mut small = connect.open(&broker);
     small.subscribe("$share/g/t/#", 1);
@@ -230,8 +230,8 @@ fn a_job_too_large_for_a_reconnected_member_goes_to_another() {
 #[test]
 fn a_reload_that_grants_access_delivers_skipped_jobs() {
     let rules = "deny client two to receive on t/a\nallow everyone to all on #\n";
-    let broker = Broker::configured(RULES, &[("rules", rules)]);
-    let _one = offline_member(&broker, "one");
+    let broker = Broker::configured(CONFIG_WITH_RULES, &[("rules", rules)]);
+    let _one = create_offline_member(&broker, "one");
     let jobs = publish_numbers(&mut broker.v5("p"), "t/a", 0..10);
     let mut two: Client = Connect::v5("two").persistent().open(&broker);
     two.subscribe("$share/g/t/#", 1);
@@ -251,7 +251,7 @@ fn a_recreated_queue_is_read_from_its_start() {
     let mut online = Connect::v5("there").receive_maximum(1).open(&broker);
     online.subscribe("$share/g/t/#", 1);
     while started.elapsed() < secs(13) {
-        let away = offline_member(&broker, "away");
+        let away = create_offline_member(&broker, "away");
         publish_numbers(&mut publisher, "t/1", 0..5);
         for n in 0..5 {
             online.expect_payload(n.to_string());
@@ -377,7 +377,7 @@ fn a_queue_created_as_the_last_persistent_member_leaves_uses_the_transient_limit
     let broker = Broker::with(&["session.transient_queue_messages=5", "session.queue_overflow=refuse"]);
     let mut busy = Connect::v5("busy").receive_maximum(1).manual().open(&broker);
     busy.subscribe("$share/g/t/#", 1);
-    let mut leaving = offline_member(&broker, "leaving").manual().receive_maximum(1).open(&broker);
+    let mut leaving = create_offline_member(&broker, "leaving").manual().receive_maximum(1).open(&broker);
     let job = |id: u16| Publish::new("t/1", "job").qos(1).id(id).encode(5);
     let unsubscribe = wire::packet(0xa2, &[&[0, 99, 0][..], &wire::field(b"$share/g/t/#")].concat());
     leaving.send(&[job(1), unsubscribe].into_iter().chain((2..=30).map(job)).flatten().collect::<Vec<_>>());
@@ -453,7 +453,7 @@ fn busy_members_do_not_increase_the_cost_of_dispatch() {
 #[test]
 fn qos_0_for_a_group_stays_in_order_while_its_only_member_reconnects() {
     let broker = Broker::with(&["session.queue_qos0=true"]);
-    let (connect, mut publisher) = (offline_member(&broker, "worker"), broker.v5("p"));
+    let (connect, mut publisher) = (create_offline_member(&broker, "worker"), broker.v5("p"));
     for _ in 0..200 {
         let mut worker = connect.send_to(&broker);
         for first in (0..100).step_by(25) {
@@ -470,7 +470,7 @@ fn qos_0_for_a_group_stays_in_order_while_its_only_member_reconnects() {
 #[test]
 fn qos_0_for_a_group_waits_only_behind_older_qos_0() {
     let broker = Broker::with(&["session.queue_qos0=true"]);
-    let connect = offline_member(&broker, "worker").receive_maximum(1).manual();
+    let connect = create_offline_member(&broker, "worker").receive_maximum(1).manual();
     let (mut worker, mut publisher) = (connect.open(&broker), broker.v5("p"));
     publish_numbers(&mut publisher, "t/job", 0..2);
     worker.expect_payload("0");
@@ -501,7 +501,7 @@ fn qos_0_for_a_group_waits_only_behind_older_qos_0() {
 fn large_jobs_are_paced_to_the_members_read_speed() {
     for (qos, is_queued) in [(0, true), (1, true), (2, true), (1, false)] {
         let broker = Broker::with(&["limits.outbox_max=8MiB", "store.pending_size=64MiB"]);
-        offline_member(&broker, "away");
+        create_offline_member(&broker, "away");
         let job = |number: usize| Publish::new("t/1", [number as u8].repeat(400_000));
         let publish = || assert_eq!(publish_all(&mut broker.v5("p"), (0..100).map(job)), 0);
         is_queued.then(publish);
@@ -515,7 +515,7 @@ fn large_jobs_are_paced_to_the_members_read_speed() {
 #[test]
 fn jobs_are_dropped_when_the_only_member_that_can_receive_them_leaves() {
     let broker = Broker::with(&["session.queue_messages=10", "session.transient_queue_messages=5"]);
-    let away = offline_member(&broker, "away");
+    let away = create_offline_member(&broker, "away");
     let mut small = Connect::v5("small").prop(prop::maximum_packet_size(200)).open(&broker);
     small.subscribe("$share/g/t/#", 1);
     let mut publisher = broker.v5("p");
@@ -551,7 +551,7 @@ fn the_groups_of_a_member_take_turns() {
 fn jobs_are_spread_evenly_over_online_members_despite_offline_ones() {
     let broker = Broker::start();
     for number in 0..20 {
-        offline_member(&broker, &format!("away-{number}"));
+        create_offline_member(&broker, &format!("away-{number}"));
     }
     let mut workers = ["a", "b", "c"].map(|id| broker.v5(id));
     workers.iter_mut().for_each(|worker| assert_eq!(worker.subscribe("$share/g/t/#", 1), 1));
@@ -565,9 +565,9 @@ fn jobs_are_spread_evenly_over_online_members_despite_offline_ones() {
 
 /// Creates the only member that accepts jobs of 300 bytes. It is either offline, or busy and transient, so that the
 /// group has no queue on disk.
-fn member_for_large_jobs(broker: &Broker, is_offline: bool) -> (Connect, Option<(Client, u16)>) {
+fn create_member_for_large_jobs(broker: &Broker, is_offline: bool) -> (Connect, Option<(Client, u16)>) {
     if is_offline {
-        return (offline_member(broker, "large"), None);
+        return (create_offline_member(broker, "large"), None);
     }
     let connect = Connect::v5("large").receive_maximum(1).manual();
     let mut busy = connect.open(broker);
@@ -577,7 +577,7 @@ fn member_for_large_jobs(broker: &Broker, is_offline: bool) -> (Connect, Option<
     (connect, Some((busy, id)))
 }
 
-fn member_for_small_jobs(broker: &Broker, id: &str) -> Client {
+fn connect_member_for_small_jobs(broker: &Broker, id: &str) -> Client {
     let mut member = Connect::v5(id).prop(prop::maximum_packet_size(200)).manual().open(broker);
     member.subscribe("$share/g/t/#", 1);
     member
@@ -589,9 +589,10 @@ fn jobs_waiting_for_one_member_do_not_block_idle_members() {
     for ((overflow, waiting), is_offline) in policies.into_iter().flat_map(|policy| [(policy, true), (policy, false)]) {
         let overflow = format!("session.queue_overflow={overflow}");
         let broker = Broker::with(&["session.queue_messages=10", "session.transient_queue_messages=10", &overflow]);
-        let (large, busy) = member_for_large_jobs(&broker, is_offline);
+        let (large, busy) = create_member_for_large_jobs(&broker, is_offline);
         // More members than the dispatcher tries for one job.
-        let mut idle: Vec<Client> = (0..80).map(|n| member_for_small_jobs(&broker, &format!("small {n}"))).collect();
+        let mut idle: Vec<Client> =
+            (0..80).map(|n| connect_member_for_small_jobs(&broker, &format!("small {n}"))).collect();
         let mut publisher = broker.v5("p");
         (0..waiting).for_each(|number| assert_eq!(publisher.publish("t/1", [number; 300], 1), 0));
         wait_until_idle(&broker);
@@ -625,8 +626,9 @@ fn a_job_larger_than_the_queue_limit_goes_to_an_idle_member() {
 fn returning_a_job_does_not_rescan_jobs_waiting_for_another_member() {
     let cost = |skipped: usize, is_offline: bool| {
         let broker = Broker::start();
-        let _large = member_for_large_jobs(&broker, is_offline);
-        let mut members: Vec<Client> = (0..20).map(|n| member_for_small_jobs(&broker, &format!("small {n}"))).collect();
+        let _large = create_member_for_large_jobs(&broker, is_offline);
+        let mut members: Vec<Client> =
+            (0..20).map(|n| connect_member_for_small_jobs(&broker, &format!("small {n}"))).collect();
         let mut publisher = broker.v5("p");
         publish_numbers(&mut publisher, "t/1", 0..20);
         members.iter_mut().for_each(|member| drop(member.expect_publish()));
@@ -650,12 +652,12 @@ fn returning_a_job_does_not_rescan_jobs_waiting_for_another_member() {
 #[test]
 fn a_job_for_an_offline_member_does_not_keep_qos_0_in_the_queue() {
     let broker = Broker::with(&["session.queue_qos0=true", "session.queue_messages=5"]);
-    offline_member(&broker, "away");
+    create_offline_member(&broker, "away");
     let mut publisher = broker.v5("p");
     publisher.publish("t/1", [7; 300], 1);
     publisher.publish("t/1", "queued", 0);
     publisher.retain("synced", "yes", 1);
-    let mut small = member_for_small_jobs(&broker, "small");
+    let mut small = connect_member_for_small_jobs(&broker, "small");
     small.expect_payload("queued");
     wait_until_idle(&broker);
     let burst = (0..50).flat_map(|number| Publish::new("t/1", number.to_string()).encode(5));

@@ -288,7 +288,7 @@ fn a_renewed_certificate_is_loaded_without_disconnects() {
 }
 
 /// Opens one connection over each transport.
-fn each_transport(broker: &Broker, ca: &str, port: u16) -> [(&'static str, Stream); 4] {
+fn connect_over_each_transport(broker: &Broker, ca: &str, port: u16) -> [(&'static str, Stream); 4] {
     let plain = || Stream::tcp(broker.port());
     let tls = || Stream::tcp(port).tls(ca, None);
     [("tcp", plain()), ("ws", plain().websocket()), ("tls", tls()), ("wss", tls().websocket())]
@@ -300,7 +300,7 @@ fn a_slow_reader_gets_everything_over_every_transport() {
     let (broker, authority, port) = start_with_tls("");
     let mut publisher = broker.v5("publisher");
     let body = "x".repeat(20_000);
-    for (name, stream) in each_transport(&broker, &authority.certificate(), port) {
+    for (name, stream) in connect_over_each_transport(&broker, &authority.certificate(), port) {
         let mut late_client = Connect::v5(name).persistent().open_over(stream);
         late_client.subscribe("t", 1);
         for n in 0..MESSAGES {
@@ -321,19 +321,20 @@ fn a_slow_reader_gets_everything_over_every_transport() {
 fn the_final_disconnect_arrives_over_every_transport() {
     let (mut broker, authority, port) = start_with_tls("");
     let ca = authority.certificate();
-    for (name, stream) in each_transport(&broker, &ca, port) {
+    for (name, stream) in connect_over_each_transport(&broker, &ca, port) {
         let mut old = Connect::v5(name).open_over(stream);
         broker.v5(name).ping();
         old.expect_disconnect(&[0x8e]);
         assert!(old.stream().ended_cleanly(), "taken over by {name}");
     }
-    for (name, stream) in each_transport(&broker, &ca, port) {
+    for (name, stream) in connect_over_each_transport(&broker, &ca, port) {
         let mut client = Connect::v311(name).open_over(stream);
         client.send(&[0xe0, 0]);
         client.expect_closed();
         assert!(client.stream().ended_cleanly(), "DISCONNECT by {name}");
     }
-    let mut clients = each_transport(&broker, &ca, port).map(|(name, stream)| Connect::v5(name).open_over(stream));
+    let mut clients =
+        connect_over_each_transport(&broker, &ca, port).map(|(name, stream)| Connect::v5(name).open_over(stream));
     broker.terminate();
     for client in &mut clients {
         client.expect_disconnect(&[0x8b]);
@@ -428,7 +429,7 @@ fn load_balancer_health_checks_are_not_logged() {
     let local = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
     let (itself, client) = (b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", b"PROXY TCP4 192.0.2.7 127.0.0.1 1 2\r\n");
     for header in [&b""[..], local, itself, client] {
-        probe(broker.port(), header);
+        send_port_probes(broker.port(), header);
     }
     // A client that has sent part of a CONNECT is not a probe.
     Client::over(Stream::tcp(broker.port()).after_sending(client).after_sending(&[0x10]), V311).fin();
@@ -437,7 +438,7 @@ fn load_balancer_health_checks_are_not_logged() {
 }
 
 /// Opens two connections that send only `header`. Resets the first and closes the second.
-fn probe(port: u16, header: &[u8]) {
+fn send_port_probes(port: u16, header: &[u8]) {
     Client::over(Stream::tcp(port).after_sending(header), V311).rst();
     let mut closing = Client::over(Stream::tcp(port).after_sending(header), V311);
     closing.stream().socket().shutdown(std::net::Shutdown::Write).unwrap();
@@ -447,8 +448,8 @@ fn probe(port: u16, header: &[u8]) {
 #[test]
 fn port_probes_are_logged_only_at_debug_level() {
     let (broker, _authority, tls_port) = start_with_tls("[log]\nlevel = \"debug\"\n");
-    probe(broker.port(), b"");
-    probe(tls_port, b"");
+    send_port_probes(broker.port(), b"");
+    send_port_probes(tls_port, b"");
     wait_until("four probes", WAIT_TIMEOUT, || broker.log().matches("DEBUG refused ").count() >= 4);
     assert!(!broker.log().contains("INFO refused "), "{}", broker.log());
     // An abandoned handshake can indicate a certificate problem.

@@ -6,7 +6,7 @@ use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, prop, s
 use std::io::Read as _;
 
 /// Returns the growth of the broker's resident memory in MiB. `before` is in KiB.
-fn growth_mib(broker: &Broker, before: u64) -> u64 {
+fn memory_growth_mib(broker: &Broker, before: u64) -> u64 {
     broker.resident_kib().saturating_sub(before) >> 10
 }
 
@@ -23,7 +23,7 @@ fn incomplete_packets_share_a_memory_limit() {
         client.try_send(&connect[..connect.len() - 10]);
     }
     partial.last_mut().unwrap().expect_closed();
-    assert!(growth_mib(&broker, before) < 40, "{} MiB", growth_mib(&broker, before));
+    assert!(memory_growth_mib(&broker, before) < 40, "{} MiB", memory_growth_mib(&broker, before));
     // A client that sends a complete packet is not affected.
     broker.v5("new").ping();
     drop(partial);
@@ -35,7 +35,7 @@ fn incomplete_packets_share_a_memory_limit() {
     }
     // The client that has held its memory longest is disconnected first, even to make room for a larger packet.
     partial[0].expect_closed_by_broker(&[0x97]);
-    assert!(growth_mib(&broker, before) < 60, "{} MiB", growth_mib(&broker, before));
+    assert!(memory_growth_mib(&broker, before) < 60, "{} MiB", memory_growth_mib(&broker, before));
     assert_eq!(honest.publish("t", vec![1; 3 << 20], 1), 0x10);
     drop(partial);
     let whole = Publish::new("t", vec![1; 1 << 20]).qos(1).id(1).encode(V5);
@@ -76,7 +76,7 @@ fn slow_readers_share_one_copy_of_a_large_message() {
         client.stream().read_exact(&mut [0; 64]).expect("the message begins");
     }
     let limit_mib = 6 * MEBIBYTES as u64;
-    assert!(growth_mib(&broker, before) < limit_mib, "from queues: {} MiB", growth_mib(&broker, before));
+    assert!(memory_growth_mib(&broker, before) < limit_mib, "from queues: {} MiB", memory_growth_mib(&broker, before));
     drop(clients);
     let mut clients: Vec<Client> =
         (0..DEVICES).map(|number| Connect::v5(&format!("new-{number}")).receive_buffer(4096).open(&broker)).collect();
@@ -84,11 +84,11 @@ fn slow_readers_share_one_copy_of_a_large_message() {
         client.subscribe("retained", 0);
         client.stream().read_exact(&mut [0; 64]).expect("the message begins");
     }
-    assert!(growth_mib(&broker, before) < limit_mib, "retained: {} MiB", growth_mib(&broker, before));
+    assert!(memory_growth_mib(&broker, before) < limit_mib, "retained: {} MiB", memory_growth_mib(&broker, before));
 }
 
 /// Connects a transient client that subscribes at QoS 1 and then stops reading.
-fn stalled_subscriber(broker: &Broker, id: &str, filter: &str) -> Client {
+fn connect_stalled_subscriber(broker: &Broker, id: &str, filter: &str) -> Client {
     let mut client = Connect::v5(id).receive_buffer(4096).keep_alive(0).open(broker);
     assert_eq!(client.subscribe(filter, 1), 1);
     client
@@ -104,7 +104,7 @@ fn transient_queues_share_a_memory_limit() {
     let broker = Broker::with(&[HIGH_WATERMARK]);
     let before = peak_mib(&broker);
     let mut slow: Vec<Client> = (0..16)
-        .map(|number| stalled_subscriber(&broker, &format!("slow-{number}"), &format!("t/{}", number % 4)))
+        .map(|number| connect_stalled_subscriber(&broker, &format!("slow-{number}"), &format!("t/{}", number % 4)))
         .collect();
     let mut modest = Connect::v5("modest").receive_maximum(1).open(&broker);
     modest.subscribe("modest", 1);
@@ -131,7 +131,7 @@ fn clients_are_disconnected_when_their_messages_cannot_be_dropped() {
             Broker::with(&[HIGH_WATERMARK, &format!("session.queue_overflow={policy}"), "session.max_inflight=1"]);
         let before = peak_mib(&broker);
         let _slow: Vec<Client> = (0..30)
-            .map(|number| stalled_subscriber(&broker, &format!("slow-{number}"), &format!("t/{number}")))
+            .map(|number| connect_stalled_subscriber(&broker, &format!("slow-{number}"), &format!("t/{number}")))
             .collect();
         let message = |number: usize| Publish::new(&format!("t/{}", number % 30), vec![7; bytes]);
         assert_eq!(publish_all(&mut broker.v5("p"), (0..30 * messages).map(message)), 0);
@@ -146,7 +146,7 @@ fn clients_are_disconnected_when_their_messages_cannot_be_dropped() {
 fn slow_readers_share_properties_and_smaller_messages_too() {
     let broker = Broker::with(&[HIGH_WATERMARK, "session.max_inflight=10000"]);
     let mut slow: Vec<Client> =
-        (0..60).map(|number| stalled_subscriber(&broker, &format!("slow-{number}"), "t")).collect();
+        (0..60).map(|number| connect_stalled_subscriber(&broker, &format!("slow-{number}"), "t")).collect();
     let before = peak_mib(&broker);
     let properties: Vec<_> = (0..60).map(|number| prop::user(&format!("key-{number}"), &"v".repeat(60_000))).collect();
     let mut publisher = broker.v5("p");

@@ -24,7 +24,7 @@ pub(crate) fn publish_numbers(client: &mut Client, topic: &str, numbers: std::op
 }
 
 /// Creates an offline persistent session that is subscribed to `t`, and returns its CONNECT.
-fn offline_subscriber(broker: &Broker, id: &str, qos: u8) -> Connect {
+fn create_offline_subscriber(broker: &Broker, id: &str, qos: u8) -> Connect {
     let connect = Connect::v5(id).persistent();
     let mut client = connect.open(broker);
     client.subscribe("t", qos);
@@ -34,11 +34,11 @@ fn offline_subscriber(broker: &Broker, id: &str, qos: u8) -> Connect {
     connect
 }
 
-fn expiring(text: &str) -> Publish {
+fn expiring_message(text: &str) -> Publish {
     Publish::new("t", text).qos(1).prop(prop::message_expiry(1))
 }
 
-/// Longer than the lifetime of an `expiring` message, plus the time that the broker needs to notice the expiry.
+/// Longer than the lifetime of an `expiring_message`, plus the time that the broker needs to notice the expiry.
 const EXPIRY_WAIT: Duration = ms(1_500);
 
 #[test]
@@ -71,7 +71,7 @@ fn in_flight_messages_are_never_dropped() {
 #[test]
 fn full_session_and_group_queues_refuse_the_excess_of_a_burst() {
     let broker = Broker::with(&["session.queue_messages=10", "session.queue_overflow=refuse"]);
-    let reader = offline_subscriber(&broker, "reader", 1);
+    let reader = create_offline_subscriber(&broker, "reader", 1);
     let mut member = Connect::v5("member").persistent().open(&broker);
     member.subscribe("$share/g/work", 1);
     member.disconnect();
@@ -88,7 +88,7 @@ fn full_session_and_group_queues_refuse_the_excess_of_a_burst() {
 fn queue_limits_apply_to_qos_0() {
     for limit in ["session.queue_messages=10", "limits.queued_messages_total=10"] {
         let broker = Broker::with(&[limit, "session.queue_overflow=refuse", "session.queue_qos0=true"]);
-        let reader = offline_subscriber(&broker, "reader", 1);
+        let reader = create_offline_subscriber(&broker, "reader", 1);
         let mut publisher = broker.v5("p");
         for n in 0..200 {
             publisher.publish("t", n.to_string(), 0);
@@ -101,7 +101,7 @@ fn queue_limits_apply_to_qos_0() {
 #[test]
 fn a_refused_message_is_neither_delivered_nor_retained() {
     let broker = Broker::with(&["session.queue_messages=1", "session.queue_overflow=refuse"]);
-    offline_subscriber(&broker, "reader", 1);
+    create_offline_subscriber(&broker, "reader", 1);
     let mut publisher = broker.v5("p");
     assert_eq!(publisher.retain("t", "old", 1), 0, "it fills the queue");
     let mut watcher = broker.v5("watcher");
@@ -115,7 +115,7 @@ fn a_refused_message_is_neither_delivered_nor_retained() {
 }
 
 /// Publishes a message that must be refused, and returns the reason string of the refusal.
-fn reason_string(client: &mut Client, publish: Publish) -> Option<String> {
+fn publish_and_get_refusal_reason(client: &mut Client, publish: Publish) -> Option<String> {
     let id = client.send_publish(publish);
     client.recv_where("a refusal", |packet| match packet {
         Packet::Ack { id: acked_id, code: 0x97, props, .. } if *acked_id == id => {
@@ -134,18 +134,22 @@ fn a_refusal_names_the_exceeded_limit() {
         ("limits.retained_bytes=1KiB", "limits.retained_bytes"),
     ] {
         let broker = Broker::with(&[limit, "session.queue_overflow=refuse"]);
-        offline_subscriber(&broker, "reader", 1);
+        create_offline_subscriber(&broker, "reader", 1);
         let mut publisher = broker.v5("p");
         publisher.publish("t", "fills a queue of one", 1);
         let large = || Publish::new("t", "x".repeat(2_000)).retain();
         for qos in [1, 2] {
-            let reason = reason_string(&mut publisher, large().qos(qos));
+            let reason = publish_and_get_refusal_reason(&mut publisher, large().qos(qos));
             assert_eq!(reason, Some(format!("limit reached: {setting}")));
         }
         broker.wait_log(&["refused", "PUBLISH", &format!("setting=\"{setting}\"")]);
         for short in [prop::request_problem(0), prop::maximum_packet_size(20)] {
             let mut client = Connect::v5("short").prop(short).open(&broker);
-            assert_eq!(reason_string(&mut client, large().qos(1)), None, "[MQTT-3.1.2-29], [MQTT-3.4.2-2]");
+            assert_eq!(
+                publish_and_get_refusal_reason(&mut client, large().qos(1)),
+                None,
+                "[MQTT-3.1.2-29], [MQTT-3.4.2-2]"
+            );
         }
     }
 }
@@ -153,7 +157,7 @@ fn a_refusal_names_the_exceeded_limit() {
 #[test]
 fn a_full_queue_does_not_keep_a_will_from_other_subscribers() {
     let broker = Broker::with(&["session.queue_messages=1", "session.queue_overflow=refuse"]);
-    offline_subscriber(&broker, "reader", 1);
+    create_offline_subscriber(&broker, "reader", 1);
     broker.v5("p").publish("t", "fills the queue", 1);
     let mut watcher = broker.v5("watcher");
     watcher.subscribe("t", 1);
@@ -168,7 +172,7 @@ fn changed_queue_limits_apply_to_offline_sessions() {
     };
     for before in ["queue_messages = 1000", "queue_messages = 10\nqueue_overflow = \"refuse\""] {
         let mut broker = Broker::configured(&config(before), &[]);
-        let reader = offline_subscriber(&broker, "reader", 1);
+        let reader = create_offline_subscriber(&broker, "reader", 1);
         broker.configure(&config("queue_messages = 10"));
         broker.restart();
         assert_eq!(publish_numbers(&mut broker.v5("p"), "t", 0..200).len(), 200, "{before}");
@@ -180,11 +184,11 @@ fn changed_queue_limits_apply_to_offline_sessions() {
 fn expired_messages_do_not_count_against_the_queue_limit() {
     for (policy, unexpiring) in [("drop_oldest", 5), ("drop_newest", 0), ("refuse", 0)] {
         let broker = Broker::with(&["session.queue_messages=10", &format!("session.queue_overflow={policy}")]);
-        let reader = offline_subscriber(&broker, "reader", 1);
+        let reader = create_offline_subscriber(&broker, "reader", 1);
         let mut publisher = broker.v5("p");
         publish_numbers(&mut publisher, "t", 0..unexpiring);
         for _ in unexpiring..10 {
-            publisher.publish_as(expiring("short-lived"));
+            publisher.publish_as(expiring_message("short-lived"));
         }
         std::thread::sleep(EXPIRY_WAIT);
         assert_eq!(publish_numbers(&mut publisher, "t", unexpiring..10).len(), 10 - unexpiring, "{policy}");
@@ -312,12 +316,12 @@ fn an_in_flight_identifier_is_not_reused_after_wraparound() {
 fn messages_downgraded_to_qos_0_respect_the_queue_limit_and_order() {
     let broker =
         Broker::with(&["session.queue_messages=10", "session.queue_overflow=refuse", "session.queue_qos0=true"]);
-    let connect = offline_subscriber(&broker, "reader", 0);
+    let connect = create_offline_subscriber(&broker, "reader", 0);
     assert_eq!(publish_numbers(&mut broker.v5("p"), "t", 0..50).len(), 50, "QoS 0 is never refused");
     assert_eq!(read_payloads(&mut connect.open(&broker)).len(), 10);
 
     let broker = Broker::with(&["session.queue_qos0=true"]);
-    let (connect, mut publisher) = (offline_subscriber(&broker, "reader", 0), broker.v5("p"));
+    let (connect, mut publisher) = (create_offline_subscriber(&broker, "reader", 0), broker.v5("p"));
     let mut all: Vec<String> =
         (0..6).flat_map(|part| publish_numbers(&mut publisher, "t", part * 500..part * 500 + 500)).collect();
     let mut reader = connect.open(&broker);

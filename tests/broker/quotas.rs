@@ -31,7 +31,7 @@ fn expect_refused(mut client: Client) {
 
 /// Expects the broker to close the connection because a connection limit is reached.
 #[track_caller]
-fn expect_too_many(stream: Stream) {
+fn expect_connection_limit_refusal(stream: Stream) {
     let (mut client, code) = Connect::v5("late").open_any_over(stream);
     assert_eq!(code, Connect::CLOSED);
     client.expect_closed();
@@ -99,7 +99,7 @@ fn connection_count_and_rate_are_limited_per_listener() {
     );
     let broker = Broker::configured(&config, &[]);
     let only = Connect::v5("only").open_over(Stream::tcp(port));
-    expect_too_many(Stream::tcp(port));
+    expect_connection_limit_refusal(Stream::tcp(port));
     broker.v5("elsewhere").ping();
     only.disconnect();
     wait_until("room again", secs(10), || Connect::v5("next").try_open(port, secs(5)).is_some());
@@ -145,7 +145,7 @@ fn the_limit_per_address_uses_the_proxy_header() {
         Connect::v5("a").open_over(from("192.0.2.1")),
         Connect::v311("b").open_over(from("192.0.2.1").websocket()),
     ];
-    expect_too_many(from("192.0.2.1"));
+    expect_connection_limit_refusal(from("192.0.2.1"));
     held.push(Connect::v5("c").open_over(from("192.0.2.2")));
     held.remove(0).disconnect();
     wait_until("room again", secs(10), || {

@@ -13,7 +13,7 @@ fn config_with_second_listener(port: u16, extra: &str) -> String {
     format!("{MAIN_LISTENER}[listeners.second]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n{extra}")
 }
 
-fn is_open(port: u16) -> bool {
+fn is_port_open(port: u16) -> bool {
     TcpStream::connect(("127.0.0.1", port)).is_ok()
 }
 
@@ -75,7 +75,7 @@ fn a_file_with_mistakes_changes_nothing_at_all() {
         for part in parts {
             assert!(broker.log().contains(part), "{case}: {part:?} in {}", broker.log());
         }
-        assert!(!is_open(port), "{case}: a listener of a bad file");
+        assert!(!is_port_open(port), "{case}: a listener of a bad file");
     };
     // An unknown key next to a valid new listener, an invalid file, and no file.
     broker.configure(&(config(&added) + "ruels = \"x\"\n"));
@@ -103,7 +103,7 @@ fn a_file_with_mistakes_changes_nothing_at_all() {
     // After the last mistake is corrected, all changes apply.
     broker.configure(&config(&added));
     assert!(!broker.reload().contains("not reloaded"));
-    assert!(is_open(port));
+    assert!(is_port_open(port));
     assert_eq!(ann.publish("t", "x", 1), 0x87);
 }
 
@@ -112,7 +112,7 @@ fn listeners_are_added_changed_and_removed_without_disconnects() {
     let (port, other) = (free_port(), free_port());
     let broker = Broker::configured(MAIN_LISTENER, &[]);
     let mut main = broker.v5("main");
-    assert!(!is_open(port));
+    assert!(!is_port_open(port));
     broker.configure(&config_with_second_listener(port, ""));
     assert!(broker.reload().contains("listeners"));
     let mut early = Connect::v5("early").open_over(Stream::tcp(port));
@@ -129,12 +129,12 @@ fn listeners_are_added_changed_and_removed_without_disconnects() {
     // Change the listener's address.
     broker.configure(&config_with_second_listener(other, ""));
     broker.reload();
-    wait_until("the old address is closed", WAIT_TIMEOUT, || !is_open(port));
+    wait_until("the old address is closed", WAIT_TIMEOUT, || !is_port_open(port));
     let mut moved = Connect::v5("moved").open_over(Stream::tcp(other));
     early.ping();
     broker.configure(MAIN_LISTENER);
     broker.reload();
-    wait_until("the listener is gone", WAIT_TIMEOUT, || !is_open(other));
+    wait_until("the listener is gone", WAIT_TIMEOUT, || !is_port_open(other));
     for client in [&mut main, &mut early, &mut moved] {
         client.ping();
     }

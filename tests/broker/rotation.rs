@@ -9,12 +9,12 @@ use std::process::Command;
 
 const MAIN_LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 const CERTIFICATE_AND_KEY: &str = "certificate = \"{folder}/secret/crt\"\nkey = \"{folder}/secret/key\"\n";
-const CA: &str = "ca = \"{folder}/secret/ca\"\n";
+const CA_SETTING: &str = "ca = \"{folder}/secret/ca\"\n";
 const LOADED_LOG_LINE: &str = "loaded changed credential files";
 const KEPT_LOG_LINE: &str = "keeping the previous ones";
 
 /// Publishes a new version of the directory `secret` by swapping a symlink, as the kubelet does.
-fn swap_secret(broker: &Broker, ca: &Authority, signed: &SignedCertificate) {
+fn swap_secret_directory(broker: &Broker, ca: &Authority, signed: &SignedCertificate) {
     let directory = tempfile::tempdir_in(broker.scratch()).unwrap().keep();
     symlink(directory, broker.scratch().join("next")).unwrap();
     broker.write("next/ca", &ca.certificate());
@@ -23,9 +23,9 @@ fn swap_secret(broker: &Broker, ca: &Authority, signed: &SignedCertificate) {
     fs::rename(broker.scratch().join("next"), broker.scratch().join("secret")).unwrap();
 }
 
-fn prepare(config: &str, ca: &Authority) -> Broker {
+fn prepare_with_certificate(config: &str, ca: &Authority) -> Broker {
     let broker = Broker::prepare_with_config(config, &[]);
-    swap_secret(&broker, ca, &ca.sign("first", 1));
+    swap_secret_directory(&broker, ca, &ca.sign("first", 1));
     broker
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn ctl(broker: &Broker, arguments: &[&str]) -> String {
 #[test]
 fn a_listener_keeps_its_certificate_until_the_new_pair_is_complete() {
     let (old, new) = (Authority::new(), Authority::new());
-    let mut broker = prepare(&format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}"), &old);
+    let mut broker = prepare_with_certificate(&format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}"), &old);
     broker.start_again();
     let connect =
         |id, ca: &Authority| Connect::v5(id).open_over(Stream::tcp(broker.port()).tls(&ca.certificate(), None));
@@ -47,7 +47,7 @@ fn a_listener_keeps_its_certificate_until_the_new_pair_is_complete() {
     broker.write("secret/crt", &renewed.certificate);
     broker.wait_log(&[KEPT_LOG_LINE, "listeners.main", "does not belong to the certificate"]);
     let mut earlier = connect("earlier", &old);
-    swap_secret(&broker, &new, &renewed);
+    swap_secret_directory(&broker, &new, &renewed);
     broker.wait_log(&[LOADED_LOG_LINE, "listeners.main"]);
     connect("later", &new).ping();
     earlier.ping();
@@ -57,8 +57,10 @@ fn a_listener_keeps_its_certificate_until_the_new_pair_is_complete() {
 #[test]
 fn a_new_crl_disconnects_revoked_clients() {
     let ca = Authority::new();
-    let mut broker =
-        prepare(&format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}client_{CA}crl = \"{{folder}}/crl\"\n"), &ca);
+    let mut broker = prepare_with_certificate(
+        &format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}client_{CA_SETTING}crl = \"{{folder}}/crl\"\n"),
+        &ca,
+    );
     broker.write("crl", &ca.revocations(&[]));
     broker.start_again();
     let device = ca.sign("device", 2);
@@ -96,14 +98,15 @@ fn a_new_key_set_disconnects_only_the_clients_of_removed_keys() {
 #[test]
 fn a_bridge_connects_with_its_last_valid_files() {
     let (old, new) = (Authority::new(), Authority::new());
-    let mut remote = prepare(&format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}client_{CA}"), &new);
+    let mut remote =
+        prepare_with_certificate(&format!("{MAIN_LISTENER}{CERTIFICATE_AND_KEY}client_{CA_SETTING}"), &new);
     let address = format!("address = \"mqtts://127.0.0.1:{}\"\nserver_name = \"localhost\"", remote.port());
-    let mut broker = prepare(
-        &format!("{MAIN_LISTENER}[bridges.hub]\n{address}\ntopics = [\"t out 1\"]\n{CERTIFICATE_AND_KEY}{CA}"),
+    let mut broker = prepare_with_certificate(
+        &format!("{MAIN_LISTENER}[bridges.hub]\n{address}\ntopics = [\"t out 1\"]\n{CERTIFICATE_AND_KEY}{CA_SETTING}"),
         &old,
     );
     broker.start_again();
-    swap_secret(&broker, &new, &new.sign("second", 2));
+    swap_secret_directory(&broker, &new, &new.sign("second", 2));
     broker.wait_log(&[LOADED_LOG_LINE, "bridges.hub"]);
     broker.write("secret/key", "");
     broker.wait_log(&[KEPT_LOG_LINE, "bridges.hub"]);
@@ -122,23 +125,23 @@ fn nodes_load_new_certificates_before_and_after_they_form_a_cluster() {
     let mut nodes = ports.map(|port| {
         let addresses = format!("listen = \"127.0.0.1:{port}\"\nadvertise = \"localhost:{port}\"\nnodes = {members:?}");
         let mut node = Broker::prepare_with_config(
-            &format!("{MAIN_LISTENER}[cluster]\nname = \"n{port}\"\n{addresses}\n{CERTIFICATE_AND_KEY}{CA}"),
+            &format!("{MAIN_LISTENER}[cluster]\nname = \"n{port}\"\n{addresses}\n{CERTIFICATE_AND_KEY}{CA_SETTING}"),
             &[],
         );
-        swap_secret(&node, &ca, &ca.sign_for("expired", 1, -60));
+        swap_secret_directory(&node, &ca, &ca.sign_for("expired", 1, -60));
         node.launch();
         node
     });
     for node in &nodes {
         node.wait_log(&["a certificate has expired", "cluster.certificate"]);
         wait_until("the alert fires", WAIT_TIMEOUT, || ctl(node, &["status", "--figures"]).contains(EXPIRED));
-        swap_secret(node, &ca, &ca.sign("renewed", 2));
+        swap_secret_directory(node, &ca, &ca.sign("renewed", 2));
     }
     nodes.iter_mut().for_each(Broker::wait_ready);
     wait_until("the alert clears", WAIT_TIMEOUT, || !ctl(&nodes[0], &["status", "--figures"]).contains(EXPIRED));
 
     let ca = Authority::new();
-    nodes.iter().for_each(|node| swap_secret(node, &ca, &ca.sign("of another CA", 3)));
+    nodes.iter().for_each(|node| swap_secret_directory(node, &ca, &ca.sign("of another CA", 3)));
     nodes[1].crash();
     nodes[1].v5("client").ping();
 }

@@ -14,7 +14,7 @@ const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n\
     [admin]\ntoken = \"admin-canary-0451\"\nread_token = \"read-canary-0451\"\n[log]\nlevel = \"trace\"\n";
 
 /// Runs the command, and returns its standard output and standard error.
-fn output(broker: &Broker, arguments: &[&str]) -> String {
+fn run_nightjar(broker: &Broker, arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_nightjar"))
         .args(arguments)
         .arg("--config")
@@ -71,7 +71,7 @@ fn secrets_are_never_shown() {
     }
 
     // A valid and an invalid configuration, checked and reloaded.
-    seen += &output(&broker, &["check-config", "--effective"]);
+    seen += &run_nightjar(&broker, &["check-config", "--effective"]);
     assert!(seen.contains("jwt_secret"), "{seen}");
     for (key, value) in [
         ("jwt_secret", "jwt_secret = [\"canary-0451\"]"),
@@ -83,13 +83,13 @@ fn secrets_are_never_shown() {
     ] {
         let line = CONFIG.lines().find(|line| line.starts_with(&format!("{key} ="))).unwrap();
         broker.configure(&CONFIG.replace(line, value));
-        let command_output = output(&broker, &["check-config"]);
+        let command_output = run_nightjar(&broker, &["check-config"]);
         assert!(command_output.contains(key), "{command_output}");
         seen += &command_output;
         broker.reload();
     }
     for url in ["http://u:canary-0451@127.0.0.1:1", "http://127.0.0.1:1/?mail=a@b&token=canary-0451"] {
-        let printed = output(&broker, &["ctl", "status", "--url", url]);
+        let printed = run_nightjar(&broker, &["ctl", "status", "--url", url]);
         assert!(printed.contains("expected http://HOST:PORT"), "{printed}");
         seen += &printed;
     }
@@ -109,13 +109,13 @@ fn secrets_are_never_shown() {
     ] {
         let lines = CONFIG.lines().enumerate().map(|(at, text)| if at == line { typo } else { text });
         broker.configure(&lines.collect::<Vec<_>>().join("\n"));
-        let command_output = output(&broker, &["check-config"]);
+        let command_output = run_nightjar(&broker, &["check-config"]);
         assert!(command_output.contains(&format!("nightjar.toml:{}", line + 1)), "{typo}: {command_output}");
         seen += &command_output;
         broker.reload();
     }
     for arguments in [["--set", "admin.token:canary-0451"], ["--set", "admin=canary-0451"], ["--set", "canary-0451"]] {
-        seen += &output(&broker, &[&["check-config"], &arguments[..]].concat());
+        seen += &run_nightjar(&broker, &[&["check-config"], &arguments[..]].concat());
     }
     // URLs can contain secrets too.
     let auth_url = "http://127.0.0.1:9/auth?key=canary-0451";
@@ -124,16 +124,16 @@ fn secrets_are_never_shown() {
             + "[bridges.hub]\naddress = \"ws://127.0.0.1:9/mqtt?token=canary-0451\"\ntopics = [\"# out\"]\n\
                password = \"canary-0451\"\nusername = \"u\"\n"),
     );
-    seen += &output(&broker, &["check-config", "--effective"]);
+    seen += &run_nightjar(&broker, &["check-config", "--effective"]);
     assert!(broker.reload().contains(" reloaded"));
     Connect::v5("c").user("eve", Some(wrong.as_bytes())).open_any(&broker);
     broker.wait_log(&["did not answer"]);
     broker.configure(&(CONFIG.to_owned() + "[bridges.hub]\naddress = \"mqtt://u:canary-0451@hub\"\ntopics = []\n"));
-    seen += &output(&broker, &["check-config"]);
+    seen += &run_nightjar(&broker, &["check-config"]);
     broker.reload();
     broker.configure(CONFIG);
     broker.write("passwords", &format!("ann:{CANARY}\n"));
-    seen += &output(&broker, &["check-config"]);
+    seen += &run_nightjar(&broker, &["check-config"]);
     broker.reload();
     broker.write("passwords", &format!("ann:$7$1$salt${CANARY}\n"));
     broker.reload();

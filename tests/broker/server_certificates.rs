@@ -9,7 +9,7 @@ const P256: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
 const RSA: &str = "rsa:2048";
 
 /// Prepares a broker whose listener uses `NAME.crt` and `NAME.key` for each of `names`.
-fn prepare(names: &[&str]) -> Broker {
+fn prepare_with_certificates(names: &[&str]) -> Broker {
     need("openssl", Command::new("openssl").arg("version").output().is_ok());
     let [certificates, keys] =
         ["crt", "key"].map(|kind| names.iter().map(|name| format!("{{folder}}/{name}.{kind}")).collect::<Vec<_>>());
@@ -34,7 +34,7 @@ fn each_client_gets_a_certificate_that_it_supports() {
         ("a-rsa", "a.test", RSA),
         ("b-ecdsa", "*.b.test", P256),
     ];
-    let mut broker = prepare(&certificates.map(|(name, ..)| name));
+    let mut broker = prepare_with_certificates(&certificates.map(|(name, ..)| name));
     for (name, host, key) in certificates {
         let subject = format!("-subj /CN={name} -addext 'subjectAltName=DNS:{host}'");
         run_shell(
@@ -70,7 +70,7 @@ fn each_client_gets_a_certificate_that_it_supports() {
 
 #[test]
 fn expiry_alerts_depend_on_the_lifetime_of_each_certificate() {
-    let mut broker = prepare(&["short", "long"]);
+    let mut broker = prepare_with_certificates(&["short", "long"]);
     let ca = "[ca]\ndefault_ca=ca\ndatabase=index\nrand_serial=yes\nnew_certs_dir=.\ndefault_md=sha256\npolicy=p\n";
     broker.write("ca.cnf", &format!("{ca}[p]\ncommonName=supplied\n"));
     let issue = |broker: &Broker, name: &str, days: i64, hours_left: i64| {

@@ -147,7 +147,7 @@ fn unsubscribing_leaves_the_group() {
 }
 
 /// Creates an offline group member whose session expires after `expiry` seconds, and returns its CONNECT.
-fn offline_member(broker: &Broker, id: &str, expiry: u32) -> Connect {
+fn create_offline_member(broker: &Broker, id: &str, expiry: u32) -> Connect {
     let connect = Connect::v5(id).clean(false).expiry(expiry);
     let mut client = connect.open(broker);
     client.subscribe("$share/g/t", 1);
@@ -158,8 +158,8 @@ fn offline_member(broker: &Broker, id: &str, expiry: u32) -> Connect {
 #[test]
 fn a_groups_backlog_goes_to_whichever_member_connects() {
     let mut broker = Broker::start();
-    offline_member(&broker, "never back", 300);
-    let back = offline_member(&broker, "back", 300);
+    create_offline_member(&broker, "never back", 300);
+    let back = create_offline_member(&broker, "back", 300);
     let mut publisher = broker.v5("p");
     let jobs = publish_numbers(&mut publisher, "t", 0..20);
     broker.crash();
@@ -178,9 +178,9 @@ fn a_groups_backlog_goes_to_whichever_member_connects() {
 fn no_message_is_lost_when_members_expire_together() {
     let broker = Broker::start();
     for n in 0..9 {
-        offline_member(&broker, &format!("goes-{n}"), 1);
+        create_offline_member(&broker, &format!("goes-{n}"), 1);
     }
-    let stays = offline_member(&broker, "stays", 300);
+    let stays = create_offline_member(&broker, "stays", 300);
     let jobs = publish_numbers(&mut broker.v5("p"), "t", 0..500);
     wait_until("nine sessions have expired", secs(20), || broker.log().matches("session expired").count() == 9);
     assert_eq!(read_payloads(&mut stays.open(&broker)), jobs);
@@ -327,7 +327,7 @@ fn a_groups_memory_backlog_does_not_displace_a_new_members_own_messages() {
 #[test]
 fn the_queue_of_a_group_has_limits_for_qos_0_too() {
     let broker = Broker::with(&["session.queue_messages=10", "session.queue_qos0=true"]);
-    let away = offline_member(&broker, "away", 300);
+    let away = create_offline_member(&broker, "away", 300);
     let mut publisher = broker.v5("p");
     (0..200).for_each(|n| assert_eq!(publisher.publish("t", n.to_string(), 0), 0));
     publisher.ping();

@@ -43,7 +43,7 @@ const EXPORTER_TOPICS: &[&str] = &[
 ];
 
 /// Reads `$SYS` messages until every topic in `EXPORTER_TOPICS` has arrived.
-fn read_tree(client: &mut Client, tree: &mut BTreeMap<String, String>) {
+fn read_sys_tree(client: &mut Client, tree: &mut BTreeMap<String, String>) {
     client.send_subscribe(&[("$SYS/#", 0)], &[]);
     wait_until("all names of the tree", secs(10), || {
         while let Read::Packet(packet) = client.read_packet(ms(100)) {
@@ -60,7 +60,7 @@ fn read_tree(client: &mut Client, tree: &mut BTreeMap<String, String>) {
     });
 }
 
-fn number(tree: &BTreeMap<String, String>, name: &str) -> f64 {
+fn sys_number(tree: &BTreeMap<String, String>, name: &str) -> f64 {
     let text = tree.get(name).unwrap_or_else(|| panic!("{name} is missing"));
     text.split_whitespace().next().and_then(|t| t.parse().ok()).unwrap_or_else(|| panic!("{name} is {text:?}"))
 }
@@ -69,11 +69,11 @@ fn number(tree: &BTreeMap<String, String>, name: &str) -> f64 {
 fn the_sys_tree_has_the_names_and_formats_that_exporters_expect() {
     let broker = Broker::with(&["sys.interval=1s"]);
     let mut tree = BTreeMap::new();
-    read_tree(&mut broker.v311("reader"), &mut tree);
+    read_sys_tree(&mut broker.v311("reader"), &mut tree);
     assert!(tree["version"].to_lowercase().contains("nightjar"), "{}", tree["version"]);
     assert!(tree["uptime"].ends_with(" seconds"), "{}", tree["uptime"]);
     for name in EXPORTER_TOPICS.iter().filter(|n| **n != "version") {
-        assert!(number(&tree, name) >= 0.0, "{name}");
+        assert!(sys_number(&tree, name) >= 0.0, "{name}");
     }
 }
 
@@ -94,18 +94,18 @@ fn the_sys_values_are_updated() {
     let mut reader = broker.v311("reader");
     let mut tree = BTreeMap::new();
     let has_expected_values = |tree: &BTreeMap<String, String>| {
-        number(tree, "clients/connected") == 3.0
-            && number(tree, "clients/disconnected") == 1.0
-            && number(tree, "retained messages/count") >= 2.0
-            && number(tree, "subscriptions/count") >= 2.0
-            && number(tree, "shared_subscriptions/count") == 1.0
-            && number(tree, "publish/messages/received") >= 12.0
-            && number(tree, "publish/messages/sent") >= 10.0
-            && number(tree, "publish/bytes/received") >= 100.0
-            && number(tree, "messages/received") >= 20.0
-            && number(tree, "bytes/sent") >= 100.0
+        sys_number(tree, "clients/connected") == 3.0
+            && sys_number(tree, "clients/disconnected") == 1.0
+            && sys_number(tree, "retained messages/count") >= 2.0
+            && sys_number(tree, "subscriptions/count") >= 2.0
+            && sys_number(tree, "shared_subscriptions/count") == 1.0
+            && sys_number(tree, "publish/messages/received") >= 12.0
+            && sys_number(tree, "publish/messages/sent") >= 10.0
+            && sys_number(tree, "publish/bytes/received") >= 100.0
+            && sys_number(tree, "messages/received") >= 20.0
+            && sys_number(tree, "bytes/sent") >= 100.0
     };
-    read_tree(&mut reader, &mut tree);
+    read_sys_tree(&mut reader, &mut tree);
     wait_until("the values are right", secs(10), || {
         while let Read::Packet(packet) = reader.read_packet(ms(100)) {
             if let Packet::Publish(m) = packet {

@@ -10,7 +10,7 @@ use std::path::Path;
 
 const SECRET: &str = "a secret that signs tokens";
 
-fn write(folder: &Path, name: &str, text: &str) -> String {
+fn write_file(folder: &Path, name: &str, text: &str) -> String {
     let path = folder.join(name);
     std::fs::write(&path, text).unwrap();
     path.to_str().unwrap().to_owned()
@@ -19,7 +19,7 @@ fn write(folder: &Path, name: &str, text: &str) -> String {
 #[test]
 fn a_session_is_bound_to_its_user_on_every_node() {
     let folder = tempfile::tempdir().unwrap();
-    let users = write(folder.path(), "passwords", &(password_line("ann", "a") + &password_line("bob", "b")));
+    let users = write_file(folder.path(), "passwords", &(password_line("ann", "a") + &password_line("bob", "b")));
     let cluster = Cluster::with(3, &[&format!("auth.password_file={users}")]);
     for round in 0..20 {
         let connect =
@@ -40,7 +40,7 @@ fn a_session_is_bound_to_its_user_on_every_node() {
 #[test]
 fn a_client_id_is_free_after_a_clean_disconnect() {
     let folder = tempfile::tempdir().unwrap();
-    let users = write(folder.path(), "passwords", &(password_line("ann", "a") + &password_line("bob", "b")));
+    let users = write_file(folder.path(), "passwords", &(password_line("ann", "a") + &password_line("bob", "b")));
     let cluster = Cluster::with(3, &[&format!("auth.password_file={users}")]);
     for user in ["ann", "bob"].repeat(4) {
         let mut client = Connect::v5("shared").user(user, Some(&user.as_bytes()[..1])).open(&cluster[1]);
@@ -81,11 +81,11 @@ fn the_takeover_limit_applies_across_nodes() {
 fn a_reload_of_all_nodes_locks_out_a_removed_user() {
     let folder = tempfile::tempdir().unwrap();
     let (ann, bob) = (password_line("ann", "a"), password_line("bob", "b"));
-    let users = write(folder.path(), "passwords", &(ann.clone() + &bob));
+    let users = write_file(folder.path(), "passwords", &(ann.clone() + &bob));
     let cluster = Cluster::with(3, &[&format!("auth.password_file={users}")]);
     let connect = |id: &str| Connect::v5(id).user("bob", Some(b"b"));
     let mut there = connect("bob").open(&cluster[1]);
-    write(folder.path(), "passwords", &ann);
+    write_file(folder.path(), "passwords", &ann);
     let answer = cluster.ctl(0, &["reload"]);
     assert_eq!(answer["others"].as_array().map(Vec::len), Some(2), "{answer}");
     assert!(answer["others"].as_array().unwrap().iter().all(|other| other["reloaded"] == false), "{answer}");
@@ -97,7 +97,7 @@ fn a_reload_of_all_nodes_locks_out_a_removed_user() {
         assert_eq!(connect("again").open_any(&cluster[node]).1, 0x86, "node {node}");
     }
     // A node that cannot reload keeps its configuration, and the command fails.
-    write(folder.path(), "passwords", "ann:nonsense\n");
+    write_file(folder.path(), "passwords", "ann:nonsense\n");
     assert_eq!(cluster.ctl(0, &["reload", "--all"]), serde_json::Value::Null, "this one cannot either");
     Connect::v5("ann").user("ann", Some(b"a")).open(&cluster[2]).ping();
 }
@@ -105,7 +105,8 @@ fn a_reload_of_all_nodes_locks_out_a_removed_user() {
 #[test]
 fn warnings_are_logged_at_startup_and_returned_by_a_reload_of_all_nodes() {
     let directory = tempfile::tempdir().unwrap();
-    let rules = write(directory.path(), "rules", "allow anonymous to publish on #\ndeny anonymous to publish on a\n");
+    let rules =
+        write_file(directory.path(), "rules", "allow anonymous to publish on #\ndeny anonymous to publish on a\n");
     let cluster = Cluster::with(2, &[&format!("access.rules={rules}")]);
     cluster[0].wait_log(&["WARN", &format!("{rules}:2")]);
     let answer = cluster.ctl(0, &["reload", "--all"]);
@@ -116,7 +117,7 @@ fn warnings_are_logged_at_startup_and_returned_by_a_reload_of_all_nodes() {
 /// The topics that clients use. Jobs, wills and retained messages use subtopics of these.
 const TOPICS: [&str; 7] = ["open/t", "own/ann/t", "own/bob/t", "own/tom/t", "own/dev/t", "granted/t", "role/t"];
 /// The topics that the bridge forwards if it is authorized.
-const BRIDGED: [&str; 3] = ["open/t", "own/ann/t", "role/t"];
+const BRIDGED_TOPICS: [&str; 3] = ["open/t", "own/ann/t", "role/t"];
 /// The dynamic security user, which changes while the cluster runs. The bridge has this user's permissions.
 const DYNSEC_USER: &str = "dyn";
 
@@ -168,8 +169,8 @@ struct Session {
 #[derive(Default)]
 struct Model {
     is_dynsec_enabled: bool,
-    has_role: bool,
-    is_disabled: bool,
+    dynsec_user_has_role: bool,
+    is_dynsec_user_disabled: bool,
     sessions: BTreeMap<String, Session>,
     /// The payloads that the bridge must forward.
     bridged: BTreeSet<String>,
@@ -181,9 +182,9 @@ impl Model {
     /// Everyone may use `open/`, and each user may use `own/USER/`. Other topics need a token grant or a role.
     fn is_authorized(&self, user: Option<&str>, has_grants: bool, topic: &str) -> bool {
         let is_own = user.is_some_and(|user| topic.starts_with(&format!("own/{user}/")));
-        let by_role = user == Some(DYNSEC_USER) && self.has_role && topic.starts_with("role/");
+        let by_role = user == Some(DYNSEC_USER) && self.dynsec_user_has_role && topic.starts_with("role/");
         let is_allowed = topic.starts_with("open/") || is_own || by_role || has_grants && topic.starts_with("granted/");
-        is_allowed && !(user == Some(DYNSEC_USER) && self.is_disabled)
+        is_allowed && !(user == Some(DYNSEC_USER) && self.is_dynsec_user_disabled)
     }
 
     /// Records an acknowledged message. `here` is the client that is connected to the publisher's node, if any.
@@ -198,7 +199,7 @@ impl Model {
         for id in ids {
             self.sessions.get_mut(&id).unwrap().queue.push((topic.to_owned(), text.to_owned()));
         }
-        if BRIDGED.contains(&topic) && self.is_authorized(Some(DYNSEC_USER), false, topic) {
+        if BRIDGED_TOPICS.contains(&topic) && self.is_authorized(Some(DYNSEC_USER), false, topic) {
             self.bridged.insert(text.to_owned());
         }
     }
@@ -220,20 +221,20 @@ impl Model {
     }
 }
 
-struct World {
+struct Harness {
     cluster: Cluster,
     tls_ports: Vec<u16>,
     authority: Authority,
     device: SignedCertificate,
     /// A subscriber at the remote broker, and the payloads that it has received.
     remote_subscriber: (Client, BTreeSet<String>),
-    paused: Option<usize>,
+    paused_node: Option<usize>,
     random: Random,
     step: usize,
     model: Model,
 }
 
-impl World {
+impl Harness {
     /// Connects, retrying while the node closes the connection without a CONNACK.
     fn connect(&self, node: usize, credentials: &Credentials, connect: &Connect) -> (Client, u8) {
         let mut outcome = None;
@@ -281,8 +282,8 @@ impl World {
             connect = connect.will(Will::new(&format!("{topic}/will"), &context).qos(1));
         }
         let before = self.model.sessions.get(&id).map(|session| session.owner);
-        let is_locked_out =
-            credentials.user == Some(DYNSEC_USER) && (self.model.is_disabled || !self.model.is_dynsec_enabled);
+        let is_locked_out = credentials.user == Some(DYNSEC_USER)
+            && (self.model.is_dynsec_user_disabled || !self.model.is_dynsec_enabled);
         let expected = match before.flatten() {
             _ if credentials.is_invalid || is_locked_out => 0x86,
             Some(owner) if Some(owner) != credentials.user => 0x87,
@@ -358,9 +359,9 @@ impl World {
     fn publish_everywhere(&mut self, node: usize, id: &str, credentials: &Credentials) {
         let all: Vec<String> = self.model.sessions.values().flat_map(|session| session.topics.clone()).collect();
         let mut topics = self.model.sessions[id].topics.clone();
-        topics.insert(self.pick(&[&all[..], &BRIDGED.map(str::to_owned)].concat()));
-        let paused = self.paused;
-        for at in (0..3).filter(|at| Some(*at) != paused) {
+        topics.insert(self.pick(&[&all[..], &BRIDGED_TOPICS.map(str::to_owned)].concat()));
+        let paused_node = self.paused_node;
+        for at in (0..3).filter(|at| Some(*at) != paused_node) {
             let mut admin_client = self.admin_client(at);
             for topic in &topics {
                 let text = format!("step {} for {id} at {node}, by {at} on {topic}", self.step);
@@ -451,21 +452,21 @@ impl World {
                     node,
                     &[&["user", "init", "admin"], &["role", "add", "r"], &plain, &shared, ADD],
                 );
-                (self.model.is_dynsec_enabled, self.model.has_role) = (true, true);
+                (self.model.is_dynsec_enabled, self.model.dynsec_user_has_role) = (true, true);
             }
             55 | 65 => {
                 self.run_user_commands(
                     node,
-                    &[&["user", if self.model.has_role { "revoke" } else { "grant" }, DYNSEC_USER, "r"]],
+                    &[&["user", if self.model.dynsec_user_has_role { "revoke" } else { "grant" }, DYNSEC_USER, "r"]],
                 );
-                self.model.has_role ^= true;
+                self.model.dynsec_user_has_role ^= true;
             }
             85 | 95 => {
                 self.run_user_commands(
                     node,
-                    &[&["user", if self.model.is_disabled { "enable" } else { "disable" }, DYNSEC_USER]],
+                    &[&["user", if self.model.is_dynsec_user_disabled { "enable" } else { "disable" }, DYNSEC_USER]],
                 );
-                self.model.is_disabled ^= true;
+                self.model.is_dynsec_user_disabled ^= true;
             }
             105 => {
                 self.run_user_commands(node, &[&["user", "remove", DYNSEC_USER], ADD]);
@@ -485,7 +486,7 @@ fn authorization_matches_the_model_across_nodes_and_user_changes() {
     let authority = Authority::new();
     let (server, device) = (authority.sign("localhost", 1), authority.sign("dev", 2));
     let lines = |users: &[&str]| users.iter().map(|user| password_line(user, &format!("{user}'s"))).collect::<String>();
-    let path = |name: &str, text: &str| write(folder.path(), name, text);
+    let path = |name: &str, text: &str| write_file(folder.path(), name, text);
     let users = path("passwords", &lines(&["helper", "ann", "bob", "eve"]));
     let rules =
         "allow user helper to all on #\nallow everyone to all on open/#\nallow authenticated to all on own/%u/#\n";
@@ -508,13 +509,13 @@ fn authorization_matches_the_model_across_nodes_and_user_changes() {
             "{config}[listeners.tls]\naddress = \"127.0.0.1:{port}\"\ncertificate = \"{chain}\"\nkey = \"{key}\"\n\
              client_ca = \"{ca}\"\nidentity = \"cn\"\n"
         ));
-        let topics = format!("{:?}", BRIDGED.map(|topic| format!("{topic} out 1")));
+        let topics = format!("{:?}", BRIDGED_TOPICS.map(|topic| format!("{topic} out 1")));
         cluster.add_bridge(node, remote.port(), &topics, &format!("local_user = \"{DYNSEC_USER}\"\n"));
     }
     cluster.launch_all();
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
     cluster.wait_for_voters();
-    cluster.wait_bridge(&[0, 1, 2]);
+    cluster.wait_for_bridge_owner(&[0, 1, 2]);
     let dynamic = Credentials::password(DYNSEC_USER, "dyn's");
     let mut all_credentials = [
         Credentials::default(),
@@ -530,13 +531,13 @@ fn authorization_matches_the_model_across_nodes_and_user_changes() {
         dynamic,
     ];
     let (remote_subscriber, model) = ((remote_subscriber, BTreeSet::new()), Model::default());
-    let mut world = World {
+    let mut world = Harness {
         cluster,
         tls_ports,
         authority,
         device,
         remote_subscriber,
-        paused: None,
+        paused_node: None,
         random: Random(38),
         step: 0,
         model,
@@ -560,11 +561,11 @@ fn authorization_matches_the_model_across_nodes_and_user_changes() {
                 // The next client connects to a node that has missed the actions of this one.
                 let behind = (node + 1) % 3;
                 world.cluster.pause(behind);
-                world.paused = Some(behind);
+                world.paused_node = Some(behind);
                 let credentials = world.pick(&all_credentials[1..3]);
                 world.run_client(node, &credentials);
                 world.cluster.resume(behind);
-                (world.paused, node) = (None, behind);
+                (world.paused_node, node) = (None, behind);
             }
             _ => {}
         }

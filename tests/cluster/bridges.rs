@@ -10,10 +10,10 @@ use crate::support::{
     Broker, Client, Connect, Mosquitto, Packet, Proxy, Publish, Random, Read, WAIT_TIMEOUT, mosquitto, ms, secs,
     wait_until,
 };
-use crate::{Cluster, leave_session};
+use crate::{Cluster, create_offline_session};
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
-use streams::{Guarantee, Streams, check, number_from_env};
+use streams::{Guarantee, Streams, check_guarantee, number_from_env};
 
 const STATE_TOPIC: &str = "$SYS/broker/connection/hub/state";
 
@@ -58,8 +58,8 @@ fn f50_the_state_topics_stay_correct_when_another_node_runs_the_bridge() {
     (0..3).for_each(|node| cluster.add_bridge(node, mosquitto.port(), r##"["t/# both 1"]"##, "client_id = \"hub\"\n"));
     let mut cluster = cluster.start_all();
     for how in ["killed", "stopped", "drained", "paused"] {
-        let owner = cluster.wait_bridge(&[0, 1, 2]);
-        let others = cluster.others(owner);
+        let owner = cluster.wait_for_bridge_owner(&[0, 1, 2]);
+        let others = cluster.other_nodes(owner);
         let mut remote_subscriber = subscribe_at_port(mosquitto.port(), "there", STATE_TOPIC);
         let mut local_subscriber = subscribe_at_port(cluster.port(others[0]), "here", STATE_TOPIC);
         for client in [&mut remote_subscriber, &mut local_subscriber] {
@@ -72,7 +72,7 @@ fn f50_the_state_topics_stay_correct_when_another_node_runs_the_bridge() {
             "paused" => cluster.pause(owner),
             _ => drop(cluster.ctl(others[0], &["cluster", "drain", &name])),
         }
-        cluster.wait_bridge(&others);
+        cluster.wait_for_bridge_owner(&others);
         match how {
             "killed" | "stopped" => cluster.start_again(owner),
             "paused" => cluster.resume(owner),
@@ -99,9 +99,9 @@ fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
     let proxy = Proxy::to(remote.port());
     let mut cluster = Cluster::bridged(proxy.port(), r##"["t/# out 2"]"##, "max_inflight = 10\n");
     let mut remote_subscriber = subscribe_at_port(remote.port(), "there", "t/#");
-    let first = cluster.wait_bridge(&[0, 1, 2]);
+    let first = cluster.wait_for_bridge_owner(&[0, 1, 2]);
     proxy.down();
-    let mut client = cluster[cluster.others(first)[0]].v5("publishes");
+    let mut client = cluster[cluster.other_nodes(first)[0]].v5("publishes");
     for number in 0..COUNT {
         assert_eq!(client.publish("t/1", number.to_string(), 1), 0);
         assert_eq!(client.publish("t/2", number.to_string(), 2), 0);
@@ -111,7 +111,7 @@ fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
     cluster.start_again(first);
     proxy.delay(ms(10));
     proxy.up();
-    let second = cluster.wait_bridge(&cluster.others(first));
+    let second = cluster.wait_for_bridge_owner(&cluster.other_nodes(first));
     let mut seen: HashMap<String, Vec<usize>> = HashMap::new();
     let mut take = |seen: &mut HashMap<String, Vec<usize>>| {
         let message = remote_subscriber.expect_publish();
@@ -142,20 +142,24 @@ fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
     println!("seed {seed}");
     let (mut random, remote) = (Random(seed), Broker::start());
     let mut cluster = Cluster::bridged(remote.port(), r##"["out/# out 2", "in/# in 2"]"##, "");
-    cluster.wait_bridge(&[0, 1, 2]);
+    cluster.wait_for_bridge_owner(&[0, 1, 2]);
     let ports = cluster.ports();
     let streams = Streams::run(&ports, &[remote.port()], || {
         for round in 0..number_from_env("NIGHTJAR_BRIDGE_ROUNDS", 2) {
-            let owner = cluster.wait_bridge(&[0, 1, 2]);
+            let owner = cluster.wait_for_bridge_owner(&[0, 1, 2]);
             std::thread::sleep(ms(200 + random.below(600)));
             println!("round {round}: node {owner}");
             cluster.kill(owner);
-            cluster.wait_bridge(&cluster.others(owner));
+            cluster.wait_for_bridge_owner(&cluster.other_nodes(owner));
             cluster.start_again(owner);
             cluster.wait_for_voters();
         }
     });
-    streams.out.iter().chain(&streams.inbound).for_each(|stream| check(stream, Guarantee::InOrder, &HashSet::new()));
+    streams
+        .out
+        .iter()
+        .chain(&streams.inbound)
+        .for_each(|stream| check_guarantee(stream, Guarantee::InOrder, &HashSet::new()));
     streams.check_retained_values(&[&ports[..], &[remote.port()]].concat());
 }
 
@@ -165,11 +169,11 @@ fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
 fn a_qos2_message_that_is_repeated_at_another_node_crosses_the_bridge_once() {
     let remote = Broker::start();
     let mut cluster = Cluster::bridged(remote.port(), r##"["t/# out 2"]"##, "");
-    let lost = cluster.others(cluster.wait_bridge(&[0, 1, 2]))[0];
-    let other = cluster.others(lost)[0];
+    let lost = cluster.other_nodes(cluster.wait_for_bridge_owner(&[0, 1, 2]))[0];
+    let other = cluster.other_nodes(lost)[0];
     let mut remote_subscriber = subscribe_at_port(remote.port(), "there", "t/#");
     let reader = Connect::v5("reads").persistent();
-    leave_session(&cluster, other, &reader, "t/#");
+    create_offline_session(&cluster, other, &reader, "t/#");
     let publisher = Connect::v5("publisher").persistent().manual();
     let publish = |client: &mut Client, dup| {
         for (id, retain) in [(7, false), (8, true)] {
@@ -185,7 +189,7 @@ fn a_qos2_message_that_is_repeated_at_another_node_crosses_the_bridge_once() {
     publish(&mut client, true);
     client.send_publish(Publish::new("t/x", "end").qos(2).id(9));
     for client in [&mut remote_subscriber, &mut cluster.connect_client(other, &reader)] {
-        assert_eq!(crate::payloads(client, 3), ["7", "8", "end"]);
+        assert_eq!(crate::read_payloads(client, 3), ["7", "8", "end"]);
     }
 }
 
@@ -198,15 +202,15 @@ fn messages_queued_at_the_remote_arrive_after_a_cluster_is_formed() {
     cluster.configure_standalone(1);
     cluster.add_bridge(1, remote.port(), topics, "");
     cluster.start_again(1);
-    cluster.wait_bridge(&[1]);
+    cluster.wait_for_bridge_owner(&[1]);
     let reader = Connect::v5("reads").persistent();
-    leave_session(&cluster, 1, &reader, "t/#");
+    create_offline_session(&cluster, 1, &reader, "t/#");
     cluster.terminate(1);
     remote.v5("publishes").publish("t/1", "waited", 1);
     cluster.configure(1);
     (0..3).for_each(|node| cluster.add_bridge(node, remote.port(), topics, ""));
     cluster.launch_all();
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
     reader.open(&cluster[0]).expect_payload("waited");
 }
 
@@ -217,7 +221,7 @@ fn a_bridge_removed_from_one_config_file_runs_on_another_node() {
     let mut remote_subscriber = subscribe_at_port(remote.port(), "there", "t/#");
     let mut remaining = vec![0, 1, 2];
     while !remaining.is_empty() {
-        let owner = cluster.wait_bridge(&remaining);
+        let owner = cluster.wait_for_bridge_owner(&remaining);
         cluster.connect_client(owner, &Connect::v5("publishes")).publish("t/1", format!("by {owner}"), 1);
         remote_subscriber.expect_payload(format!("by {owner}"));
         cluster.configure(owner);
@@ -237,7 +241,7 @@ fn a_bridge_removed_from_one_config_file_runs_on_another_node() {
 
 /// Waits until these nodes have this mode for the bridge `hub`.
 #[track_caller]
-fn wait_mode(cluster: &Cluster, nodes: &[usize], mode: &Value) {
+fn wait_for_bridge_mode(cluster: &Cluster, nodes: &[usize], mode: &Value) {
     for node in nodes {
         wait_until("the change is there", WAIT_TIMEOUT, || {
             cluster.ctl(*node, &["bridge", "show", "hub"])["mode"] == *mode
@@ -251,7 +255,7 @@ fn a_change_of_a_bridge_applies_to_all_nodes() {
     let mut cluster = Cluster::start(3);
     let address = format!("mqtt://127.0.0.1:{}", remote.port());
     cluster.ctl(0, &["bridge", "add", "hub", "--address", &address, "--topic", "t/# out 1", "retry_base=100ms"]);
-    let owner = cluster.wait_bridge(&[0, 1, 2]);
+    let owner = cluster.wait_for_bridge_owner(&[0, 1, 2]);
     let mut remote_subscriber = subscribe_at_port(remote.port(), "there", "t/#");
     cluster.connect_client((owner + 1) % 3, &Connect::v5("publishes")).publish("t/1", "added", 1);
     remote_subscriber.expect_payload("added");
@@ -260,17 +264,17 @@ fn a_change_of_a_bridge_applies_to_all_nodes() {
     let (stopped_node, asked) = ((owner + 1) % 3, (owner + 2) % 3);
     cluster.terminate(stopped_node);
     cluster.ctl(asked, &["bridge", "pause", "hub"]);
-    wait_mode(&cluster, &[owner, asked], &"paused".into());
+    wait_for_bridge_mode(&cluster, &[owner, asked], &"paused".into());
     cluster.start_again(stopped_node);
-    wait_mode(&cluster, &[stopped_node], &"paused".into());
+    wait_for_bridge_mode(&cluster, &[stopped_node], &"paused".into());
     cluster.ctl(stopped_node, &["bridge", "resume", "hub"]);
-    cluster.wait_bridge(&[0, 1, 2]);
-    wait_mode(&cluster, &[0, 1, 2], &"running".into());
+    cluster.wait_for_bridge_owner(&[0, 1, 2]);
+    wait_for_bridge_mode(&cluster, &[0, 1, 2], &"running".into());
 
     cluster.terminate(stopped_node);
     cluster.ctl(owner, &["bridge", "remove", "hub", "--yes"]);
     cluster.start_again(stopped_node);
-    wait_mode(&cluster, &[0, 1, 2], &Value::Null);
+    wait_for_bridge_mode(&cluster, &[0, 1, 2], &Value::Null);
     for node in 0..3 {
         wait_until("nothing is left of it", WAIT_TIMEOUT, || {
             cluster.ctl(node, &["sessions", "show", "$bridge/hub"])["client_id"].is_null()
@@ -287,10 +291,10 @@ fn a_new_cluster_keeps_the_overrides_of_its_first_node() {
     wait_until("the node's admin API is open", WAIT_TIMEOUT, || !cluster.ctl(1, &["bridge", "list"]).is_null());
     let address = format!("mqtt://127.0.0.1:{}", remote.port());
     cluster.ctl(1, &["bridge", "add", "hub", "--address", &address, "--topic", "t/# out 1"]);
-    cluster.wait_bridge(&[1]);
+    cluster.wait_for_bridge_owner(&[1]);
     cluster.terminate(1);
     cluster.configure(1);
     cluster.launch_all();
-    cluster.wait_all();
-    wait_mode(&cluster, &[0, 1, 2], &"running".into());
+    cluster.wait_until_all_serving();
+    wait_for_bridge_mode(&cluster, &[0, 1, 2], &"running".into());
 }

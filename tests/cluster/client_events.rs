@@ -1,7 +1,7 @@
 //! Client events under `$events` in a cluster.
 
 use crate::support::{Broker, Client, Connect, ms, secs, wait_until};
-use crate::{Cluster, leave_session, subscriber};
+use crate::{Cluster, connect_subscriber, create_offline_session};
 use serde_json::{Value, json};
 
 /// Reads the next event that is not about one of the test's subscribers, and returns these fields of it.
@@ -25,7 +25,7 @@ fn every_subscriber_receives_each_event_once_and_in_order() {
     let mut subscribers = Vec::new();
     for node in 0..3 {
         for connect in [Connect::v5(&format!("live-{node}")), Connect::v5(&format!("stored-{node}")).persistent()] {
-            subscribers.push(subscriber(&cluster, node, &connect, "$events/#"));
+            subscribers.push(connect_subscriber(&cluster, node, &connect, "$events/#"));
         }
     }
     let mut expected = Vec::new();
@@ -50,8 +50,8 @@ fn every_subscriber_receives_each_event_once_and_in_order() {
 #[test]
 fn a_drop_from_a_replicated_queue_is_reported_once() {
     let cluster = Cluster::with(3, &["mqtt.client_events=dropped", "session.queue_messages=2"]);
-    let mut ops = subscriber(&cluster, 1, &Connect::v5("ops"), "$events/#");
-    leave_session(&cluster, 0, &Connect::v5("device").persistent(), "t");
+    let mut ops = connect_subscriber(&cluster, 1, &Connect::v5("ops"), "$events/#");
+    create_offline_session(&cluster, 0, &Connect::v5("device").persistent(), "t");
     let mut publisher = cluster[2].v5("publisher");
     cluster[0].wait_log(&["disconnected", "device"]);
     for _ in 0..12 {
@@ -74,9 +74,9 @@ fn a_node_that_drains_or_stops_reports_its_clients_to_subscribers_and_bridges() 
     (0..3).for_each(|node| cluster.add_bridge(node, remote.port(), "['$events/# out 1']", ""));
     let mut cluster = cluster.start_all();
     // Leave the bridge's node running, because a failover may repeat QoS 1 messages.
-    let owner = cluster.wait_bridge(&[0, 1, 2]);
-    let [stopped, drained] = cluster.others(owner)[..] else { panic!("the cluster has three nodes") };
-    let mut ops = subscriber(&cluster, owner, &Connect::v5("ops"), "$events/#");
+    let owner = cluster.wait_for_bridge_owner(&[0, 1, 2]);
+    let [stopped, drained] = cluster.other_nodes(owner)[..] else { panic!("the cluster has three nodes") };
+    let mut ops = connect_subscriber(&cluster, owner, &Connect::v5("ops"), "$events/#");
     let _devices = [cluster[drained].v5("device-1"), cluster[stopped].v5("device-2")];
     let mut expect = |expected: Value| {
         for client in [&mut ops, &mut hub] {
@@ -94,7 +94,7 @@ fn a_node_that_drains_or_stops_reports_its_clients_to_subscribers_and_bridges() 
 fn events_wait_until_the_quorum_is_back() {
     let mut cluster = Cluster::with(3, &["mqtt.client_events=disconnected"]);
     let connect = Connect::v5("ops").persistent();
-    leave_session(&cluster, 1, &connect, "$events/#");
+    create_offline_session(&cluster, 1, &connect, "$events/#");
     let device = cluster[0].v5("device");
     cluster.kill(1);
     cluster.kill(2);
@@ -103,7 +103,7 @@ fn events_wait_until_the_quorum_is_back() {
     cluster[0].wait_log(&["disconnected", "device"]);
     cluster.launch(1);
     cluster.launch(2);
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
     let mut ops = cluster.connect_client(2, &connect);
     assert_eq!(next_event(&mut ops, &["clientid", "node"]), json!(["device", node_name(0)]));
 }

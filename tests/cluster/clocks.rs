@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 pub(crate) use crate::fake_clocks::set_clock;
 use crate::fake_clocks::use_fake_clocks;
 use crate::support::{Connect, Publish, Will, prop, secs, wait_until};
-use crate::{leave_session, payloads};
+use crate::{create_offline_session, read_payloads};
 
 pub(crate) const SIX_HOURS: u32 = 6 * 3_600;
 
@@ -19,10 +19,10 @@ pub(crate) fn start_with_clocks(mut cluster: Cluster) -> Cluster {
 fn a_wrong_clock_on_the_only_voter_expires_nothing() {
     let mut cluster = start_with_clocks(Cluster::prepare_with(3, &["store.shards=1"]));
     let keep = Connect::v5("keep").clean(false).expiry(SIX_HOURS);
-    leave_session(&cluster, 0, &keep, "queued");
+    create_offline_session(&cluster, 0, &keep, "queued");
     // The node that leads after the cluster has formed remains the voter during the drain.
     let voter = cluster.leader(0).expect("a leader");
-    let others = cluster.others(voter);
+    let others = cluster.other_nodes(voter);
     cluster.ctl(voter, &["cluster", "drain", &format!("n{}", others[0] + 1), "--wait"]);
     (0..3).for_each(|node| cluster.kill(node));
     set_clock(&cluster, voter, 24);
@@ -44,9 +44,9 @@ fn a_wrong_clock_on_one_node_expires_nothing() {
         let mut cluster = start_with_clocks(Cluster::prepare(3));
         let [right, wrong, down] = [0, 1, 2];
         let keep = Connect::v5("keep").clean(false).expiry(SIX_HOURS);
-        leave_session(&cluster, right, &keep, "queued");
+        create_offline_session(&cluster, right, &keep, "queued");
         let watch = Connect::v5("watch").clean(false).expiry(SIX_HOURS);
-        leave_session(&cluster, right, &watch, "will");
+        create_offline_session(&cluster, right, &watch, "will");
         let will = Will::new("will", "too early").delay(SIX_HOURS);
         Connect::v5("leaves a will").clean(false).expiry(SIX_HOURS).will(will).open(&cluster[right]).fin();
         let mut publisher = Connect::v5("publisher").open(&cluster[right]);
@@ -68,12 +68,12 @@ fn a_wrong_clock_on_one_node_expires_nothing() {
         for node in [right, wrong] {
             let mut reader = cluster.connect_client(node, &Connect::v5("reader"));
             reader.subscribe("retained", 1);
-            assert_eq!(payloads(&mut reader, 1), ["kept"], "{hours}");
+            assert_eq!(read_payloads(&mut reader, 1), ["kept"], "{hours}");
             reader.disconnect();
         }
         let mut keep = cluster.connect_client(right, &keep);
         assert!(keep.resumed(), "{hours}");
-        assert_eq!(payloads(&mut keep, 1), ["kept"], "{hours}");
+        assert_eq!(read_payloads(&mut keep, 1), ["kept"], "{hours}");
         cluster.connect_client(right, &watch).expect_nothing();
     }
 }

@@ -26,12 +26,12 @@ pub(crate) struct Cluster {
     listen_ports: Vec<u16>,
     /// The advertised ports.
     advertised: Vec<u16>,
-    net: Net,
+    net: NodeNetwork,
 }
 
 /// The network between the nodes.
 #[derive(Debug)]
-enum Net {
+enum NodeNetwork {
     /// Direct connections, which the test cannot cut.
     Plain,
     Links(Links),
@@ -48,7 +48,7 @@ impl Cluster {
     /// Starts a cluster with settings of the form `section.key=value` in addition to the config files.
     #[track_caller]
     pub(crate) fn with(count: usize, settings: &[&str]) -> Self {
-        Self::build(count, |_| Net::Plain, settings).start_all()
+        Self::build(count, |_| NodeNetwork::Plain, settings).start_all()
     }
 
     /// Starts a cluster with links that can be cut.
@@ -71,13 +71,13 @@ impl Cluster {
 
     /// Prepares a cluster with a network namespace for each node.
     pub(crate) fn prepare_in_namespaces(count: usize, settings: &[&str]) -> Self {
-        Self::build(count, |_| Net::NetworkNamespaces(NetworkNamespaces::new(count)), settings)
+        Self::build(count, |_| NodeNetwork::NetworkNamespaces(NetworkNamespaces::new(count)), settings)
     }
 
     /// The network namespaces of the nodes. Panics if they have none.
     pub(crate) fn namespaces(&self) -> &NetworkNamespaces {
         match &self.net {
-            Net::NetworkNamespaces(namespaces) => namespaces,
+            NodeNetwork::NetworkNamespaces(namespaces) => namespaces,
             other => panic!("the nodes are not in namespaces: {other:?}"),
         }
     }
@@ -118,7 +118,7 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn start_all(mut self) -> Self {
         self.launch_all();
-        self.wait_all();
+        self.wait_until_all_serving();
         self.wait_for_voters();
         self.wait_for_contact();
         self
@@ -203,7 +203,7 @@ impl Cluster {
 
     /// Waits until one of these nodes has connected the bridge `hub`. Returns the node.
     #[track_caller]
-    pub(crate) fn wait_bridge(&self, nodes: &[usize]) -> usize {
+    pub(crate) fn wait_for_bridge_owner(&self, nodes: &[usize]) -> usize {
         let mut found = None;
         wait_until("one runs the bridge", START_TIMEOUT, || {
             found = nodes.iter().find(|node| self.ctl(**node, &["bridge", "show", "hub"])["state"] == "connected");
@@ -214,7 +214,7 @@ impl Cluster {
 
     /// Prepares a cluster without starting it.
     pub(crate) fn prepare(count: usize) -> Self {
-        Self::build(count, |_| Net::Plain, &[])
+        Self::build(count, |_| NodeNetwork::Plain, &[])
     }
 
     /// Prepares a cluster with links that can be cut.
@@ -224,28 +224,28 @@ impl Cluster {
 
     /// Like [`Self::prepare_linked`], with additional settings of the form `section.key=value`.
     pub(crate) fn prepare_linked_with(count: usize, settings: &[&str]) -> Self {
-        Self::build(count, |listen_ports| Net::Links(Links::to(listen_ports)), settings)
+        Self::build(count, |listen_ports| NodeNetwork::Links(Links::to(listen_ports)), settings)
     }
 
     /// Prepares a cluster with settings of the form `section.key=value` in addition to the config files.
     pub(crate) fn prepare_with(count: usize, settings: &[&str]) -> Self {
-        Self::build(count, |_| Net::Plain, settings)
+        Self::build(count, |_| NodeNetwork::Plain, settings)
     }
 
-    fn build(count: usize, net: impl FnOnce(&[u16]) -> Net, settings: &[&str]) -> Self {
+    fn build(count: usize, net: impl FnOnce(&[u16]) -> NodeNetwork, settings: &[&str]) -> Self {
         let listen_ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
         let net = net(&listen_ports);
         // Tests that cut links wait for the end of the grace period.
-        let grace_period = (!matches!(net, Net::Plain)).then_some(SHORT_GRACE_PERIOD);
+        let grace_period = (!matches!(net, NodeNetwork::Plain)).then_some(SHORT_GRACE_PERIOD);
         let settings: Vec<&str> = grace_period.into_iter().chain(settings.iter().copied()).collect();
         let mut nodes: Vec<_> = (0..count).map(|_| Broker::prepare_with_config("", &settings)).collect();
         let advertised = match &net {
-            Net::Plain => listen_ports.clone(),
-            Net::Links(links) => links.ports(),
-            Net::NetworkNamespaces(namespaces) => {
+            NodeNetwork::Plain => listen_ports.clone(),
+            NodeNetwork::Links(links) => links.ports(),
+            NodeNetwork::NetworkNamespaces(namespaces) => {
                 for (number, node) in nodes.iter_mut().enumerate() {
                     node.set_namespace(namespaces.name(number));
-                    namespaces::forward(namespaces::address(number), node.port());
+                    namespaces::forward_port(namespaces::address(number), node.port());
                 }
                 listen_ports.clone()
             }
@@ -260,8 +260,8 @@ impl Cluster {
         for &node in nodes {
             self.listen_ports[node] = free_port();
             self.advertised[node] = match &self.net {
-                Net::Links(links) => links.open(node, self.listen_ports[node]),
-                Net::Plain | Net::NetworkNamespaces(_) => self.listen_ports[node],
+                NodeNetwork::Links(links) => links.open(node, self.listen_ports[node]),
+                NodeNetwork::Plain | NodeNetwork::NetworkNamespaces(_) => self.listen_ports[node],
             };
         }
     }
@@ -286,8 +286,8 @@ impl Cluster {
     /// The IP address of a node.
     fn address(&self, node: usize) -> String {
         match &self.net {
-            Net::Plain | Net::Links(_) => "127.0.0.1".to_owned(),
-            Net::NetworkNamespaces(_) => namespaces::address(node),
+            NodeNetwork::Plain | NodeNetwork::Links(_) => "127.0.0.1".to_owned(),
+            NodeNetwork::NetworkNamespaces(_) => namespaces::address(node),
         }
     }
 
@@ -307,7 +307,7 @@ impl Cluster {
     }
 
     /// The indexes of all nodes except `node`.
-    pub(crate) fn others(&self, node: usize) -> Vec<usize> {
+    pub(crate) fn other_nodes(&self, node: usize) -> Vec<usize> {
         (0..self.count()).filter(|other| *other != node).collect()
     }
 
@@ -322,29 +322,29 @@ impl Cluster {
     }
 
     /// The port that other nodes use for this one.
-    pub(crate) fn advertised(&self, node: usize) -> u16 {
+    pub(crate) fn advertised_port(&self, node: usize) -> u16 {
         self.advertised[node]
     }
 
     /// Sets the mode of the link from one node to another.
     pub(crate) fn set_link(&self, from: usize, to: usize, mode: LinkMode) {
         match &self.net {
-            Net::Links(links) => links.set(from, to, mode),
-            Net::NetworkNamespaces(namespaces) => namespaces.set(from, to, mode),
-            Net::Plain => panic!("there is nothing between these nodes that can be cut"),
+            NodeNetwork::Links(links) => links.set(from, to, mode),
+            NodeNetwork::NetworkNamespaces(namespaces) => namespaces.set(from, to, mode),
+            NodeNetwork::Plain => panic!("there is nothing between these nodes that can be cut"),
         }
     }
 
     /// Sets the mode of all links of a node, in both directions.
     pub(crate) fn set_links_of(&self, node: usize, mode: LinkMode) {
-        for other in self.others(node) {
+        for other in self.other_nodes(node) {
             self.set_link(node, other, mode);
             self.set_link(other, node, mode);
         }
     }
 
     /// Restores all links between nodes.
-    pub(crate) fn heal(&self) {
+    pub(crate) fn restore_all_links(&self) {
         (0..self.count()).for_each(|node| self.set_links_of(node, LinkMode::Open));
     }
 
@@ -356,7 +356,7 @@ impl Cluster {
     /// Starts a node and does not wait.
     pub(crate) fn launch(&mut self, node: usize) {
         self.nodes[node].launch();
-        if let Net::Links(links) = &self.net {
+        if let NodeNetwork::Links(links) = &self.net {
             links.set_pid(node, self.nodes[node].pid());
         }
     }
@@ -378,7 +378,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    pub(crate) fn wait_all(&mut self) {
+    pub(crate) fn wait_until_all_serving(&mut self) {
         (0..self.count()).for_each(|node| self.wait_until_serving(node));
     }
 

@@ -8,9 +8,9 @@
 
 use crate::clocks::{SIX_HOURS, set_clock, start_with_clocks};
 use crate::links::LinkMode;
-use crate::load::{Load, finish};
+use crate::load::{Load, finish_and_check};
 use crate::support::{Connect, Publish, Random, Will, ms, secs, wait_until};
-use crate::{Cluster, RetryingPublisher, leave_session, payloads};
+use crate::{Cluster, RetryingPublisher, create_offline_session, read_payloads};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -24,43 +24,43 @@ const SHORT_RUN_LIMIT: Duration = secs(60);
 /// With a small journal, a node that lags for seconds needs a snapshot.
 const SMALL_JOURNAL: &[&str] = &["store.segment_size=1MiB", "store.journal_budget=8MiB"];
 /// The number of 100 KB messages that are published while a link is slow, which is more than the journal keeps.
-const LARGE_MESSAGES: usize = 80;
+const LARGE_MESSAGE_COUNT: usize = 80;
 
 /// The number of sessions that receive each probe message. With this many, most likely all shards are covered.
-const PROBE_SESSIONS: usize = 64;
+const PROBE_SESSION_COUNT: usize = 64;
 
-pub(crate) fn from_env(name: &str) -> Option<u64> {
+pub(crate) fn number_from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|v| v.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_when_nodes_are_killed_in_turn() {
-    run(5, Network::Short);
+    run_fault_rounds(5, ClusterSetup::Direct);
 }
 
 #[test]
 #[ignore = "a long run: minutes, and a machine of its own"]
 fn nothing_acknowledged_is_lost_in_a_long_run() {
-    run(from_env(ROUNDS_VARIABLE).unwrap_or(100), Network::Links);
+    run_fault_rounds(number_from_env(ROUNDS_VARIABLE).unwrap_or(100), ClusterSetup::Links);
 }
 
 #[test]
 #[ignore = "a long run, as root and with nftables"]
 fn nothing_acknowledged_is_lost_in_namespaces() {
-    run(from_env(ROUNDS_VARIABLE).unwrap_or(100), Network::Namespaces);
+    run_fault_rounds(number_from_env(ROUNDS_VARIABLE).unwrap_or(100), ClusterSetup::Namespaces);
 }
 
 #[test]
 #[ignore = "a long run, with libfaketime"]
 fn nothing_acknowledged_is_lost_in_a_cluster_of_five() {
-    run(from_env(ROUNDS_VARIABLE).unwrap_or(100), Network::FiveNodes);
+    run_fault_rounds(number_from_env(ROUNDS_VARIABLE).unwrap_or(100), ClusterSetup::FiveNodes);
 }
 
 /// The cluster setup of a run, which determines the possible faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Network {
+enum ClusterSetup {
     /// Direct connections; nodes are only killed.
-    Short,
+    Direct,
     /// Links that the test cuts.
     Links,
     /// Links that the test cuts, between five nodes with fake clocks.
@@ -91,7 +91,7 @@ enum Fault {
     /// The links to the node are slow during heavy publishing, so that it needs a snapshot.
     Lag,
     /// This percentage of packets is lost between all nodes.
-    Loss(u8),
+    PacketLoss(u8),
     /// SIGKILL for two nodes.
     KillTwo,
     /// SIGKILL while another node is drained and hands over its votes.
@@ -111,7 +111,7 @@ impl Fault {
             Self::Isolate(_) | Self::OneWay(_) => "cut off",
             Self::InboundRefused => "unreached",
             Self::Lag => "lagging",
-            Self::Loss(_) => "lossy",
+            Self::PacketLoss(_) => "lossy",
             Self::KillTwo => "killed with another",
             Self::KillWhileVotesMove => "killed while votes move",
             Self::WrongClock(_) => "restarted with a wrong clock",
@@ -119,15 +119,15 @@ impl Fault {
     }
 
     /// Chooses a fault. Most are kills, as in reality.
-    fn random_choice(network: Network, random: &mut Random) -> Self {
-        if network == Network::Namespaces && random.below(5) == 0 {
-            return Self::Loss(1 + random.below(20) as u8);
+    fn random_choice(network: ClusterSetup, random: &mut Random) -> Self {
+        if network == ClusterSetup::Namespaces && random.below(5) == 0 {
+            return Self::PacketLoss(1 + random.below(20) as u8);
         }
-        if network == Network::FiveNodes && random.below(3) > 0 {
+        if network == ClusterSetup::FiveNodes && random.below(3) > 0 {
             let hours = if random.below(4) > 0 { 24 } else { -24 };
             return [Self::KillTwo, Self::KillWhileVotesMove, Self::WrongClock(hours)][random.below(3) as usize];
         }
-        if matches!(network, Network::Links | Network::FiveNodes) && random.below(6) == 0 {
+        if matches!(network, ClusterSetup::Links | ClusterSetup::FiveNodes) && random.below(6) == 0 {
             return if random.below(2) == 0 { Self::InboundRefused } else { Self::Lag };
         }
         let mode = if random.below(2) == 0 { LinkMode::Closed } else { LinkMode::Silent };
@@ -178,24 +178,24 @@ impl Outages {
     }
 }
 
-fn run(rounds: u64, network: Network) {
-    let short = network == Network::Short;
-    let seed = from_env(SEED_VARIABLE).unwrap_or_else(crate::support::seed);
+fn run_fault_rounds(rounds: u64, network: ClusterSetup) {
+    let short = network == ClusterSetup::Direct;
+    let seed = number_from_env(SEED_VARIABLE).unwrap_or_else(crate::support::seed);
     println!("seed {seed}, {rounds} rounds");
     let mut random = Random(seed);
     let mut cluster = match network {
-        Network::Short => Cluster::start(3),
-        Network::Links => Cluster::with_links_and_settings(3, SMALL_JOURNAL),
-        Network::FiveNodes => start_with_clocks(Cluster::prepare_linked_with(5, SMALL_JOURNAL)),
-        Network::Namespaces => Cluster::in_namespaces(3),
+        ClusterSetup::Direct => Cluster::start(3),
+        ClusterSetup::Links => Cluster::with_links_and_settings(3, SMALL_JOURNAL),
+        ClusterSetup::FiveNodes => start_with_clocks(Cluster::prepare_linked_with(5, SMALL_JOURNAL)),
+        ClusterSetup::Namespaces => Cluster::in_namespaces(3),
     };
     let nodes = cluster.count();
-    for number in 0..PROBE_SESSIONS {
-        leave_session(&cluster, number % 3, &Connect::v5(&format!("probed {number}")).persistent(), "probe");
+    for number in 0..PROBE_SESSION_COUNT {
+        create_offline_session(&cluster, number % 3, &Connect::v5(&format!("probed {number}")).persistent(), "probe");
     }
     // A clock that is a day ahead would end this session.
     let will_subscriber = Connect::v5("heir").persistent().expiry(SIX_HOURS);
-    leave_session(&cluster, 0, &will_subscriber, "wills/#");
+    create_offline_session(&cluster, 0, &will_subscriber, "wills/#");
     let load = Load::start(&cluster.ports(), random.next());
     let (mut times, start) = (Outages::default(), Instant::now());
     for round in 0..rounds {
@@ -205,13 +205,13 @@ fn run(rounds: u64, network: Network) {
         }
         std::thread::sleep(ms(100 + random.below(1_000)));
         let fault = if short { Fault::Kill } else { Fault::random_choice(network, &mut random) };
-        let node = if short { random.below(3) as usize } else { leader(&cluster, &mut random) };
+        let node = if short { random.below(3) as usize } else { pick_node_preferring_leader(&cluster, &mut random) };
         let other = (node + 1 + random.below(nodes as u64 - 1) as usize) % nodes;
         // The probe client's session must not be attached to a lost node, which would first have to be declared down.
         let mut ports = vec![cluster.port(other)];
         if matches!(fault, Fault::OneWay(_)) {
             // When two nodes cannot reach each other, one of them stops serving.
-            ports.push(cluster.port(third(&cluster, node, other)));
+            ports.push(cluster.port(pick_third_node(&cluster, node, other)));
         }
         let mut retrying_publisher = RetryingPublisher::among(ports.clone(), &format!("probes {round}"));
         let will = Will::new(&format!("wills/{round}"), format!("{round}")).qos(2);
@@ -231,20 +231,20 @@ fn run(rounds: u64, network: Network) {
         // If the node still runs, its client is disconnected now.
         drop(client_with_will);
         if !short {
-            load.wait_more();
+            load.wait_for_progress();
             println!("round {round}: node {other} served again after {time:?}");
         }
     }
     times.print();
     println!("{} faults; seed {seed}", times.0.len());
-    finish(load, &cluster.ports());
-    let mut wills = payloads(&mut cluster.connect_client(0, &will_subscriber), times.0.len());
+    finish_and_check(load, &cluster.ports());
+    let mut wills = read_payloads(&mut cluster.connect_client(0, &will_subscriber), times.0.len());
     wills.sort_by_key(|round| round.parse::<u64>().unwrap());
     assert!(wills.iter().enumerate().all(|(round, will)| *will == round.to_string()), "each once: {wills:?}");
 }
 
 /// Chooses a node, preferably the leader of the control group or of the shard.
-fn leader(cluster: &Cluster, random: &mut Random) -> usize {
+fn pick_node_preferring_leader(cluster: &Cluster, random: &mut Random) -> usize {
     let random_node = random.below(cluster.count() as u64) as usize;
     let leads = match random.below(3) {
         0 => cluster.leader(random_node),
@@ -261,8 +261,8 @@ fn node_status(cluster: &Cluster, asked: usize, node: usize) -> Value {
 }
 
 /// Returns a node other than `node` and `other`.
-fn third(cluster: &Cluster, node: usize, other: usize) -> usize {
-    cluster.others(node).into_iter().find(|third| *third != other).expect("there are three nodes")
+fn pick_third_node(cluster: &Cluster, node: usize, other: usize) -> usize {
+    cluster.other_nodes(node).into_iter().find(|third| *third != other).expect("there are three nodes")
 }
 
 /// Injects the fault at `node`, calls `probe` to measure when the other nodes serve clients again, and ends the fault.
@@ -274,7 +274,7 @@ fn inject_fault(
     random: &mut Random,
     probe: impl FnOnce() -> Outage,
 ) -> Outage {
-    let third = third(cluster, node, other);
+    let third = pick_third_node(cluster, node, other);
     let time;
     match fault {
         Fault::Kill => {
@@ -316,32 +316,32 @@ fn inject_fault(
             cluster.set_links_of(node, mode);
             time = probe();
             std::thread::sleep(ms(random.below(4_000)));
-            cluster.heal();
+            cluster.restore_all_links();
         }
         Fault::OneWay(mode) => {
             cluster.set_link(node, other, mode);
             time = probe();
             std::thread::sleep(ms(random.below(4_000)));
-            cluster.heal();
+            cluster.restore_all_links();
         }
         Fault::InboundRefused => {
-            cluster.others(node).into_iter().for_each(|peer| cluster.set_link(peer, node, LinkMode::Refused));
+            cluster.other_nodes(node).into_iter().for_each(|peer| cluster.set_link(peer, node, LinkMode::Refused));
             time = probe();
             std::thread::sleep(ms(random.below(6_000)));
-            cluster.heal();
+            cluster.restore_all_links();
         }
         Fault::Lag => {
-            cluster.others(node).into_iter().for_each(|peer| cluster.set_link(peer, node, LinkMode::Slow));
+            cluster.other_nodes(node).into_iter().for_each(|peer| cluster.set_link(peer, node, LinkMode::Slow));
             time = probe();
             let mut publisher = RetryingPublisher::at(cluster.port(other), "large");
-            for number in 0..LARGE_MESSAGES {
+            for number in 0..LARGE_MESSAGE_COUNT {
                 publisher.publish_message(
                     &Publish::new(&format!("large/{}", number % 10), "x".repeat(100_000)).qos(1).retain(),
                 );
             }
-            cluster.heal();
+            cluster.restore_all_links();
         }
-        Fault::Loss(percent) => {
+        Fault::PacketLoss(percent) => {
             cluster.set_packet_loss(percent);
             time = probe();
             std::thread::sleep(ms(random.below(4_000)));

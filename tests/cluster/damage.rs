@@ -3,7 +3,7 @@
 use crate::cluster::SHORT_GRACE_PERIOD;
 use crate::support::burst::publish_all;
 use crate::support::{Connect, Publish, secs, wait_until};
-use crate::{Cluster, RetryingPublisher, expect_in_order, leave_session};
+use crate::{Cluster, RetryingPublisher, create_offline_session, expect_in_order};
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,14 +23,14 @@ fn database_config(data: &Path) -> PathBuf {
 }
 
 /// Fills a file with zeros. Returns the old content.
-fn damage(path: &Path) -> Vec<u8> {
+fn zero_file(path: &Path) -> Vec<u8> {
     let before = fs::read(path).unwrap();
     fs::write(path, vec![0; before.len()]).unwrap();
     before
 }
 
 /// Restores the quarantined data, as `docs/cluster.md` describes.
-fn restore(data: &Path) {
+fn restore_quarantined_data(data: &Path) {
     for entry in fs::read_dir(data).unwrap().map(Result::unwrap) {
         let name = entry.file_name().into_string().unwrap();
         if name == "sled" {
@@ -49,7 +49,7 @@ fn restore(data: &Path) {
 /// Waits until every node reports three active nodes that vote in all Raft groups. Asking only the leader is not
 /// enough, because its latest membership change may not be committed yet.
 #[track_caller]
-fn wait_voters(cluster: &Cluster) {
+fn wait_for_three_voters(cluster: &Cluster) {
     wait_until("three nodes vote for everything", secs(60), || {
         (0..3).all(|asked| {
             let status = cluster.status(asked);
@@ -65,7 +65,7 @@ fn wait_voters(cluster: &Cluster) {
 fn a_node_with_damaged_data_recovers_it_from_the_others() {
     let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
     let readers: Vec<Connect> = (0..2).map(|round| Connect::v5(&format!("reader {round}")).persistent()).collect();
-    readers.iter().enumerate().for_each(|(node, reader)| leave_session(&cluster, node, reader, "t"));
+    readers.iter().enumerate().for_each(|(node, reader)| create_offline_session(&cluster, node, reader, "t"));
     let mut wanted = Vec::new();
     let damages: [(FileSelector, &str, usize, usize); 2] =
         [(newest_segment, "/journal-", 1, 2), (database_config, "/sled", 2, 0)];
@@ -77,7 +77,7 @@ fn a_node_with_damaged_data_recovers_it_from_the_others() {
         }
         client.retain(&format!("kept/{round}"), "kept", 1);
         cluster.kill(damaged_node);
-        damage(&file(&cluster[damaged_node].data()));
+        zero_file(&file(&cluster[damaged_node].data()));
         cluster.launch(damaged_node);
         let mut retrying_publisher = RetryingPublisher::at(cluster.port(lost), &format!("pen {round}"));
         for number in 0..20 {
@@ -85,7 +85,7 @@ fn a_node_with_damaged_data_recovers_it_from_the_others() {
             retrying_publisher.publish("t", wanted.last().unwrap(), 1 + number % 2);
         }
         cluster.wait_until_serving(damaged_node);
-        wait_voters(&cluster);
+        wait_for_three_voters(&cluster);
         let quarantine = cluster[damaged_node].data().join("damaged");
         cluster[damaged_node].wait_log(&["damaged data was quarantined", place, quarantine.to_str().unwrap()]);
         assert!(file(&quarantine).exists() && quarantine.join("cluster").exists());
@@ -108,11 +108,11 @@ fn restored_quarantined_data_cannot_rejoin_after_the_node_was_replaced() {
     cluster.kill(2);
     let data = cluster[2].data();
     let file = database_config(&data);
-    let before = damage(&file);
+    let before = zero_file(&file);
     cluster.start_again(2);
-    wait_voters(&cluster);
+    wait_for_three_voters(&cluster);
     cluster.kill(2);
-    restore(&data);
+    restore_quarantined_data(&data);
     fs::write(&file, before).unwrap();
     cluster.launch(2);
     wait_until("the node ends", secs(60), || !cluster.is_running(2));
@@ -123,13 +123,13 @@ fn restored_quarantined_data_cannot_rejoin_after_the_node_was_replaced() {
 fn nodes_with_only_damaged_data_do_not_form_a_new_cluster() {
     let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
     let reader = Connect::v5("reader").persistent();
-    leave_session(&cluster, 0, &reader, "t");
+    create_offline_session(&cluster, 0, &reader, "t");
     assert_eq!(cluster[1].v5("publishes").publish("t", "kept", 1), 0);
     (0..3).for_each(|node| cluster.kill(node));
     let originals: Vec<(PathBuf, Vec<u8>)> = (0..3)
         .map(|node| {
             let file = database_config(&cluster[node].data());
-            let before = damage(&file);
+            let before = zero_file(&file);
             (file, before)
         })
         .collect();
@@ -140,12 +140,12 @@ fn nodes_with_only_damaged_data_do_not_form_a_new_cluster() {
     // Once a majority of the nodes have their data back, the third node recovers its data from them.
     for (node, (file, before)) in originals.iter().enumerate().take(2) {
         cluster.kill(node);
-        restore(&cluster[node].data());
+        restore_quarantined_data(&cluster[node].data());
         fs::write(file, before).unwrap();
         cluster.launch(node);
     }
-    cluster.wait_all();
-    wait_voters(&cluster);
+    cluster.wait_until_all_serving();
+    wait_for_three_voters(&cluster);
     cluster.kill(0);
     let mut client = cluster.connect_client(2, &reader);
     assert!(client.session_present);
@@ -156,7 +156,7 @@ fn nodes_with_only_damaged_data_do_not_form_a_new_cluster() {
 fn a_node_that_finds_a_damaged_payload_repairs_it_at_the_next_start() {
     let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
     let reader = Connect::v5("reader").persistent();
-    leave_session(&cluster, 0, &reader, "t");
+    create_offline_session(&cluster, 0, &reader, "t");
     // Fill several database segments, because startup reads only the last one.
     let texts: Vec<_> = (0..200).map(|number| format!("<message {number}>{}", "x".repeat(100_000))).collect();
     assert_eq!(publish_all(&mut cluster[0].v5("writer"), texts.iter().map(|text| Publish::new("t", text))), 0);
@@ -182,5 +182,5 @@ fn a_node_that_finds_a_damaged_payload_repairs_it_at_the_next_start() {
     cluster.kill(0);
     cluster.start_again(0);
     cluster[0].wait_log(&["damaged data was quarantined"]);
-    assert!(crate::payloads(&mut cluster.connect_client(0, &reader), texts.len()) == texts);
+    assert!(crate::read_payloads(&mut cluster.connect_client(0, &reader), texts.len()) == texts);
 }

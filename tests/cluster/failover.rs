@@ -1,10 +1,10 @@
 //! Service resumes quickly when a node dies, stops, starts, changes its address or loses its newest data.
 
-use crate::crash::from_env;
+use crate::crash::number_from_env;
 use crate::load::{self, Load};
 use crate::support::wire::PUBACK;
 use crate::support::{Connect, Packet, Publish, copy_directory, secs, wait_until};
-use crate::{Cluster, WAIT_TIMEOUT, leave_session, subscriber};
+use crate::{Cluster, WAIT_TIMEOUT, connect_subscriber, create_offline_session};
 use std::time::{Duration, Instant};
 
 /// The time limit for a failover, which allows for other running tests. On an idle machine, a client is served within
@@ -29,7 +29,7 @@ fn the_clients_of_a_killed_node_are_soon_served_elsewhere() {
     let mut times: Vec<Duration> = (0..5)
         .map(|round| {
             let (killed, other) = (round % 3, (round + 1) % 3);
-            drop(subscriber(&cluster, killed, &connect, "t"));
+            drop(connect_subscriber(&cluster, killed, &connect, "t"));
             let _stays = connect.open(&cluster[killed]);
             cluster.kill(killed);
             let time = time_until_served(&cluster, other, &connect);
@@ -71,7 +71,7 @@ fn a_resumed_node_sends_nothing_to_clients_that_have_moved() {
     let cluster = Cluster::start(3);
     let connect = Connect::v5("mover").persistent();
     for (paused, other) in [(0, 1), (1, 2), (2, 0)] {
-        let mut old = subscriber(&cluster, paused, &connect, "t");
+        let mut old = connect_subscriber(&cluster, paused, &connect, "t");
         let mut publisher = cluster[paused].v5("publishes");
         cluster.pause(paused);
         let new = cluster.connect_client(other, &connect);
@@ -89,7 +89,7 @@ fn a_resumed_node_sends_nothing_to_clients_that_have_moved() {
 fn acknowledgements_received_during_a_pause_are_processed() {
     let cluster = Cluster::start(3);
     let connect = Connect::v5("careful").persistent().receive_maximum(1).manual();
-    let mut client = subscriber(&cluster, 0, &connect, "t");
+    let mut client = connect_subscriber(&cluster, 0, &connect, "t");
     let mut publisher = cluster[1].v5("publishes");
     for number in 0..4 {
         assert_eq!(publisher.publish("t", number.to_string(), 1), 0);
@@ -110,7 +110,7 @@ fn acknowledgements_received_during_a_pause_are_processed() {
 fn nodes_find_each_other_after_their_addresses_change() {
     let mut cluster = Cluster::start(3);
     let connect = Connect::v5("theirs").persistent();
-    leave_session(&cluster, 0, &connect, "t");
+    create_offline_session(&cluster, 0, &connect, "t");
     assert_eq!(cluster[1].v5("publishes").publish("t", "precious", 1), 0);
     // First, a single node moves and announces its new address to the others.
     cluster.terminate(2);
@@ -121,7 +121,7 @@ fn nodes_find_each_other_after_their_addresses_change() {
     cluster.move_to_other_ports(&[0, 1, 2]);
     (0..3).for_each(|node| cluster.configure(node));
     cluster.launch_all();
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
     let mut client = connect.open(&cluster[2]);
     assert!(client.session_present);
     client.expect_payload("precious");
@@ -146,7 +146,7 @@ fn a_node_recovers_lost_unsynced_entries_from_the_leader() {
     let settings = ["store.durability=interval", "store.sync_interval=1h"];
     let mut cluster = Cluster::with(3, &settings);
     let connect = Connect::v5("theirs").persistent();
-    leave_session(&cluster, 0, &connect, "t");
+    create_offline_session(&cluster, 0, &connect, "t");
     let leader = cluster.leader(0).unwrap();
     let (victim, mut publisher) = ((leader + 1) % 3, cluster[leader].v5("publishes"));
     let mut publish = |numbers: std::ops::Range<u32>| {
@@ -164,7 +164,7 @@ fn a_node_recovers_lost_unsynced_entries_from_the_leader() {
     copy_directory(&copied, &data);
     cluster.start_again(victim);
     let mut client = connect.open(&cluster[victim]);
-    let seen = crate::payloads(&mut client, 100);
+    let seen = crate::read_payloads(&mut client, 100);
     assert!(seen.iter().enumerate().all(|(number, text)| *text == number.to_string()), "{seen:?}");
 }
 
@@ -175,12 +175,12 @@ fn leadership_is_stable_on_a_busy_machine() {
     let cluster = Cluster::start(3);
     let leader = cluster.leader(0);
     let load = Load::start(&cluster.ports(), 1);
-    let end = Instant::now() + secs(from_env("NIGHTJAR_BUSY_SECONDS").unwrap_or(3_600));
+    let end = Instant::now() + secs(number_from_env("NIGHTJAR_BUSY_SECONDS").unwrap_or(3_600));
     std::thread::scope(|scope| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         (0..2 * cores).for_each(|_| drop(scope.spawn(|| while Instant::now() < end {})));
     });
-    load::finish(load, &cluster.ports());
+    load::finish_and_check(load, &cluster.ports());
     for node in 0..3 {
         let log = cluster[node].log();
         let lost: Vec<&str> =

@@ -2,10 +2,12 @@
 
 use crate::cluster::write_wrapper_script;
 use crate::support::{Connect, WAIT_TIMEOUT, missing, wait_until};
-use crate::{Cluster, RetryingPublisher, expect_in_order, leave_session, subscriber, wait_payload};
+use crate::{
+    Cluster, RetryingPublisher, connect_subscriber, create_offline_session, expect_in_order, wait_for_payload,
+};
 use std::process::Command;
 
-fn count_foundings(cluster: &Cluster) -> usize {
+fn count_cluster_formations(cluster: &Cluster) -> usize {
     (0..cluster.count()).map(|node| cluster[node].log().matches("founding the cluster").count()).sum()
 }
 
@@ -19,18 +21,18 @@ fn nodes_form_one_cluster_in_any_order_and_rejoin_it() {
     let early = Connect::v5("early").try_open(cluster.port(0), crate::ms(300));
     assert!(early.is_none(), "nobody is served before all first members are there");
     cluster.launch(1);
-    cluster.wait_all();
-    assert_eq!(count_foundings(&cluster), 1);
+    cluster.wait_until_all_serving();
+    assert_eq!(count_cluster_formations(&cluster), 1);
     let connect = Connect::v311("theirs").persistent();
-    leave_session(&cluster, 0, &connect, "t");
+    create_offline_session(&cluster, 0, &connect, "t");
     RetryingPublisher::at(cluster.port(1), "pen").publish("t", "kept", 1);
     for order in [[0, 1, 2], [1, 2, 0]] {
         cluster.terminate_together(&[2, 0, 1]);
         for node in order {
             cluster.launch(node);
         }
-        cluster.wait_all();
-        assert_eq!(count_foundings(&cluster), 1, "it was founded once and for all");
+        cluster.wait_until_all_serving();
+        assert_eq!(count_cluster_formations(&cluster), 1, "it was founded once and for all");
     }
     let mut client = connect.open(&cluster[2]);
     assert!(client.session_present);
@@ -40,7 +42,7 @@ fn nodes_form_one_cluster_in_any_order_and_rejoin_it() {
 #[test]
 fn a_dns_name_can_list_the_initial_members() {
     let mut cluster = Cluster::prepare(3);
-    let listen_port = cluster.advertised(0);
+    let listen_port = cluster.advertised_port(0);
     let hosts = cluster[0].scratch().join("hosts");
     let addresses = (1..=3).map(|node| format!("127.0.0.{node} nodes.test\n"));
     std::fs::write(&hosts, addresses.collect::<String>()).unwrap();
@@ -59,9 +61,9 @@ fn a_dns_name_can_list_the_initial_members() {
         ));
     }
     cluster.launch_all();
-    cluster.wait_all();
-    assert_eq!(count_foundings(&cluster), 1);
-    let mut reader = subscriber(&cluster, 2, &Connect::v5("reads"), "t");
+    cluster.wait_until_all_serving();
+    assert_eq!(count_cluster_formations(&cluster), 1);
+    let mut reader = connect_subscriber(&cluster, 2, &Connect::v5("reads"), "t");
     cluster[0].v5("publishes").publish("t", "one cluster", 1);
     reader.expect_payload("one cluster");
 }
@@ -70,26 +72,27 @@ fn a_dns_name_can_list_the_initial_members() {
 fn the_sys_tree_shows_the_nodes() {
     let mut cluster = Cluster::with(3, &["sys.interval=1s"]);
     let mut reader = ["nodes", "up"].map(|name| {
-        subscriber(&cluster, 0, &Connect::v5(&format!("reads {name}")), &format!("$SYS/broker/cluster/{name}"))
+        connect_subscriber(&cluster, 0, &Connect::v5(&format!("reads {name}")), &format!("$SYS/broker/cluster/{name}"))
     });
-    reader.iter_mut().for_each(|client| drop(wait_payload(client, "3")));
+    reader.iter_mut().for_each(|client| drop(wait_for_payload(client, "3")));
     wait_until("each shard is led by one node", WAIT_TIMEOUT, || {
         let led = |node| {
-            let mut client = subscriber(&cluster, node, &Connect::v5("reads what is led"), "$SYS/broker/cluster/leads");
+            let mut client =
+                connect_subscriber(&cluster, node, &Connect::v5("reads what is led"), "$SYS/broker/cluster/leads");
             client.expect_publish().text().parse::<u64>().unwrap()
         };
         (0..3).map(led).sum::<u64>() == 3
     });
     cluster.kill(2);
     let [_, up] = &mut reader;
-    wait_payload(up, "2");
+    wait_for_payload(up, "2");
 }
 
 #[test]
 fn a_rolling_restart_loses_nothing() {
     let mut cluster = Cluster::start(3);
     let connect = Connect::v5("theirs").persistent();
-    leave_session(&cluster, 0, &connect, "t");
+    create_offline_session(&cluster, 0, &connect, "t");
     let mut publishers: Vec<RetryingPublisher> =
         (0..3).map(|node| RetryingPublisher::at(cluster.port(node), &format!("pen {node}"))).collect();
     let mut wanted = Vec::new();
@@ -99,7 +102,7 @@ fn a_rolling_restart_loses_nothing() {
         } else {
             cluster.terminate(node)
         }
-        for other in cluster.others(node) {
+        for other in cluster.other_nodes(node) {
             for qos in 1..=2 {
                 wanted.push(format!("{other} without {node} at {qos}"));
                 publishers[other].publish("t", wanted.last().unwrap(), qos);
@@ -120,15 +123,15 @@ fn a_node_of_another_cluster_is_rejected() {
     // The foreign node takes the address of one of the three nodes.
     cluster.terminate(2);
     other.terminate(0);
-    let listen_port = cluster.advertised(2);
+    let listen_port = cluster.advertised_port(2);
     other.configure_at(0, listen_port, listen_port, &[listen_port]);
     other.start_again(0);
     let has_rejection = |log: &str| log.contains("the peer belongs to cluster");
     wait_until("one of them says so", WAIT_TIMEOUT, || {
         has_rejection(&cluster[0].log()) || has_rejection(&cluster[1].log()) || has_rejection(&other[0].log())
     });
-    let mut here = subscriber(&cluster, 0, &Connect::v5("here"), "t");
-    let mut there = subscriber(&other, 0, &Connect::v5("there"), "t");
+    let mut here = connect_subscriber(&cluster, 0, &Connect::v5("here"), "t");
+    let mut there = connect_subscriber(&other, 0, &Connect::v5("there"), "t");
     cluster[1].v5("publishes").publish("t", "ours", 1);
     other[0].v5("publishes").publish("t", "theirs", 1);
     here.expect_payload("ours");

@@ -2,14 +2,14 @@
 
 use crate::support::burst::publish_all;
 use crate::support::{Connect, Publish, ms, secs, wait_until};
-use crate::{Cluster, leave_session, payloads};
+use crate::{Cluster, create_offline_session, read_payloads};
 use std::fs;
 use std::process::Stdio;
 use std::sync::mpsc::{self, RecvTimeoutError};
 
 /// A journal of eight segments.
 const SMALL_JOURNAL: [&str; 2] = ["store.segment_size=64KiB", "store.journal_budget=512KiB"];
-const BUDGET: u64 = 512 << 10;
+const JOURNAL_BUDGET_BYTES: u64 = 512 << 10;
 const MESSAGES: usize = 150;
 
 fn journal_bytes(cluster: &Cluster, node: usize) -> u64 {
@@ -22,13 +22,15 @@ fn journal_bytes(cluster: &Cluster, node: usize) -> u64 {
 fn an_idle_group_does_not_keep_journal_segments() {
     let mut cluster = Cluster::with(3, &SMALL_JOURNAL);
     let offline = Connect::v5("asleep").persistent();
-    leave_session(&cluster, 1, &offline, "much/#");
+    create_offline_session(&cluster, 1, &offline, "much/#");
     let mut writer = cluster[0].v5("writes");
     // Write much more than the journal can hold, while most groups stay nearly idle.
     for number in 0..MESSAGES {
         assert_eq!(writer.publish("much", format!("{number} {}", "x".repeat(10_000)), 1), 0);
     }
-    wait_until("the journals are small again", secs(30), || (0..3).all(|node| journal_bytes(&cluster, node) <= BUDGET));
+    wait_until("the journals are small again", secs(30), || {
+        (0..3).all(|node| journal_bytes(&cluster, node) <= JOURNAL_BUDGET_BYTES)
+    });
     // A node catches up even if the entries that it missed were truncated from the log.
     cluster.kill(2);
     for number in 0..MESSAGES {
@@ -37,7 +39,7 @@ fn an_idle_group_does_not_keep_journal_segments() {
     cluster.start_again(2);
     cluster.kill(1);
     let mut reader = cluster.connect_client(2, &offline);
-    let texts = payloads(&mut reader, 2 * MESSAGES);
+    let texts = read_payloads(&mut reader, 2 * MESSAGES);
     let numbers: Vec<_> = texts.iter().map(|text| text.rsplit_once(' ').map(|(number, _)| number.to_owned())).collect();
     let again = (0..MESSAGES).map(|number| Some(format!("again {number}")));
     let wanted: Vec<_> = (0..MESSAGES).map(|number| Some(number.to_string())).chain(again).collect();
@@ -48,7 +50,7 @@ fn an_idle_group_does_not_keep_journal_segments() {
 fn a_snapshot_is_transferred_while_all_nodes_compact() {
     let mut cluster = Cluster::with(3, &SMALL_JOURNAL);
     let offline = Connect::v5("offline").persistent();
-    leave_session(&cluster, 1, &offline, "much");
+    create_offline_session(&cluster, 1, &offline, "much");
     let texts: Vec<String> = (0..1_000).map(|number| format!("{number:10000}")).collect();
     let messages = |texts: &[String]| texts.iter().map(|text| Publish::new("much", text)).collect::<Vec<_>>();
     assert_eq!(publish_all(&mut cluster[0].v5("writer"), messages(&texts[..500])), 0);
@@ -71,5 +73,5 @@ fn a_snapshot_is_transferred_while_all_nodes_compact() {
     });
     cluster.kill(2);
     cluster.start_again(2);
-    assert!(payloads(&mut cluster.connect_client(2, &offline), texts.len()) == texts);
+    assert!(read_payloads(&mut cluster.connect_client(2, &offline), texts.len()) == texts);
 }

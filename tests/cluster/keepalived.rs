@@ -1,15 +1,16 @@
-//! Two servers share one address through keepalived and `deploy/keepalived/nightjar.conf`. Clients know only that address.
+//! Two servers share one address through keepalived and `deploy/keepalived/nightjar.conf`. Clients know only that
+//! address.
 //!
-//! The test needs root, nftables and keepalived. `NIGHTJAR_NODES_ROUNDS` sets the number of kills, and `--nocapture` shows how
-//! long each failover took.
+//! The test needs root, nftables and keepalived. `NIGHTJAR_NODES_ROUNDS` sets the number of kills, and `--nocapture`
+//! shows how long each failover took.
 
 use crate::cluster::START_TIMEOUT;
 use crate::links::LinkMode;
-use crate::load::{Load, finish};
+use crate::load::{Load, finish_and_check};
 use crate::support::broker::{free_port, program};
 use crate::support::{Connect, Will, ms, need, secs, wait_until};
 use crate::witness::{self, SERVERS, WITNESS};
-use crate::{Cluster, is_accepted, namespaces, subscriber};
+use crate::{Cluster, connect_subscriber, is_publish_acknowledged, namespaces};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -99,7 +100,7 @@ fn wait_for_service(cluster: &Cluster, port: u16, fault: &str, is_expected: impl
     let (begin, mut found) = (Instant::now(), Vec::new());
     wait_until(&format!("a server acknowledges after: {fault}"), START_TIMEOUT, || {
         found = address_holders(cluster);
-        matches!(found[..], [holder] if is_expected(holder)) && is_accepted(port, "probe", ms(500))
+        matches!(found[..], [holder] if is_expected(holder)) && is_publish_acknowledged(port, "probe", ms(500))
     });
     println!("{fault}: served after {:?}", begin.elapsed());
     found[0]
@@ -107,7 +108,7 @@ fn wait_for_service(cluster: &Cluster, port: u16, fault: &str, is_expected: impl
 
 /// Stalls some nodes for 5 s. The shared address must not move, and its clients must stay connected.
 fn assert_stall_is_tolerated(cluster: &Cluster, port: u16, holder: usize, stalled: &[usize]) {
-    let mut watcher = subscriber(cluster, 1 - holder, &Connect::v5("watcher"), "device");
+    let mut watcher = connect_subscriber(cluster, 1 - holder, &Connect::v5("watcher"), "device");
     let mut device = Connect::v5("device").will(Will::new("device", "offline")).try_open(port, secs(10)).unwrap();
     let assert_address_stays_for = |time| {
         let begin = Instant::now();
@@ -146,9 +147,9 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
     for node in SERVERS {
         cluster.append_config(node, &format!("[listeners.shared]\naddress = \"0.0.0.0:{port}\"\nanonymous = true\n"));
     }
-    let mut cluster = witness::start(cluster);
+    let mut cluster = witness::start_witness_first(cluster);
     let _keepalived = SERVERS.map(|node| Keepalived::start(&cluster, node));
-    namespaces::forward(SHARED_ADDRESS.to_owned(), port);
+    namespaces::forward_port(SHARED_ADDRESS.to_owned(), port);
     wait_for_service(&cluster, port, "the start", |_| true);
 
     // In the first stall the checks get no response. In the second, the server responds that it has no quorum.
@@ -169,10 +170,10 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
         ("a pause", |cluster, node| cluster.pause(node), |cluster, node| cluster.resume(node));
     for (name, inject, repair) in std::iter::repeat_n(kill, kills).chain([unplug, pause]) {
         let holder = wait_until_healthy(&cluster);
-        load.wait_more();
+        load.wait_for_progress();
         inject(&mut cluster, holder);
         let other = wait_for_service(&cluster, port, name, |node| node != holder);
-        load.wait_more();
+        load.wait_for_progress();
         repair(&mut cluster, holder);
         assert_eq!(wait_until_healthy(&cluster), other, "the address does not move back after {name}");
     }
@@ -180,7 +181,7 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
     let holder = wait_until_healthy(&cluster);
     cluster.kill(WITNESS);
     wait_for_service(&cluster, port, "a kill of the witness", |node| node == holder);
-    load.wait_more();
+    load.wait_for_progress();
     cluster.launch(WITNESS);
 
     wait_until_healthy(&cluster);
@@ -190,8 +191,8 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
     let (mut client, begin) = (Connect::v5("subscriber").try_open(port, secs(10)).unwrap(), Instant::now());
     assert_eq!(client.subscribe("t", 1), 1);
     println!("a cut between the servers: SUBACK after {:?}", begin.elapsed());
-    load.wait_more();
-    cluster.heal();
+    load.wait_for_progress();
+    cluster.restore_all_links();
 
     let holder = wait_until_healthy(&cluster);
     cluster.kill(WITNESS);
@@ -202,6 +203,6 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
     wait_until("the last server releases the address", secs(30), || address_holders(&cluster).is_empty());
     cluster.launch(WITNESS);
     wait_for_service(&cluster, port, "the return of the witness", |node| node == holder);
-    load.wait_more();
-    finish(load, &[port]);
+    load.wait_for_progress();
+    finish_and_check(load, &[port]);
 }

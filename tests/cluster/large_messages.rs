@@ -1,7 +1,7 @@
 //! Messages of the largest size that a cluster accepts.
 
 use crate::support::{Client, Connect, Publish};
-use crate::{Cluster, leave_session, subscriber};
+use crate::{Cluster, connect_subscriber, create_offline_session};
 use std::collections::BTreeSet;
 
 /// The largest packet, in bytes.
@@ -28,8 +28,8 @@ fn expect_large_and_small(client: &mut Client, node: usize) {
 fn the_largest_messages_reach_all_nodes_without_blocking_others() {
     let cluster = Cluster::start(3);
     let offline = Connect::v5("asleep").persistent();
-    leave_session(&cluster, 0, &offline, "#");
-    let mut online = subscriber(&cluster, 1, &Connect::v5("awake"), "#");
+    create_offline_session(&cluster, 0, &offline, "#");
+    let mut online = connect_subscriber(&cluster, 1, &Connect::v5("awake"), "#");
     // One node may lead all shards, so publish at each node.
     for node in 0..3 {
         let mut writer = cluster[node].v5(&format!("writes {node}"));
@@ -40,7 +40,7 @@ fn the_largest_messages_reach_all_nodes_without_blocking_others() {
     let mut offline = offline.open(&cluster[2]);
     (0..3).for_each(|node| expect_large_and_small(&mut offline, node));
     // Retained messages go through the queue of a persistent session.
-    let mut late_subscriber = subscriber(&cluster, 2, &Connect::v5("late").persistent(), "large/#");
+    let mut late_subscriber = connect_subscriber(&cluster, 2, &Connect::v5("late").persistent(), "large/#");
     let topics: BTreeSet<String> = (0..3).map(|_| late_subscriber.expect_publish().topic).collect();
     assert_eq!(topics.len(), 3);
     assert_eq!(online.publish("large/small", "small", 1), 0);

@@ -59,7 +59,7 @@ impl LinkState {
     }
 
     /// The node whose process has this socket.
-    fn owner_of(&self, socket_inode: &str) -> Option<usize> {
+    fn node_owning_socket(&self, socket_inode: &str) -> Option<usize> {
         let socket = format!("socket:[{socket_inode}]");
         let has = |pid: u32| {
             let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
@@ -128,7 +128,7 @@ impl Links {
         let (port, shared) = (free_port(), Arc::clone(&self.shared));
         let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port");
         wake_accept_thread(self.shared.ports[to].swap(port, Ordering::SeqCst));
-        std::thread::spawn(move || accept(&shared, &listener, port, listen_port, to));
+        std::thread::spawn(move || accept_connections(&shared, &listener, port, listen_port, to));
         port
     }
 
@@ -178,7 +178,7 @@ fn wake_accept_thread(port: u16) {
     drop(TcpStream::connect(("127.0.0.1", port)));
 }
 
-fn accept(shared: &Arc<LinkState>, listener: &TcpListener, port: u16, listen_port: u16, to: usize) {
+fn accept_connections(shared: &Arc<LinkState>, listener: &TcpListener, port: u16, listen_port: u16, to: usize) {
     for stream in listener.incoming() {
         if shared.is_stopped() || shared.ports[to].load(Ordering::SeqCst) != port {
             return;
@@ -190,7 +190,7 @@ fn accept(shared: &Arc<LinkState>, listener: &TcpListener, port: u16, listen_por
             let Some(socket_inode) = socket_inode(source, port) else { return };
             // A process may connect before its ID is recorded.
             let from = (0..100).find_map(|_| {
-                let from = shared.owner_of(&socket_inode);
+                let from = shared.node_owning_socket(&socket_inode);
                 if from.is_none() {
                     std::thread::sleep(ms(5));
                 }
@@ -216,11 +216,11 @@ fn connect_streams(shared: &Arc<LinkState>, (from, one): (usize, TcpStream), (to
     }
     for (source, sink, sender, receiver) in [(duplicate(&one), duplicate(&other), from, to), (other, one, to, from)] {
         let shared = Arc::clone(shared);
-        std::thread::spawn(move || forward(&shared, source, sink, sender, receiver));
+        std::thread::spawn(move || forward_bytes(&shared, source, sink, sender, receiver));
     }
 }
 
-fn forward(shared: &LinkState, mut source: TcpStream, mut sink: TcpStream, sender: usize, receiver: usize) {
+fn forward_bytes(shared: &LinkState, mut source: TcpStream, mut sink: TcpStream, sender: usize, receiver: usize) {
     let mut buffer = [0; 64 * 1024];
     let wait = || {
         while shared.has_mode(sender, receiver, LinkMode::Silent) && !shared.is_stopped() {

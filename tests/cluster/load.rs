@@ -20,7 +20,7 @@ pub(crate) struct Load {
     progress: Vec<Arc<Progress>>,
 }
 
-fn publishers() -> Vec<Publisher> {
+fn create_publishers() -> Vec<Publisher> {
     let new_publisher = |name: &str, version: u8, qos: u8, takeover: bool| {
         let mut publisher = Publisher::new(Connect::of(version, name).persistent(), name, &format!("c/{name}"), qos);
         (publisher.window, publisher.pause, publisher.takeover) = (10, ms(30), takeover);
@@ -34,7 +34,7 @@ fn publishers() -> Vec<Publisher> {
     ]
 }
 
-fn subscribers() -> Vec<Subscriber> {
+fn create_subscribers() -> Vec<Subscriber> {
     let new_subscriber = |name: &str, version: u8, qos: u8| {
         Subscriber::new(Connect::of(version, name).persistent(), name, &["c/#"], qos)
     };
@@ -56,7 +56,7 @@ impl Load {
     pub(crate) fn start(ports: &[u16], seed: u64) -> Self {
         let (mut random, stop) = (Random(seed), Arc::new(AtomicBool::new(false)));
         let mut load = Self { stop, publishers: Vec::new(), subscribers: Vec::new(), progress: Vec::new() };
-        for mut subscriber in subscribers() {
+        for mut subscriber in create_subscribers() {
             subscriber.open(ports[0], secs(10)).expect("first connect").disconnect();
             let (stop, mut random, ports) = (Arc::clone(&load.stop), Random(random.next()), ports.to_vec());
             load.subscribers.push(std::thread::spawn(move || {
@@ -70,7 +70,7 @@ impl Load {
                 subscriber
             }));
         }
-        for mut publisher in publishers() {
+        for mut publisher in create_publishers() {
             load.progress.push(Arc::clone(&publisher.progress));
             let (stop, mut random, ports) = (Arc::clone(&load.stop), Random(random.next()), ports.to_vec());
             load.publishers.push(std::thread::spawn(move || {
@@ -88,7 +88,7 @@ impl Load {
 
     /// Waits until every publisher has received another acknowledgement.
     #[track_caller]
-    pub(crate) fn wait_more(&self) {
+    pub(crate) fn wait_for_progress(&self) {
         let acked = |progress: &Arc<Progress>| progress.acked.load(Ordering::SeqCst);
         let before: Vec<u64> = self.progress.iter().map(acked).collect();
         wait_until("everybody publishes", STALL_TIMEOUT, || {
@@ -136,7 +136,7 @@ fn random_port(ports: &[u16], random: &mut Random) -> u16 {
 
 /// Ends the load. Nothing may be lost, duplicated or out of order, and no session may be lost.
 #[track_caller]
-pub(crate) fn finish(load: Load, ports: &[u16]) {
+pub(crate) fn finish_and_check(load: Load, ports: &[u16]) {
     let history = load.end(ports);
     let acked: usize = history.streams.values().map(|stream| stream.acked.len()).sum();
     let delivered: usize = history.readers.values().map(|reader| reader.delivered.len()).sum();

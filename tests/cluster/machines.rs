@@ -5,9 +5,9 @@
 //! cargo test --test cluster machines -- --nocapture`. The test needs root, loop devices and `libfaketime`.
 
 use crate::clocks::{set_clock, start_with_clocks};
-use crate::load::{Load, finish};
+use crate::load::{Load, finish_and_check};
 use crate::support::{Connect, Disk, Random, missing, ms, secs};
-use crate::{Cluster, RetryingPublisher, leave_session};
+use crate::{Cluster, RetryingPublisher, create_offline_session};
 use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
 
@@ -61,11 +61,11 @@ fn nothing_acknowledged_is_lost_by_machine_faults() {
     };
     let mut cluster = start_with_clocks(cluster);
     let reader = Connect::v5("reads").persistent();
-    leave_session(&cluster, 0, &reader, "probe");
+    create_offline_session(&cluster, 0, &reader, "probe");
     let mut random = Random(rounds as u64);
     let load = Load::start(&cluster.ports(), random.next());
     for (round, fault) in FAULTS.into_iter().cycle().take(rounds).enumerate() {
-        load.wait_more();
+        load.wait_for_progress();
         let node = cluster.leader(0).unwrap_or(round % 3);
         let mut retrying_publisher = RetryingPublisher::at(cluster.port((node + 1) % 3), &format!("probes {round}"));
         let probe = || retrying_publisher.publish("probe", &format!("{round}"), 1);
@@ -75,10 +75,10 @@ fn nothing_acknowledged_is_lost_by_machine_faults() {
         assert!(time < limit, "{fault:?} stops all");
         cluster.wait_until_serving(node);
     }
-    load.wait_more();
-    finish(load, &cluster.ports());
+    load.wait_for_progress();
+    finish_and_check(load, &cluster.ports());
     let mut reader = cluster.connect_client(0, &reader);
-    crate::payloads(&mut reader, 1);
+    crate::read_payloads(&mut reader, 1);
 }
 
 /// Injects the fault at `node`, calls `probe` to measure when the other nodes serve clients again, and ends the fault.

@@ -53,7 +53,7 @@ use support::{Client, Connect, Packet, Publish, Read, WAIT_TIMEOUT, ms};
 
 /// Reads the next `count` messages, and returns their payloads.
 #[track_caller]
-fn payloads(client: &mut Client, count: usize) -> Vec<String> {
+fn read_payloads(client: &mut Client, count: usize) -> Vec<String> {
     (0..count).map(|_| client.expect_publish().text()).collect()
 }
 
@@ -73,7 +73,7 @@ fn expect_in_order(client: &mut Client, wanted: &[String]) {
 
 /// Counts the payloads that a client receives, until none arrives for this long.
 #[track_caller]
-fn drain(client: &mut Client, quiet: Duration) -> BTreeMap<String, usize> {
+fn count_payloads_until_idle(client: &mut Client, quiet: Duration) -> BTreeMap<String, usize> {
     let mut seen = BTreeMap::new();
     loop {
         match client.read_packet(quiet) {
@@ -85,15 +85,18 @@ fn drain(client: &mut Client, quiet: Duration) -> BTreeMap<String, usize> {
     }
 }
 
-/// Counts the payloads that each client receives. Waits up to [`WAIT_TIMEOUT`] for each of the first `count` messages, and then
-/// briefly for unexpected ones.
+/// Counts the payloads that each client receives. Waits up to [`WAIT_TIMEOUT`] for each of the first `count` messages,
+/// and then briefly for unexpected ones.
 #[track_caller]
-fn receive_each<'a>(clients: impl IntoIterator<Item = &'a mut Client>, count: usize) -> Vec<BTreeMap<String, usize>> {
+fn count_payloads_per_client<'a>(
+    clients: impl IntoIterator<Item = &'a mut Client>,
+    count: usize,
+) -> Vec<BTreeMap<String, usize>> {
     let mut clients: Vec<_> = clients.into_iter().map(|client| (client, BTreeMap::new())).collect();
     let (mut total, mut last_arrival) = (0, Instant::now());
     while last_arrival.elapsed() < if total < count { WAIT_TIMEOUT } else { ms(500) } {
         for (client, seen) in &mut clients {
-            for (text, copies) in drain(client, ms(10)) {
+            for (text, copies) in count_payloads_until_idle(client, ms(10)) {
                 *seen.entry(text).or_default() += copies;
                 (total, last_arrival) = (total + copies, Instant::now());
             }
@@ -102,11 +105,11 @@ fn receive_each<'a>(clients: impl IntoIterator<Item = &'a mut Client>, count: us
     clients.into_iter().map(|(_, seen)| seen).collect()
 }
 
-/// Like [`receive_each`], but adds up the counts of all clients.
+/// Like [`count_payloads_per_client`], but adds up the counts of all clients.
 #[track_caller]
-fn receive<'a>(clients: impl IntoIterator<Item = &'a mut Client>, count: usize) -> BTreeMap<String, usize> {
+fn count_payloads<'a>(clients: impl IntoIterator<Item = &'a mut Client>, count: usize) -> BTreeMap<String, usize> {
     let mut seen = BTreeMap::new();
-    for (text, copies) in receive_each(clients, count).into_iter().flatten() {
+    for (text, copies) in count_payloads_per_client(clients, count).into_iter().flatten() {
         *seen.entry(text).or_default() += copies;
     }
     seen
@@ -114,7 +117,7 @@ fn receive<'a>(clients: impl IntoIterator<Item = &'a mut Client>, count: usize) 
 
 /// Connects a client to this node, and subscribes it at QoS 2.
 #[track_caller]
-fn subscriber(cluster: &Cluster, node: usize, connect: &Connect, filter: &str) -> Client {
+fn connect_subscriber(cluster: &Cluster, node: usize, connect: &Connect, filter: &str) -> Client {
     let mut client = connect.open(&cluster[node]);
     assert_eq!(client.subscribe(filter, 2), 2, "{filter}");
     client
@@ -122,13 +125,13 @@ fn subscriber(cluster: &Cluster, node: usize, connect: &Connect, filter: &str) -
 
 /// Creates a persistent session with one subscription, and disconnects.
 #[track_caller]
-fn leave_session(cluster: &Cluster, node: usize, connect: &Connect, filter: &str) {
-    subscriber(cluster, node, connect, filter).disconnect();
+fn create_offline_session(cluster: &Cluster, node: usize, connect: &Connect, filter: &str) {
+    connect_subscriber(cluster, node, connect, filter).disconnect();
 }
 
 /// Reads messages until one has this payload.
 #[track_caller]
-fn wait_payload(client: &mut Client, payload: &str) -> Publish {
+fn wait_for_payload(client: &mut Client, payload: &str) -> Publish {
     loop {
         let message = client.expect_publish();
         if message.text() == payload {
@@ -138,7 +141,7 @@ fn wait_payload(client: &mut Client, payload: &str) -> Publish {
 }
 
 /// Publishes a QoS 1 message once, and returns whether it is acknowledged within `limit`.
-fn is_accepted(port: u16, topic: &str, limit: Duration) -> bool {
+fn is_publish_acknowledged(port: u16, topic: &str, limit: Duration) -> bool {
     let connect = Connect::v5(&format!("asks-{}", support::broker::free_port()));
     let begin = Instant::now();
     let Some(mut client) = connect.try_open(port, limit) else { return false };

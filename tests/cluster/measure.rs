@@ -12,14 +12,14 @@ use std::io::{Read as _, Write as _};
 use std::time::{Duration, Instant};
 
 /// The cluster sizes to measure, each as the number of nodes and the number of shards.
-const SIZES: [(usize, u16); 7] = [(1, 1), (3, 1), (3, 3), (3, 16), (3, 64), (5, 1), (5, 3)];
+const CLUSTER_SIZES: [(usize, u16); 7] = [(1, 1), (3, 1), (3, 3), (3, 16), (3, 64), (5, 1), (5, 3)];
 const ROUNDS: usize = 3;
 /// The total number of messages for all sessions.
 const MESSAGES: u64 = 200_000;
 const SUBSCRIPTIONS: usize = 100_000;
 const FILTERS_PER_SUBSCRIBE: usize = 500;
 
-fn start(nodes: usize, shards: u16) -> Cluster {
+fn start_cluster(nodes: usize, shards: u16) -> Cluster {
     let shards = format!("store.shards={shards}");
     let settings = [&*shards, "mqtt.max_subscriptions=unlimited"];
     if nodes > 1 {
@@ -73,8 +73,8 @@ fn measure_load(cluster: &Cluster, name: &str, sessions: u64, window: usize, cle
 #[ignore = "a measurement: minutes, and a machine of its own"]
 fn measure_cost_per_message() {
     for round in 0..ROUNDS {
-        for (nodes, shards) in SIZES {
-            let cluster = start(nodes, shards);
+        for (nodes, shards) in CLUSTER_SIZES {
+            let cluster = start_cluster(nodes, shards);
             std::thread::sleep(secs(5));
             let before = total_cpu_time(&cluster);
             std::thread::sleep(secs(10));
@@ -90,24 +90,24 @@ fn measure_cost_per_message() {
 #[test]
 #[ignore = "a measurement: minutes, and a machine of its own"]
 fn measure_subscribe_latency_with_100_000_subscriptions() {
-    let cluster = start(3, 1);
+    let cluster = start_cluster(3, 1);
     for clean in [true, false] {
         let mut crowd = connect(cluster.port(0), &format!("crowd {clean}"), clean);
         for batch in 0..SUBSCRIPTIONS / FILTERS_PER_SUBSCRIBE {
             let filters: Vec<String> =
                 (0..FILTERS_PER_SUBSCRIBE).map(|number| format!("crowd/{batch}/{number}")).collect();
-            subscribe(&mut crowd, &filters);
+            time_subscribe(&mut crowd, &filters);
         }
         for node in 0..3 {
             let mut client = connect(cluster.port(node), &format!("one {clean} {node}"), clean);
-            let latencies = (0..500).map(|number| subscribe(&mut client, &[format!("one/{number}")])).collect();
+            let latencies = (0..500).map(|number| time_subscribe(&mut client, &[format!("one/{number}")])).collect();
             let (median, p99) = median_and_p99(latencies);
             println!("clean session {clean}, node {node}: SUBACK after {median:?} in the middle, p99 {p99:?}");
         }
     }
 }
 
-fn subscribe(stream: &mut std::net::TcpStream, filters: &[String]) -> Duration {
+fn time_subscribe(stream: &mut std::net::TcpStream, filters: &[String]) -> Duration {
     let begin = Instant::now();
     let mut body = vec![0, 1];
     for filter in filters {

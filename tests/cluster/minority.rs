@@ -2,17 +2,17 @@
 
 use crate::cluster::SHORT_GRACE_PERIOD;
 use crate::links::LinkMode;
-use crate::load::{Load, finish};
+use crate::load::{Load, finish_and_check};
 use crate::support::wire::PUBACK;
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, ms, secs, wait_until};
-use crate::{Cluster, RetryingPublisher, WAIT_TIMEOUT, payloads, subscriber};
+use crate::{Cluster, RetryingPublisher, WAIT_TIMEOUT, connect_subscriber, read_payloads};
 
 /// The reason code that sends a client to another server.
 const USE_ANOTHER_SERVER: u8 = 0x9c;
 
 /// Waits until the node logs that it has lost the quorum.
 #[track_caller]
-fn wait_without_quorum(cluster: &Cluster, node: usize) {
+fn wait_for_quorum_loss(cluster: &Cluster, node: usize) {
     wait_until("the node detects the loss of quorum", WAIT_TIMEOUT, || {
         let log = cluster[node].log();
         log.lines().rev().find(|line| line.contains(" quorum: ")).is_some_and(|line| line.contains("lost"))
@@ -29,7 +29,7 @@ fn refusal_code(cluster: &Cluster, node: usize, connect: &Connect) -> u8 {
 fn check_isolation(mode: LinkMode) {
     let cluster = Cluster::with_links_and_settings(3, &["mqtt.temporary_refusal=reason_code"]);
     let kept = Connect::v5("kept").persistent();
-    let mut reader = subscriber(&cluster, 0, &kept, "m/#");
+    let mut reader = connect_subscriber(&cluster, 0, &kept, "m/#");
     let mut v5_clients = [1, 2].map(|qos| (qos, cluster[2].v5(&format!("five {qos}"))));
     let mut v311_client = cluster[2].v311("four");
     let (mut local_publisher, mut local_subscriber) = (cluster[2].v5("own"), cluster[2].v5("listens"));
@@ -37,7 +37,7 @@ fn check_isolation(mode: LinkMode) {
     assert_eq!(v5_clients[0].1.publish("m/x", "before", 1), 0);
     reader.expect_payload("before");
     cluster.set_links_of(2, mode);
-    wait_without_quorum(&cluster, 2);
+    wait_for_quorum_loss(&cluster, 2);
     // Another node may be able to store the message, so the broker disconnects instead of sending a negative
     // acknowledgement, which would make the client discard it. Local QoS 0 traffic continues.
     for (qos, client) in &mut v5_clients {
@@ -65,10 +65,10 @@ fn check_isolation(mode: LinkMode) {
         assert_eq!(fresh.subscribe("new", 1), 1);
         fresh.disconnect();
     }
-    assert_eq!(payloads(&mut reader, wanted.len()), wanted);
+    assert_eq!(read_payloads(&mut reader, wanted.len()), wanted);
     reader.disconnect();
     RetryingPublisher::at(cluster.port(1), "pen 1").publish("m/x", "for later", 2);
-    cluster.heal();
+    cluster.restore_all_links();
     let mut reader = cluster.connect_client(2, &kept);
     assert!(reader.session_present);
     reader.expect_payload("for later");
@@ -92,7 +92,7 @@ fn a_node_with_silent_links_reports_it_and_recovers() {
 fn messages_pending_when_links_fall_silent_are_not_acknowledged_too_early() {
     let cluster = Cluster::with_links(3);
     let kept = Connect::v5("kept").persistent();
-    let mut reader = subscriber(&cluster, 0, &kept, "m");
+    let mut reader = connect_subscriber(&cluster, 0, &kept, "m");
     let mut clients: Vec<(u16, Client)> = (0..4).map(|n| (n, cluster[2].v5(&format!("publishes {n}")))).collect();
     cluster.set_links_of(2, LinkMode::Silent);
     let mut acknowledged = Vec::new();
@@ -109,7 +109,7 @@ fn messages_pending_when_links_fall_silent_are_not_acknowledged_too_early() {
             other => panic!("{other:?}"),
         }
     }
-    cluster.heal();
+    cluster.restore_all_links();
     cluster.connect_client(2, &Connect::v5("probe")).disconnect();
     RetryingPublisher::at(cluster.port(2), "pen").publish("m", "mark", 1);
     let mut seen = Vec::new();
@@ -124,9 +124,9 @@ fn messages_pending_when_links_fall_silent_are_not_acknowledged_too_early() {
 fn an_isolated_node_with_a_bridge_can_be_stopped() {
     let remote = Broker::start();
     let mut cluster = Cluster::bridged(remote.port(), r#"["t out"]"#, "");
-    let node = cluster.wait_bridge(&[0, 1, 2]);
-    cluster.others(node).into_iter().for_each(|other| cluster.kill(other));
-    wait_without_quorum(&cluster, node);
+    let node = cluster.wait_for_bridge_owner(&[0, 1, 2]);
+    cluster.other_nodes(node).into_iter().for_each(|other| cluster.kill(other));
+    wait_for_quorum_loss(&cluster, node);
     // Without a quorum, the bridge's final state message is never acknowledged, which must not block the shutdown.
     cluster.terminate(node);
 }
@@ -135,7 +135,7 @@ fn an_isolated_node_with_a_bridge_can_be_stopped() {
 fn a_one_way_link_does_not_stop_the_cluster() {
     let cluster = Cluster::with_links(3);
     let kept = Connect::v5("kept").persistent();
-    let mut reader = subscriber(&cluster, 0, &kept, "m");
+    let mut reader = connect_subscriber(&cluster, 0, &kept, "m");
     let _more_clients = ["one", "two"].map(|name| cluster[0].v5(name));
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
         cluster.set_link(from, to, LinkMode::Silent);
@@ -146,7 +146,7 @@ fn a_one_way_link_does_not_stop_the_cluster() {
             let time = RetryingPublisher::among(ports, "pen").publish("m", &format!("{from} {to} at {node}"), 1);
             println!("no way from {from} to {to}: {time:?}, first at {node}");
         }
-        cluster.heal();
+        cluster.restore_all_links();
         for node in 0..3 {
             cluster.connect_client(node, &Connect::v5("probe")).disconnect();
         }
@@ -161,15 +161,15 @@ fn nothing_is_lost_or_duplicated_when_nodes_are_isolated_under_load() {
     let cluster = Cluster::with_links(3);
     let load = Load::start(&cluster.ports(), 9);
     for (round, mode) in [LinkMode::Closed, LinkMode::Silent, LinkMode::Closed].into_iter().enumerate() {
-        load.wait_more();
+        load.wait_for_progress();
         cluster.set_links_of(round, mode);
-        wait_without_quorum(&cluster, round);
-        load.wait_more();
-        cluster.heal();
+        wait_for_quorum_loss(&cluster, round);
+        load.wait_for_progress();
+        cluster.restore_all_links();
         cluster.connect_client(round, &Connect::v5("probe")).disconnect();
     }
-    load.wait_more();
-    finish(load, &cluster.ports());
+    load.wait_for_progress();
+    finish_and_check(load, &cluster.ports());
 }
 
 #[test]
@@ -177,16 +177,16 @@ fn nothing_is_lost_or_duplicated_when_a_node_is_paused_under_load() {
     let cluster = Cluster::start(3);
     let load = Load::start(&cluster.ports(), 10);
     for node in 0..2 {
-        load.wait_more();
+        load.wait_for_progress();
         cluster.pause(node);
         // Long enough for the others to take over its groups and clients.
         std::thread::sleep(secs(5));
-        load.wait_more();
+        load.wait_for_progress();
         cluster.resume(node);
         cluster.connect_client(node, &Connect::v5("probe")).disconnect();
     }
     std::thread::sleep(ms(500));
-    finish(load, &cluster.ports());
+    finish_and_check(load, &cluster.ports());
 }
 
 /// A node that is marked as down counts toward the quorum as soon as it responds, because the leader may die before it

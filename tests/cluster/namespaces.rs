@@ -36,17 +36,17 @@ impl NetworkNamespaces {
         let namespaces = Self { count, rules };
         namespaces.remove();
         let bridge = namespaces.bridge();
-        ip(&format!("link add {bridge} type bridge"));
-        ip(&format!("addr add 10.83.7.254/24 dev {bridge}"));
-        ip(&format!("link set {bridge} up"));
+        run_ip(&format!("link add {bridge} type bridge"));
+        run_ip(&format!("addr add 10.83.7.254/24 dev {bridge}"));
+        run_ip(&format!("link set {bridge} up"));
         for node in 0..count {
             let (namespace, veth_name, address) = (namespaces.name(node), namespaces.veth_name(node), address(node));
-            ip(&format!("netns add {namespace}"));
-            ip(&format!("link add {veth_name} type veth peer name eth0 netns {namespace}"));
-            ip(&format!("link set {veth_name} master {bridge} up"));
-            ip(&format!("-n {namespace} addr add {address}/24 dev eth0"));
-            ip(&format!("-n {namespace} link set eth0 up"));
-            ip(&format!("-n {namespace} link set lo up"));
+            run_ip(&format!("netns add {namespace}"));
+            run_ip(&format!("link add {veth_name} type veth peer name eth0 netns {namespace}"));
+            run_ip(&format!("link set {veth_name} master {bridge} up"));
+            run_ip(&format!("-n {namespace} addr add {address}/24 dev eth0"));
+            run_ip(&format!("-n {namespace} link set eth0 up"));
+            run_ip(&format!("-n {namespace} link set lo up"));
         }
         namespaces
     }
@@ -82,7 +82,7 @@ impl NetworkNamespaces {
 
     /// Connects or disconnects the network cable of a node.
     pub(crate) fn set_cable(&self, node: usize, is_connected: bool) {
-        ip(&format!("link set {} {}", self.veth_name(node), if is_connected { "up" } else { "down" }));
+        run_ip(&format!("link set {} {}", self.veth_name(node), if is_connected { "up" } else { "down" }));
     }
 
     /// Drops this percentage of packets between nodes.
@@ -130,7 +130,7 @@ pub(crate) fn address(node: usize) -> String {
 }
 
 /// Forwards connections to this loopback port to the same port at `address`, until the test ends.
-pub(crate) fn forward(address: String, port: u16) {
+pub(crate) fn forward_port(address: String, port: u16) {
     let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port");
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
@@ -159,7 +159,7 @@ fn relay(client: &TcpStream, broker: &TcpStream) {
 }
 
 #[track_caller]
-fn ip(arguments: &str) {
+fn run_ip(arguments: &str) {
     let done = Command::new("ip").args(arguments.split(' ')).status().expect("iproute2");
     assert!(done.success(), "ip {arguments}: this takes root");
 }

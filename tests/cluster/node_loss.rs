@@ -2,29 +2,30 @@
 
 use crate::support::{Connect, secs, wait_until};
 use crate::{
-    Cluster, RetryingPublisher, WAIT_TIMEOUT, expect_in_order, is_accepted, leave_session, payloads, subscriber,
+    Cluster, RetryingPublisher, WAIT_TIMEOUT, connect_subscriber, create_offline_session, expect_in_order,
+    is_publish_acknowledged, read_payloads,
 };
 
 #[test]
 fn messages_acknowledged_by_a_lost_node_survive_on_the_others_f54() {
     let mut cluster = Cluster::start(3);
     for lost in 0..3 {
-        let others = cluster.others(lost);
+        let others = cluster.other_nodes(lost);
         let connect = match lost {
             1 => Connect::v311("theirs 1").persistent(),
             _ => Connect::v5(&format!("theirs {lost}")).persistent(),
         };
         let topic = format!("t/{lost}");
-        leave_session(&cluster, lost, &connect, &topic);
+        create_offline_session(&cluster, lost, &connect, &topic);
         let online = Connect::v5(&format!("online {lost}")).persistent();
-        let mut online_client = subscriber(&cluster, lost, &online, &topic);
+        let mut online_client = connect_subscriber(&cluster, lost, &online, &topic);
         let mut wanted = Vec::new();
         let mut client = cluster[lost].v5("publishes");
         for number in 0..20 {
             wanted.push(format!("{number} of the lost"));
             assert_eq!(client.publish(&topic, wanted.last().unwrap(), 1 + number % 2), 0);
         }
-        assert_eq!(payloads(&mut online_client, wanted.len()), wanted);
+        assert_eq!(read_payloads(&mut online_client, wanted.len()), wanted);
         let mut publishers: Vec<RetryingPublisher> =
             others.iter().map(|at| RetryingPublisher::at(cluster.port(*at), &format!("pen {at}"))).collect();
         cluster.kill(lost);
@@ -44,7 +45,7 @@ fn messages_acknowledged_by_a_lost_node_survive_on_the_others_f54() {
         // A client that was connected to the lost node receives the messages published since the loss.
         let mut client = cluster.connect_client(others[1], &online);
         assert!(client.session_present);
-        let seen = crate::receive([&mut client], wanted[20..].len());
+        let seen = crate::count_payloads([&mut client], wanted[20..].len());
         assert!(wanted[20..].iter().all(|text| seen.contains_key(text)), "{seen:?}");
         assert!(seen.iter().all(|(text, _)| wanted.contains(text)), "{seen:?}");
         client.disconnect();
@@ -91,11 +92,11 @@ fn a_client_of_a_lost_node_can_use_another_node_and_return_f56() {
 fn two_of_three_nodes_can_restart_at_the_same_time_f51() {
     let mut cluster = Cluster::start(3);
     let connect = Connect::v5("theirs").persistent();
-    leave_session(&cluster, 0, &connect, "t");
+    create_offline_session(&cluster, 0, &connect, "t");
     let mut wanted = Vec::new();
     for round in 0..4 {
         let third = round % 3;
-        let pair = cluster.others(third);
+        let pair = cluster.other_nodes(third);
         if round % 2 == 0 {
             pair.iter().for_each(|node| cluster.kill(*node));
         } else {
@@ -110,16 +111,16 @@ fn two_of_three_nodes_can_restart_at_the_same_time_f51() {
                 .find(|line| line.contains(" quorum: "))
                 .is_some_and(|line| line.contains("lost quorum"))
         });
-        assert!(!is_accepted(cluster.port(third), "other", secs(1)));
+        assert!(!is_publish_acknowledged(cluster.port(third), "other", secs(1)));
         for node in &pair {
             cluster.launch(*node);
         }
-        cluster.wait_all();
+        cluster.wait_until_all_serving();
         let text = format!("after round {round}");
         RetryingPublisher::at(cluster.port(pair[0]), "pen").publish("t", &text, 1 + round as u8 % 2);
         wanted.push(text);
         let across = format!("across in round {round}");
-        let mut reader = subscriber(&cluster, third, &Connect::v5("reads"), "t");
+        let mut reader = connect_subscriber(&cluster, third, &Connect::v5("reads"), "t");
         RetryingPublisher::at(cluster.port(pair[1]), "pen").publish("t", &across, 1);
         wanted.push(across.clone());
         reader.expect_payload(&across);

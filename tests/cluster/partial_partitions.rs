@@ -2,14 +2,14 @@
 
 use crate::links::LinkMode;
 use crate::support::{Connect, Publish, ms, secs, wait_until};
-use crate::{Cluster, RetryingPublisher, WAIT_TIMEOUT, payloads, subscriber};
+use crate::{Cluster, RetryingPublisher, WAIT_TIMEOUT, connect_subscriber, read_payloads};
 
 /// Applies a partial cut to node 2. Its clients must be disconnected, and must find their sessions at the other nodes.
 fn clients_are_served_elsewhere(cut: impl Fn(&Cluster)) {
     let cluster = Cluster::with_links(3);
     let mut stays: Vec<_> = (0..3).map(|number| cluster[0].v5(&format!("stays {number}"))).collect();
     let moves = Connect::v5("moves").persistent();
-    let mut client = subscriber(&cluster, 2, &moves, "t");
+    let mut client = connect_subscriber(&cluster, 2, &moves, "t");
     cut(&cluster);
     assert_eq!(client.expect_closed(), [], "some clients never reconnect after a DISCONNECT");
     wait_until("the node says that it does not serve", WAIT_TIMEOUT, || !cluster.is_ready(2));
@@ -20,7 +20,7 @@ fn clients_are_served_elsewhere(cut: impl Fn(&Cluster)) {
     client.expect_payload("served");
     stays[0].expect_payload("served");
     assert!(cluster.is_ready(0));
-    cluster.heal();
+    cluster.restore_all_links();
     let mut client = cluster.connect_client(2, &moves);
     assert_eq!(client.publish("t", "again", 1), 0);
     stays[0].expect_payload("again");
@@ -48,7 +48,7 @@ fn a_node_without_inbound_connections_stops_serving() {
 fn a_fenced_node_delivers_no_stale_messages_after_resuming() {
     let cluster = Cluster::with_links(3);
     let (fenced, reading, other) = (2, 1, 0);
-    let mut reader = subscriber(&cluster, reading, &Connect::v5("reader"), "state");
+    let mut reader = connect_subscriber(&cluster, reading, &Connect::v5("reader"), "state");
     let mut writer = Connect::v5("writer").persistent().open(&cluster[fenced]);
     assert_eq!(writer.publish("state", "0", 2), 0);
     reader.expect_payload("0");
@@ -65,7 +65,7 @@ fn a_fenced_node_delivers_no_stale_messages_after_resuming() {
     let mut publisher = RetryingPublisher::at(cluster.port(other), "newer");
     publisher.publish("state", "4", 2);
     reader.expect_payload("4");
-    cluster.heal();
+    cluster.restore_all_links();
     cluster.resume(fenced);
     cluster.connect_client(fenced, &Connect::v5("probe")).disconnect();
     std::thread::sleep(secs(1));
@@ -78,7 +78,7 @@ fn a_fenced_node_delivers_no_stale_messages_after_resuming() {
 #[test]
 fn a_publisher_that_moves_does_not_overtake_its_own_messages() {
     let cluster = Cluster::with_links(3);
-    let mut reader = subscriber(&cluster, 2, &Connect::v5("reader"), "state");
+    let mut reader = connect_subscriber(&cluster, 2, &Connect::v5("reader"), "state");
     let mut writer = cluster[0].v5("writer");
     cluster.set_link(0, 2, LinkMode::Silent);
     writer.publish("state", "old", 0);
@@ -88,9 +88,9 @@ fn a_publisher_that_moves_does_not_overtake_its_own_messages() {
         scope.spawn(|| cluster[1].v5("writer").publish("state", "new", 0));
         // Give the new value time to overtake the old one.
         std::thread::sleep(ms(150));
-        cluster.heal();
+        cluster.restore_all_links();
     });
-    assert_eq!(payloads(&mut reader, 2), ["old", "new"]);
+    assert_eq!(read_payloads(&mut reader, 2), ["old", "new"]);
 }
 
 /// Only two of the five nodes lose the leader, which is no majority. A third follower still reaches it.
@@ -98,7 +98,7 @@ fn a_publisher_that_moves_does_not_overtake_its_own_messages() {
 fn a_leader_that_reaches_no_majority_is_replaced() {
     let mut cluster = Cluster::with_links_and_settings(5, &["store.shards=1"]);
     let leader = cluster.leader(0).expect("a leader");
-    let others = cluster.others(leader);
+    let others = cluster.other_nodes(leader);
     cluster.kill(others[0]);
     for node in &others[1..3] {
         cluster.set_link(leader, *node, LinkMode::Closed);

@@ -2,7 +2,9 @@
 
 use crate::support::wire::{PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Client, Connect, Publish, Random, ms};
-use crate::{Cluster, drain, leave_session, payloads, receive, subscriber};
+use crate::{
+    Cluster, connect_subscriber, count_payloads, count_payloads_until_idle, create_offline_session, read_payloads,
+};
 use std::collections::BTreeMap;
 
 /// The stage of an exchange when its node is lost, from the client's view.
@@ -55,8 +57,8 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
     let mut random = Random(8);
     for lost in 0..3 {
         let (at, other_node) = ((lost + 1) % 3, (lost + 2) % 3);
-        let mut kept = subscriber(&cluster, at, &Connect::v5(&format!("kept {lost}")).persistent(), "t");
-        let mut live = subscriber(&cluster, other_node, &Connect::v5(&format!("live {lost}")), "t");
+        let mut kept = connect_subscriber(&cluster, at, &Connect::v5(&format!("kept {lost}")).persistent(), "t");
+        let mut live = connect_subscriber(&cluster, other_node, &Connect::v5(&format!("live {lost}")), "t");
         let mut exchanges: Vec<Exchange> = Vec::new();
         for stage in ALL_STAGES {
             for version in [4, 5] {
@@ -86,8 +88,8 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
             exchange.complete(client, again);
         }
         let wanted: BTreeMap<String, usize> = exchanges.iter().map(|exchange| (exchange.text.clone(), 1)).collect();
-        assert_eq!(receive([&mut kept], wanted.len()), wanted, "node {lost} lost");
-        let seen = drain(&mut live, ms(100));
+        assert_eq!(count_payloads([&mut kept], wanted.len()), wanted, "node {lost} lost");
+        let seen = count_payloads_until_idle(&mut live, ms(100));
         assert!(seen.iter().all(|(text, count)| wanted.contains_key(text) && *count == 1), "{seen:?}");
         // Now the same identifier and payload are a new message.
         for exchange in &mut exchanges {
@@ -97,8 +99,8 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
             exchange.client.ack(PUBREL, 7);
             assert_eq!(exchange.client.wait_ack(PUBCOMP, 7), 0);
         }
-        assert_eq!(receive([&mut kept], wanted.len()), wanted, "the same again after node {lost} was lost");
-        assert_eq!(receive([&mut live], wanted.len()), wanted, "and to the live one");
+        assert_eq!(count_payloads([&mut kept], wanted.len()), wanted, "the same again after node {lost} was lost");
+        assert_eq!(count_payloads([&mut live], wanted.len()), wanted, "and to the live one");
         kept.disconnect();
         live.disconnect();
         cluster.start_again(lost);
@@ -109,7 +111,7 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
 fn a_repeated_message_is_not_refused_by_the_queue_that_it_has_filled() {
     let mut cluster = Cluster::with(3, &["session.queue_overflow=refuse", "session.queue_messages=1"]);
     let (offline, publisher) = (Connect::v5("away").persistent(), Connect::v5("publisher").persistent().manual());
-    leave_session(&cluster, 1, &offline, "t");
+    create_offline_session(&cluster, 1, &offline, "t");
     let message = Publish::new("t", "once").qos(2).id(7);
     let mut client = publisher.open(&cluster[0]);
     client.send_publish(message.clone());
@@ -133,8 +135,8 @@ fn a_repeated_message_is_not_refused_by_the_queue_that_it_has_filled() {
 #[test]
 fn qos2_deduplication_is_the_same_for_transient_and_persistent_subscribers() {
     let cluster = Cluster::start(3);
-    let mut live = subscriber(&cluster, 0, &Connect::v5("live"), "t");
-    let mut kept = subscriber(&cluster, 1, &Connect::v5("kept").persistent(), "t");
+    let mut live = connect_subscriber(&cluster, 0, &Connect::v5("live"), "t");
+    let mut kept = connect_subscriber(&cluster, 1, &Connect::v5("kept").persistent(), "t");
     // Each step has the payload, the DUP flag, whether it counts as a new message, and whether PUBREL follows.
     let steps = [
         ("open", false, true, true),
@@ -159,7 +161,7 @@ fn qos2_deduplication_is_the_same_for_transient_and_persistent_subscribers() {
         sensor.disconnect();
         let wanted = if is_new { &[text, "end"][..] } else { &["end"] };
         for subscriber in [&mut live, &mut kept] {
-            assert_eq!(payloads(subscriber, wanted.len()), wanted, "step {number}");
+            assert_eq!(read_payloads(subscriber, wanted.len()), wanted, "step {number}");
         }
     }
 }

@@ -2,15 +2,15 @@
 
 use crate::cluster::{SHORT_GRACE_PERIOD, START_TIMEOUT};
 use crate::support::{Connect, secs, wait_until};
-use crate::{Cluster, RetryingPublisher, leave_session, wait_payload};
+use crate::{Cluster, RetryingPublisher, create_offline_session, wait_for_payload};
 use std::fs;
 use std::time::{Duration, Instant};
 
-const DELAY: Duration = secs(5);
+const REPLACE_AFTER: Duration = secs(5);
 const SETTINGS: &[&str] = &["cluster.replace_after=5s", SHORT_GRACE_PERIOD];
 
 /// Restarts a node with an empty data directory, as if its disk were not mounted.
-fn unmount(cluster: &mut Cluster, node: usize) {
+fn restart_with_empty_data(cluster: &mut Cluster, node: usize) {
     cluster.kill(node);
     fs::rename(cluster[node].data(), cluster[node].scratch().join("unmounted")).unwrap();
     cluster.launch(node);
@@ -23,7 +23,7 @@ fn expect_no_replacement(cluster: &mut Cluster, nodes: &[usize]) {
     };
     wait_until("the nodes say why they wait", START_TIMEOUT, || nodes.iter().all(|node| is_waiting(cluster, *node)));
     // A replacement would happen in this time.
-    std::thread::sleep(3 * DELAY);
+    std::thread::sleep(3 * REPLACE_AFTER);
     for &node in nodes {
         assert_eq!(cluster.status(node)["state"], "waiting");
         cluster.kill(node);
@@ -31,19 +31,19 @@ fn expect_no_replacement(cluster: &mut Cluster, nodes: &[usize]) {
         fs::rename(cluster[node].scratch().join("unmounted"), cluster[node].data()).unwrap();
     }
     nodes.iter().for_each(|node| cluster.launch(*node));
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
 }
 
 #[test]
 fn a_node_with_a_lost_disk_is_replaced_after_the_delay() {
     let mut cluster = Cluster::with(3, SETTINGS);
     let reader = Connect::v5("reader").persistent();
-    leave_session(&cluster, 2, &reader, "t");
+    create_offline_session(&cluster, 2, &reader, "t");
     RetryingPublisher::at(cluster.port(2), "sensor").publish("t", "kept", 1);
     let (before, begin) = (cluster.status(2)["node"].clone(), Instant::now());
-    unmount(&mut cluster, 2);
+    restart_with_empty_data(&mut cluster, 2);
     cluster.wait_until_serving(2);
-    assert!(begin.elapsed() >= DELAY);
+    assert!(begin.elapsed() >= REPLACE_AFTER);
     assert_ne!(cluster.status(2)["node"], before);
     cluster.wait_for_voters();
     wait_until("the new node votes in the control group", START_TIMEOUT, || {
@@ -51,15 +51,15 @@ fn a_node_with_a_lost_disk_is_replaced_after_the_delay() {
         nodes.len() == 3 && nodes.iter().all(|node| node["control"] != "follower")
     });
     cluster.kill(0);
-    wait_payload(&mut cluster.connect_client(2, &reader), "kept");
+    wait_for_payload(&mut cluster.connect_client(2, &reader), "kept");
 }
 
 #[test]
 fn two_of_three_lost_disks_wait_for_an_operator() {
     let mut cluster = Cluster::with(3, SETTINGS);
     cluster.kill(1);
-    unmount(&mut cluster, 2);
-    unmount(&mut cluster, 1);
+    restart_with_empty_data(&mut cluster, 2);
+    restart_with_empty_data(&mut cluster, 1);
     wait_until("the status names the command", START_TIMEOUT, || {
         cluster.status(0)["advice"].to_string().contains("nightjar store recover")
     });
@@ -71,12 +71,12 @@ fn two_of_three_lost_disks_wait_for_an_operator() {
 fn the_only_voter_of_a_shard_is_not_replaced() {
     let mut cluster = Cluster::prepare_with(3, &[SETTINGS, &["cluster.replicas=1"]].concat());
     cluster.launch_all();
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
     wait_until("each node votes in one shard and in the control group", START_TIMEOUT, || {
         let nodes = cluster.status(0)["nodes"].as_array().cloned().unwrap_or_default();
         nodes.len() == 3
             && nodes.iter().all(|node| node["votes"] == 1 && node["leads"] == 1 && node["control"] != "follower")
     });
-    unmount(&mut cluster, 2);
+    restart_with_empty_data(&mut cluster, 2);
     expect_no_replacement(&mut cluster, &[2]);
 }

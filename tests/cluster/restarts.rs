@@ -1,7 +1,7 @@
 //! All nodes are lost at once.
 
 use crate::support::{Connect, Will};
-use crate::{Cluster, leave_session, payloads};
+use crate::{Cluster, create_offline_session, read_payloads};
 
 #[test]
 fn a_cluster_killed_completely_keeps_all_acknowledged_messages() {
@@ -13,7 +13,7 @@ fn a_cluster_killed_completely_keeps_all_acknowledged_messages() {
         })
         .collect();
     for (number, connect) in sessions.iter().enumerate() {
-        leave_session(&cluster, number % 3, connect, "t/#");
+        create_offline_session(&cluster, number % 3, connect, "t/#");
     }
     let mut wanted = Vec::new();
     for round in 0..2 {
@@ -34,23 +34,23 @@ fn a_cluster_killed_completely_keeps_all_acknowledged_messages() {
         for node in if round == 0 { [2, 1, 0] } else { [1, 0, 2] } {
             cluster.launch(node);
         }
-        cluster.wait_all();
+        cluster.wait_until_all_serving();
         // Connections do not survive.
         let mut reader = Connect::v311("theirs 1").persistent().open(&cluster[0]);
-        crate::wait_payload(&mut reader, &format!("will {round}"));
+        crate::wait_for_payload(&mut reader, &format!("will {round}"));
         reader.disconnect();
         wanted.push(format!("will {round}"));
     }
     for (number, connect) in sessions.iter().enumerate().filter(|(number, _)| *number != 1) {
         let mut client = connect.open(&cluster[(number + 1) % 3]);
         assert!(client.session_present);
-        assert_eq!(payloads(&mut client, wanted.len()), wanted, "session {number}");
+        assert_eq!(read_payloads(&mut client, wanted.len()), wanted, "session {number}");
         client.expect_nothing();
     }
     for node in 0..3 {
         let mut client = cluster[node].v5(&format!("reads {node}"));
         client.subscribe("kept/#", 1);
-        let mut kept = payloads(&mut client, 3);
+        let mut kept = read_payloads(&mut client, 3);
         kept.sort();
         assert_eq!(kept, ["1 0", "1 1", "1 2"]);
         client.expect_nothing();

@@ -2,7 +2,7 @@
 
 use crate::support::wire::PUBACK;
 use crate::support::{Connect, Packet, Publish, Random};
-use crate::{Cluster, receive};
+use crate::{Cluster, count_payloads};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ fn a_message_retained_at_another_node_after_suback_arrives_once() {
         reader.auto_ack = true;
         reader.ack(PUBACK, first.id);
         let wanted = ["before", "after"].map(|text| (text.to_owned(), 1));
-        assert_eq!(receive([&mut reader], wanted.len()), BTreeMap::from(wanted), "kept: {kept}");
+        assert_eq!(count_payloads([&mut reader], wanted.len()), BTreeMap::from(wanted), "kept: {kept}");
     }
 }
 

@@ -43,7 +43,7 @@ impl RetryingPublisher {
         let mut message = self.with_new_id(message);
         let mut received = false;
         while begin.elapsed() < secs(60) {
-            let Some(client) = self.client() else {
+            let Some(client) = self.client_or_connect() else {
                 std::thread::sleep(ms(20));
                 continue;
             };
@@ -65,7 +65,7 @@ impl RetryingPublisher {
                 }
             }
             if message.qos == 2 {
-                let Some(client) = self.client() else { continue };
+                let Some(client) = self.client_or_connect() else { continue };
                 if send_and_wait_for_ack(client, &ack_bytes(PUBREL, message.id), PUBCOMP, message.id).is_none() {
                     self.client = None;
                     continue;
@@ -81,7 +81,7 @@ impl RetryingPublisher {
         Publish { id: self.id, dup: false, ..message.clone() }
     }
 
-    fn client(&mut self) -> Option<&mut Client> {
+    fn client_or_connect(&mut self) -> Option<&mut Client> {
         if self.client.is_none() {
             self.client = self.connect.try_open(self.ports[0], secs(5));
             if self.client.is_none() {

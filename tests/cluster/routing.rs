@@ -2,11 +2,11 @@
 
 use crate::support::wire::PUBACK;
 use crate::support::{Client, Connect, Packet, Publish, V5, V311};
-use crate::{Cluster, subscriber};
+use crate::{Cluster, connect_subscriber};
 use std::collections::BTreeMap;
 
 /// Reads `count` messages, and returns their payloads and QoS levels by topic, in order of arrival.
-fn by_topic(client: &mut Client, count: usize) -> BTreeMap<String, Vec<(String, u8)>> {
+fn read_payloads_by_topic(client: &mut Client, count: usize) -> BTreeMap<String, Vec<(String, u8)>> {
     let mut seen: BTreeMap<String, Vec<(String, u8)>> = BTreeMap::new();
     for _ in 0..count {
         let message = client.expect_publish();
@@ -24,7 +24,7 @@ fn messages_reach_subscribers_at_all_nodes() {
             let name = |kind: &str| format!("{kind} {version} at {node}");
             let kinds = [Connect::of(version, &name("transient")), Connect::of(version, &name("kept")).persistent()];
             for connect in kinds {
-                subscribers.push((format!("{connect:?}"), subscriber(&cluster, node, &connect, "t/#")));
+                subscribers.push((format!("{connect:?}"), connect_subscriber(&cluster, node, &connect, "t/#")));
             }
         }
     }
@@ -44,7 +44,7 @@ fn messages_reach_subscribers_at_all_nodes() {
     }
     let count = wanted.values().map(Vec::len).sum();
     for (name, client) in &mut subscribers {
-        assert_eq!(by_topic(client, count), wanted, "{name}");
+        assert_eq!(read_payloads_by_topic(client, count), wanted, "{name}");
         client.expect_nothing();
     }
 }
@@ -56,7 +56,7 @@ fn messages_of_one_publisher_keep_their_order_at_every_node() {
     let mut subscribers: Vec<Client> = Vec::new();
     for node in 0..3 {
         for connect in [Connect::v5(&format!("t{node}")), Connect::v311(&format!("p{node}")).persistent()] {
-            subscribers.push(subscriber(&cluster, node, &connect, "t/#"));
+            subscribers.push(connect_subscriber(&cluster, node, &connect, "t/#"));
         }
     }
     for node in 0..3 {
@@ -82,7 +82,7 @@ fn messages_of_one_publisher_keep_their_order_at_every_node() {
         let numbers: Vec<String> = (0..COUNT).map(|number| number.to_string()).collect();
         let wanted = |qos: u8| numbers.iter().map(|number| (number.clone(), qos)).collect::<Vec<_>>();
         for client in &mut subscribers {
-            let seen = by_topic(client, 3 * COUNT);
+            let seen = read_payloads_by_topic(client, 3 * COUNT);
             for qos in 0..=2 {
                 assert_eq!(seen[&format!("t/{qos}")], wanted(qos), "from {node}");
             }
@@ -121,7 +121,7 @@ fn after_suback_no_node_misses_a_message_f55() {
 #[test]
 fn after_unsuback_no_messages_arrive_from_any_node() {
     let cluster = Cluster::start(3);
-    let mut client = subscriber(&cluster, 0, &Connect::v5("subscribes"), "t");
+    let mut client = connect_subscriber(&cluster, 0, &Connect::v5("subscribes"), "t");
     let mut publishers: Vec<Client> = (0..3).map(|node| cluster[node].v5(&format!("publishes {node}"))).collect();
     publishers.iter_mut().for_each(|publisher| assert_eq!(publisher.publish("t", "before", 1), 0));
     (0..3).for_each(|_| drop(client.expect_payload("before")));

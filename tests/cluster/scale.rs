@@ -2,12 +2,12 @@
 
 use crate::support::burst::offline_subscribers;
 use crate::support::{Connect, Disk, Publish, missing, ms, secs, wait_until};
-use crate::{Cluster, leave_session, subscriber};
+use crate::{Cluster, connect_subscriber, create_offline_session};
 
 fn crash_all_nodes(cluster: &mut Cluster) {
     (0..3).for_each(|node| cluster.kill(node));
     cluster.launch_all();
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn a_retained_image_is_written_once_and_survives_its_replacement_and_a_crash() {
     let device = |number: usize| Connect::v5(&format!("device-{number}")).persistent();
     let before = cluster[0].written_bytes();
     for number in 0..DEVICES {
-        let mut client = subscriber(&cluster, number % 3, &device(number).manual(), "firmware");
+        let mut client = connect_subscriber(&cluster, number % 3, &device(number).manual(), "firmware");
         assert!(client.expect_publish().text() == image);
         client.disconnect();
         // After this, devices refer to a copy of the image that recovery finds only in the database, not in the
@@ -69,7 +69,7 @@ fn an_image_that_is_replicated_in_pieces_survives_a_crash() {
     let image: String = (0..800_000).map(|number| format!("{number:7}")).collect();
     cluster[0].v5("publisher").retain("firmware", &image, 1);
     let device = |node: usize| Connect::v5(&format!("device-{node}")).persistent();
-    let clients = [0, 1, 2].map(|node| subscriber(&cluster, node, &device(node).manual(), "firmware"));
+    let clients = [0, 1, 2].map(|node| connect_subscriber(&cluster, node, &device(node).manual(), "firmware"));
     for mut client in clients {
         assert!(client.expect_publish().text() == image);
     }
@@ -88,7 +88,7 @@ fn a_node_stays_ready_for_the_consumer_when_a_backlog_fills_all_disks() {
     let _disks = [0, 1, 2].map(|node| Disk::tmpfs(&cluster[node].data(), 160).unwrap_or_else(|why| missing(&why)));
     cluster = cluster.start_all();
     let consumer = Connect::v5("consumer").persistent();
-    leave_session(&cluster, 0, &consumer, "camera");
+    create_offline_session(&cluster, 0, &consumer, "camera");
     let is_blocked = |node| {
         let alerts = cluster.ctl_output(node, &["alerts"]).stdout;
         String::from_utf8_lossy(&alerts).contains("publishers_held_back")

@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::support::broker::{free_port, program};
 use crate::support::{Connect, ms, secs, wait_until};
-use crate::{subscriber, wait_payload};
+use crate::{connect_subscriber, wait_for_payload};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
@@ -15,10 +15,11 @@ const SECRET_FILE: &str = "secret_file = \"{folder}/secret\"";
 const CERTIFICATES: &str =
     "ca = \"{folder}/cluster-ca.pem\"\ncertificate = \"{folder}/localhost.pem\"\nkey = \"{folder}/localhost.key\"";
 const LOADED_LOG_LINE: &str = "loaded changed credential files";
-const UNKNOWN_SECRET: &str = "the peer uses a cluster secret that this node does not have: give every node the same";
+const UNKNOWN_SECRET_ERROR: &str =
+    "the peer uses a cluster secret that this node does not have: give every node the same";
 
 /// Prepares nodes that have the secret `OLD_SECRET`, without starting them.
-fn prepare(count: usize) -> Cluster {
+fn prepare_with_secret(count: usize) -> Cluster {
     let cluster = Cluster::prepare_with(count, &["store.shards=1"]);
     for node in 0..count {
         cluster[node].write("secret", OLD_SECRET);
@@ -95,8 +96,8 @@ fn assert_no_secret_is_shown(cluster: &Cluster) {
 
 #[test]
 fn the_secret_is_rotated_while_clients_stay_connected() {
-    let mut cluster = prepare(3).start_all();
-    let mut receiver = subscriber(&cluster, 2, &Connect::v5("receiver").persistent(), "steps");
+    let mut cluster = prepare_with_secret(3).start_all();
+    let mut receiver = connect_subscriber(&cluster, 2, &Connect::v5("receiver").persistent(), "steps");
     let mut sender = Connect::v5("sender").open(&cluster[0]);
     for (step, secrets) in
         [&[OLD_SECRET, NEW_SECRET][..], &[NEW_SECRET, OLD_SECRET], &[NEW_SECRET]].into_iter().enumerate()
@@ -105,12 +106,12 @@ fn the_secret_is_rotated_while_clients_stay_connected() {
             set_secrets(&cluster, node, secrets);
             let payload = format!("{step}.{node}");
             assert_eq!(sender.publish("steps", &payload, 1), 0);
-            wait_payload(&mut receiver, &payload);
+            wait_for_payload(&mut receiver, &payload);
         }
     }
     for node in 0..3 {
         let (log, alerts) = (cluster[node].log(), alerts(&cluster, node));
-        assert!(!log.contains("the peer does not have") && !log.contains(UNKNOWN_SECRET), "{log}");
+        assert!(!log.contains("the peer does not have") && !log.contains(UNKNOWN_SECRET_ERROR), "{log}");
         assert!(!log.contains("certificate") && !alerts.contains("certificate_expir"), "{log}\n{alerts}");
     }
     cluster.terminate(1);
@@ -120,13 +121,13 @@ fn the_secret_is_rotated_while_clients_stay_connected() {
 
 #[test]
 fn a_node_that_keeps_a_removed_secret_is_disconnected_until_it_has_the_new_one() {
-    let cluster = prepare(3).start_all();
+    let cluster = prepare_with_secret(3).start_all();
     set_secrets_together(&cluster, &[0, 1, 2], &[OLD_SECRET, NEW_SECRET]);
     set_secrets_together(&cluster, &[0, 1], &[NEW_SECRET, OLD_SECRET]);
     set_secrets_together(&cluster, &[0, 1], &[NEW_SECRET]);
-    cluster[0].wait_log(&["cannot connect to another node", UNKNOWN_SECRET]);
-    cluster[0].wait_log(&["rejected a connection on the cluster port", UNKNOWN_SECRET]);
-    wait_for_alert(&cluster, 0, &["node_refused", UNKNOWN_SECRET, "n3 does not answer"]);
+    cluster[0].wait_log(&["cannot connect to another node", UNKNOWN_SECRET_ERROR]);
+    cluster[0].wait_log(&["rejected a connection on the cluster port", UNKNOWN_SECRET_ERROR]);
+    wait_for_alert(&cluster, 0, &["node_refused", UNKNOWN_SECRET_ERROR, "n3 does not answer"]);
     wait_for_alert(&cluster, 2, &["node_refused", "the peer does not have the cluster secret that this node uses"]);
     assert_no_secret_is_shown(&cluster);
 
@@ -137,7 +138,7 @@ fn a_node_that_keeps_a_removed_secret_is_disconnected_until_it_has_the_new_one()
 
 #[test]
 fn an_invalid_file_leaves_the_previous_secret_in_use() {
-    let mut cluster = prepare(2).start_all();
+    let mut cluster = prepare_with_secret(2).start_all();
     cluster[0].write("secret", &NEW_SECRET[..20]);
     wait_for_alert(&cluster, 0, &["credentials_stale", "the secret in line 1 has 20 characters"]);
     assert!(cluster[0].reload().contains("not reloaded"));
@@ -148,20 +149,20 @@ fn an_invalid_file_leaves_the_previous_secret_in_use() {
 
 #[test]
 fn new_nodes_with_different_secrets_report_it_and_form_after_the_fix() {
-    let mut cluster = prepare(2);
+    let mut cluster = prepare_with_secret(2);
     cluster[1].write("secret", NEW_SECRET);
     cluster.launch_all();
     for node in 0..2 {
-        wait_for_alert(&cluster, node, &[UNKNOWN_SECRET, "cluster.secret_file or cluster.secret"]);
-        cluster[node].wait_log(&[UNKNOWN_SECRET]);
+        wait_for_alert(&cluster, node, &[UNKNOWN_SECRET_ERROR, "cluster.secret_file or cluster.secret"]);
+        cluster[node].wait_log(&[UNKNOWN_SECRET_ERROR]);
     }
     set_secrets(&cluster, 1, &[OLD_SECRET]);
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
 }
 
 #[test]
 fn a_node_with_a_secret_and_a_node_without_one_report_it() {
-    let mut cluster = prepare(2);
+    let mut cluster = prepare_with_secret(2);
     use_certificates(&cluster, &[1]);
     cluster.launch_all();
     for (node, cause) in [
@@ -179,17 +180,17 @@ fn a_node_with_a_secret_and_a_node_without_one_report_it() {
 
 #[test]
 fn a_cluster_moves_from_certificates_to_a_secret_with_a_reload() {
-    let cluster = prepare(3);
+    let cluster = prepare_with_secret(3);
     use_certificates(&cluster, &[0, 1, 2]);
     let mut cluster = cluster.start_all();
-    let mut receiver = subscriber(&cluster, 2, &Connect::v5("receiver").persistent(), "steps");
+    let mut receiver = connect_subscriber(&cluster, 2, &Connect::v5("receiver").persistent(), "steps");
     let mut sender = Connect::v5("sender").open(&cluster[0]);
     for node in 0..3 {
         set_security(&cluster, node, SECRET_FILE);
         let result = cluster[node].reload();
         assert!(result.contains("cluster.secret_file") && !result.contains("restart"), "{result}");
         assert_eq!(sender.publish("steps", node.to_string(), 1), 0);
-        wait_payload(&mut receiver, &node.to_string());
+        wait_for_payload(&mut receiver, &node.to_string());
     }
     for node in 0..3 {
         cluster.terminate(node);
@@ -199,9 +200,9 @@ fn a_cluster_moves_from_certificates_to_a_secret_with_a_reload() {
 
 #[test]
 fn a_node_finds_its_cluster_through_dns() {
-    let mut cluster = prepare(2);
+    let mut cluster = prepare_with_secret(2);
     for node in 0..2 {
-        let dns = format!("dns = \"localhost:{}\"\nmembers = {}\n# nodes =", cluster.advertised(0), node + 1);
+        let dns = format!("dns = \"localhost:{}\"\nmembers = {}\n# nodes =", cluster.advertised_port(0), node + 1);
         edit_config(&cluster, node, |config| config.replace("nodes =", &dns));
         cluster.start_again(node);
     }
@@ -212,7 +213,7 @@ fn a_node_finds_its_cluster_through_dns() {
 fn three_nodes_need_only_environment_variables() {
     const TOKEN: &str = "5be1f07c93ad4e62";
     let mut cluster = Cluster::prepare(3);
-    let addresses = [0, 1, 2].map(|node| format!("127.0.0.1:{}", cluster.advertised(node)));
+    let addresses = [0, 1, 2].map(|node| format!("127.0.0.1:{}", cluster.advertised_port(node)));
     let admin = [0, 1, 2].map(|_| format!("127.0.0.1:{}", free_port()));
     for node in 0..3 {
         let variables = [

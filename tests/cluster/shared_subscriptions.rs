@@ -2,10 +2,10 @@
 
 use crate::support::wire::PUBACK;
 use crate::support::{Client, Connect, V5, V311, WAIT_TIMEOUT, prop, wait_until};
-use crate::{Cluster, RetryingPublisher, payloads, receive, receive_each, subscriber};
+use crate::{Cluster, RetryingPublisher, connect_subscriber, count_payloads, count_payloads_per_client, read_payloads};
 use std::collections::BTreeMap;
 
-fn each_once(texts: impl IntoIterator<Item = String>) -> BTreeMap<String, usize> {
+fn counts_of_one_each(texts: impl IntoIterator<Item = String>) -> BTreeMap<String, usize> {
     texts.into_iter().map(|text| (text, 1)).collect()
 }
 
@@ -18,7 +18,7 @@ fn each_message_goes_to_one_member_at_any_node() {
             for version in [V311, V5] {
                 let connect = Connect::of(version, &format!("member {kept} {node} {version}"));
                 let connect = if kept { connect.persistent() } else { connect };
-                members.push(subscriber(&cluster, node, &connect, &format!("$share/group/s/{kept}")));
+                members.push(connect_subscriber(&cluster, node, &connect, &format!("$share/group/s/{kept}")));
             }
         }
         let mut wanted = Vec::new();
@@ -31,7 +31,7 @@ fn each_message_goes_to_one_member_at_any_node() {
             }
             client.disconnect();
         }
-        assert_eq!(receive(&mut members, wanted.len()), each_once(wanted), "kept: {kept}");
+        assert_eq!(count_payloads(&mut members, wanted.len()), counts_of_one_each(wanted), "kept: {kept}");
         members.into_iter().for_each(Client::disconnect);
     }
 }
@@ -41,14 +41,16 @@ fn unacknowledged_messages_go_to_a_member_at_another_node() {
     let cluster = Cluster::start(3);
     for (round, leaves) in ["by DISCONNECT", "without a word"].into_iter().enumerate() {
         let filter = format!("$share/group/l/{round}");
-        let mut unresponsive = subscriber(&cluster, 0, &Connect::v5(&format!("lazy {round}")).manual(), &filter);
-        let mut acknowledging = subscriber(&cluster, 1, &Connect::v5(&format!("keen {round}")), &filter);
+        let mut unresponsive =
+            connect_subscriber(&cluster, 0, &Connect::v5(&format!("lazy {round}")).manual(), &filter);
+        let mut acknowledging = connect_subscriber(&cluster, 1, &Connect::v5(&format!("keen {round}")), &filter);
         let wanted: Vec<String> = (0..60).map(|number| format!("{number} {leaves}")).collect();
         let mut client = cluster[2].v5("publishes");
         // At QoS 2 a message that was sent to one member must not go to another [MQTT-4.8.2-5].
         wanted.iter().for_each(|text| assert_eq!(client.publish(&format!("l/{round}"), text, 1), 0));
         client.disconnect();
-        let [first, held] = receive_each([&mut acknowledging, &mut unresponsive], wanted.len()).try_into().unwrap();
+        let [first, held] =
+            count_payloads_per_client([&mut acknowledging, &mut unresponsive], wanted.len()).try_into().unwrap();
         let held: usize = held.values().sum();
         println!("{leaves}: {} went to the one, {held} to the other", first.len());
         assert_eq!(first.len() + held, wanted.len(), "each to one of them");
@@ -61,7 +63,7 @@ fn unacknowledged_messages_go_to_a_member_at_another_node() {
         for _ in 0..held {
             *seen.entry(acknowledging.expect_publish().text()).or_default() += 1;
         }
-        assert_eq!(seen, each_once(wanted), "{leaves}");
+        assert_eq!(seen, counts_of_one_each(wanted), "{leaves}");
         acknowledging.disconnect();
     }
 }
@@ -70,30 +72,31 @@ fn unacknowledged_messages_go_to_a_member_at_another_node() {
 fn a_member_of_a_lost_node_gets_its_unacknowledged_messages_at_another() {
     let mut cluster = Cluster::start(3);
     let connect = |node: usize| Connect::v5(&format!("member {node}")).persistent();
-    let mut unresponsive = subscriber(&cluster, 0, &connect(0).manual(), "$share/group/t");
-    let mut acknowledging = subscriber(&cluster, 1, &connect(1), "$share/group/t");
+    let mut unresponsive = connect_subscriber(&cluster, 0, &connect(0).manual(), "$share/group/t");
+    let mut acknowledging = connect_subscriber(&cluster, 1, &connect(1), "$share/group/t");
     let mut retrying_publisher = RetryingPublisher::at(cluster.port(2), "pen");
     let wanted: Vec<String> = (0..60).map(|number| number.to_string()).collect();
     for (number, text) in wanted.iter().enumerate() {
         retrying_publisher.publish("t", text, 1 + number as u8 % 2);
     }
     // The member that does not acknowledge keeps its messages.
-    let [mut seen, held] = receive_each([&mut acknowledging, &mut unresponsive], wanted.len()).try_into().unwrap();
+    let [mut seen, held] =
+        count_payloads_per_client([&mut acknowledging, &mut unresponsive], wanted.len()).try_into().unwrap();
     assert!(!held.is_empty(), "it has some");
     cluster.kill(0);
     let mut unresponsive = cluster.connect_client(2, &connect(0));
     assert!(unresponsive.session_present);
-    for (text, count) in receive([&mut unresponsive, &mut acknowledging], held.len()) {
+    for (text, count) in count_payloads([&mut unresponsive, &mut acknowledging], held.len()) {
         *seen.entry(text).or_default() += count;
     }
-    assert_eq!(seen, each_once(wanted));
+    assert_eq!(seen, counts_of_one_each(wanted));
 }
 
 #[test]
 fn offline_members_only_get_messages_while_none_is_connected() {
     let cluster = Cluster::start(3);
     let connect = |node: usize| Connect::v5(&format!("member {node}")).persistent();
-    let open = |node: usize| subscriber(&cluster, node, &connect(node), "$share/group/t");
+    let open = |node: usize| connect_subscriber(&cluster, node, &connect(node), "$share/group/t");
     let (offline, mut here) = (open(0), open(1));
     offline.disconnect();
     // The node of the publisher knows that the member is disconnected.
@@ -107,28 +110,29 @@ fn offline_members_only_get_messages_while_none_is_connected() {
         texts
     };
     let texts = publish("one is there");
-    assert_eq!(payloads(&mut here, texts.len()), texts);
+    assert_eq!(read_payloads(&mut here, texts.len()), texts);
     here.disconnect();
     let texts = publish("none is there");
     let mut members: Vec<Client> =
         [2, 0].iter().zip([0, 1]).map(|(at, index)| connect(index).open(&cluster[*at])).collect();
     assert!(members.iter().all(|member| member.session_present));
-    assert_eq!(receive(&mut members, texts.len()), each_once(texts));
+    assert_eq!(count_payloads(&mut members, texts.len()), counts_of_one_each(texts));
     let texts = publish("both are there");
-    assert_eq!(receive(&mut members, texts.len()), each_once(texts));
+    assert_eq!(count_payloads(&mut members, texts.len()), counts_of_one_each(texts));
 }
 
 #[test]
 fn messages_are_spread_evenly_over_members_of_all_nodes() {
     let cluster = Cluster::start(3);
-    let open =
-        |node: usize, index: usize| subscriber(&cluster, node, &Connect::v5(&format!("{node} {index}")), "$share/g/t");
+    let open = |node: usize, index: usize| {
+        connect_subscriber(&cluster, node, &Connect::v5(&format!("{node} {index}")), "$share/g/t")
+    };
     let mut alone = open(0, 0);
     let mut many: Vec<Client> = (0..8).map(|index| open(1, index)).collect();
     let mut client = cluster[2].v5("publishes");
     let texts: Vec<String> = (0..90).map(|number| number.to_string()).collect();
     texts.iter().for_each(|text| assert_eq!(client.publish("t", text, 1), 0));
-    let received = receive_each(many.iter_mut().chain([&mut alone]), texts.len());
+    let received = count_payloads_per_client(many.iter_mut().chain([&mut alone]), texts.len());
     assert_eq!(received.iter().map(BTreeMap::len).collect::<Vec<_>>(), [10; 9]);
 }
 
@@ -148,25 +152,29 @@ fn a_message_that_no_member_on_one_node_can_receive_goes_to_another_node() {
         cluster[node].configure(&(config + "[access]\nrules = \"{folder}/rules\"\n"));
     }
     cluster.launch_all();
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
     let mut publishers: Vec<Client> = (0..3).map(|node| cluster[node].v5(&format!("publishes {node}"))).collect();
     for expiry in [0, 300] {
         let small = |id| Connect::v5(id).expiry(expiry).prop(prop::maximum_packet_size(200));
         let mut unsuitable = vec![
-            subscriber(&cluster, 0, &small("small"), "$share/g/#"),
-            subscriber(&cluster, 1, &Connect::v5("denied"), "$share/g/#"),
-            subscriber(&cluster, 2, &small("small too"), "$share/g/#"),
+            connect_subscriber(&cluster, 0, &small("small"), "$share/g/#"),
+            connect_subscriber(&cluster, 1, &Connect::v5("denied"), "$share/g/#"),
+            connect_subscriber(&cluster, 2, &small("small too"), "$share/g/#"),
         ];
-        let mut large = subscriber(&cluster, 2, &Connect::v5("large"), "$share/g/#");
+        let mut large = connect_subscriber(&cluster, 2, &Connect::v5("large"), "$share/g/#");
         let wanted: Vec<String> = (0..90).map(|number| format!("{number:<500}")).collect();
         for (number, text) in wanted.iter().enumerate() {
             assert_eq!(publishers[number / 30].publish("t", text, (number % 3) as u8), 0);
         }
-        assert_eq!(each_once(payloads(&mut large, wanted.len())), each_once(wanted), "expiry {expiry}");
+        assert_eq!(
+            counts_of_one_each(read_payloads(&mut large, wanted.len())),
+            counts_of_one_each(wanted),
+            "expiry {expiry}"
+        );
         large.disconnect();
         // A message that no member can receive must not circulate between the nodes forever.
         publishers.iter_mut().for_each(|publisher| assert_eq!(publisher.publish("t", "x".repeat(500), 0), 0));
-        assert_eq!(receive(&mut unsuitable, 0), each_once([]));
+        assert_eq!(count_payloads(&mut unsuitable, 0), counts_of_one_each([]));
         unsuitable.into_iter().for_each(|member| member.disconnect_with(0, &[prop::session_expiry(0)]));
     }
     assert!((0..3).all(|node| !cluster[node].log().contains("panicked")));
@@ -220,23 +228,23 @@ fn a_suspected_node_gets_only_the_messages_that_no_other_member_can_take() {
     }
     cluster.resume(2);
 
-    let received = receive([&mut suspected], expected.len());
+    let received = count_payloads([&mut suspected], expected.len());
     let received: BTreeMap<_, _> = received.iter().map(|(text, count)| (text.trim_end().to_owned(), *count)).collect();
-    assert_eq!(received, each_once(expected));
+    assert_eq!(received, counts_of_one_each(expected));
 }
 
 #[test]
 fn jobs_do_not_wait_behind_a_long_one_while_a_member_at_another_node_is_idle() {
     let cluster = Cluster::start(3);
-    let mut busy = subscriber(&cluster, 0, &Connect::v5("busy").receive_maximum(1).manual(), "$share/g/t");
-    let mut idle = subscriber(&cluster, 1, &Connect::v5("idle").receive_maximum(1), "$share/g/t");
+    let mut busy = connect_subscriber(&cluster, 0, &Connect::v5("busy").receive_maximum(1).manual(), "$share/g/t");
+    let mut idle = connect_subscriber(&cluster, 1, &Connect::v5("idle").receive_maximum(1), "$share/g/t");
     let mut publisher = cluster[2].v5("publishes");
     let mut jobs = publish_numbers(&mut publisher, 0..20);
     let mut got = vec![busy.expect_publish().text()];
-    got.extend(payloads(&mut idle, 19));
+    got.extend(read_payloads(&mut idle, 19));
     jobs.extend(publish_numbers(&mut publisher, 20..40));
-    got.extend(payloads(&mut idle, 20));
-    assert_eq!(each_once(got), each_once(jobs));
+    got.extend(read_payloads(&mut idle, 20));
+    assert_eq!(counts_of_one_each(got), counts_of_one_each(jobs));
 }
 
 #[test]
@@ -250,7 +258,7 @@ fn the_backlog_of_a_nodes_last_member_moves_in_order_despite_the_queue_limit() {
         };
         let mut leaver = open(0, "leaver", 15);
         let jobs = publish_numbers(&mut cluster[0].v5("publishes"), 0..25);
-        assert_eq!(payloads(&mut leaver, 15), jobs[..15]);
+        assert_eq!(read_payloads(&mut leaver, 15), jobs[..15]);
         let mut stays = open(1, "stays", 1);
         if stops {
             cluster.terminate(0);
@@ -274,11 +282,11 @@ fn the_backlog_of_a_nodes_last_member_moves_in_order_despite_the_queue_limit() {
 #[test]
 fn an_in_memory_backlog_reaches_a_persistent_member_that_joins_at_another_node() {
     let cluster = Cluster::with(3, &["session.queue_messages=20"]);
-    let _busy = subscriber(&cluster, 0, &Connect::v5("busy").receive_maximum(1).manual(), "$share/g/t");
+    let _busy = connect_subscriber(&cluster, 0, &Connect::v5("busy").receive_maximum(1).manual(), "$share/g/t");
     let mut publisher = cluster[0].v5("publishes");
     let jobs = publish_numbers(&mut publisher, 0..100).split_off(1);
-    let mut new = subscriber(&cluster, 1, &Connect::v5("new").persistent(), "$share/g/t");
-    assert_eq!(payloads(&mut new, jobs.len()), jobs);
+    let mut new = connect_subscriber(&cluster, 1, &Connect::v5("new").persistent(), "$share/g/t");
+    assert_eq!(read_payloads(&mut new, jobs.len()), jobs);
 }
 
 #[test]

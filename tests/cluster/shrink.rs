@@ -2,13 +2,13 @@
 
 use crate::Cluster;
 use crate::cluster::START_TIMEOUT;
-use crate::load::{Load, finish};
+use crate::load::{Load, finish_and_check};
 use crate::support::broker::{free_port, program};
 use crate::support::{Broker, wait_until};
 use serde_json::Value;
 use std::process::Command;
 
-fn names(status: &Value) -> Vec<&str> {
+fn sorted_node_names(status: &Value) -> Vec<&str> {
     let mut names: Vec<&str> =
         status["nodes"].as_array().unwrap().iter().filter_map(|node| node["name"].as_str()).collect();
     names.sort_unstable();
@@ -19,18 +19,18 @@ fn names(status: &Value) -> Vec<&str> {
 fn five_nodes_shrink_to_three_under_load() {
     let mut cluster = Cluster::with(5, &["cluster.drain_delay=0s"]);
     let load = Load::start(&cluster.ports(), 1);
-    load.wait_more();
-    assert_eq!(names(&cluster.ctl(0, &["cluster", "shrink", "3"])), ["n1", "n2", "n3"]);
+    load.wait_for_progress();
+    assert_eq!(sorted_node_names(&cluster.ctl(0, &["cluster", "shrink", "3"])), ["n1", "n2", "n3"]);
     wait_until("the removed nodes exit", START_TIMEOUT, || !cluster.is_running(3) && !cluster.is_running(4));
     cluster.wait_for_voters_on(3);
     cluster.kill(0);
-    load.wait_more();
-    finish(load, &cluster.ports()[1..3]);
+    load.wait_for_progress();
+    finish_and_check(load, &cluster.ports()[1..3]);
 
     // An upgrade of a broken cluster must not be blocked.
     cluster.kill(1);
     wait_until("the quorum is lost", START_TIMEOUT, || !cluster.is_ready(2));
-    assert_eq!(names(&cluster.ctl(2, &["cluster", "shrink", "3"])), ["n1", "n2", "n3"]);
+    assert_eq!(sorted_node_names(&cluster.ctl(2, &["cluster", "shrink", "3"])), ["n1", "n2", "n3"]);
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn shrinking_resumes_a_drain_and_removes_a_node_that_is_down() {
 
     assert!(cluster.ctl_output(0, &["cluster", "drain", "n4"]).status.success());
     cluster.kill(4);
-    assert_eq!(names(&cluster.ctl(0, &["cluster", "shrink", "3"])), ["n1", "n2", "n3"]);
+    assert_eq!(sorted_node_names(&cluster.ctl(0, &["cluster", "shrink", "3"])), ["n1", "n2", "n3"]);
     cluster.wait_for_voters_on(3);
 }
 
@@ -55,7 +55,7 @@ fn the_queried_node_is_removed_last() {
     assert_eq!(cluster.ctl_output(0, &["--node", "n9", "cluster", "shrink", "3"]).status.code(), Some(5));
     let output = cluster.ctl_output(4, &["cluster", "shrink", "3"]);
     assert!(output.status.success(), "{output:?}");
-    wait_until("three nodes remain", START_TIMEOUT, || names(&cluster.status(0)) == ["n1", "n2", "n3"]);
+    wait_until("three nodes remain", START_TIMEOUT, || sorted_node_names(&cluster.status(0)) == ["n1", "n2", "n3"]);
 }
 
 #[test]

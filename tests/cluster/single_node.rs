@@ -1,7 +1,7 @@
 //! A standalone broker becomes the first node of a cluster.
 
 use crate::support::{Connect, Publish};
-use crate::{Cluster, RetryingPublisher, leave_session, payloads};
+use crate::{Cluster, RetryingPublisher, create_offline_session, read_payloads};
 
 #[test]
 fn a_new_cluster_keeps_the_data_of_its_first_node() {
@@ -10,7 +10,7 @@ fn a_new_cluster_keeps_the_data_of_its_first_node() {
     cluster.start_again(1);
     let sessions = [Connect::v5("five").persistent(), Connect::v311("four").persistent()];
     for connect in &sessions {
-        leave_session(&cluster, 1, connect, "q/#");
+        create_offline_session(&cluster, 1, connect, "q/#");
     }
     let wanted: Vec<String> = (0..30).map(|number| number.to_string()).collect();
     {
@@ -31,11 +31,11 @@ fn a_new_cluster_keeps_the_data_of_its_first_node() {
     cluster.terminate(1);
     cluster.configure(1);
     cluster.launch_all();
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
     for node in 0..3 {
         let mut client = cluster[node].v5(&format!("reads {node}"));
         client.subscribe("kept/+", 1);
-        let mut kept = payloads(&mut client, 2);
+        let mut kept = read_payloads(&mut client, 2);
         kept.sort();
         assert_eq!(kept, ["one", "two"]);
     }
@@ -51,7 +51,7 @@ fn a_new_cluster_keeps_the_data_of_its_first_node() {
     for (connect, node) in sessions.iter().zip([0, 2]) {
         let mut client = connect.open(&cluster[node]);
         assert!(client.session_present);
-        assert_eq!(payloads(&mut client, wanted.len()), wanted);
+        assert_eq!(read_payloads(&mut client, wanted.len()), wanted);
         client.expect_payload("half way");
         client.expect_payload("of the cluster");
         client.expect_nothing();

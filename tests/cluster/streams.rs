@@ -16,9 +16,9 @@ use std::time::Instant;
 
 const KILLS: usize = 50;
 /// The QoS of each publisher.
-const PUBLISHERS: [u8; 6] = [1, 1, 1, 2, 2, 2];
+const PUBLISHER_QOS: [u8; 6] = [1, 1, 1, 2, 2, 2];
 /// The payload of the last message.
-const END: &str = "end";
+const END_PAYLOAD: &str = "end";
 
 /// An offset, a topic and a payload.
 type Entry = (u64, String, String);
@@ -34,7 +34,7 @@ fn topic_of(publisher: usize) -> String {
 }
 
 /// Publishes the numbers from 0 on. Returns how many were acknowledged, which is all that were sent.
-fn publish(publisher: usize, mut ports: Vec<u16>, progress: &Progress) -> u64 {
+fn run_publisher(publisher: usize, mut ports: Vec<u16>, progress: &Progress) -> u64 {
     let mut client = RetryingPublisher::among(ports.clone(), &format!("publisher {publisher}"));
     let mut count = 0;
     while !progress.must_stop.load(Ordering::Relaxed) {
@@ -43,7 +43,7 @@ fn publish(publisher: usize, mut ports: Vec<u16>, progress: &Progress) -> u64 {
             ports.rotate_left(1 + publisher % 2);
             client.switch_ports(ports.clone());
         }
-        client.publish(&topic_of(publisher), &count.to_string(), PUBLISHERS[publisher]);
+        client.publish(&topic_of(publisher), &count.to_string(), PUBLISHER_QOS[publisher]);
         progress.acknowledged.fetch_add(1, Ordering::Relaxed);
         count += 1;
     }
@@ -64,7 +64,7 @@ struct Reader {
     received: Vec<Entry>,
     /// The packet identifiers that wait for PUBREL.
     unreleased: BTreeSet<u16>,
-    subacks: usize,
+    suback_count: usize,
 }
 
 impl Reader {
@@ -72,13 +72,13 @@ impl Reader {
     fn run(ports: &[u16], mut random: Random) -> Self {
         let (mut reader, connect) = (Self::default(), Connect::v5("reader").persistent().manual());
         let mut last_arrival = Instant::now();
-        while reader.received.last().is_none_or(|(_, _, payload)| payload != END) {
+        while reader.received.last().is_none_or(|(_, _, payload)| payload != END_PAYLOAD) {
             assert!(last_arrival.elapsed() < START_TIMEOUT, "nothing arrives after {:?}", reader.received.last());
             let Some(mut client) = connect.try_open(ports[random.below(3) as usize], secs(5)) else {
                 thread::sleep(ms(20));
                 continue;
             };
-            assert!(client.session_present || reader.subacks == 0, "the reader's session is lost");
+            assert!(client.session_present || reader.suback_count == 0, "the reader's session is lost");
             client.send_subscribe(&[("$stream/plant", 2)], &[]);
             let (before, leaves_at) = (reader.received.len(), Instant::now() + ms(200 + random.below(1_500)));
             while Instant::now() < leaves_at && reader.handle_next(&mut client) {}
@@ -105,7 +105,7 @@ impl Reader {
             }
             Read::Packet(Packet::Suback { codes, .. }) => {
                 assert_eq!(codes, [2]);
-                self.subacks += 1;
+                self.suback_count += 1;
                 true
             }
             Read::Packet(Packet::Disconnect { .. }) | Read::Closed => false,
@@ -115,7 +115,7 @@ impl Reader {
 }
 
 /// The whole stream, as soon as this node has its last message.
-fn history(node: &Broker) -> Vec<Entry> {
+fn read_whole_stream(node: &Broker) -> Vec<Entry> {
     let mut entries: Vec<Entry> = Vec::new();
     wait_until("the node has the last message", START_TIMEOUT, || {
         let output = node.ctl_command(&["history", "plant/#", "--format", "jsonl"]).output().unwrap();
@@ -125,7 +125,7 @@ fn history(node: &Broker) -> Vec<Entry> {
             (item["offset"].as_u64().unwrap(), topic, payload)
         };
         entries = String::from_utf8(output.stdout).unwrap().lines().map(entry).collect();
-        entries.last().is_some_and(|(_, _, payload)| payload == END)
+        entries.last().is_some_and(|(_, _, payload)| payload == END_PAYLOAD)
     });
     entries
 }
@@ -157,9 +157,9 @@ fn every_node_a_backup_and_a_reader_have_the_same_stream_after_fifty_kills() {
     // Scoped threads would keep a failed test from ending.
     let spawn_publisher = |publisher| {
         let (ports, progress) = (cluster.ports(), Arc::clone(&progress));
-        thread::spawn(move || publish(publisher, ports, &progress))
+        thread::spawn(move || run_publisher(publisher, ports, &progress))
     };
-    let publishers: Vec<_> = (0..PUBLISHERS.len()).map(spawn_publisher).collect();
+    let publishers: Vec<_> = (0..PUBLISHER_QOS.len()).map(spawn_publisher).collect();
     let (ports, reader_random) = (cluster.ports(), Random(random.next()));
     let reader = thread::spawn(move || Reader::run(&ports, reader_random));
     let wait_for_more = |count| {
@@ -181,17 +181,17 @@ fn every_node_a_backup_and_a_reader_have_the_same_stream_after_fifty_kills() {
     }
     progress.must_stop.store(true, Ordering::Relaxed);
     let counts: Vec<u64> = publishers.into_iter().map(|publisher| publisher.join().unwrap()).collect();
-    RetryingPublisher::among(cluster.ports(), "last").publish("plant/end", END, 2);
+    RetryingPublisher::among(cluster.ports(), "last").publish("plant/end", END_PAYLOAD, 2);
     let reader = reader.join().unwrap();
 
-    let stream = history(&cluster[0]);
-    println!("{} entries, {counts:?} acknowledged, {} SUBACKs", stream.len(), reader.subacks);
+    let stream = read_whole_stream(&cluster[0]);
+    println!("{} entries, {counts:?} acknowledged, {} SUBACKs", stream.len(), reader.suback_count);
     assert!(stream.iter().map(|(offset, ..)| *offset).eq(1..=stream.len() as u64), "the offsets have a gap");
     for (publisher, count) in counts.into_iter().enumerate() {
         let topic = topic_of(publisher);
         let own = stream.iter().filter(|(_, found, _)| *found == topic);
         let mut numbers: Vec<u64> = own.map(|(_, _, payload)| payload.parse().unwrap()).collect();
-        if PUBLISHERS[publisher] == 1 {
+        if PUBLISHER_QOS[publisher] == 1 {
             let mut seen = BTreeSet::new();
             numbers.retain(|number| seen.insert(*number));
         }
@@ -199,9 +199,9 @@ fn every_node_a_backup_and_a_reader_have_the_same_stream_after_fifty_kills() {
         assert_same(&topic, &numbers, &Vec::from_iter(0..count));
     }
     for node in 1..3 {
-        assert_same(&format!("node {node}"), &history(&cluster[node]), &stream);
+        assert_same(&format!("node {node}"), &read_whole_stream(&cluster[node]), &stream);
     }
-    assert_same("the restored backup", &history(&restore_backup(&cluster, node)), &stream);
+    assert_same("the restored backup", &read_whole_stream(&restore_backup(&cluster, node)), &stream);
     assert_same("the reader", &reader.received, &stream);
-    assert!(reader.subacks > 3, "the reader has hardly moved");
+    assert!(reader.suback_count > 3, "the reader has hardly moved");
 }

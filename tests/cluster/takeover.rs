@@ -4,7 +4,7 @@ use crate::checker::{self, Delivery, History, Reader, Stream, Verdict};
 use crate::support::persist::{Publisher, Subscriber};
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Client, Connect, Packet, Publish, V5, ms, secs};
-use crate::{Cluster, leave_session, subscriber};
+use crate::{Cluster, connect_subscriber, create_offline_session};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 #[test]
@@ -20,7 +20,7 @@ fn a_takeover_at_another_node_resumes_the_session() {
         ("not clean, no expiry", Connect::v5("not clean, no expiry").clean(false), false),
     ];
     for (name, connect, resumes) in kinds {
-        let mut old = subscriber(&cluster, 0, &connect, &format!("t/{name}"));
+        let mut old = connect_subscriber(&cluster, 0, &connect, &format!("t/{name}"));
         assert!(!old.session_present, "{name}");
         for node in [1, 2, 0, 2] {
             let mut new = connect.open(&cluster[node]);
@@ -44,7 +44,7 @@ fn a_takeover_at_another_node_resumes_the_session() {
 fn a_clean_start_deletes_the_session_at_every_node() {
     let cluster = Cluster::start(3);
     let connect = Connect::v5("theirs").persistent();
-    leave_session(&cluster, 0, &connect, "t");
+    create_offline_session(&cluster, 0, &connect, "t");
     cluster[1].v5("publishes").publish("t", "queued", 1);
     let clean = connect.clone().clean(true).expiry(0).open(&cluster[1]);
     assert!(!clean.session_present);
@@ -61,7 +61,7 @@ fn a_clean_start_deletes_the_session_at_every_node() {
 fn an_expired_session_is_deleted_at_every_node() {
     let cluster = Cluster::start(3);
     let connect = Connect::v5("short").clean(false).expiry(1);
-    leave_session(&cluster, 0, &connect, "t");
+    create_offline_session(&cluster, 0, &connect, "t");
     crate::support::wait_until("the session has expired", crate::WAIT_TIMEOUT, || {
         let mut client = cluster[1].v5("publishes");
         let code = client.publish("t", "anybody?", 1);
@@ -87,7 +87,7 @@ fn next_packets(client: &mut Client, count: usize) -> Vec<String> {
 fn messages_in_flight_to_a_client_continue_at_another_node() {
     let cluster = Cluster::start(3);
     let connect = Connect::v5("theirs").persistent().manual();
-    let mut old = subscriber(&cluster, 0, &connect, "t/#");
+    let mut old = connect_subscriber(&cluster, 0, &connect, "t/#");
     let mut retrying_publisher = cluster[1].v5("publishes");
     for number in 0..6 {
         retrying_publisher.publish("t/1", format!("one {number}"), 1);
@@ -138,7 +138,7 @@ fn messages_in_flight_to_a_client_continue_at_another_node() {
 #[test]
 fn messages_in_flight_from_a_client_continue_at_another_node() {
     let cluster = Cluster::start(3);
-    let mut reader = subscriber(&cluster, 1, &Connect::v5("reads").persistent(), "t");
+    let mut reader = connect_subscriber(&cluster, 1, &Connect::v5("reads").persistent(), "t");
     let connect = Connect::v5("theirs").persistent().manual();
     let mut old = connect.open(&cluster[0]);
     for number in 1..=4 {
@@ -164,7 +164,7 @@ fn messages_in_flight_from_a_client_continue_at_another_node() {
         new.ack(PUBREL, number);
         assert_eq!(new.wait_ack(PUBCOMP, number), 0);
     }
-    assert_eq!(crate::payloads(&mut reader, 8), ["1", "2", "3", "4", "1", "2", "3", "4"]);
+    assert_eq!(crate::read_payloads(&mut reader, 8), ["1", "2", "3", "4", "1", "2", "3", "4"]);
     reader.expect_nothing();
 }
 

@@ -4,7 +4,7 @@
 //! that binary to the one under test.
 
 use crate::Cluster;
-use crate::load::{Load, finish};
+use crate::load::{Load, finish_and_check};
 use crate::support::burst::offline_subscriber;
 use std::process::Command;
 
@@ -30,7 +30,7 @@ fn an_upgrade_is_rolled_back_with_the_backup_from_before_it() {
     let reader = offline_subscriber(&cluster[0], "reader", "rollback/#");
     assert_eq!(cluster[1].v5("writer").publish("rollback/queued", "before the upgrade", 1), 0);
     let backup = cluster[1].scratch().join("backup");
-    run(Command::new(&old).args(["ctl", "--data"]).arg(cluster[1].data()).arg("backup").arg(&backup));
+    run_successfully(Command::new(&old).args(["ctl", "--data"]).arg(cluster[1].data()).arg("backup").arg(&backup));
 
     rolling_restart(&mut cluster);
     cluster.terminate_together(&[0, 1, 2]);
@@ -41,9 +41,9 @@ fn an_upgrade_is_rolled_back_with_the_backup_from_before_it() {
     assert!(!refusal.status.success() && log.contains("newer"), "{log}");
 
     for node in 0..3 {
-        run(Command::new(&old).args(["store", "quarantine", "--yes", "--data"]).arg(cluster[node].data()));
+        run_successfully(Command::new(&old).args(["store", "quarantine", "--yes", "--data"]).arg(cluster[node].data()));
     }
-    run(Command::new(&old).args(["store", "restore"]).arg(&backup).arg("--data").arg(cluster[0].data()));
+    run_successfully(Command::new(&old).args(["store", "restore"]).arg(&backup).arg("--data").arg(cluster[0].data()));
     let cluster = cluster.start_all();
     let mut reader = cluster.connect_client(2, &reader);
     assert!(reader.resumed());
@@ -55,7 +55,7 @@ fn old_program() -> String {
 }
 
 #[track_caller]
-fn run(command: &mut Command) {
+fn run_successfully(command: &mut Command) {
     let output = command.output().expect("run a command");
     assert!(output.status.success(), "{command:?}: {output:?}");
 }
@@ -63,13 +63,13 @@ fn run(command: &mut Command) {
 /// Restarts each node with the program under test, and checks that no acknowledged message is lost.
 fn rolling_restart(cluster: &mut Cluster) {
     let load = Load::start(&cluster.ports(), 1);
-    load.wait_more();
+    load.wait_for_progress();
     cluster.set_program(None);
     for node in 0..cluster.count() {
         cluster.terminate(node);
-        load.wait_more();
+        load.wait_for_progress();
         cluster.start_again(node);
-        load.wait_more();
+        load.wait_for_progress();
     }
-    finish(load, &cluster.ports());
+    finish_and_check(load, &cluster.ports());
 }

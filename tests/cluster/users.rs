@@ -12,14 +12,14 @@ const REQUEST_TOPIC: &str = "$CONTROL/dynamic-security/v1";
 const REQUEST_COUNT: usize = 500;
 
 /// Creates the first administrator through this node.
-fn initialize(cluster: &Cluster, node: usize) {
+fn create_first_administrator(cluster: &Cluster, node: usize) {
     cluster[node].write("password", "first\n");
     let file = cluster[node].scratch().join("password");
     let done = cluster.ctl(node, &["user", "init", "admin", "--password-file", file.to_str().unwrap()]);
     assert_eq!(done["on"], true, "{done}");
 }
 
-fn administrator(cluster: &Cluster, node: usize) -> Client {
+fn connect_administrator(cluster: &Cluster, node: usize) -> Client {
     let name = format!("admin-{node}");
     let mut admin = cluster.connect_client(node, &Connect::v5(&name).user("admin", Some(b"first")));
     assert!(admin.subscribe(&format!("{REQUEST_TOPIC}/response"), 0) < 0x80);
@@ -52,7 +52,7 @@ fn token_clients_of_other_nodes_keep_their_access() {
     };
     let mut reader = connect(1, "lee");
     assert_eq!(reader.subscribe("t", 1), 1);
-    initialize(&cluster, 0);
+    create_first_administrator(&cluster, 0);
     assert!(connect(2, "kim").publish("t", "after", 1) < 0x80);
     reader.expect_payload("after");
 }
@@ -60,8 +60,8 @@ fn token_clients_of_other_nodes_keep_their_access() {
 #[test]
 fn acknowledged_changes_are_atomic_and_reach_all_nodes() {
     let mut cluster = Cluster::start(3);
-    initialize(&cluster, 0);
-    let mut admin = administrator(&cluster, 0);
+    create_first_administrator(&cluster, 0);
+    let mut admin = connect_administrator(&cluster, 0);
     let (mut acknowledged, mut refused) = (BTreeSet::new(), 0);
     for number in 0..REQUEST_COUNT {
         // Kill each of the other nodes once, so that the leader either dies or loses a follower.
@@ -86,7 +86,7 @@ fn acknowledged_changes_are_atomic_and_reach_all_nodes() {
     }
     assert!(refused < REQUEST_COUNT / 10, "{refused} of {REQUEST_COUNT} were not done in time");
     cluster.start_again(2);
-    let mut admins: Vec<Client> = (0..3).map(|node| administrator(&cluster, node)).collect();
+    let mut admins: Vec<Client> = (0..3).map(|node| connect_administrator(&cluster, node)).collect();
     let mut all = Vec::new();
     wait_until("all nodes know the same", WAIT_TIMEOUT, || {
         all = admins.iter_mut().map(user_and_role_names).collect();
@@ -103,11 +103,11 @@ fn a_new_cluster_keeps_the_users_of_its_first_node() {
     cluster.configure_standalone(1);
     cluster.start_again(1);
     wait_until("the node's admin API is open", WAIT_TIMEOUT, || !cluster.ctl(1, &["user", "list"]).is_null());
-    initialize(&cluster, 1);
+    create_first_administrator(&cluster, 1);
     cluster.terminate(1);
     cluster.configure(1);
     cluster.launch_all();
-    cluster.wait_all();
+    cluster.wait_until_all_serving();
     for node in 0..3 {
         wait_until("the administrator comes in", WAIT_TIMEOUT, || {
             let login = Connect::v5("c").user("admin", Some(b"first"));
@@ -120,8 +120,8 @@ fn a_new_cluster_keeps_the_users_of_its_first_node() {
 #[test]
 fn a_change_ends_connections_at_every_node_within_a_second() {
     let cluster = Cluster::start(3);
-    initialize(&cluster, 0);
-    let mut admin = administrator(&cluster, 0);
+    create_first_administrator(&cluster, 0);
+    let mut admin = connect_administrator(&cluster, 0);
     let users: Vec<Value> = (0..3)
         .map(|node| json!({"command": "createClient", "username": format!("u{node}"), "password": "p"}))
         .collect();
@@ -150,61 +150,61 @@ fn a_change_ends_connections_at_every_node_within_a_second() {
 /// `device` may subscribe to them.
 fn start_with_users() -> (Cluster, Client) {
     let cluster = Cluster::start(3);
-    initialize(&cluster, 0);
-    let mut admin = administrator(&cluster, 0);
+    create_first_administrator(&cluster, 0);
+    let mut admin = connect_administrator(&cluster, 0);
     for (name, kind) in [("sender", "publishClientSend"), ("device", "subscribePattern")] {
         let role = json!({"command": "createRole", "rolename": name, "acls": [{"acltype": kind, "topic": "#", "allow": true}]});
         let user = json!({"command": "createClient", "username": name, "password": "p", "roles": [{"rolename": name}]});
-        change(&mut admin, &json!([role, user]));
+        apply_commands(&mut admin, &json!([role, user]));
     }
     (cluster, admin)
 }
 
 #[track_caller]
-fn change(admin: &mut Client, commands: &Value) {
+fn apply_commands(admin: &mut Client, commands: &Value) {
     let answers = send_commands(admin, commands);
     assert!(answers.iter().all(|one| one["error"].is_null()), "{answers:?}");
 }
 
-fn login(name: &str) -> Connect {
+fn password_login(name: &str) -> Connect {
     Connect::v5(name).user(name, Some(b"p"))
 }
 
 /// A node that can be paused briefly: neither the first node nor the leader of the control group.
-fn follower(cluster: &Cluster) -> usize {
+fn pick_follower(cluster: &Cluster) -> usize {
     if cluster.leader(0) == Some(1) { 2 } else { 1 }
 }
 
 #[test]
 fn a_permission_change_applies_on_every_node_once_acknowledged() {
     let (mut cluster, mut admin) = start_with_users();
-    let mut device = cluster.connect_client(0, &login("device").persistent());
+    let mut device = cluster.connect_client(0, &password_login("device").persistent());
     assert_eq!(device.subscribe("t", 1), 1);
     device.disconnect();
     let sender = |node| cluster.connect_client(node, &Connect::v5("").user("sender", Some(b"p")));
     let mut senders = [sender(1), sender(2)];
     for round in 0..30 {
         for (command, code) in [("disableClient", 0x10), ("enableClient", 0)] {
-            change(&mut admin, &json!([{"command": command, "username": "device"}]));
+            apply_commands(&mut admin, &json!([{"command": command, "username": "device"}]));
             assert_eq!(senders[round % 2].publish("t", round.to_string(), 1), code, "{command} {round}");
         }
     }
     cluster.kill(0);
-    let mut device = cluster.connect_client(1, &login("device").persistent());
+    let mut device = cluster.connect_client(1, &password_login("device").persistent());
     (0..30).for_each(|round| drop(device.expect_payload(round.to_string())));
 }
 
 #[test]
 fn a_resumed_node_does_not_use_stale_credentials_or_permissions() {
     let (cluster, mut admin) = start_with_users();
-    let paused = follower(&cluster);
-    change(
+    let paused = pick_follower(&cluster);
+    apply_commands(
         &mut admin,
         &json!([{"command": "createClient", "username": "eve", "password": "p", "roles": [{"rolename": "admin"}]}]),
     );
-    let mut eve = cluster.connect_client(paused, &login("eve"));
+    let mut eve = cluster.connect_client(paused, &password_login("eve"));
     // This login puts the password into the node's cache.
-    cluster.connect_client(paused, &login("device")).disconnect();
+    cluster.connect_client(paused, &password_login("device")).disconnect();
     cluster.pause(paused);
     let withdrawal = json!([
         {"command": "disableClient", "username": "eve"},
@@ -217,15 +217,15 @@ fn a_resumed_node_does_not_use_stale_credentials_or_permissions() {
     assert_eq!(device.subscribe("#", 1), 1);
     let enable = json!({"commands": [{"command": "enableClient", "username": "eve"}]});
     eve.send_publish(Publish::new(REQUEST_TOPIC, enable.to_string()));
-    let mut intruder = login("device").will(Will::new("will", "gone")).send_to(&cluster[paused]);
+    let mut intruder = password_login("device").will(Will::new("will", "gone")).send_to(&cluster[paused]);
     cluster.resume(paused);
     let answer = intruder.recv();
     assert!(matches!(answer, Packet::Connack { code: 0x80.., .. }), "{answer:?}");
     eve.expect_closed();
     device.ping();
     // This change is ordered after everything that the paused node has proposed.
-    let mut there = administrator(&cluster, paused);
-    change(&mut there, &json!([{"command": "createRole", "rolename": "behind"}]));
+    let mut there = connect_administrator(&cluster, paused);
+    apply_commands(&mut there, &json!([{"command": "createRole", "rolename": "behind"}]));
     assert_eq!(
         send_commands(&mut there, &json!([{"command": "getClient", "username": "eve"}]))[0]["data"]["client"]["disabled"],
         true
@@ -269,10 +269,10 @@ fn a_bridge_has_the_permissions_of_its_new_user_on_every_node() {
             cluster.add_bridge(node, remote.port(), r#"["t out 1"]"#, &format!("local_user = \"{user}\"\n"));
         }
         assert!(!cluster.ctl(0, &["reload", "--all"]).is_null());
-        cluster.wait_bridge(&[0, 1, 2]);
+        cluster.wait_for_bridge_owner(&[0, 1, 2]);
     }
     for node in 0..3 {
-        let mut sender = cluster.connect_client(node, &login("sender"));
+        let mut sender = cluster.connect_client(node, &password_login("sender"));
         wait_until("the node routes to the bridge", WAIT_TIMEOUT, || sender.publish("t", node.to_string(), 1) == 0);
         remote_subscriber.expect_payload(node.to_string());
     }

@@ -2,12 +2,12 @@
 
 use crate::cluster::Cluster;
 use crate::support::{Connect, ms, secs, wait_until};
-use crate::{is_accepted, leave_session, payloads};
+use crate::{create_offline_session, is_publish_acknowledged, read_payloads};
 use serde_json::Value;
 use std::time::Duration;
 
 /// The time limit for replacing a voter. The replacement starts only after a node has been down for ten seconds.
-const MOVE_TIMEOUT: Duration = secs(40);
+const VOTER_CHANGE_TIMEOUT: Duration = secs(40);
 
 fn node_index(node: &Value) -> usize {
     let name = node["name"].as_str().expect("a name");
@@ -15,17 +15,17 @@ fn node_index(node: &Value) -> usize {
 }
 
 /// The nodes that vote in all shards, and the remaining nodes, according to node `asked`.
-fn voters(cluster: &Cluster, asked: usize) -> (Vec<usize>, Vec<usize>) {
+fn voters_and_non_voters(cluster: &Cluster, asked: usize) -> (Vec<usize>, Vec<usize>) {
     let status = cluster.status(asked);
     let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
     let (voters, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node["votes"] == status["shards"]);
     (voters.into_iter().map(node_index).collect(), others.into_iter().map(node_index).collect())
 }
 
-/// Like [`voters`], but waits until `count` nodes vote. A new cluster starts with one voter.
-fn formed_voters(cluster: &Cluster, count: usize) -> (Vec<usize>, Vec<usize>) {
-    wait_until("the nodes vote", MOVE_TIMEOUT, || voters(cluster, 0).0.len() == count);
-    voters(cluster, 0)
+/// Like [`voters_and_non_voters`], but waits until `count` nodes vote. A new cluster starts with one voter.
+fn wait_for_voter_count(cluster: &Cluster, count: usize) -> (Vec<usize>, Vec<usize>) {
+    wait_until("the nodes vote", VOTER_CHANGE_TIMEOUT, || voters_and_non_voters(cluster, 0).0.len() == count);
+    voters_and_non_voters(cluster, 0)
 }
 
 /// Kills these nodes at once. The others must then serve sessions, queues and new messages.
@@ -34,14 +34,16 @@ fn kill_and_expect_service(cluster: &mut Cluster, lost: &[usize]) {
     let survivors: Vec<usize> =
         (0..cluster.count()).filter(|node| !lost.contains(node) && cluster.is_running(*node)).collect();
     let session = Connect::v5("kept").persistent();
-    leave_session(cluster, survivors[0], &session, "kept");
-    assert!(is_accepted(cluster.port(survivors[0]), "kept", secs(10)));
+    create_offline_session(cluster, survivors[0], &session, "kept");
+    assert!(is_publish_acknowledged(cluster.port(survivors[0]), "kept", secs(10)));
     lost.iter().for_each(|node| cluster.kill(*node));
     for node in &survivors {
-        wait_until("a message is acknowledged", secs(20), || is_accepted(cluster.port(*node), "new", secs(2)));
+        wait_until("a message is acknowledged", secs(20), || {
+            is_publish_acknowledged(cluster.port(*node), "new", secs(2))
+        });
     }
     let mut session = cluster.connect_client(survivors[1], &session);
-    assert_eq!(payloads(&mut session, 1), ["?"]);
+    assert_eq!(read_payloads(&mut session, 1), ["?"]);
     session.disconnect();
 }
 
@@ -51,7 +53,7 @@ fn a_cluster_tolerates_the_documented_number_of_node_failures() {
     for (nodes, losses) in [(3, 1), (4, 1), (5, 2)] {
         let mut cluster = Cluster::with(nodes, &["store.shards=1"]);
         // Losing voters is the worst case.
-        let (voters, _) = formed_voters(&cluster, losses * 2 + 1);
+        let (voters, _) = wait_for_voter_count(&cluster, losses * 2 + 1);
         kill_and_expect_service(&mut cluster, &voters[..losses]);
     }
 }
@@ -59,10 +61,10 @@ fn a_cluster_tolerates_the_documented_number_of_node_failures() {
 #[test]
 fn votes_move_away_from_a_node_that_stays_down() {
     let mut cluster = Cluster::with(4, &["store.shards=1"]);
-    let (before, spare) = formed_voters(&cluster, 3);
+    let (before, spare) = wait_for_voter_count(&cluster, 3);
     kill_and_expect_service(&mut cluster, &before[..1]);
-    wait_until("the fourth node votes", MOVE_TIMEOUT, || {
-        let (now, _) = voters(&cluster, spare[0]);
+    wait_until("the fourth node votes", VOTER_CHANGE_TIMEOUT, || {
+        let (now, _) = voters_and_non_voters(&cluster, spare[0]);
         now.len() == 3 && now.contains(&spare[0]) && !now.contains(&before[0])
     });
     kill_and_expect_service(&mut cluster, &before[1..2]);
@@ -112,9 +114,11 @@ fn a_voter_change_completes_although_its_leader_dies() {
 #[test]
 fn a_drain_gives_no_group_to_a_node_that_has_just_died() {
     let mut cluster = Cluster::with(3, &["store.shards=3"]);
-    formed_voters(&cluster, 3);
+    wait_for_voter_count(&cluster, 3);
     kill_and_expect_service(&mut cluster, &[0]);
     cluster.ctl(1, &["cluster", "drain", "n3"]);
-    wait_until("the node that is left has the votes", MOVE_TIMEOUT, || voters(&cluster, 1).0 == [1]);
-    wait_until("a message is acknowledged", secs(20), || is_accepted(cluster.port(1), "new", secs(2)));
+    wait_until("the node that is left has the votes", VOTER_CHANGE_TIMEOUT, || {
+        voters_and_non_voters(&cluster, 1).0 == [1]
+    });
+    wait_until("a message is acknowledged", secs(20), || is_publish_acknowledged(cluster.port(1), "new", secs(2)));
 }

@@ -2,7 +2,7 @@
 
 use crate::links::LinkMode;
 use crate::support::{Client, Connect, Packet, Read, Will, ms, secs, wait_until};
-use crate::{Cluster, WAIT_TIMEOUT, drain, subscriber};
+use crate::{Cluster, WAIT_TIMEOUT, connect_subscriber, count_payloads_until_idle};
 use std::collections::BTreeMap;
 
 /// Reads messages until all `wanted` payloads have arrived, and counts each payload in `seen`.
@@ -23,8 +23,10 @@ fn will(text: &str, qos: u8) -> Will {
 fn wills_of_a_lost_node_are_published_once_unless_the_client_returned_f53() {
     let mut cluster = Cluster::start(3);
     let kept = Connect::v5("kept").persistent();
-    let mut readers =
-        [subscriber(&cluster, 1, &Connect::v5("live"), "wills/#"), subscriber(&cluster, 2, &kept, "wills/#")];
+    let mut readers = [
+        connect_subscriber(&cluster, 1, &Connect::v5("live"), "wills/#"),
+        connect_subscriber(&cluster, 2, &kept, "wills/#"),
+    ];
     let delayed = |name: &str, delay| Connect::v5(name).expiry(300).will(will(name, 1).delay(delay));
     let clients = [
         Connect::v311("at once").will(will("at once", 1)),
@@ -55,7 +57,7 @@ fn wills_of_a_lost_node_are_published_once_unless_the_client_returned_f53() {
     // Nothing is published again when the node returns.
     cluster.start_again(0);
     for (reader, mut seen) in readers.iter_mut().zip(seen) {
-        for (text, count) in drain(reader, ms(500)) {
+        for (text, count) in count_payloads_until_idle(reader, ms(500)) {
             *seen.entry(text).or_default() += count;
         }
         let once: BTreeMap<String, usize> = wanted.iter().map(|text| ((*text).to_owned(), 1)).collect();
@@ -68,7 +70,7 @@ fn wills_of_a_lost_node_are_published_once_unless_the_client_returned_f53() {
 #[test]
 fn a_will_is_cancelled_by_disconnect_or_a_new_connection() {
     let cluster = Cluster::start(3);
-    let mut reader = subscriber(&cluster, 1, &Connect::v5("reads"), "wills/#");
+    let mut reader = connect_subscriber(&cluster, 1, &Connect::v5("reads"), "wills/#");
     let with_will = |name: &str, delay| Connect::v5(name).persistent().will(will(name, 1).delay(delay));
     with_will("goodbye", 0).open(&cluster[0]).disconnect();
     // A client loses its connection, and reconnects to another node within the will delay.
@@ -92,7 +94,7 @@ fn a_will_is_cancelled_by_disconnect_or_a_new_connection() {
 #[test]
 fn a_will_without_delay_is_published_after_a_takeover_at_another_node() {
     let cluster = Cluster::start(3);
-    let mut reader = subscriber(&cluster, 1, &Connect::v5("reads"), "wills/#");
+    let mut reader = connect_subscriber(&cluster, 1, &Connect::v5("reads"), "wills/#");
     for connect in [Connect::v5("five"), Connect::v311("four").persistent()] {
         let connect = connect.will(will("taken over", 1));
         let mut old = connect.open(&cluster[0]);
@@ -108,7 +110,7 @@ fn a_will_without_delay_is_published_after_a_takeover_at_another_node() {
 fn wills_of_an_isolated_node_are_published_at_most_once_f53() {
     let cluster = Cluster::with_links(3);
     let kept = Connect::v5("kept").persistent();
-    let mut reader = subscriber(&cluster, 1, &kept, "wills/#");
+    let mut reader = connect_subscriber(&cluster, 1, &kept, "wills/#");
     let cut: Vec<Client> = (0..6)
         .map(|number| {
             let name = format!("cut {number}");
@@ -124,9 +126,9 @@ fn wills_of_an_isolated_node_are_published_at_most_once_f53() {
         wait_until("the node is marked as down", WAIT_TIMEOUT, || {
             [1, 2].iter().any(|node| cluster[*node].log().contains("marked down"))
         });
-        cluster.heal();
+        cluster.restore_all_links();
         cluster.connect_client(0, &Connect::v5("probe")).disconnect();
-        for (text, count) in drain(&mut reader, secs(1)) {
+        for (text, count) in count_payloads_until_idle(&mut reader, secs(1)) {
             *seen.entry(text).or_default() += count;
         }
         assert!(seen.values().all(|count| *count == 1), "{seen:?}");

@@ -2,7 +2,7 @@
 
 use crate::cluster::START_TIMEOUT;
 use crate::support::{Broker, Connect, Packet, ms, wait_until};
-use crate::{Cluster, RetryingPublisher, expect_in_order, leave_session};
+use crate::{Cluster, RetryingPublisher, create_offline_session, expect_in_order};
 use serde_json::Value;
 use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ pub(crate) fn assign_roles(cluster: &Cluster) {
 }
 
 /// Starts the witness first, and waits until the servers lead all groups.
-pub(crate) fn start(mut cluster: Cluster) -> Cluster {
+pub(crate) fn start_witness_first(mut cluster: Cluster) -> Cluster {
     cluster.launch(WITNESS);
     wait_until("the witness waits", START_TIMEOUT, || cluster.status(WITNESS)["state"] == "waiting");
     SERVERS.into_iter().for_each(|node| cluster.launch(node));
@@ -30,13 +30,13 @@ pub(crate) fn start(mut cluster: Cluster) -> Cluster {
     cluster
 }
 
-fn two_servers() -> Cluster {
+fn start_two_servers_and_witness() -> Cluster {
     let cluster = Cluster::prepare(3);
     assign_roles(&cluster);
-    start(cluster)
+    start_witness_first(cluster)
 }
 
-fn witness_in(status: &Value) -> &Value {
+fn witness_entry_in(status: &Value) -> &Value {
     status["nodes"].as_array().into_iter().flatten().find(|node| node["name"] == "n3").unwrap_or(&Value::Null)
 }
 
@@ -44,7 +44,7 @@ fn witness_in(status: &Value) -> &Value {
 fn wait_until_a_server_leads(cluster: &Cluster, asked: usize) {
     wait_until("the witness votes in every group and leads none", START_TIMEOUT, || {
         let status = cluster.status(asked);
-        let witness = witness_in(&status);
+        let witness = witness_entry_in(&status);
         let is_led = status["control_leader"].is_string() && status["shards_without_leader"][0].is_null();
         is_led && witness["leads"] == 0 && witness["control"] == "voter" && witness["votes"] == status["shards"]
     });
@@ -57,10 +57,10 @@ fn ctl_text(node: &Broker, arguments: &[&str]) -> String {
 
 #[test]
 fn a_witness_redirects_clients_and_is_never_ready() {
-    let cluster = two_servers();
+    let cluster = start_two_servers_and_witness();
     for node in 0..3 {
         let status = cluster.status(node);
-        assert_eq!(status["witnesses"].as_array(), Some(&vec![witness_in(&status)["id"].clone()]), "{status}");
+        assert_eq!(status["witnesses"].as_array(), Some(&vec![witness_entry_in(&status)["id"].clone()]), "{status}");
         for command in [&["cluster", "status"][..], &["nodes"]] {
             let table = ctl_text(&cluster[node], command);
             assert_eq!(table.lines().filter(|line| line.ends_with(" witness")).count(), 1, "{table}");
@@ -83,11 +83,13 @@ fn a_witness_redirects_clients_and_is_never_ready() {
 /// With two active nodes, each group has one voter.
 #[test]
 fn a_drain_leaves_the_votes_and_the_clients_to_the_other_server() {
-    let cluster = two_servers();
+    let cluster = start_two_servers_and_witness();
     assert!(cluster.ctl_output(1, &["cluster", "drain", "n1", "--wait"]).status.success());
     wait_until("the other server is the only voter", START_TIMEOUT, || {
         let status = cluster.status(1);
-        status["shards_led"] == status["shards"] && witness_in(&status)["votes"] == 0 && cluster.leader(1) == Some(1)
+        status["shards_led"] == status["shards"]
+            && witness_entry_in(&status)["votes"] == 0
+            && cluster.leader(1) == Some(1)
     });
     let refused = ctl_text(&cluster[1], &["cluster", "drain", "n2"]);
     assert!(refused.contains("n2 is the last active node"), "{refused}");
@@ -98,16 +100,16 @@ fn a_witness_runs_no_bridge() {
     let (hub, cluster) = (Broker::start(), Cluster::prepare(3));
     assign_roles(&cluster);
     (0..3).for_each(|node| cluster.add_bridge(node, hub.port(), "['up/# out 1']", ""));
-    let mut cluster = start(cluster);
+    let mut cluster = start_witness_first(cluster);
     let mut reader = hub.v5("reader");
     reader.subscribe("up/#", 1);
     // If the witness were an ordinary node, the bridge would move to it in every second round.
     for round in 0..4 {
-        let owner = cluster.wait_bridge(&SERVERS);
+        let owner = cluster.wait_for_bridge_owner(&SERVERS);
         cluster.kill(owner);
-        assert_eq!(cluster.wait_bridge(&[1 - owner, WITNESS]), 1 - owner);
+        assert_eq!(cluster.wait_for_bridge_owner(&[1 - owner, WITNESS]), 1 - owner);
         RetryingPublisher::at(cluster.port(1 - owner), "sensor").publish("up/1", &round.to_string(), 1);
-        crate::wait_payload(&mut reader, &round.to_string());
+        crate::wait_for_payload(&mut reader, &round.to_string());
         cluster.start_again(owner);
     }
 }
@@ -115,9 +117,9 @@ fn a_witness_runs_no_bridge() {
 /// The witness has to lead here, because the returning server lacks the messages.
 #[test]
 fn messages_survive_on_the_witness_alone() {
-    let mut cluster = two_servers();
+    let mut cluster = start_two_servers_and_witness();
     let reader = Connect::v5("reader").persistent();
-    leave_session(&cluster, 0, &reader, "t");
+    create_offline_session(&cluster, 0, &reader, "t");
     cluster.kill(0);
     let sent: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
     let mut publisher = RetryingPublisher::at(cluster.port(1), "sensor");
@@ -150,8 +152,8 @@ fn median_latencies(cluster: &Cluster) -> [Duration; 2] {
 #[test]
 #[ignore = "a benchmark"]
 fn latency_with_a_slow_witness() {
-    let cluster = two_servers();
-    leave_session(&cluster, 0, &Connect::v5("reader").persistent(), "t");
+    let cluster = start_two_servers_and_witness();
+    create_offline_session(&cluster, 0, &Connect::v5("reader").persistent(), "t");
     for _ in 0..3 {
         let normal = median_latencies(&cluster);
         let (measuring, measured) = mpsc::sync_channel::<()>(0);

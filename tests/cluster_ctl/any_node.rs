@@ -1,26 +1,26 @@
 //! `nightjar ctl` on a node that does not own the client or bridge in question.
 
-use crate::nodes::{CLUSTER_TIMEOUT, Node, node, text, three};
+use crate::nodes::{CLUSTER_TIMEOUT, Node, node_entry, start_cluster, stdout_and_stderr};
 use crate::support::broker::{free_port, program};
 use crate::support::{Connect, wait_until};
 use serde_json::Value;
 use std::process::{Child, Command, Output};
 use tempfile::NamedTempFile;
 
-fn run(node: &Node, command: &str) -> Output {
+fn run_ctl(node: &Node, command: &str) -> Output {
     node.run(&["ctl"].into_iter().chain(command.split(' ')).collect::<Vec<_>>())
 }
 
 #[track_caller]
 fn ctl(node: &Node, command: &str) -> String {
-    let output = run(node, command);
-    assert!(output.status.success(), "{command}: {}", text(&output));
-    text(&output)
+    let output = run_ctl(node, command);
+    assert!(output.status.success(), "{command}: {}", stdout_and_stderr(&output));
+    stdout_and_stderr(&output)
 }
 
 /// Runs a `ctl --json` command, and parses its output. Any text on standard error fails the test.
 #[track_caller]
-fn json(node: &Node, command: &str) -> Value {
+fn ctl_json(node: &Node, command: &str) -> Value {
     serde_json::from_str(&ctl(node, &format!("--json {command}"))).unwrap()
 }
 
@@ -67,7 +67,7 @@ impl Drop for Trace {
 
 #[test]
 fn a_trace_follows_a_client_across_nodes() {
-    let [one, two, mut three] = three();
+    let [one, two, mut three] = start_cluster();
     let (all, only) = (Trace::start(&one, "--client a&b"), Trace::start(&one, "--client a&b --node n2 --json"));
     all.wait_line(&["tracing on node n2"]);
     all.wait_line(&["tracing on node n3"]);
@@ -89,9 +89,9 @@ fn a_trace_follows_a_client_across_nodes() {
         ("--node n4", 5, "n2"),
         ("--json", 0, "node n1 only"),
     ] {
-        let output = run(&one, &format!("trace --client a --for 1s {option}"));
-        assert_eq!(output.status.code(), Some(code), "{option}: {}", text(&output));
-        assert_line(&text(&output), &[expected]);
+        let output = run_ctl(&one, &format!("trace --client a --for 1s {option}"));
+        assert_eq!(output.status.code(), Some(code), "{option}: {}", stdout_and_stderr(&output));
+        assert_line(&stdout_and_stderr(&output), &[expected]);
     }
     three.launch();
     wait_until("the trace resumes", CLUSTER_TIMEOUT, || all.output().matches("note: tracing on node n3").count() > 1);
@@ -99,25 +99,25 @@ fn a_trace_follows_a_client_across_nodes() {
 
 #[test]
 fn every_node_shows_a_bridge_as_its_owner_sees_it() {
-    let nodes = three();
+    let nodes = start_cluster();
     ctl(&nodes[0], &format!("bridge add hub --address mqtt://127.0.0.1:{} --topic a", free_port()));
     for node in &nodes {
         wait_until("the error is listed", CLUSTER_TIMEOUT, || ctl(node, "bridge").contains("refused"));
     }
-    let status = json(&nodes[0], "bridge show hub --all");
+    let status = ctl_json(&nodes[0], "bridge show hub --all");
     let owner = status["node"].as_str().unwrap();
     let other = nodes.iter().find(|node| node.name != owner).unwrap();
     assert_line(&ctl(other, "bridge"), &["hub", owner]);
     assert_line(&ctl(other, "bridge show hub"), &["last_error", "refused"]);
     assert_line(&ctl(other, &format!("bridge show hub --node {}", other.name)), &["runs on node", owner]);
-    assert_eq!(json(other, "bridge")[0]["state"], "elsewhere");
-    assert_eq!(json(other, "bridge list --all")[0]["node"], owner);
+    assert_eq!(ctl_json(other, "bridge")[0]["state"], "elsewhere");
+    assert_eq!(ctl_json(other, "bridge list --all")[0]["node"], owner);
     assert_line(&ctl(other, "bridge pause hub"), &["paused", owner]);
 }
 
 #[test]
 fn answers_name_the_nodes_that_they_cover() {
-    let [one, mut two, mut three] = three();
+    let [one, mut two, mut three] = start_cluster();
     for node in [&one, &two] {
         wait_until("the node is ready", CLUSTER_TIMEOUT, || node.run(&["health"]).status.success());
     }
@@ -130,18 +130,18 @@ fn answers_name_the_nodes_that_they_cover() {
     let config = two.data().with_file_name("nightjar.toml");
     std::fs::write(&config, std::fs::read_to_string(&config).unwrap() + "grace_period = \"20s\"\n").unwrap();
     assert_line(&ctl(&one, "reload --all"), &["node n2: cluster.grace_period takes effect after a restart"]);
-    assert_eq!(run(&one, "log get").stdout, b"info\n");
+    assert_eq!(run_ctl(&one, "log get").stdout, b"info\n");
     assert_line(&ctl(&one, "listeners"), &["n2", &two.mqtt_port.to_string()]);
-    assert_eq!(json(&one, "listeners").as_array().unwrap().len(), 1);
+    assert_eq!(ctl_json(&one, "listeners").as_array().unwrap().len(), 1);
 
     three.kill();
-    one.wait_status("n3 down", |seen| node(seen, "n3")["up"] == false);
+    one.wait_status("n3 down", |seen| node_entry(seen, "n3")["up"] == false);
     wait_until("leader and shards are readable", CLUSTER_TIMEOUT, || {
         let status = ctl(&one, "cluster status");
         has_line(&status, &["control_leader", " n"]) && has_line(&status, &["missing_replicas", "1 of 1 (shard 0)"])
     });
     assert_line(&ctl(&one, "listeners"), &["n3, which does not answer"]);
-    assert_eq!(run(&one, "bridge list --all").status.code(), Some(7));
+    assert_eq!(run_ctl(&one, "bridge list --all").status.code(), Some(7));
 
     two.kill();
     one.wait_status("no quorum", |seen| seen["has_quorum"] == false);
@@ -152,20 +152,20 @@ fn answers_name_the_nodes_that_they_cover() {
 
 #[test]
 fn a_change_that_fails_without_a_majority_is_not_applied_later() {
-    let mut nodes = three();
+    let mut nodes = start_cluster();
     let status = nodes[0].wait_status("a leader", |seen| seen["control_leader"].is_string());
-    nodes.sort_by_key(|candidate| node(&status, &candidate.name)["control"] != "leader");
+    nodes.sort_by_key(|candidate| node_entry(&status, &candidate.name)["control"] != "leader");
     let [leader, followers @ ..] = &mut nodes;
     followers.iter_mut().for_each(Node::kill);
-    assert_line(&text(&run(leader, "cluster drain n2")), &["no majority"]);
+    assert_line(&stdout_and_stderr(&run_ctl(leader, "cluster drain n2")), &["no majority"]);
     followers.iter_mut().for_each(Node::launch);
     followers[0].client(&Connect::v5("client")).ping();
-    assert_eq!(node(&followers[0].status(), "n2")["stage"], "active");
+    assert_eq!(node_entry(&followers[0].status(), "n2")["stage"], "active");
 }
 
 #[test]
 fn a_drained_node_restarts_without_a_critical_alert() {
-    let [one, _two, mut three] = three();
+    let [one, _two, mut three] = start_cluster();
     ctl(&one, "cluster drain n3 --wait");
     three.kill();
     three.launch();
@@ -177,15 +177,18 @@ fn a_drained_node_restarts_without_a_critical_alert() {
 
 #[test]
 fn explain_names_a_silent_node_and_a_lost_quorum() {
-    let [one, two, three] = three();
+    let [one, two, three] = start_cluster();
     let _remote = three.client(&Connect::v5("remote"));
     let mut local = one.client(&Connect::v5("local"));
     local.subscribe("topic", 0);
     // Without a majority no node is fenced, however long the test takes.
     two.pause();
     three.pause();
-    one.wait_status("it is alone", |seen| seen["has_quorum"] == false && node(seen, "n3")["up"] == false);
-    assert_line(&text(&run(&one, "explain remote")), &["remote", "connected to n3"]);
-    assert_line(&text(&run(&one, "explain remote topic")), &["connected to node n3, which does not answer"]);
-    assert_line(&text(&run(&one, "explain local topic")), &["node n1 has no quorum"]);
+    one.wait_status("it is alone", |seen| seen["has_quorum"] == false && node_entry(seen, "n3")["up"] == false);
+    assert_line(&stdout_and_stderr(&run_ctl(&one, "explain remote")), &["remote", "connected to n3"]);
+    assert_line(
+        &stdout_and_stderr(&run_ctl(&one, "explain remote topic")),
+        &["connected to node n3, which does not answer"],
+    );
+    assert_line(&stdout_and_stderr(&run_ctl(&one, "explain local topic")), &["node n1 has no quorum"]);
 }

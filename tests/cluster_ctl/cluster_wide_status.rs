@@ -1,13 +1,13 @@
 //! Any node reports the status of the whole cluster. Per-node figures are summed, and replicated data counts once.
 
-use crate::nodes::{CLUSTER_TIMEOUT, Node, node, text, three, three_nodes_with_presence};
+use crate::nodes::{CLUSTER_TIMEOUT, Node, node_entry, start_cluster, start_cluster_with_presence, stdout_and_stderr};
 use crate::support::{Connect, wait_until};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 
 /// Sends a GET request to a node's admin API. Returns the JSON response, or null if there is none.
-pub(crate) fn get(node: &Node, path: &str) -> Value {
+pub(crate) fn get_json(node: &Node, path: &str) -> Value {
     let Ok(mut stream) = UnixStream::connect(node.data().join("admin.sock")) else { return Value::Null };
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
     let mut answer = String::new();
@@ -16,20 +16,20 @@ pub(crate) fn get(node: &Node, path: &str) -> Value {
 }
 
 pub(crate) fn ctl(node: &Node, arguments: &[&str]) -> String {
-    text(&node.run(&[&["ctl"], arguments].concat()))
+    stdout_and_stderr(&node.run(&[&["ctl"], arguments].concat()))
 }
 
 #[test]
 fn every_node_reports_the_same_alerts_and_can_run_their_commands() {
-    let nodes = three();
+    let nodes = start_cluster();
     let twins: Vec<_> = (0..7).map(|turn| nodes[turn % 3].client(&Connect::v5("twin"))).collect();
     ctl(&nodes[0], &["bridge", "add", "hub", "--address", "mqtt://127.0.0.1:1", "--topic", "a out 1"]);
     for node in &nodes {
         wait_until("the health answer has both", CLUSTER_TIMEOUT, || {
-            let reported = get(node, "/readyz")["attention"].to_string();
+            let reported = get_json(node, "/readyz")["attention"].to_string();
             reported.contains("a bridge is not connected") && reported.contains("two clients use the same client ID")
         });
-        let alerts = get(node, "/api/v1/alerts")["alerts"].take();
+        let alerts = get_json(node, "/api/v1/alerts")["alerts"].take();
         let of_kind =
             |kind: &str| alerts.as_array().unwrap().iter().filter(|alert| alert["kind"] == kind).collect::<Vec<_>>();
         assert_eq!((of_kind("bridge_down").len(), of_kind("client_taken_over").len()), (1, 1), "{alerts}");
@@ -43,7 +43,7 @@ fn every_node_reports_the_same_alerts_and_can_run_their_commands() {
 
 #[test]
 fn topics_and_their_receivers_are_aggregated_across_nodes() {
-    let nodes = three();
+    let nodes = start_cluster();
     let subscribed = |number: usize| {
         let mut client = nodes[1].client(&Connect::v5(&format!("reader-{number}")));
         client.subscribe("hall/all", 0);
@@ -56,7 +56,7 @@ fn topics_and_their_receivers_are_aggregated_across_nodes() {
             publisher.publish("hall/all", "x", 1);
             publisher.publish(&format!("hall/own-{number}"), "x", 1);
         }
-        let (first, below) = (get(&nodes[0], "/api/v1/topics"), get(&nodes[0], "/api/v1/topics?under=hall"));
+        let (first, below) = (get_json(&nodes[0], "/api/v1/topics"), get_json(&nodes[0], "/api/v1/topics?under=hall"));
         first["items"][0]["topics"] == 3 && below["items"][0]["message"]["receivers"] == 5
     });
     let list =
@@ -65,21 +65,21 @@ fn topics_and_their_receivers_are_aggregated_across_nodes() {
     // These client identifiers exceed the size limit of one response between nodes.
     let long = |number: usize| nodes[1].client(&Connect::v5(&format!("{number:02}{}", "x".repeat(60_000))));
     let _long: Vec<_> = (0..75).map(long).collect();
-    let page = get(&nodes[0], "/api/v1/clients?nodes=all");
+    let page = get_json(&nodes[0], "/api/v1/clients?nodes=all");
     assert!(page["missing"].as_array().unwrap().is_empty() && page["next"].is_string(), "{}", page["missing"]);
 }
 
 #[test]
 fn incomplete_results_name_the_dead_node_and_charts_keep_its_history() {
-    let [one, _two, mut three] = three();
+    let [one, _two, mut three] = start_cluster();
     let clients: Vec<_> = (0..4).map(|number| three.client(&Connect::v5(&format!("c{number}")))).collect();
     let has_history = |node: &Node| {
-        get(node, "/api/v1/history")["series"]["connected"].as_array().is_some_and(|all| all.contains(&4.0.into()))
+        get_json(node, "/api/v1/history")["series"]["connected"].as_array().is_some_and(|all| all.contains(&4.0.into()))
     };
     wait_until("they are in the charts", CLUSTER_TIMEOUT, || has_history(&one));
     three.kill();
     drop(clients);
-    one.wait_status("n3 down", |seen| node(seen, "n3")["up"] == false);
+    one.wait_status("n3 down", |seen| node_entry(seen, "n3")["up"] == false);
     assert!(has_history(&one));
     for (arguments, code) in [
         (&["clients", "list"][..], 0),
@@ -91,7 +91,7 @@ fn incomplete_results_name_the_dead_node_and_charts_keep_its_history() {
     ] {
         let output = one.run(&[&["ctl"], arguments].concat());
         let is_named = String::from_utf8_lossy(&output.stderr).contains("n3, which does not answer");
-        assert!(is_named && output.status.code() == Some(code), "{arguments:?}: {}", text(&output));
+        assert!(is_named && output.status.code() == Some(code), "{arguments:?}: {}", stdout_and_stderr(&output));
     }
     three.launch();
     wait_until("the node has its history again", CLUSTER_TIMEOUT, || has_history(&three));
@@ -99,7 +99,7 @@ fn incomplete_results_name_the_dead_node_and_charts_keep_its_history() {
 
 #[test]
 fn presence_topics_remain_until_all_nodes_disable_presence() {
-    let mut nodes = three_nodes_with_presence();
+    let mut nodes = start_cluster_with_presence();
     let _lamp = nodes[0].client(&Connect::v5("lamp"));
     let topics = |node: &Node| ctl(node, &["--json", "retained", "list", "$SYS/broker/connection/client/#"]);
     wait_until("the presence message is retained", CLUSTER_TIMEOUT, || topics(&nodes[0]).contains("lamp/state"));

@@ -8,7 +8,10 @@ mod devices;
 mod nodes;
 
 use nightjar_test_support as support;
-use nodes::{CLUSTER_TIMEOUT, Node, node, text, three, three_nodes_with_certificates, three_nodes_with_presence};
+use nodes::{
+    CLUSTER_TIMEOUT, Node, node_entry, start_cluster, start_cluster_with_certificates, start_cluster_with_presence,
+    stdout_and_stderr,
+};
 use support::broker::free_port;
 use support::wire::{Packet, Prop};
 use support::{Connect, wait_until};
@@ -24,10 +27,10 @@ fn server_reference(props: &[Prop]) -> String {
 /// A drained node sends its clients to others and is not ready. It can be resumed or removed.
 #[test]
 fn a_node_can_be_drained_resumed_and_removed() {
-    let [one, two, mut three] = three();
+    let [one, two, mut three] = start_cluster();
     let seen = one.status();
     assert_eq!((seen["replicas"].as_u64(), seen["state"].as_str()), (Some(3), Some("active")), "{seen}");
-    assert_eq!(node(&seen, "n2")["clients"], format!("127.0.0.1:{}", two.mqtt_port));
+    assert_eq!(node_entry(&seen, "n2")["clients"], format!("127.0.0.1:{}", two.mqtt_port));
     let table = one.ctl(&["status"]);
     assert!(table.contains("STAGE") && table.contains("n3") && table.contains("control_leader"), "{table}");
     wait_until("the node's listeners are open", CLUSTER_TIMEOUT, || one.run(&["health"]).status.success());
@@ -51,11 +54,11 @@ fn a_node_can_be_drained_resumed_and_removed() {
     assert!(matches!(refused.recv(), Packet::Connack { code: 0x9c, .. }));
     let mut refused = Connect::v311("late").send_to_port(three.mqtt_port);
     assert_eq!(refused.expect_closed(), []);
-    let unready = text(&three.run(&["health"]));
+    let unready = stdout_and_stderr(&three.run(&["health"]));
     assert!(unready.contains("being drained"), "{unready}");
     one.ctl(&["drain", "n3", "--wait"]);
     let drained = one.status();
-    let n3 = node(&drained, "n3");
+    let n3 = node_entry(&drained, "n3");
     assert_eq!((&n3["leads"], &n3["votes"], &n3["stage"]), (&0.into(), &0.into(), &"draining".into()), "{drained}");
 
     // Messages published in the meantime are available at every node.
@@ -80,7 +83,7 @@ fn a_node_can_be_drained_resumed_and_removed() {
     one.ctl(&["leave", "n3"]);
     one.wait_formed(2);
     wait_until("the node that has left ends", CLUSTER_TIMEOUT, || three.has_exited());
-    let id = node(&drained, "n3")["id"].as_str().unwrap();
+    let id = node_entry(&drained, "n3")["id"].as_str().unwrap();
     assert!(one.ctl_fails(&["drain", id], 5).contains("has left"));
     assert_eq!(one.ctl_fails(&["drain", "n3"], 5).lines().count(), 1);
 }
@@ -88,7 +91,7 @@ fn a_node_can_be_drained_resumed_and_removed() {
 /// Clients are disconnected at 100 per second, which takes longer than moving the node's votes.
 #[test]
 fn a_node_does_not_leave_before_its_clients() {
-    let [one, _two, three] = three();
+    let [one, _two, three] = start_cluster();
     let clients: Vec<_> = (0..300).map(|number| three.client(&Connect::v5(&format!("c{number}")))).collect();
     one.ctl(&["drain", "n3"]);
     wait_until("the node can leave", CLUSTER_TIMEOUT, || one.run(&["ctl", "cluster", "leave", "n3"]).status.success());
@@ -102,18 +105,19 @@ fn a_node_does_not_leave_before_its_clients() {
 /// A node with an empty data directory replaces one that is down, but only after `cluster replace`.
 #[test]
 fn a_node_with_a_lost_disk_is_replaced() {
-    let [mut one, two, mut three] = three();
+    let [mut one, two, mut three] = start_cluster();
     let mut kept = two.client(&Connect::v5("kept").clean(false).expiry(300));
     kept.subscribe("a/#", 1);
     one.ctl_fails(&["replace", "n3"], 1);
-    let before = node(&one.status(), "n3")["id"].clone();
+    let before = node_entry(&one.status(), "n3")["id"].clone();
     three.lose_disk();
     // For a moment, the other node may still report n3 as reachable.
     let is_down = |advice: &str| advice.starts_with("n3 is down: start it");
     let seen = one.wait_status("n3 down", |seen| seen["advice"][0].as_str().is_some_and(is_down));
-    assert_eq!(node(&seen, "n3")["up"], false);
+    assert_eq!(node_entry(&seen, "n3")["up"], false);
     assert!(
-        node(&seen, "n3")["last_seen"].is_string() && !seen["shards_missing_replicas"].as_array().unwrap().is_empty()
+        node_entry(&seen, "n3")["last_seen"].is_string()
+            && !seen["shards_missing_replicas"].as_array().unwrap().is_empty()
     );
     three.launch();
     let waits = three.wait_status("why it is not let in", |seen| {
@@ -122,11 +126,11 @@ fn a_node_with_a_lost_disk_is_replaced() {
     assert_eq!(waits["state"], "waiting");
     two.ctl(&["replace", "n3"]);
     let formed = one.wait_formed(3);
-    assert_ne!(node(&formed, "n3")["id"], before, "{formed}");
+    assert_ne!(node_entry(&formed, "n3")["id"], before, "{formed}");
     // Ask every node, because a membership change that only the leader has is not committed yet.
     for observer in [&one, &two, &three] {
         observer.wait_status("that it votes", |seen| {
-            node(seen, "n3")["votes"] == seen["shards"] && node(seen, "n3")["control"] != "follower"
+            node_entry(seen, "n3")["votes"] == seen["shards"] && node_entry(seen, "n3")["control"] != "follower"
         });
     }
 
@@ -170,7 +174,7 @@ fn form_and_join_commands_build_a_cluster() {
 /// Any node can show and explain a client of another node.
 #[test]
 fn a_client_can_be_found_from_any_node() {
-    let [one, two, _three] = three();
+    let [one, two, _three] = start_cluster();
     let mut kept = one.client(&Connect::v5("kept").clean(false).expiry(300));
     kept.subscribe("a", 1);
     let _brief = one.client(&Connect::v5("brief"));
@@ -178,15 +182,19 @@ fn a_client_can_be_found_from_any_node() {
     for client in ["kept", "brief"] {
         wait_until("the client is shown with its node", CLUSTER_TIMEOUT, || {
             let shown = two.run(&["ctl", "--json", "clients", "show", client]);
-            shown.status.success() && text(&shown).contains("\"node\":\"n1\"")
+            shown.status.success() && stdout_and_stderr(&shown).contains("\"node\":\"n1\"")
         });
         let explained = two.run(&["ctl", "explain", client, "a"]);
-        assert!(text(&explained).contains("connected to node n1"), "{client}: {}", text(&explained));
-        assert!(text(&two.run(&["ctl", "explain", client])).contains("connected to n1"), "{client}");
+        assert!(
+            stdout_and_stderr(&explained).contains("connected to node n1"),
+            "{client}: {}",
+            stdout_and_stderr(&explained)
+        );
+        assert!(stdout_and_stderr(&two.run(&["ctl", "explain", client])).contains("connected to n1"), "{client}");
     }
-    let all = text(&two.run(&["ctl", "clients", "list"]));
+    let all = stdout_and_stderr(&two.run(&["ctl", "clients", "list"]));
     assert!(all.contains("kept") && all.contains("brief") && all.contains("n1"), "{all}");
-    assert!(text(&one.run(&["ctl", "clients", "show", "nobody"])).contains("no such client"));
+    assert!(stdout_and_stderr(&one.run(&["ctl", "clients", "show", "nobody"])).contains("no such client"));
     // The total includes the two subscribers.
     let mut readers = [&one, &two].map(|node| {
         let mut client = node.client(&Connect::v5(&format!("looks at {}", node.mqtt_port)));
@@ -199,25 +207,25 @@ fn a_client_can_be_found_from_any_node() {
 /// Any node reports the problems of the whole cluster, and lists a failed node with the others.
 #[test]
 fn any_node_reports_the_problems_of_the_whole_cluster() {
-    let [one, two, mut three] = three();
-    let status = |node: &Node| text(&node.run(&["ctl", "status"]));
+    let [one, two, mut three] = start_cluster();
+    let status = |node: &Node| stdout_and_stderr(&node.run(&["ctl", "status"]));
     wait_until("all is well", CLUSTER_TIMEOUT, || status(&one).starts_with("All is well: 3 nodes"));
     let mut remote_client = two.client(&Connect::v5("far"));
     remote_client.subscribe("b/#", 1);
     assert_eq!(one.client(&Connect::v5("publisher")).publish("b/1", "x", 1), 0);
     wait_until("the last publisher is reported", CLUSTER_TIMEOUT, || {
-        let reported = text(&two.run(&["ctl", "explain", "b/1"]));
+        let reported = stdout_and_stderr(&two.run(&["ctl", "explain", "b/1"]));
         reported.contains("publisher published last") && reported.contains("far receives this topic")
     });
     let kicked = one.run(&["ctl", "clients", "kick", "far"]);
-    assert!(kicked.status.success(), "{}", text(&kicked));
+    assert!(kicked.status.success(), "{}", stdout_and_stderr(&kicked));
     remote_client.expect_publish();
     remote_client.expect_disconnect(&[0x98]);
 
     let _robot = three.client(&Connect::v5("robot").persistent());
     three.kill();
     wait_until("the cause of the disconnection is reported", CLUSTER_TIMEOUT, || {
-        text(&one.run(&["ctl", "explain", "robot"])).contains("ended: its node n3 failed")
+        stdout_and_stderr(&one.run(&["ctl", "explain", "robot"])).contains("ended: its node n3 failed")
     });
     for node in [&one, &two] {
         wait_until("the missing node is named, with what to do", CLUSTER_TIMEOUT, || {
@@ -225,20 +233,20 @@ fn any_node_reports_the_problems_of_the_whole_cluster() {
             assert!(reported.lines().count() <= 10, "{reported}");
             reported.contains("n3 does not answer") && reported.contains("nightjar ctl cluster replace n3")
         });
-        let nodes = text(&node.run(&["ctl", "nodes"]));
+        let nodes = stdout_and_stderr(&node.run(&["ctl", "nodes"]));
         assert!(
             ["n1", "n2", "n3"].iter().all(|name| nodes.contains(name)) && nodes.contains("does not answer"),
             "{nodes}"
         );
     }
     let list = one.run(&["ctl", "clients", "list"]);
-    assert!(list.status.success(), "the others are shown: {}", text(&list));
+    assert!(list.status.success(), "the others are shown: {}", stdout_and_stderr(&list));
 }
 
 /// The presence topics of a device are correct after a takeover, and after its node has died.
 #[test]
 fn client_presence_is_correct_on_every_node() {
-    let [one, two, mut three] = three_nodes_with_presence();
+    let [one, two, mut three] = start_cluster_with_presence();
     let state = |id: &str| format!("$SYS/broker/connection/client/{id}/state");
     let mut watcher = one.client(&Connect::v5("watcher"));
     watcher.subscribe(&state("lamp"), 1);
@@ -279,7 +287,7 @@ fn log_positions(node: &Node) -> Vec<(u64, u64)> {
 /// Only one node of three is left. It continues with its data, and new nodes join it.
 #[test]
 fn a_single_remaining_node_can_recover_the_cluster() {
-    let [mut one, mut two, mut three] = three();
+    let [mut one, mut two, mut three] = start_cluster();
     let mut kept = one.client(&Connect::v5("kept").clean(false).expiry(300));
     kept.subscribe("a/#", 1);
     let mut publisher = one.client(&Connect::v5("publisher"));
@@ -289,7 +297,7 @@ fn a_single_remaining_node_can_recover_the_cluster() {
     publisher.retain("r", "stays", 1);
     let before = one.status();
     let locked = one.run(&["store", "recover", "--i-may-lose-acknowledged-messages"]);
-    assert_eq!(locked.status.code(), Some(4), "{}", text(&locked));
+    assert_eq!(locked.status.code(), Some(4), "{}", stdout_and_stderr(&locked));
     [&mut one, &mut two].into_iter().for_each(Node::kill);
     // Compare the survivor's logs with those of the node that was lost first.
     let (longer_log, shorter_log) = (log_positions(&one), log_positions(&three));
@@ -303,12 +311,12 @@ fn a_single_remaining_node_can_recover_the_cluster() {
     );
     let warned = one.run(&["store", "recover"]);
     assert_eq!(warned.status.code(), Some(1));
-    assert!(text(&warned).contains("sessions are lost if"), "{}", text(&warned));
+    assert!(stdout_and_stderr(&warned).contains("sessions are lost if"), "{}", stdout_and_stderr(&warned));
     let done = one.run(&["store", "recover", "--i-may-lose-acknowledged-messages"]);
     assert!(
-        done.status.success() && ["\"n2\"", "\"n3\""].iter().all(|name| text(&done).contains(name)),
+        done.status.success() && ["\"n2\"", "\"n3\""].iter().all(|name| stdout_and_stderr(&done).contains(name)),
         "{}",
-        text(&done)
+        stdout_and_stderr(&done)
     );
     one.launch();
     let after = one.wait_formed(1);
@@ -339,13 +347,13 @@ fn a_single_remaining_node_can_recover_the_cluster() {
 fn a_reload_loads_new_certificates() {
     let directory = tempfile::tempdir().unwrap();
     Node::generate_certificates(directory.path(), &["--node", "localhost"]);
-    let [one, two, mut three] = three_nodes_with_certificates(Some(directory.path()));
+    let [one, two, mut three] = start_cluster_with_certificates(Some(directory.path()));
     Node::generate_certificates(directory.path(), &["--node", "localhost", "--new-authority", "--force"]);
     three.kill();
     for node in [&one, &two] {
         wait_until("the two remaining nodes are healthy", CLUSTER_TIMEOUT, || node.run(&["health"]).status.success());
         let reload = node.run(&["ctl", "reload"]);
-        assert!(reload.status.success(), "{}", text(&reload));
+        assert!(reload.status.success(), "{}", stdout_and_stderr(&reload));
     }
     three.launch();
     three.wait_formed(3);
@@ -354,7 +362,11 @@ fn a_reload_loads_new_certificates() {
     alone.launch();
     alone.wait_status("that it waits", |seen| seen["state"] == "waiting");
     let early = alone.run(&["ctl", "reload"]);
-    assert!(!early.status.success() && text(&early).contains("is not accepting clients yet"), "{}", text(&early));
+    assert!(
+        !early.status.success() && stdout_and_stderr(&early).contains("is not accepting clients yet"),
+        "{}",
+        stdout_and_stderr(&early)
+    );
 }
 
 #[test]
@@ -362,7 +374,7 @@ fn a_new_node_joins_with_a_certificate_from_the_existing_ca() {
     let directory = tempfile::tempdir().unwrap();
     let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).unwrap();
     Node::generate_certificates(directory.path(), &["--node", "localhost"]);
-    let [one, two, three] = three_nodes_with_certificates(Some(directory.path()));
+    let [one, two, three] = start_cluster_with_certificates(Some(directory.path()));
     let (authority, first) = (read("cluster-ca.pem"), read("localhost.pem"));
     Node::generate_certificates(directory.path(), &["--node", "node4"]);
     assert_eq!((read("cluster-ca.pem"), read("localhost.pem")), (authority, first));

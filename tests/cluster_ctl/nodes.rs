@@ -113,7 +113,7 @@ impl Node {
     pub(crate) fn generate_certificates(directory: &Path, more: &[&str]) {
         let mut command = Command::new(program());
         let output = command.args(["cert", "dev"]).arg(directory).args(more).output().expect("run a command");
-        assert!(output.status.success(), "{}", text(&output));
+        assert!(output.status.success(), "{}", stdout_and_stderr(&output));
     }
 
     /// Runs `nightjar …` with the node's data directory.
@@ -125,16 +125,16 @@ impl Node {
     #[track_caller]
     pub(crate) fn ctl(&self, arguments: &[&str]) -> String {
         let output = self.run(&[&["ctl", "cluster"], arguments].concat());
-        assert!(output.status.success(), "{arguments:?}: {}", text(&output));
-        text(&output)
+        assert!(output.status.success(), "{arguments:?}: {}", stdout_and_stderr(&output));
+        stdout_and_stderr(&output)
     }
 
     /// Runs `nightjar ctl cluster …`, which must fail with this exit code.
     #[track_caller]
     pub(crate) fn ctl_fails(&self, arguments: &[&str], code: i32) -> String {
         let output = self.run(&[&["ctl", "cluster"], arguments].concat());
-        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", text(&output));
-        text(&output)
+        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", stdout_and_stderr(&output));
+        stdout_and_stderr(&output)
     }
 
     /// The cluster status according to this node, or null if the node does not answer.
@@ -148,7 +148,8 @@ impl Node {
         let mut curl = Command::new("curl");
         curl.args(["-sS", "http://localhost/api/v1/alerts", "--unix-socket"]).arg(self.data().join("admin.sock"));
         let output = curl.output().expect("run curl");
-        let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output)));
+        let answer: Value =
+            serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", stdout_and_stderr(&output)));
         answer["alerts"].as_array().expect("a list of alerts").clone()
     }
 
@@ -199,31 +200,31 @@ impl Drop for Node {
     }
 }
 
-pub(crate) fn text(output: &Output) -> String {
+pub(crate) fn stdout_and_stderr(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
 /// The entry of the named node in a cluster status.
-pub(crate) fn node<'a>(seen: &'a Value, name: &str) -> &'a Value {
+pub(crate) fn node_entry<'a>(seen: &'a Value, name: &str) -> &'a Value {
     let nodes = seen["nodes"].as_array().map_or(&[][..], Vec::as_slice);
     nodes.iter().find(|node| node["name"] == name).unwrap_or(&Value::Null)
 }
 
 /// Starts a cluster of three nodes.
 #[track_caller]
-pub(crate) fn three() -> [Node; 3] {
-    three_nodes_with_certificates(None)
+pub(crate) fn start_cluster() -> [Node; 3] {
+    start_cluster_with_certificates(None)
 }
 
 /// Starts three nodes that publish the presence of their clients.
 #[track_caller]
-pub(crate) fn three_nodes_with_presence() -> [Node; 3] {
+pub(crate) fn start_cluster_with_presence() -> [Node; 3] {
     start_three_nodes(|node| node.presence = true)
 }
 
 /// Starts three nodes with the certificates in this directory.
 #[track_caller]
-pub(crate) fn three_nodes_with_certificates(certificates: Option<&Path>) -> [Node; 3] {
+pub(crate) fn start_cluster_with_certificates(certificates: Option<&Path>) -> [Node; 3] {
     start_three_nodes(|node| node.certificates = certificates.map(Path::to_owned))
 }
 

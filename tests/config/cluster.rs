@@ -7,11 +7,11 @@ use std::path::Path;
 use std::time::Duration;
 
 /// All required settings, without TLS.
-const PLAIN: &str = "[cluster]\nlisten = \"10.0.0.1:7883\"\ninsecure = true\n";
+const INSECURE_CLUSTER_CONFIG: &str = "[cluster]\nlisten = \"10.0.0.1:7883\"\ninsecure = true\n";
 
-/// A config file that starts with `PLAIN`, so `extra` starts on line 4.
+/// A config file that starts with `INSECURE_CLUSTER_CONFIG`, so `extra` starts on line 4.
 fn cluster_setup(extra: &str) -> Setup {
-    Setup::file(&format!("{PLAIN}{extra}"))
+    Setup::file(&format!("{INSECURE_CLUSTER_CONFIG}{extra}"))
 }
 
 #[test]
@@ -73,9 +73,9 @@ fn the_advertised_address_defaults_to_the_listen_address() {
 #[test]
 fn cluster_settings_can_come_from_environment_and_set() {
     let cluster = Setup::without_file()
-        .variable("NIGHTJAR_CLUSTER__LISTEN", "[::]:7883")
-        .variable("NIGHTJAR_CLUSTER__ADVERTISE", "a:7883")
-        .variable("NIGHTJAR_CLUSTER__NODES", "a:7883, b:7883")
+        .with_variable("NIGHTJAR_CLUSTER__LISTEN", "[::]:7883")
+        .with_variable("NIGHTJAR_CLUSTER__ADVERTISE", "a:7883")
+        .with_variable("NIGHTJAR_CLUSTER__NODES", "a:7883, b:7883")
         .set("cluster.insecure=true")
         .set("cluster.replicas=1")
         .config()
@@ -83,7 +83,7 @@ fn cluster_settings_can_come_from_environment_and_set() {
     assert_eq!((cluster.nodes, cluster.replicas), (vec!["a:7883".to_owned(), "b:7883".to_owned()], 1));
     let cluster = cluster_setup("dns = \"nodes.example.org:7883\"").set("cluster.members=5").config().cluster;
     assert_eq!((cluster.dns.as_deref(), cluster.members), (Some("nodes.example.org:7883"), 5));
-    let typo = Setup::without_file().variable("NIGHTJAR_CLUSTER__REPLICSA", "5").errors();
+    let typo = Setup::without_file().with_variable("NIGHTJAR_CLUSTER__REPLICSA", "5").errors();
     assert!(typo[0].ends_with("no such setting; did you mean cluster.replicas?"), "{typo:?}");
 }
 

@@ -129,26 +129,26 @@ fn check_config_names_the_defect_of_a_secret_without_showing_it() {
 
 #[test]
 fn the_secret_is_never_shown() {
-    let valid = cluster_setup("").variable("NIGHTJAR_CLUSTER__SECRET", SECRET);
+    let valid = cluster_setup("").with_variable("NIGHTJAR_CLUSTER__SECRET", SECRET);
     assert!(!format!("{:?}", valid.load().unwrap()).contains(&SECRET[..12]));
     for (setup, code, expected) in [
         (valid, 0, "secret = \"***\" # environment NIGHTJAR_CLUSTER__SECRET"),
         (
-            cluster_setup("").variable("NIGHTJAR_CLUSTER__SECRET", &SECRET[..20]),
+            cluster_setup("").with_variable("NIGHTJAR_CLUSTER__SECRET", &SECRET[..20]),
             2,
             "32 characters, such as the output of `openssl rand",
         ),
         (
-            cluster_setup("").variable("NIGHTJAR_CLUSTER__SECRET", &SECRET.repeat(2)),
+            cluster_setup("").with_variable("NIGHTJAR_CLUSTER__SECRET", &SECRET.repeat(2)),
             2,
             "cluster.secret: the secret in line 1",
         ),
         (
-            cluster_setup("").variable("NIGHTJAR_CLUSTER__SECRET_FILE", SECRET),
+            cluster_setup("").with_variable("NIGHTJAR_CLUSTER__SECRET_FILE", SECRET),
             2,
             "looks like a secret: use cluster.secret",
         ),
-        (cluster_setup("").variable("NIGHTJAR_CLUSTER_SECRET", SECRET), 2, "no such setting"),
+        (cluster_setup("").with_variable("NIGHTJAR_CLUSTER_SECRET", SECRET), 2, "no such setting"),
         (cluster_setup(&format!("secret = [\"{SECRET}\"]")), 2, "hidden because it is a secret"),
         (Setup::file(&format!("cluster.secret = \"{SECRET}\"")), 2, "expected cluster.listen to be set as well"),
     ] {
@@ -190,5 +190,5 @@ fn a_reload_applies_a_secret_unless_it_turns_tls_on() {
 
 #[test]
 fn variables_that_earlier_releases_ignored_are_still_ignored() {
-    assert_eq!(Setup::without_file().variable("NIGHTJAR_SECRET", SECRET).config(), Config::default());
+    assert_eq!(Setup::without_file().with_variable("NIGHTJAR_SECRET", SECRET).config(), Config::default());
 }

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
-fn nightjar(arguments: &[&str]) -> Output {
+fn run_nightjar(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_nightjar")).args(arguments).env_clear().output().unwrap()
 }
 
@@ -24,8 +24,8 @@ fn run_with_input(directory: &Path, arguments: &str, input: &[u8]) -> Output {
 /// Asserts that `serve` and `check-config` reject a config file with the same error, and returns that error.
 fn startup_error(file: &Path) -> String {
     let file = file.to_str().unwrap();
-    let serve = nightjar(&["serve", "--config", file]);
-    let check = nightjar(&["check-config", "--config", file]);
+    let serve = run_nightjar(&["serve", "--config", file]);
+    let check = run_nightjar(&["check-config", "--config", file]);
     assert_eq!(serve.status.code(), Some(2));
     assert_eq!(check.status.code(), Some(2));
     assert_eq!(serve.stderr, check.stderr, "the same text from both commands");
@@ -104,10 +104,10 @@ fn f68_invalid_toml() {
 fn a_valid_config_is_reported_as_valid() {
     let setup = Setup::file("[store]\nshards = 4\n");
     let file = setup.path();
-    let checked = nightjar(&["check-config", "--config", file.to_str().unwrap()]);
+    let checked = run_nightjar(&["check-config", "--config", file.to_str().unwrap()]);
     assert_eq!(checked.status.code(), Some(0), "{checked:?}");
     assert!(String::from_utf8(checked.stdout).unwrap().ends_with("no errors found\n"));
-    let effective = nightjar(&["check-config", "--config", file.to_str().unwrap(), "--effective"]);
+    let effective = run_nightjar(&["check-config", "--config", file.to_str().unwrap(), "--effective"]);
     assert!(String::from_utf8(effective.stdout).unwrap().contains("shards = 4 # "));
 }
 
@@ -127,7 +127,7 @@ fn errors_in_settings_and_in_files_are_reported_together() {
 fn check_config_creates_no_data_directory() {
     let setup = Setup::without_file();
     let data = setup.directory.path().join("data");
-    let checked = nightjar(&["check-config", "--data", data.to_str().unwrap()]);
+    let checked = run_nightjar(&["check-config", "--data", data.to_str().unwrap()]);
     assert_eq!(checked.status.code(), Some(0), "{checked:?}");
     assert!(!data.exists());
 }
@@ -137,7 +137,7 @@ fn store_commands_reject_paths_without_a_store() {
     let setup = Setup::file("");
     for directory in [setup.directory.path().to_owned(), setup.path(), setup.directory.path().join("none")] {
         for command in ["export", "set-aside"] {
-            let output = nightjar(&["store", command, "--data", directory.to_str().unwrap()]);
+            let output = run_nightjar(&["store", command, "--data", directory.to_str().unwrap()]);
             assert_eq!(output.status.code(), Some(1), "{output:?}");
             assert!(String::from_utf8_lossy(&output.stderr).contains(directory.to_str().unwrap()), "{output:?}");
         }
@@ -148,7 +148,7 @@ fn store_commands_reject_paths_without_a_store() {
 #[test]
 fn a_wrong_command_line_is_exit_code_2() {
     for arguments in [&["serve", "--bogus"][..], &["bogus"], &["store", "export"], &["serve", "--listen"]] {
-        assert_eq!(nightjar(arguments).status.code(), Some(2), "{arguments:?}");
+        assert_eq!(run_nightjar(arguments).status.code(), Some(2), "{arguments:?}");
     }
 }
 
@@ -165,7 +165,7 @@ fn the_short_flags_of_mosquitto_are_accepted() {
     }
     assert!(!config.contains("0.0.0.0:2883"), "{config}");
     assert!(effective("-p 1884 --set log.level=trace -v").contains("level = \"trace\""));
-    assert_eq!(nightjar(&["check-config", "-p", "65536"]).status.code(), Some(2));
+    assert_eq!(run_nightjar(&["check-config", "-p", "65536"]).status.code(), Some(2));
 }
 
 #[test]
@@ -238,13 +238,13 @@ fn passwd_says_that_a_reload_is_needed() {
 
 #[test]
 fn the_version_flag_includes_the_commit() {
-    let version = String::from_utf8(nightjar(&["--version"]).stdout).unwrap();
+    let version = String::from_utf8(run_nightjar(&["--version"]).stdout).unwrap();
     assert_eq!(version, format!("nightjar {} ({})\n", env!("CARGO_PKG_VERSION"), env!("NIGHTJAR_BUILD_COMMIT")));
 }
 
 #[test]
 fn version_and_help_are_complete() {
-    let version = String::from_utf8(nightjar(&["version"]).stdout).unwrap();
+    let version = String::from_utf8(run_nightjar(&["version"]).stdout).unwrap();
     assert_eq!(version, format!("nightjar {}\n", env!("CARGO_PKG_VERSION")));
     for command in [
         &["--help"][..],
@@ -253,7 +253,7 @@ fn version_and_help_are_complete() {
         &["store", "--help"],
         &["import", "mosquitto", "--help"],
     ] {
-        let help = String::from_utf8(nightjar(command).stdout).unwrap();
+        let help = String::from_utf8(run_nightjar(command).stdout).unwrap();
         assert!(help.contains("Examples:"), "{command:?}");
     }
 }

@@ -3,22 +3,22 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-fn root() -> &'static Path {
+fn repository_root() -> &'static Path {
     Path::new(".")
 }
 
 /// The manifests of the workspace.
 fn manifests() -> Vec<PathBuf> {
-    let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let workspace = fs::read_to_string(repository_root().join("Cargo.toml")).unwrap();
     let (_, members) = workspace.split_once("members = [").unwrap();
     let (members, _) = members.split_once(']').unwrap();
     let members = members.split(',').map(|member| member.trim().trim_matches('"')).filter(|member| !member.is_empty());
-    members.map(|member| root().join(member).join("Cargo.toml")).collect()
+    members.map(|member| repository_root().join(member).join("Cargo.toml")).collect()
 }
 
 #[test]
 fn every_dependency_is_documented() {
-    let reasons = fs::read_to_string(root().join("docs/dev/dependencies.md")).unwrap();
+    let reasons = fs::read_to_string(repository_root().join("docs/dev/dependencies.md")).unwrap();
     let mut checked = 0;
     for manifest in manifests() {
         let text = fs::read_to_string(&manifest).unwrap();
@@ -40,7 +40,7 @@ fn every_dependency_is_documented() {
 }
 
 /// The anchor of a heading.
-fn anchor(heading: &str) -> String {
+fn heading_anchor(heading: &str) -> String {
     let is_kept = |character: &char| character.is_alphanumeric() || matches!(character, ' ' | '-' | '_');
     heading
         .trim()
@@ -51,14 +51,14 @@ fn anchor(heading: &str) -> String {
         .collect()
 }
 
-fn assert_resolves(page: &Path, target: &str) {
+fn assert_link_resolves(page: &Path, target: &str) {
     let (file, heading) = target.split_once('#').map_or((target, None), |(file, heading)| (file, Some(heading)));
     let path = if file.is_empty() { page.to_owned() } else { page.parent().unwrap().join(file) };
     assert!(path.exists(), "{} points to {target}", page.display());
     let Some(heading) = heading else { return };
     let text = fs::read_to_string(&path).unwrap();
     let mut headings = text.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#'));
-    assert!(headings.any(|candidate| anchor(candidate) == heading), "{} points to {target}", page.display());
+    assert!(headings.any(|candidate| heading_anchor(candidate) == heading), "{} points to {target}", page.display());
 }
 
 /// The links in alerts are checked separately, in `tests/deploy/metrics.rs`.
@@ -81,7 +81,7 @@ fn links_printed_by_released_versions_resolve() {
         "sys-topics.md",
         "troubleshooting.md#exit-codes",
     ] {
-        assert_resolves(Path::new("docs/SUMMARY.md"), target);
+        assert_link_resolves(Path::new("docs/SUMMARY.md"), target);
     }
 }
 
@@ -101,9 +101,9 @@ fn the_table_of_contents_lists_every_page() {
 #[test]
 fn links_in_the_manual_are_valid() {
     let directories =
-        ["docs", "docs/dev"].into_iter().flat_map(|directory| fs::read_dir(root().join(directory)).unwrap());
+        ["docs", "docs/dev"].into_iter().flat_map(|directory| fs::read_dir(repository_root().join(directory)).unwrap());
     let docs = directories.map(|entry| entry.unwrap().path());
-    let top = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(|name| root().join(name));
+    let top = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(|name| repository_root().join(name));
     let mut checked = 0;
     for page in docs.filter(|path| path.extension().is_some_and(|extension| extension == "md")).chain(top) {
         let text = fs::read_to_string(&page).unwrap();
@@ -112,7 +112,7 @@ fn links_in_the_manual_are_valid() {
                 continue;
             }
             checked += 1;
-            assert_resolves(&page, target);
+            assert_link_resolves(&page, target);
         }
     }
     assert!(checked > 100, "{checked}");
@@ -120,15 +120,15 @@ fn links_in_the_manual_are_valid() {
 
 #[test]
 fn the_generated_cluster_protocol_is_up_to_date() {
-    let file = fs::read(root().join("proto/nightjar/cluster/v1/cluster.proto")).unwrap();
-    let code = fs::read_to_string(root().join("src/cluster/src/rpc/proto.rs")).unwrap();
+    let file = fs::read(repository_root().join("proto/nightjar/cluster/v1/cluster.proto")).unwrap();
+    let code = fs::read_to_string(repository_root().join("src/cluster/src/rpc/proto.rs")).unwrap();
     let header = format!("// cluster.proto: {:016x}\n", nightjar_base::fnv1a(&file));
     assert!(code.starts_with(&header), "cluster.proto has changed: run `make proto`");
 }
 
 #[test]
 fn readme_figures_match_the_performance_page() {
-    let read = |page| fs::read_to_string(root().join(page)).unwrap();
+    let read = |page| fs::read_to_string(repository_root().join(page)).unwrap();
     let (readme, measurements) = (read("README.md"), read("docs/performance.md"));
     let section = readme.split("\n## ").find(|section| section.starts_with("Figures")).unwrap();
     let cells = section.lines().filter(|line| line.starts_with('|')).flat_map(|row| row.split('|').skip(2));

@@ -10,7 +10,7 @@ use std::process::{Command, Output};
 const EXAMPLE_DIRECTORIES: [&str; 2] = ["/etc/nightjar", "/run/secrets"];
 
 /// The path and text of the README and of every page of the manual.
-fn pages() -> Vec<(String, String)> {
+fn manual_pages() -> Vec<(String, String)> {
     let root = Path::new(".");
     let directories =
         ["docs", "docs/dev"].into_iter().flat_map(|directory| fs::read_dir(root.join(directory)).unwrap());
@@ -21,13 +21,13 @@ fn pages() -> Vec<(String, String)> {
 }
 
 /// The page's fenced code blocks in the given language.
-fn blocks<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
+fn code_blocks<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
     let opening = format!("```{language}\n");
     page.split(&*opening).skip(1).filter_map(|rest| rest.split_once("```")).map(|(block, _)| block).collect()
 }
 
 /// Runs `nightjar` in `directory`, trusting the CA in that directory instead of the system's CAs.
-fn nightjar(directory: &Path, arguments: &[&str]) -> Output {
+fn run_nightjar(directory: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     command.current_dir(directory);
     command.args(arguments).env_clear().env("SSL_CERT_FILE", directory.join("tls/ca.crt")).output().unwrap()
@@ -36,7 +36,7 @@ fn nightjar(directory: &Path, arguments: &[&str]) -> Output {
 /// Creates the files that the page's examples use: certificates, keys, password files and secrets.
 fn create_files(directory: &Path, page: &str) {
     let tls = directory.join("tls");
-    let output = nightjar(directory, &["cert", "dev", tls.to_str().unwrap()]);
+    let output = run_nightjar(directory, &["cert", "dev", tls.to_str().unwrap()]);
     assert!(output.status.success(), "{output:?}");
     fs::create_dir(directory.join("conf.d")).unwrap();
     let named = EXAMPLE_DIRECTORIES
@@ -62,9 +62,9 @@ fn create_files(directory: &Path, page: &str) {
 #[test]
 fn every_example_is_a_valid_configuration() {
     let mut count = 0;
-    for (name, page) in pages() {
+    for (name, page) in manual_pages() {
         let directory = tempfile::tempdir().unwrap();
-        let examples = blocks(&page, "toml");
+        let examples = code_blocks(&page, "toml");
         if !examples.is_empty() {
             create_files(directory.path(), &page);
         }
@@ -76,7 +76,7 @@ fn every_example_is_a_valid_configuration() {
                     .iter()
                     .fold(example.to_owned(), |text, prefix| text.replace(prefix, directory_path)),
             );
-            let checked = nightjar(directory.path(), &["check-config", "--config", setup.path().to_str().unwrap()]);
+            let checked = run_nightjar(directory.path(), &["check-config", "--config", setup.path().to_str().unwrap()]);
             let reported = String::from_utf8_lossy(&checked.stderr);
             assert_eq!(checked.status.code(), Some(0), "{name}\n{example}\n{reported}");
         }
@@ -85,7 +85,7 @@ fn every_example_is_a_valid_configuration() {
 }
 
 /// Splits a shell line into words, removing quotes and comments.
-fn words(line: &str) -> Vec<String> {
+fn shell_words(line: &str) -> Vec<String> {
     let (mut words, mut quote, mut in_word) = (Vec::new(), None, false);
     for character in line.trim().trim_start_matches("$ ").chars() {
         if quote.is_none() && character.is_whitespace() {
@@ -111,10 +111,10 @@ fn words(line: &str) -> Vec<String> {
 #[test]
 fn every_command_in_the_manual_exists() {
     let mut count = 0;
-    for (name, page) in pages() {
+    for (name, page) in manual_pages() {
         let page = page.replace("\\\n", " ");
-        for line in blocks(&page, "sh").into_iter().chain(blocks(&page, "console")).flat_map(str::lines) {
-            let words = words(line);
+        for line in code_blocks(&page, "sh").into_iter().chain(code_blocks(&page, "console")).flat_map(str::lines) {
+            let words = shell_words(line);
             // Check only lines that run `nightjar` directly or through `sudo`, not `docker exec nightjar …`.
             let program_index = if words.first().is_some_and(|word| word == "sudo") { 1 } else { 0 };
             let program_index =
@@ -127,7 +127,7 @@ fn every_command_in_the_manual_exists() {
             let is_operator = |word: &String| matches!(&**word, "&" | "&&" | "|" | ";") || word.starts_with('>');
             let arguments = words[program_index + 1..].iter().take_while(|word| !is_operator(word)).map(String::as_str);
             let arguments: Vec<&str> = arguments.chain(["--help"]).collect();
-            let reported = nightjar(Path::new("/"), &arguments);
+            let reported = run_nightjar(Path::new("/"), &arguments);
             assert!(reported.status.success(), "{name}: {line}\n{}", String::from_utf8_lossy(&reported.stderr));
             count += 1;
         }

@@ -1,7 +1,7 @@
 //! `nightjar import mosquitto` with the files backend of mosquitto-go-auth.
 
 use super::import::Import;
-use super::text_files::run;
+use super::text_files::run_with_memory_limit;
 use nightjar_mqtt::QoS::AtMostOnce;
 use nightjar_policy::internal::{Name, Request};
 use nightjar_policy::{Policy, Rights, Rules, Subject};
@@ -13,7 +13,7 @@ const UTF8_SALT: &str = "PBKDF2$sha512$1000$saltsaltsaltsalt$2IVLzDcUS76iY9+wBoo
 const PHC: &str = "$pbkdf2-sha512$i=1000,l=32$c2FsdHNhbHRzYWx0c2FsdA$2IVLzDcUS76iY9+wBooZzkS5Z0mI6ikZPfMieFfR1eU";
 const BCRYPT: &str = "$2b$06$abcdefghijklmnopqrstuuxLa0AkDDSrQ9VwNnETzOsObiucpMYgC";
 
-fn setup(options: &str, acl: Option<&str>) -> Import {
+fn prepare_import(options: &str, acl: Option<&str>) -> Import {
     let acl_option = acl.map_or("", |_| "auth_opt_files_acl_path {folder}/acl\n");
     let import = Import::new(&format!(
         "listener 1883 127.0.0.1\nallow_anonymous true\nauth_plugin /x/go-auth.so\nauth_opt_backends files\n\
@@ -25,7 +25,7 @@ fn setup(options: &str, acl: Option<&str>) -> Import {
     import
 }
 
-fn rights(import: &Import, user: &str) -> Rights {
+fn imported_rights(import: &Import, user: &str) -> Rights {
     let text = fs::read_to_string(import.config().access.rules.unwrap()).unwrap();
     let subject = Subject { user: Some(user), client_id: "c1", ..Subject::default() };
     Policy::Rules(Rules::parse("rules", &text).unwrap()).rights_from(&subject, None)
@@ -40,14 +40,14 @@ fn only_hashes_of_the_configured_hasher_are_imported() {
         ("auth_opt_hasher_salt_encoding utf-8", &["dan"]),
         ("auth_opt_files_register acl", &[]),
     ] {
-        let import = setup(options, None);
+        let import = prepare_import(options, None);
         for arguments in [&["--dry-run"][..], &[]] {
-            let report = import.report(arguments);
+            let report = import.run_and_get_report(arguments);
             assert!(!report.contains("fix these errors"), "{report}");
         }
         assert!(!import.config().listeners[0].anonymous);
         for user in ["ann", "bob", "cid", "dan"] {
-            let (code, text) = run(
+            let (code, text) = run_with_memory_limit(
                 &import.path("out"),
                 &format!("echo secret | nightjar passwd check --stdin go-auth-passwords {user}"),
             );
@@ -83,9 +83,9 @@ fn acls_keep_their_meaning() {
         ("topic read t\nuser ann\ntopic #", "ann", "t", "prsg"),
         ("topic #\ntopic deny $share/#", "ann", "t", "prs"),
     ] {
-        let import = setup("", Some(acl));
-        import.report(&[]);
-        let (rights, is_name) = (rights(&import, user), !topic.contains(['+', '#']));
+        let import = prepare_import("", Some(acl));
+        import.run_and_get_report(&[]);
+        let (rights, is_name) = (imported_rights(&import, user), !topic.contains(['+', '#']));
         let actions = [
             ('p', is_name && rights.allows(Request::Publish { qos: AtMostOnce, retain: false }, &Name::routed(topic))),
             ('r', is_name && rights.receive(topic)),
@@ -111,19 +111,21 @@ fn untranslatable_configurations_are_reported_and_deny_access() {
         ("", Some("topic #\ntopic dney t"), "acl:2: expected read, write"),
         ("", Some("topic $share/one/t"), "acl:1: not imported"),
     ] {
-        let import = setup(options, acl);
-        let report = import.report(&[]);
+        let import = prepare_import(options, acl);
+        let report = import.run_and_get_report(&[]);
         assert!(report.contains(expected) && report.contains("EVERYTHING IS DENIED"), "{expected}: {report}");
-        assert!(!rights(&import, "ann").receive("t"), "{report}");
+        assert!(!imported_rights(&import, "ann").receive("t"), "{report}");
     }
 }
 
 #[test]
 fn converted_files_are_replaced_only_with_force() {
-    let import = setup("", None);
+    let import = prepare_import("", None);
     fs::create_dir(import.path("out")).unwrap();
     fs::write(import.path("out/go-auth-rules"), "").unwrap();
-    assert!(import.refused(1, &[]).contains("go-auth-rules: already exists"));
-    import.report(&["--force"]);
-    assert!(rights(&import, "ann").allows(Request::Publish { qos: AtMostOnce, retain: true }, &Name::routed("t")));
+    assert!(import.run_and_get_errors(1, &[]).contains("go-auth-rules: already exists"));
+    import.run_and_get_report(&["--force"]);
+    assert!(
+        imported_rights(&import, "ann").allows(Request::Publish { qos: AtMostOnce, retain: true }, &Name::routed("t"))
+    );
 }

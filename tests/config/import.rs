@@ -40,7 +40,7 @@ impl Import {
 
     /// Runs an import that must succeed. Returns the report without the directory's path.
     #[track_caller]
-    pub(super) fn report(&self, arguments: &[&str]) -> String {
+    pub(super) fn run_and_get_report(&self, arguments: &[&str]) -> String {
         let result = self.import(arguments);
         assert_eq!(result.status.code(), Some(0), "{result:?}");
         String::from_utf8(result.stdout).unwrap().replace(&format!("{}/", self.directory.path().display()), "")
@@ -48,7 +48,7 @@ impl Import {
 
     /// Runs an import that must exit with `code`. Returns the errors without the directory's path.
     #[track_caller]
-    pub(super) fn refused(&self, code: i32, arguments: &[&str]) -> String {
+    pub(super) fn run_and_get_errors(&self, code: i32, arguments: &[&str]) -> String {
         let result = self.import(arguments);
         assert_eq!(result.status.code(), Some(code), "{result:?}");
         String::from_utf8(result.stderr).unwrap().replace(&format!("{}/", self.directory.path().display()), "")
@@ -72,13 +72,13 @@ impl Import {
     }
 }
 
-const CONF: &str = "listener 1883 127.0.0.1\nallow_anonymous true\npersistence true\npersistence_location {folder}\nmax_inflight_messages 7\n";
+const MOSQUITTO_CONF: &str = "listener 1883 127.0.0.1\nallow_anonymous true\npersistence true\npersistence_location {folder}\nmax_inflight_messages 7\n";
 
 #[test]
 fn an_import_writes_a_configuration_and_a_store() {
-    let import = Import::new(CONF);
+    let import = Import::new(MOSQUITTO_CONF);
     import.write_database();
-    let report = import.report(&[]);
+    let report = import.run_and_get_report(&[]);
     assert!(report.contains("mosquitto.conf:1: listener: honoured: listeners.mqtt-1883 at 127.0.0.1:1883"), "{report}");
     assert!(report.contains("mosquitto.conf:5: max_inflight_messages: honoured: session.max_inflight"), "{report}");
     assert!(
@@ -96,9 +96,9 @@ fn an_import_writes_a_configuration_and_a_store() {
 
 #[test]
 fn a_dry_run_writes_nothing() {
-    let import = Import::new(CONF);
+    let import = Import::new(MOSQUITTO_CONF);
     import.write_database();
-    let report = import.report(&["--dry-run"]);
+    let report = import.run_and_get_report(&["--dry-run"]);
     assert!(
         report.contains(" 1 retained message") && report.ends_with("nothing was written (--dry-run)\n"),
         "{report}"
@@ -108,26 +108,26 @@ fn a_dry_run_writes_nothing() {
 
 #[test]
 fn existing_files_are_not_replaced() {
-    let import = Import::new(CONF);
+    let import = Import::new(MOSQUITTO_CONF);
     import.write_database();
-    import.report(&[]);
-    let output = import.refused(1, &[]);
+    import.run_and_get_report(&[]);
+    let output = import.run_and_get_errors(1, &[]);
     assert!(output.contains("out/nightjar.toml: already exists; --force replaces it"), "{output}");
     assert!(output.contains("out/data: is not empty"), "{output}");
-    let output = import.refused(1, &["--force"]);
+    let output = import.run_and_get_errors(1, &["--force"]);
     assert!(!output.contains("nightjar.toml") && output.contains("out/data: is not empty"), "{output}");
-    assert!(import.report(&["--dry-run"]).contains("conflict: out/data"));
+    assert!(import.run_and_get_report(&["--dry-run"]).contains("conflict: out/data"));
     // Without an old store, --force is enough.
     fs::remove_dir_all(import.path("out/data")).unwrap();
     fs::write(import.path("out/nightjar.toml"), "nonsense").unwrap();
-    import.report(&["--force"]);
+    import.run_and_get_report(&["--force"]);
     assert_eq!(import.config().session.max_inflight, 7);
 }
 
 #[test]
 fn errors_in_the_configuration_are_reported_by_line() {
     let import = Import::new("listener many\n# fine\nmax_qos 3\npersistance true\n");
-    let output = import.refused(2, &[]);
+    let output = import.run_and_get_errors(2, &[]);
     assert_eq!(
         output,
         "mosquitto.conf:3: max_qos: expected a whole number from 0 to 2, found \"3\"\n\
@@ -136,12 +136,12 @@ fn errors_in_the_configuration_are_reported_by_line() {
     );
     assert!(!import.path("out").exists());
     fs::remove_file(import.path("mosquitto.conf")).unwrap();
-    assert!(import.refused(2, &[]).starts_with("mosquitto.conf: does not exist"));
+    assert!(import.run_and_get_errors(2, &[]).starts_with("mosquitto.conf: does not exist"));
 }
 
 #[test]
 fn a_damaged_database_is_reported_with_its_offset() {
-    let import = Import::new(CONF);
+    let import = Import::new(MOSQUITTO_CONF);
     let whole = import.write_database();
     for (bytes, output) in [
         (&whole[..whole.len() - 1], "mosquitto.db: at offset 99: retained message: expected 8 bytes, found 7"),
@@ -150,7 +150,7 @@ fn a_damaged_database_is_reported_with_its_offset() {
         (&[], "mosquitto.db: at offset 0: header: expected 23 bytes, found 0"),
     ] {
         fs::write(import.path("mosquitto.db"), bytes).unwrap();
-        let found = import.refused(2, &[]);
+        let found = import.run_and_get_errors(2, &[]);
         assert!(found.starts_with(output), "{found}");
         assert!(!import.path("out").exists());
     }
@@ -161,17 +161,21 @@ fn a_database_named_by_an_option_must_exist() {
     let import = Import::new("");
     import.write_database();
     let named = import.path("mosquitto.db");
-    assert!(import.report(&["--db", named.to_str().unwrap()]).contains(" 1 retained message"));
-    let other = Import::new(CONF);
-    assert!(other.refused(2, &["--db", other.path("none").to_str().unwrap()]).starts_with("none: does not exist"));
+    assert!(import.run_and_get_report(&["--db", named.to_str().unwrap()]).contains(" 1 retained message"));
+    let other = Import::new(MOSQUITTO_CONF);
+    assert!(
+        other
+            .run_and_get_errors(2, &["--db", other.path("none").to_str().unwrap()])
+            .starts_with("none: does not exist")
+    );
     // The configured database may not exist yet, which is reported.
-    assert!(other.report(&[]).contains("NO DATA WAS FOUND: mosquitto.db does not exist"));
+    assert!(other.run_and_get_report(&[]).contains("NO DATA WAS FOUND: mosquitto.db does not exist"));
 }
 
 #[test]
 fn a_missing_password_file_is_created() {
     let import = Import::new("listener 1883 0.0.0.0\nplugin /usr/lib/some.so\n");
-    let report = import.report(&[]);
+    let report = import.run_and_get_report(&[]);
     assert!(report.contains("nightjar passwd add out/passwords NAME"), "{report}");
     assert_eq!(import.config().auth.password_file, Some(import.path("out/passwords")));
     assert!(report.contains("EVERYTHING IS DENIED by out/rules"), "{report}");
@@ -184,7 +188,7 @@ fn a_missing_password_file_is_created() {
     assert!(!Policy::Rules(rules).rights_from(&subject, None).allows(request, &Name::routed("ann/a")));
     fs::write(import.path("out/rules"), "allow user ann to all on a\n").unwrap();
     fs::write(import.path("out/passwords"), "ann:x\n").unwrap();
-    import.report(&["--force"]);
+    import.run_and_get_report(&["--force"]);
     assert_eq!(fs::read_to_string(import.path("out/rules")).unwrap(), "allow user ann to all on a\n", "rules stay");
     assert_eq!(fs::read_to_string(import.path("out/passwords")).unwrap(), "ann:x\n", "users stay");
 }
@@ -193,14 +197,14 @@ fn a_missing_password_file_is_created() {
 fn errors_in_the_imported_configuration_are_reported() {
     let import = Import::new("listener 1883 127.0.0.1\npassword_file {folder}/none\nacl_file {folder}/acl\n");
     fs::write(import.path("acl"), "user ann\ntopic sometimes a/#\n").unwrap();
-    let report = import.report(&[]);
+    let report = import.run_and_get_report(&[]);
     assert!(report.contains("fix these errors before starting the broker:"), "{report}");
     assert!(report.contains("none: does not exist") && report.contains("acl:2: expected read, write"), "{report}");
 }
 
 #[test]
 fn imported_queue_limits_lose_no_messages() {
-    let import = Import::new(&format!("{CONF}max_queued_messages 1\nmax_inflight_messages 1\n"));
+    let import = Import::new(&format!("{MOSQUITTO_CONF}max_queued_messages 1\nmax_inflight_messages 1\n"));
     let mut bytes = import.write_database();
     bytes.extend(b"\0\0\0\x06\0\0\0\x19\0\0\0\0\0\0\0\0\xff\xff\xff\xff\0\x05\0\x01\0\0\0\0\0\0\0\0c");
     for packet_id in 1..=5 {
@@ -208,7 +212,7 @@ fn imported_queue_limits_lose_no_messages() {
         bytes.extend([packet_id, 0, 1, 1, 11, 0, 1, b'c']);
     }
     fs::write(import.path("mosquitto.db"), bytes).unwrap();
-    let report = import.report(&[]);
+    let report = import.run_and_get_report(&[]);
     assert!(report.contains("note: session.queue_messages = 10, not 1: a session has 5 messages"), "{report}");
     assert!(report.contains(" 5 queued messages"), "{report}");
     assert_eq!(import.config().session.queue_messages, 10);
@@ -224,7 +228,7 @@ fn the_debian_packages_configuration_is_imported() {
     fs::create_dir(import.path("conf.d")).unwrap();
     fs::write(import.path("conf.d/README"), "not me\n").unwrap();
     fs::write(import.path("conf.d/local.conf"), "listener 1884 127.0.0.1\nallow_anonymous true\n").unwrap();
-    let report = import.report(&[]);
+    let report = import.run_and_get_report(&[]);
     for line in [
         "mosquitto.conf:2: pid_file: unsupported: ",
         "mosquitto.conf:7: log_dest: changed: ",
@@ -238,12 +242,12 @@ fn the_debian_packages_configuration_is_imported() {
 #[test]
 fn a_dry_run_reports_a_changed_admin_port() {
     let import = Import::new("listener 9883\nallow_anonymous true\n");
-    let report = import.report(&["--dry-run"]);
+    let report = import.run_and_get_report(&["--dry-run"]);
     assert!(
         report.contains("listener: changed: ") && report.contains("admin.address = \"127.0.0.1:9884\""),
         "{report}"
     );
-    assert!(!import.report(&[]).contains("fix these errors"));
+    assert!(!import.run_and_get_report(&[]).contains("fix these errors"));
     assert_eq!(import.config().admin.address.unwrap().port(), 9884);
 }
 
@@ -263,12 +267,12 @@ fn the_default_output_directory_avoids_the_name_of_the_binary() {
 
 #[test]
 fn the_data_directory_may_be_a_link_to_another_disk() {
-    let import = Import::new(CONF);
+    let import = Import::new(MOSQUITTO_CONF);
     import.write_database();
     fs::create_dir_all(import.path("disk/lost+found")).unwrap();
     fs::create_dir(import.path("out")).unwrap();
     std::os::unix::fs::symlink(import.path("disk"), import.path("out/data")).unwrap();
-    import.report(&[]);
+    import.run_and_get_report(&[]);
     assert!(import.path("out/data").is_symlink() && import.path("disk/sled").is_dir());
 }
 
@@ -279,7 +283,7 @@ fn relative_container_paths_are_remapped_but_topics_are_not() {
          topic /mosquitto/config/passwords\n",
     );
     fs::write(import.path("passwords"), "").unwrap();
-    import.report(&[]);
+    import.run_and_get_report(&[]);
     let config = import.config();
     assert_eq!(config.auth.password_file, Some(import.path("passwords")));
     assert!(
@@ -291,7 +295,7 @@ fn relative_container_paths_are_remapped_but_topics_are_not() {
 
 #[test]
 fn the_subscription_limit_is_raised_for_a_large_session() {
-    let import = Import::new(CONF);
+    let import = Import::new(MOSQUITTO_CONF);
     let mut bytes = import.write_database();
     bytes.extend(b"\0\0\0\x06\0\0\0\x19\0\0\0\0\0\0\0\0\xff\xff\xff\xff\0\x05\0\x01\0\0\0\0\0\0\0\0c");
     for number in 10_000..20_000 {
@@ -299,7 +303,7 @@ fn the_subscription_limit_is_raised_for_a_large_session() {
         bytes.extend(number.to_string().bytes());
     }
     fs::write(import.path("mosquitto.db"), bytes).unwrap();
-    assert!(import.report(&[]).contains("note: mqtt.max_subscriptions = 20000, not 10000"));
+    assert!(import.run_and_get_report(&[]).contains("note: mqtt.max_subscriptions = 20000, not 10000"));
     assert_eq!(import.config().mqtt.max_subscriptions, 20_000);
 }
 
@@ -316,7 +320,7 @@ fn a_user_name_owns_no_session_if_its_listener_may_be_anonymous() {
         bytes.extend(port.to_be_bytes());
         bytes.extend(b"\0\x03\0\0\0\0cann");
         fs::write(import.path("mosquitto.db"), bytes).unwrap();
-        assert_eq!(import.report(&[]).contains("auth.foreign_session"), !extra.is_empty());
+        assert_eq!(import.run_and_get_report(&[]).contains("auth.foreign_session"), !extra.is_empty());
         let mut export = Command::new(env!("CARGO_BIN_EXE_nightjar"));
         let export = export.args(["store", "export", "--data"]).arg(import.path("out/data")).output().unwrap();
         let lines = String::from_utf8_lossy(&export.stdout);

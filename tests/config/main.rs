@@ -41,7 +41,7 @@ impl Setup {
         Self { directory: tempfile::tempdir().unwrap(), sources: Sources::default() }
     }
 
-    fn variable(mut self, name: &str, value: &str) -> Self {
+    fn with_variable(mut self, name: &str, value: &str) -> Self {
         self.sources.environment.push((OsString::from(name), OsString::from(value)));
         self
     }
@@ -110,7 +110,7 @@ fn the_effective_configuration_can_be_loaded_again() {
     )
     .set("session.queue_bytes=unlimited")
     .set("mqtt.max_packet_size=unlimited")
-    .variable("NIGHTJAR_NODE__DATA", "/tmp/with \"quotes\" and \\ and ü");
+    .with_variable("NIGHTJAR_NODE__DATA", "/tmp/with \"quotes\" and \\ and ü");
     let loaded = first.load().unwrap();
     let again = Setup::file(&loaded.effective()).config();
     assert_eq!(again, loaded.config);

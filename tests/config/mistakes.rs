@@ -8,7 +8,7 @@ fn all_errors_are_reported_in_file_order() {
     let setup = Setup::file(
         "[node]\ndata = 5\n\n[store]\nshard = 4\nshards = 0\n[mqtt]\nmax_qos = 3\n[log]\nformat = \"xml\"\n",
     )
-    .variable("NIGHTJAR_LOG__LEVLE", "debug")
+    .with_variable("NIGHTJAR_LOG__LEVLE", "debug")
     .set("limits.half_open=many");
     assert_eq!(
         setup.errors(),
@@ -96,9 +96,9 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
         let errors = Setup::file(file).errors();
         assert!(errors[0].starts_with(expected), "{file}: {errors:?}");
     }
-    let errors = Setup::without_file().variable("NIGHTJAR_DATA", "/tmp").errors();
+    let errors = Setup::without_file().with_variable("NIGHTJAR_DATA", "/tmp").errors();
     assert_eq!(errors, ["environment NIGHTJAR_DATA: data: no such setting; did you mean node.data?"]);
-    let errors = Setup::without_file().variable("NIGHTJAR_STORE", "/tmp").errors();
+    let errors = Setup::without_file().with_variable("NIGHTJAR_STORE", "/tmp").errors();
     assert_eq!(errors, ["environment NIGHTJAR_STORE: store: expected a table of settings, found a string"]);
     let errors = Setup::without_file().set("store.shards").errors();
     assert_eq!(errors, ["--set: expected KEY=VALUE, such as store.shards=16, found no \"=\""]);

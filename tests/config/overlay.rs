@@ -7,7 +7,7 @@ use std::path::PathBuf;
 const BRIDGE: &str = "[bridges.hub]\naddress = \"mqtt://one\"\ntopics = [\"a/# out 1\"]\nkeep_alive = \"10s\"\n";
 
 /// Creates a config file, and an overrides file in the data directory.
-fn with_overrides(config: &str, overrides: &str) -> Setup {
+fn setup_with_overrides(config: &str, overrides: &str) -> Setup {
     let mut setup = Setup::file(config);
     let data = setup.directory.path().join("data");
     fs::create_dir(&data).unwrap();
@@ -21,7 +21,7 @@ fn overrides_path(setup: &Setup) -> PathBuf {
 }
 
 /// The configuration errors, one per line, with the path of the overrides file replaced by `CHANGES`.
-fn errors(setup: &Setup) -> Vec<String> {
+fn config_errors(setup: &Setup) -> Vec<String> {
     setup
         .errors()
         .iter()
@@ -33,9 +33,9 @@ fn errors(setup: &Setup) -> Vec<String> {
 fn overrides_rank_above_the_file_and_below_environment_and_set() {
     let overrides = "[bridges.hub]\nkeep_alive = \"20s\"\nmode = \"paused\"\nclean_start = true\n\
                    [bridges.new]\naddress = \"mqtt://two\"\ntopics = [\"b/# in 1\"]\npassword = \"${HOME}\"\nusername = \"u\"\n";
-    let setup = with_overrides(BRIDGE, overrides)
-        .variable("NIGHTJAR_BRIDGES__HUB__MODE", "draining")
-        .variable("HOME", "/root")
+    let setup = setup_with_overrides(BRIDGE, overrides)
+        .with_variable("NIGHTJAR_BRIDGES__HUB__MODE", "draining")
+        .with_variable("HOME", "/root")
         .set("bridges.hub.clean_start=false");
     let config = setup.config();
     let [hub, new] = &config.bridges[..] else { panic!("{:?}", config.bridges) };
@@ -57,25 +57,25 @@ fn overrides_rank_above_the_file_and_below_environment_and_set() {
 
 #[test]
 fn a_removed_bridge_is_not_configured() {
-    let setup =
-        with_overrides(BRIDGE, "[bridges.hub]\nremoved = true\n").variable("NIGHTJAR_BRIDGES__HUB__MODE", "draining");
+    let setup = setup_with_overrides(BRIDGE, "[bridges.hub]\nremoved = true\n")
+        .with_variable("NIGHTJAR_BRIDGES__HUB__MODE", "draining");
     assert!(setup.config().bridges.is_empty());
-    assert_eq!(with_overrides(BRIDGE, "[bridges.hub]\nremoved = false\n").config().bridges.len(), 1);
+    assert_eq!(setup_with_overrides(BRIDGE, "[bridges.hub]\nremoved = false\n").config().bridges.len(), 1);
 }
 
 #[test]
 fn overrides_without_a_bridge_have_no_effect() {
-    let setup = with_overrides("", "[bridges.hub]\nmode = \"paused\"\n[bridges.old]\nremoved = true\n");
+    let setup = setup_with_overrides("", "[bridges.hub]\nmode = \"paused\"\n[bridges.old]\nremoved = true\n");
     assert!(setup.config().bridges.is_empty());
 }
 
 #[test]
 fn errors_in_overrides_are_reported_with_their_line() {
     let config = format!("{BRIDGE}removed = true\n");
-    assert_eq!(with_overrides(&config, "").errors(), ["FILE:5: bridges.hub.removed: no such setting"]);
+    assert_eq!(setup_with_overrides(&config, "").errors(), ["FILE:5: bridges.hub.removed: no such setting"]);
     let overrides = "[bridges.hub]\nkeep_alive = 5\nremoved = 1\nmodee = \"paused\"\n[store]\nshards = 3\n";
     assert_eq!(
-        errors(&with_overrides(BRIDGE, overrides)),
+        config_errors(&setup_with_overrides(BRIDGE, overrides)),
         [
             "CHANGES:2: bridges.hub.keep_alive: expected a duration of whole seconds from 1s to 65535s, such as \"60s\", found 5",
             "CHANGES:3: bridges.hub.removed: expected true or false, found 1",
@@ -83,14 +83,14 @@ fn errors_in_overrides_are_reported_with_their_line() {
             "CHANGES:6: store.shards: expected only bridge tables in this file, such as [bridges.hub]",
         ]
     );
-    let reported = errors(&with_overrides(BRIDGE, "[bridges.hub\n"));
+    let reported = config_errors(&setup_with_overrides(BRIDGE, "[bridges.hub\n"));
     assert!(reported[0].starts_with("CHANGES:1: "), "{reported:?}");
 }
 
 #[test]
 fn without_a_data_directory_there_are_no_overrides() {
-    let mut setup = with_overrides(BRIDGE, "[bridges.hub]\nmode = \"nonsense\"\n");
-    assert_eq!(errors(&setup).len(), 1);
+    let mut setup = setup_with_overrides(BRIDGE, "[bridges.hub]\nmode = \"nonsense\"\n");
+    assert_eq!(config_errors(&setup).len(), 1);
     setup.sources.set.push("store.durability=memory".to_owned());
     setup.config();
     let mut setup = Setup::file(BRIDGE);

@@ -44,7 +44,7 @@ fn a_file_sets_every_kind_of_value() {
 #[test]
 fn flags_override_set_environment_and_file() {
     let file = || Setup::file("[node]\ndata = \"/tmp/file\"");
-    let environment = || file().variable("NIGHTJAR_NODE__DATA", "/tmp/environment");
+    let environment = || file().with_variable("NIGHTJAR_NODE__DATA", "/tmp/environment");
     let set = || environment().set("node.data=/tmp/set");
     let mut flag = set();
     flag.sources.data = Some("/tmp/flag".into());
@@ -63,10 +63,10 @@ fn the_last_setting_of_a_key_wins() {
 #[test]
 fn variables_can_set_keys_with_underscores_and_listeners() {
     let config = Setup::without_file()
-        .variable("NIGHTJAR_SESSION__QUEUE_QOS0", "true")
-        .variable("NIGHTJAR_LISTENERS__MAIN__ADDRESS", "127.0.0.1:2883")
-        .variable("NIGHTJAR_LISTENERS__IN_HOUSE__ADDRESS", "127.0.0.1:3883")
-        .variable("HOME", "/nowhere")
+        .with_variable("NIGHTJAR_SESSION__QUEUE_QOS0", "true")
+        .with_variable("NIGHTJAR_LISTENERS__MAIN__ADDRESS", "127.0.0.1:2883")
+        .with_variable("NIGHTJAR_LISTENERS__IN_HOUSE__ADDRESS", "127.0.0.1:3883")
+        .with_variable("HOME", "/nowhere")
         .config();
     assert!(config.session.queue_qos0);
     let names: Vec<_> = config.listeners.iter().map(|listener| (&*listener.name, port(listener))).collect();
@@ -77,7 +77,7 @@ fn variables_can_set_keys_with_underscores_and_listeners() {
 fn the_config_file_can_be_named_by_a_variable() {
     let mut setup = Setup::file("[store]\nshards = 5");
     let file = setup.sources.file.take().unwrap();
-    let setup = setup.variable("NIGHTJAR_CONFIG", file.to_str().unwrap());
+    let setup = setup.with_variable("NIGHTJAR_CONFIG", file.to_str().unwrap());
     assert_eq!(setup.config().store.shards, 5);
 }
 
@@ -116,7 +116,7 @@ fn a_loopback_listener_allows_local_anonymous_clients_by_default() {
 #[test]
 fn the_effective_configuration_shows_origins() {
     let setup = Setup::file("[store]\nshards = 5")
-        .variable("NIGHTJAR_LOG__LEVEL", "debug")
+        .with_variable("NIGHTJAR_LOG__LEVEL", "debug")
         .set("mqtt.max_qos=1")
         .listen("127.0.0.1:0");
     let effective = setup.load().unwrap().effective();
@@ -134,16 +134,16 @@ fn the_effective_configuration_shows_origins() {
 #[test]
 fn unrelated_variables_are_ignored() {
     let setup = Setup::without_file()
-        .variable("NIGHTJAR_PORT", "tcp://10.0.0.1:1883")
-        .variable("NIGHTJAR_SERVICE_HOST", "10.0.0.1")
-        .variable("NIGHTJAR_TEST_ROUNDS", "200");
+        .with_variable("NIGHTJAR_PORT", "tcp://10.0.0.1:1883")
+        .with_variable("NIGHTJAR_SERVICE_HOST", "10.0.0.1")
+        .with_variable("NIGHTJAR_TEST_ROUNDS", "200");
     setup.config();
 }
 
 #[test]
 fn listeners_can_be_a_list() {
     let file = "[[listeners]]\naddress = \"127.0.0.1:1\"\n[[listeners]]\naddress = \"0.0.0.0:2\"\nanonymous = true";
-    let setup = || Setup::file(file).variable("NIGHTJAR_LISTENERS__1__STRICT", "true");
+    let setup = || Setup::file(file).with_variable("NIGHTJAR_LISTENERS__1__STRICT", "true");
     let config = setup().config();
     let listeners: Vec<_> =
         config.listeners.iter().map(|listener| (&*listener.name, port(listener), listener.strict)).collect();

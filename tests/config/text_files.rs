@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Commands that read the file `input`.
-const READERS: [&str; 7] = [
+const FILE_READING_COMMANDS: [&str; 7] = [
     "check-config --config input",
     "check-config --set access.rules=input",
     "check-config --set access.mosquitto_acl=input",
@@ -18,7 +18,7 @@ const READERS: [&str; 7] = [
 ];
 
 /// Runs a shell command with 1 GB of address space. Returns its exit code and standard error.
-pub(super) fn run(directory: &Path, command: &str) -> (i32, String) {
+pub(super) fn run_with_memory_limit(directory: &Path, command: &str) -> (i32, String) {
     let programs = Path::new(env!("CARGO_BIN_EXE_nightjar")).parent().unwrap();
     let script = format!("ulimit -v 1000000; PATH=\"$0:$PATH\"; {command}");
     let output = Command::new("sh").args(["-c", &script]).arg(programs).current_dir(directory).output().unwrap();
@@ -45,13 +45,14 @@ fn tokens_are_trimmed_and_keys_keep_their_whitespace_with_a_warning() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("secret");
     let setup = Setup::file(&format!("admin.token_file = {file:?}\nauth.jwt_secret_file = {file:?}"))
-        .variable("NIGHTJAR_ADMIN__READ_TOKEN", "fedcba9876543210\n");
+        .with_variable("NIGHTJAR_ADMIN__READ_TOKEN", "fedcba9876543210\n");
     fs::write(&file, "\u{feff}0123456789abcdef \r\n").unwrap();
     let config = setup.config();
     assert_eq!(config.admin.token.unwrap().reveal(), "0123456789abcdef");
     assert_eq!(config.admin.read_token.unwrap().reveal(), "fedcba9876543210");
     assert_eq!(config.auth.jwt_secret.unwrap().reveal(), "0123456789abcdef ");
-    let (code, text) = run(setup.directory.path(), "nightjar check-config --config nightjar.toml >&2");
+    let (code, text) =
+        run_with_memory_limit(setup.directory.path(), "nightjar check-config --config nightjar.toml >&2");
     assert!(code == 0 && text.contains("auth.jwt_secret ends with whitespace"), "{text}");
     fs::write(&file, "# the token\n0123456789abcdef\n").unwrap();
     assert!(setup.errors()[0].contains("several lines"));
@@ -60,7 +61,7 @@ fn tokens_are_trimmed_and_keys_keep_their_whitespace_with_a_warning() {
 #[test]
 fn passwords_are_read_alike_from_files_and_standard_input() {
     let directory = tempfile::tempdir().unwrap();
-    let run = |command: &str| run(directory.path(), command);
+    let run = |command: &str| run_with_memory_limit(directory.path(), command);
     assert!(run("echo secret | nightjar passwd add --stdin users ann").1.contains("nightjar ctl reload"));
     for (bytes, code) in [("\u{feff}secret\r\n".into(), 0), (utf16("\u{feff}secret\r\n"), 0), ("secret \n".into(), 1)] {
         fs::write(directory.path().join("input"), bytes).unwrap();
@@ -74,7 +75,7 @@ fn passwords_are_read_alike_from_files_and_standard_input() {
 #[test]
 fn passwd_changes_a_bind_mounted_file() {
     let directory = tempfile::tempdir().unwrap();
-    let run = |command: &str| run(directory.path(), command);
+    let run = |command: &str| run_with_memory_limit(directory.path(), command);
     assert_eq!(
         run("touch mounted; for user in ann bob; do echo x | nightjar passwd add --stdin users $user; done").0,
         0
@@ -100,8 +101,8 @@ fn oversized_input_is_rejected_before_parsing() {
     ];
     for size in [400 << 20, 2 << 30] {
         fs::File::create(directory.path().join("input")).unwrap().set_len(size).unwrap();
-        for command in READERS.iter().chain(&others) {
-            let (code, text) = run(directory.path(), &format!("nightjar {command}"));
+        for command in FILE_READING_COMMANDS.iter().chain(&others) {
+            let (code, text) = run_with_memory_limit(directory.path(), &format!("nightjar {command}"));
             assert!(matches!(code, 1 | 2) && text.contains("limit"), "{command}: {code}: {text}");
         }
     }
@@ -112,8 +113,8 @@ fn twenty_errors_of_limited_length_are_printed_per_file() {
     let directory = tempfile::tempdir().unwrap();
     let lines: String = (0..50).map(|number| format!("key{number}{} = 'a:b'\n", "x".repeat(10_000))).collect();
     fs::write(directory.path().join("input"), lines).unwrap();
-    for command in READERS {
-        let (_, text) = run(directory.path(), &format!("nightjar {command}"));
+    for command in FILE_READING_COMMANDS {
+        let (_, text) = run_with_memory_limit(directory.path(), &format!("nightjar {command}"));
         assert!(text.len() < 30_000, "{command}: {} bytes", text.len());
         assert!(text.contains("input:20:") && !text.contains("input:21:"), "{command}: {text}");
         assert!(text.contains("30 more errors"), "{command}: {text}");

@@ -1,6 +1,6 @@
 //! Sections 3.1 and 3.2: CONNECT and CONNACK.
 
-use crate::raw::{RawClient, connect};
+use crate::raw::{RawClient, connect_packet};
 use crate::support::wire::{self, V5, V31, V311, Value, field, packet, prop};
 use crate::support::{Broker, Connect, Packet, Prop, Publish, VERSIONS, Will, ms};
 
@@ -21,22 +21,22 @@ fn mqtt_3_1_2_16_user_name_and_password_must_match_their_flags() {
     for version in VERSIONS {
         let accepted = |flags: u8, rest: &[&[u8]]| {
             let mut c = broker.socket_for(version);
-            c.send(&connect(version, flags, rest));
+            c.send(&connect_packet(version, flags, rest));
             assert!(matches!(c.recv(), Packet::Connack { code: 0, .. }), "flags {flags:#x} in {version}");
         };
         accepted(0x02, &[&id]);
         accepted(0x82, &[&id, &user]);
         accepted(0xc2, &[&id, &user, &password]);
-        expect_refused(&broker, version, &connect(version, 0x02, &[&id, &user]));
-        expect_refused(&broker, version, &connect(version, 0x82, &[&id, &user, &password]));
+        expect_refused(&broker, version, &connect_packet(version, 0x02, &[&id, &user]));
+        expect_refused(&broker, version, &connect_packet(version, 0x82, &[&id, &user, &password]));
         if version != V31 {
-            expect_refused(&broker, version, &connect(version, 0x82, &[&id]));
-            expect_refused(&broker, version, &connect(version, 0xc2, &[&id, &user]));
+            expect_refused(&broker, version, &connect_packet(version, 0x82, &[&id]));
+            expect_refused(&broker, version, &connect_packet(version, 0xc2, &[&id, &user]));
         }
         if version == V5 {
             accepted(0x42, &[&id, &password]);
         } else if version == V311 {
-            expect_refused(&broker, version, &connect(version, 0x42, &[&id, &password]));
+            expect_refused(&broker, version, &connect_packet(version, 0x42, &[&id, &password]));
         }
     }
 }
@@ -50,13 +50,13 @@ fn mqtt_3_1_2_11_without_a_will_flag_there_is_no_will() {
         let id = field(b"c");
         // MQTT 3.1 does not say anything about the flags of a missing will.
         for flags in [0x02 | 8, 0x02 | 0x10, 0x02 | 0x20].into_iter().filter(|_| version != V31) {
-            expect_refused(&broker, version, &connect(version, flags, &[&id]));
+            expect_refused(&broker, version, &connect_packet(version, flags, &[&id]));
         }
         // Will fields without the flag are surplus bytes. Will QoS 3 is invalid.
         let will: &[u8] = if version == V5 { &[0] } else { &[] };
         let fields = [&id[..], will, &field(b"w"), &field(b"x")];
-        expect_refused(&broker, version, &connect(version, 0x02, &fields));
-        expect_refused(&broker, version, &connect(version, 0x06 | 0x18, &fields));
+        expect_refused(&broker, version, &connect_packet(version, 0x02, &fields));
+        expect_refused(&broker, version, &connect_packet(version, 0x06 | 0x18, &fields));
         broker.client(version, "c").rst();
     }
     w.expect_nothing();
@@ -78,7 +78,7 @@ fn mqtt_3_1_3_1_payload_fields_are_parsed_in_order() {
             &field(b"user"),
             &field(b"word"),
         ];
-        c.send(&connect(version, 0xc6, &fields));
+        c.send(&connect_packet(version, 0xc6, &fields));
         assert!(matches!(c.recv(), Packet::Connack { code: 0, .. }));
         let mut other = broker.client(version, "theclientid");
         c.expect_closed_by_broker(&[0x8e]);
@@ -109,8 +109,8 @@ fn mqtt_3_1_4_6_packets_after_a_refused_connect_are_not_processed() {
     for version in VERSIONS {
         let connects = [
             Connect::of(version, "c").will(Will::new("$SYS/x", "x")).encode(),
-            connect(version, 0x1e, &[&field(b"c")]),
-            connect(version, 0x82, &[&field(b"c")[..2]]),
+            connect_packet(version, 0x1e, &[&field(b"c")]),
+            connect_packet(version, 0x82, &[&field(b"c")[..2]]),
             if version == V5 {
                 Connect::v5("c").prop(Prop(prop::AUTH_METHOD, Value::Text("none".into()))).encode()
             } else {
@@ -170,12 +170,12 @@ fn mqtt_v311_3_1_4_1_an_invalid_connect_is_closed_without_a_connack() {
     let broker = Broker::start();
     let id = field(b"c");
     for bytes in [
-        connect(V311, 0x03, &[&id]),
-        connect(V311, 0x02, &[]),
-        connect(V311, 0x0a, &[&id]),
-        connect(V311, 0x42, &[&id, &field(b"p")]),
-        connect(V311, 0x02, &[&field(b"\xff")]),
-        connect(V311, 0x02, &[&id, b"more"]),
+        connect_packet(V311, 0x03, &[&id]),
+        connect_packet(V311, 0x02, &[]),
+        connect_packet(V311, 0x0a, &[&id]),
+        connect_packet(V311, 0x42, &[&id, &field(b"p")]),
+        connect_packet(V311, 0x02, &[&field(b"\xff")]),
+        connect_packet(V311, 0x02, &[&id, b"more"]),
     ] {
         assert_eq!(expect_refused(&broker, V311, &bytes), [], "{bytes:x?}");
     }
@@ -198,7 +198,7 @@ fn mqtt_3_1_2_24_connack_respects_the_clients_maximum_packet_size() {
             Connect::v5(&long).prop(Prop(prop::AUTH_METHOD, Value::Text("none".into()))),
         ] {
             let mut c = RawClient::open(&broker, &connect.prop(prop::maximum_packet_size(maximum)));
-            for packet in c.packets() {
+            for packet in c.read_until_idle() {
                 assert!(
                     packet.len() <= maximum as usize,
                     "{packet:x?} exceeds the client's maximum of {maximum} bytes"

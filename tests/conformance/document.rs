@@ -120,7 +120,7 @@ struct Row<'a> {
 }
 
 /// Parses the table rows under `## MQTT 3.1.1` and `## MQTT 5.0`. Each table follows a `### section` heading.
-fn rows(text: &str) -> Vec<Row<'_>> {
+fn parse_rows(text: &str) -> Vec<Row<'_>> {
     let (mut version, mut section, mut rows) = ("", "", Vec::new());
     for line in text.lines() {
         if let Some(heading) = line.strip_prefix("## MQTT ") {
@@ -141,7 +141,7 @@ fn named_tests(coverage: &str) -> Vec<(&str, &str)> {
     coverage.split('`').skip(1).step_by(2).filter_map(|quoted| quoted.split_once("::")).collect()
 }
 
-fn read(path: &str) -> String {
+fn read_file(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_else(|e| panic!("{path}: {e}"))
 }
 
@@ -165,10 +165,10 @@ fn test_functions(source: &str) -> BTreeSet<String> {
 
 #[test]
 fn every_named_test_exists() {
-    let text = read(DOCUMENT);
+    let text = read_file(DOCUMENT);
     let mut files: HashMap<&str, BTreeSet<String>> = HashMap::new();
     let mut missing = Vec::new();
-    for row in rows(&text) {
+    for row in parse_rows(&text) {
         let named = named_tests(row.coverage);
         assert!(
             !named.is_empty() || row.coverage.starts_with("does not apply: ") || row.coverage.starts_with("not yet: "),
@@ -177,7 +177,7 @@ fn every_named_test_exists() {
             row.version
         );
         for (file, function) in named {
-            let functions = files.entry(file).or_insert_with(|| test_functions(&read(file)));
+            let functions = files.entry(file).or_insert_with(|| test_functions(&read_file(file)));
             if !functions.contains(function) {
                 missing.push(format!("{}: {file}::{function}", row.id));
             }
@@ -188,7 +188,7 @@ fn every_named_test_exists() {
 
 #[test]
 fn every_statement_has_its_row() {
-    let text = read(DOCUMENT);
+    let text = read_file(DOCUMENT);
     for (version, sections, count) in [("3.1.1", V311, 141), ("5.0", V5, 251)] {
         let mut expected = BTreeMap::new();
         for (section, first, last) in sections {
@@ -198,7 +198,7 @@ fn every_statement_has_its_row() {
         }
         assert_eq!(expected.len(), count, "statements of {version}");
         let mut seen = BTreeMap::new();
-        for row in rows(&text).into_iter().filter(|row| row.version == version) {
+        for row in parse_rows(&text).into_iter().filter(|row| row.version == version) {
             assert!(!row.statement.is_empty(), "{} says nothing", row.id);
             assert_eq!(seen.insert(row.id.to_owned(), row.section), None, "{} of {version} twice", row.id);
         }
@@ -212,10 +212,11 @@ fn every_statement_has_its_row() {
 
 #[test]
 fn every_test_of_this_suite_is_listed_in_the_document() {
-    let text = read(DOCUMENT);
-    let named: BTreeSet<&str> = rows(&text).iter().flat_map(|row| named_tests(row.coverage)).map(|(_, f)| f).collect();
+    let text = read_file(DOCUMENT);
+    let named: BTreeSet<&str> =
+        parse_rows(&text).iter().flat_map(|row| named_tests(row.coverage)).map(|(_, f)| f).collect();
     for file in ["connect", "flow", "format", "ping_disconnect_auth", "publish", "sessions_and_topics", "subscribe"] {
-        for function in test_functions(&read(&format!("tests/conformance/{file}.rs"))) {
+        for function in test_functions(&read_file(&format!("tests/conformance/{file}.rs"))) {
             assert!(named.contains(function.as_str()), "{file}.rs: {function} is not listed in the document");
         }
     }
@@ -223,8 +224,8 @@ fn every_test_of_this_suite_is_listed_in_the_document() {
 
 #[test]
 fn the_totals_match_the_tables() {
-    let text = read(DOCUMENT);
-    let all = rows(&text);
+    let text = read_file(DOCUMENT);
+    let all = parse_rows(&text);
     for version in ["3.1.1", "5.0"] {
         let version_rows: Vec<_> = all.iter().filter(|row| row.version == version).collect();
         let not_yet = version_rows.iter().filter(|row| row.coverage.starts_with("not yet: ")).count();

@@ -1,6 +1,6 @@
 //! Chapters 1 and 2: strings, packet identifiers, property lengths.
 
-use crate::raw::{RawClient, connect};
+use crate::raw::{RawClient, connect_packet};
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, V5, field, packet};
 use crate::support::{Broker, Connect, Packet, Publish, VERSIONS, ms};
 
@@ -42,9 +42,9 @@ fn mqtt_1_5_4_1_every_string_of_a_packet_is_checked() {
             let will: &[u8] = if version == V5 { &[0] } else { &[] };
             let id = field(b"c");
             for bytes in [
-                connect(version, 2, &[&bad]),
-                connect(version, 0x06, &[&id, will, &bad, &field(b"x")]),
-                connect(version, 0x82, &[&id, &bad]),
+                connect_packet(version, 2, &[&bad]),
+                connect_packet(version, 0x06, &[&id, will, &bad, &field(b"x")]),
+                connect_packet(version, 0x82, &[&id, &bad]),
             ] {
                 let mut c = broker.socket_for(version);
                 c.try_send(&bytes);
@@ -104,18 +104,18 @@ fn mqtt_2_2_1_5_acknowledgements_carry_the_identifier_of_their_request() {
 fn mqtt_2_2_2_1_packets_without_properties_have_a_property_length_of_zero() {
     let broker = Broker::start();
     let mut c = RawClient::open(&broker, &Connect::v5("c"));
-    assert_eq!(c.packets()[0][0], 0x20);
+    assert_eq!(c.read_until_idle()[0][0], 0x20);
     c.send(&[0x82, 7, 0, 1, 0, 0, 1, b't', 0]);
-    assert_eq!(c.packets(), [[0x90, 4, 0, 1, 0, 0]]);
+    assert_eq!(c.read_until_idle(), [[0x90, 4, 0, 1, 0, 0]]);
     c.send(&[0x30, 5, 0, 1, b't', 0, b'x']);
-    assert_eq!(c.packets(), [[0x30, 5, 0, 1, b't', 0, b'x']]);
+    assert_eq!(c.read_until_idle(), [[0x30, 5, 0, 1, b't', 0, b'x']]);
     c.send(&[0xa2, 6, 0, 1, 0, 0, 1, b't']);
-    assert_eq!(c.packets(), [[0xb0, 4, 0, 1, 0, 0]]);
+    assert_eq!(c.read_until_idle(), [[0xb0, 4, 0, 1, 0, 0]]);
     // An older client gets no property block.
     let mut c = RawClient::open(&broker, &Connect::v311("old"));
-    assert_eq!(c.packets(), [[0x20, 2, 0, 0]]);
+    assert_eq!(c.read_until_idle(), [[0x20, 2, 0, 0]]);
     c.send(&[0x82, 6, 0, 1, 0, 1, b't', 0]);
-    assert_eq!(c.packets(), [[0x90, 3, 0, 1, 0]]);
+    assert_eq!(c.read_until_idle(), [[0x90, 3, 0, 1, 0]]);
     c.send(&[0x30, 4, 0, 1, b't', b'x']);
-    assert_eq!(c.packets(), [[0x30, 4, 0, 1, b't', b'x']]);
+    assert_eq!(c.read_until_idle(), [[0x30, 4, 0, 1, b't', b'x']]);
 }

@@ -1,6 +1,6 @@
 //! Sections 3.12 to 3.15: PINGREQ, DISCONNECT, AUTH.
 
-use crate::raw::{RawClient, connect};
+use crate::raw::{RawClient, connect_packet};
 use crate::support::wire::{V5, Value, field, packet, prop};
 use crate::support::{Broker, Connect, Packet, Prop, Publish, VERSIONS, hex, secs};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,9 +29,9 @@ fn mqtt_3_14_0_1_no_disconnect_before_connack() {
         hex("f000"),
         hex("00"),
         hex("30050001740078"),
-        connect(V5, 3, &[&id]),
-        connect(V5, 2, &[]),
-        connect(V5, 6, &[&id]),
+        connect_packet(V5, 3, &[&id]),
+        connect_packet(V5, 2, &[]),
+        connect_packet(V5, 6, &[&id]),
         Connect::v5("c").prop(prop::receive_maximum(0)).encode(),
         Connect::v5("c").prop(prop::topic_alias(1)).encode(),
         Connect::v5("c").prop(Prop(prop::AUTH_METHOD, Value::Text("none".into()))).encode(),
@@ -100,7 +100,7 @@ fn mqtt_3_14_4_1_no_packet_follows_a_disconnect_and_the_connection_closes() {
             c.send(&[0x82, 7, 0, 1, 0, 0, 1, b't', 1]);
             c.wait_for(9);
             c.send(&packet(0x30, &[0, 0, 0]));
-            let seen = c.until_closed();
+            let seen = c.read_until_closed();
             if let Some(at) = seen.iter().position(|p| p[0] == 0xe0) {
                 trailing_counts.push(seen.len() - at - 1);
             }

@@ -138,7 +138,7 @@ fn mqtt_3_4_2_2_acknowledgements_respect_the_clients_maximum_packet_size() {
     const MAXIMUM: usize = 32;
     let broker = Broker::start();
     let mut c = RawClient::open(&broker, &Connect::v5("c").prop(prop::maximum_packet_size(MAXIMUM as u32)));
-    let mut seen = c.packets();
+    let mut seen = c.read_until_idle();
     let refused = |qos| Publish::new("$SYS/x", "x").qos(qos).id(1).encode(V5);
     c.send(&refused(1));
     c.send(&refused(2));
@@ -147,9 +147,9 @@ fn mqtt_3_4_2_2_acknowledgements_respect_the_clients_maximum_packet_size() {
     }
     c.send(&packet(0x82, &[0, 1, 0, 0, 8, b'$', b's', b'h', b'a', b'r', b'e', b'/', b'x', 0]));
     c.send(&packet(0xa2, &[0, 2, 0, 0, 4, b'n', b'o', b'n', b'e']));
-    seen.extend(c.packets());
+    seen.extend(c.read_until_idle());
     c.send(&Publish::new("t", "x").prop(prop::subscription_id(1)).encode(V5));
-    seen.extend(c.until_closed());
+    seen.extend(c.read_until_closed());
     let mut kinds: Vec<u8> = seen.iter().map(|p| p[0] >> 4).collect();
     kinds.sort_unstable();
     assert_eq!(kinds, [2, 4, 5, 6, 7, 9, 11, 14], "CONNACK, each answer, DISCONNECT");

@@ -28,7 +28,7 @@ impl RawClient {
     }
 
     /// Reads packets until the connection is idle. Each returned packet includes its fixed header.
-    pub(crate) fn packets(&mut self) -> Vec<Vec<u8>> {
+    pub(crate) fn read_until_idle(&mut self) -> Vec<Vec<u8>> {
         let mut timeout = secs(5);
         while self.read(timeout) {
             timeout = ms(150);
@@ -46,7 +46,7 @@ impl RawClient {
 
     /// Reads packets until the broker closes.
     #[track_caller]
-    pub(crate) fn until_closed(&mut self) -> Vec<Vec<u8>> {
+    pub(crate) fn read_until_closed(&mut self) -> Vec<Vec<u8>> {
         while self.read(secs(10)) {}
         let mut one = [0];
         assert!(!matches!(self.stream.read(&mut one), Err(e) if e.kind() == ErrorKind::WouldBlock), "still open");
@@ -90,7 +90,7 @@ fn first_packet_size(bytes: &[u8]) -> Option<usize> {
 
 /// Builds a CONNECT with these flags. `rest` holds the payload fields, which follow the keep alive and, in v5, an empty
 /// property block.
-pub(crate) fn connect(version: u8, flags: u8, rest: &[&[u8]]) -> Vec<u8> {
+pub(crate) fn connect_packet(version: u8, flags: u8, rest: &[&[u8]]) -> Vec<u8> {
     let mut body = field(if version == 3 { b"MQIsdp" } else { b"MQTT" });
     body.extend([version, flags, 0, 60]);
     if version == 5 {

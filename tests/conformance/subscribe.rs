@@ -160,7 +160,7 @@ fn mqtt_3_1_2_24_suback_and_unsuback_respect_the_clients_maximum_packet_size() {
     let broker = Broker::start();
     for first in [0x82, 0xa2] {
         let mut c = RawClient::open(&broker, &Connect::v5("c").prop(prop::maximum_packet_size(MAXIMUM as u32)));
-        assert_eq!(c.packets().len(), 1);
+        assert_eq!(c.read_until_idle().len(), 1);
         let mut body = vec![0, 1, 0];
         for n in 0..100 {
             body.extend(field(format!("a/{n}").as_bytes()));
@@ -169,7 +169,7 @@ fn mqtt_3_1_2_24_suback_and_unsuback_respect_the_clients_maximum_packet_size() {
             }
         }
         c.send(&packet(first, &body));
-        for packet in c.packets() {
+        for packet in c.read_until_idle() {
             assert!(
                 packet.len() <= MAXIMUM,
                 "{} bytes exceed the client's maximum of {MAXIMUM}: {packet:x?}",

@@ -178,7 +178,7 @@ mod tests {
         history
     }
 
-    fn verdict_of(change: impl FnOnce(&mut History)) -> (Verdict, usize) {
+    fn verdict_after_change(change: impl FnOnce(&mut History)) -> (Verdict, usize) {
         let mut history = correct_history();
         change(&mut history);
         let mut lines = 0;
@@ -186,39 +186,40 @@ mod tests {
         (verdict, lines)
     }
 
-    fn reader2(history: &mut History) -> &mut Vec<Delivery> {
+    fn deliveries_of_reader2(history: &mut History) -> &mut Vec<Delivery> {
         &mut history.readers.get_mut("reader2").unwrap().delivered
     }
 
     #[test]
     fn a_correct_history_has_no_violations() {
-        assert_eq!(verdict_of(|_| {}), (Verdict::default(), 0));
+        assert_eq!(verdict_after_change(|_| {}), (Verdict::default(), 0));
     }
 
     #[test]
     fn a_lost_message_is_found() {
-        let (verdict, lines) = verdict_of(|h| reader2(h).retain(|d| d.publisher != "two" || d.seq != 5));
+        let (verdict, lines) =
+            verdict_after_change(|h| deliveries_of_reader2(h).retain(|d| d.publisher != "two" || d.seq != 5));
         assert_eq!((verdict, lines), (Verdict { lost: 1, ..Verdict::default() }, 1));
-        let (verdict, _) = verdict_of(|h| reader2(h).truncate(18));
+        let (verdict, _) = verdict_after_change(|h| deliveries_of_reader2(h).truncate(18));
         assert_eq!(verdict, Verdict { lost: 2, ..Verdict::default() }, "the last two of a queue");
-        let (verdict, _) = verdict_of(|h| reader2(h).clear());
+        let (verdict, _) = verdict_after_change(|h| deliveries_of_reader2(h).clear());
         assert_eq!(verdict, Verdict { lost: 16, ..Verdict::default() }, "a reader that got nothing");
     }
 
     #[test]
     fn a_duplicate_at_qos2_is_found_and_at_qos1_allowed() {
         let again = |h: &mut History, at: usize| {
-            let copy = reader2(h)[at].clone();
-            reader2(h).push(copy);
+            let copy = deliveries_of_reader2(h)[at].clone();
+            deliveries_of_reader2(h).push(copy);
         };
-        let (verdict, lines) = verdict_of(|h| again(h, 14));
+        let (verdict, lines) = verdict_after_change(|h| again(h, 14));
         assert_eq!((verdict, lines), (Verdict { duplicated: 1, ..Verdict::default() }, 1));
-        assert_eq!(verdict_of(|h| again(h, 3)).0, Verdict::default());
+        assert_eq!(verdict_after_change(|h| again(h, 3)).0, Verdict::default());
     }
 
     #[test]
     fn a_message_out_of_order_is_found() {
-        let (verdict, lines) = verdict_of(|h| reader2(h).swap(14, 15));
+        let (verdict, lines) = verdict_after_change(|h| deliveries_of_reader2(h).swap(14, 15));
         assert_eq!((verdict, lines), (Verdict { reordered: 1, ..Verdict::default() }, 1));
     }
 
@@ -226,24 +227,24 @@ mod tests {
     fn a_forged_message_is_found() {
         let forge = |publisher: &str, seq, qos| Delivery { publisher: publisher.into(), seq, qos };
         for forged in [forge("two", 11, 2), forge("two", 0, 2), forge("nobody", 1, 1)] {
-            let (verdict, _) = verdict_of(|h| reader2(h).push(forged));
+            let (verdict, _) = verdict_after_change(|h| deliveries_of_reader2(h).push(forged));
             assert_eq!(verdict, Verdict { forged: 1, ..Verdict::default() });
         }
-        let (verdict, _) = verdict_of(|h| reader2(h)[0].qos = 2);
+        let (verdict, _) = verdict_after_change(|h| deliveries_of_reader2(h)[0].qos = 2);
         assert_eq!(verdict, Verdict { forged: 1, ..Verdict::default() }, "at a QoS that it cannot have");
     }
 
     #[test]
     fn a_wrong_retained_message_is_found() {
         for value in [None, Some(7), Some(11)] {
-            let (verdict, _) = verdict_of(|h| h.retained[2].value = value);
+            let (verdict, _) = verdict_after_change(|h| h.retained[2].value = value);
             assert_eq!(verdict, Verdict { retained: 1, ..Verdict::default() }, "{value:?}");
         }
     }
 
     #[test]
     fn a_wrong_session_present_is_found() {
-        let (verdict, _) = verdict_of(|h| h.sessions.get_mut("reader1").unwrap().1 = 2);
+        let (verdict, _) = verdict_after_change(|h| h.sessions.get_mut("reader1").unwrap().1 = 2);
         assert_eq!(verdict, Verdict { sessions: 2, ..Verdict::default() });
     }
 }

@@ -22,13 +22,13 @@ const SEED_VARIABLE: &str = "NIGHTJAR_CRASH_SEED";
 /// A short run ends after this time, even if rounds are left.
 const SHORT_RUN_LIMIT: Duration = secs(40);
 
-fn from_env(name: &str) -> Option<u64> {
+fn number_from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|v| v.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
 /// Settings for several checkpoints a second, small journal segments and a small in-flight window, so that a short run
 /// exercises each of them often.
-const BUSY_STORE: &[&str] = &[
+const BUSY_STORE_SETTINGS: &[&str] = &[
     "store.segment_size=1MiB",
     "store.checkpoint_size=256KiB",
     "store.checkpoint_interval=100ms",
@@ -37,7 +37,7 @@ const BUSY_STORE: &[&str] = &[
 
 #[test]
 fn nothing_acknowledged_is_lost_by_sigkill_with_a_busy_store() {
-    run_kills(BUSY_STORE, 1);
+    run_kills(BUSY_STORE_SETTINGS, 1);
 }
 
 #[test]
@@ -46,8 +46,8 @@ fn nothing_acknowledged_is_lost_by_sigkill_with_the_default_store() {
 }
 
 fn run_kills(settings: &[&str], seed_salt: u64) {
-    let seed = from_env(SEED_VARIABLE).unwrap_or_else(crate::support::seed);
-    let rounds = from_env(ROUNDS_VARIABLE);
+    let seed = number_from_env(SEED_VARIABLE).unwrap_or_else(crate::support::seed);
+    let rounds = number_from_env(ROUNDS_VARIABLE);
     println!("seed {seed}, {} rounds, settings {settings:?}", rounds.unwrap_or(10));
     let mut random = Random(seed ^ seed_salt);
     let mut broker = Broker::with(settings);
@@ -74,7 +74,7 @@ fn run_kills(settings: &[&str], seed_salt: u64) {
         load.read_retained(&broker, &mut history);
     }
     load.finish(&broker, &mut history);
-    report(&history, kills, startup_kills, seed);
+    print_statistics_and_check(&history, kills, startup_kills, seed);
 }
 
 /// The publishers and subscribers of a run, each on its own thread.
@@ -89,7 +89,7 @@ impl Load {
     fn start(port: u16, random: &mut Random) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let mut load = Self { stop, publishers: Vec::new(), subscribers: Vec::new(), retained: Vec::new() };
-        for mut subscriber in subscribers() {
+        for mut subscriber in create_subscribers() {
             // All subscribe before the first message, so they must receive everything.
             subscriber.open(port, secs(10)).expect("first connect").disconnect();
             let (stop, mut random) = (load.stop.clone(), Random(random.next()));
@@ -105,7 +105,7 @@ impl Load {
             });
             load.subscribers.push(thread);
         }
-        for (name, mut publisher) in publishers() {
+        for (name, mut publisher) in create_publishers() {
             if publisher.retain {
                 load.retained.push((name, publisher.progress.clone()));
             }
@@ -192,7 +192,7 @@ fn explain_duplicates(s: &Subscriber) {
     }
 }
 
-fn publishers() -> Vec<(String, Publisher)> {
+fn create_publishers() -> Vec<(String, Publisher)> {
     let build = |name: &str, connect: Connect, qos: u8, customize: &dyn Fn(&mut Publisher)| {
         let mut p = Publisher::new(connect.persistent(), name, &format!("c/{name}"), qos);
         p.window = 10;
@@ -210,7 +210,7 @@ fn publishers() -> Vec<(String, Publisher)> {
     ]
 }
 
-fn subscribers() -> Vec<Subscriber> {
+fn create_subscribers() -> Vec<Subscriber> {
     let build = |name: &str, connect: Connect, qos: u8, customize: &dyn Fn(&mut Subscriber)| {
         let mut s = Subscriber::new(connect.persistent(), name, &["c/#"], qos);
         customize(&mut s);
@@ -240,7 +240,7 @@ fn group_member(name: &str, qos: u8, customize: &dyn Fn(&mut Subscriber)) -> Sub
     member
 }
 
-fn report(history: &History, kills: u64, startup_kills: u64, seed: u64) {
+fn print_statistics_and_check(history: &History, kills: u64, startup_kills: u64, seed: u64) {
     let acked: usize = history.streams.values().map(|s| s.acked.len()).sum();
     let delivered: usize = history.readers.values().map(|r| r.delivered.len()).sum();
     let connects: u64 = history.sessions.values().map(|s| s.0).sum();

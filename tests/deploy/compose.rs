@@ -3,8 +3,8 @@
 //! The test needs root, Docker, debootstrap, mosquitto's clients and many minutes, so it runs only with
 //! `NIGHTJAR_DOCKER=1`.
 
-use crate::deployment::{ComposeDeployment, NIGHTJAR_IMAGE, NODES, Running};
-use crate::engine::{Engine, run, success};
+use crate::deployment::{ComposeDeployment, KillOnDrop, NIGHTJAR_IMAGE, NODES};
+use crate::engine::{Engine, expect_success, run};
 use crate::pods::pods_form_a_cluster;
 use crate::prometheus::{prometheus_reports_a_missing_node, prometheus_scrapes_all_targets};
 use crate::support::{secs, wait_until};
@@ -18,7 +18,7 @@ const ENABLE_VARIABLE: &str = "NIGHTJAR_DOCKER";
 /// Resumes a persistent session, and reads `count` messages. Returns them sorted, because messages of two publishers
 /// can arrive in any order.
 #[track_caller]
-fn fetch(mut client: Command, id: &str, filter: &str, count: usize) -> Vec<String> {
+fn read_queued_messages(mut client: Command, id: &str, filter: &str, count: usize) -> Vec<String> {
     let count = count.to_string();
     let fetched = run(client.args(["-i", id, "-c", "-q", "2", "-t", filter, "-v", "-W", "30", "-C", &count]));
     let mut lines: Vec<_> = fetched.lines().map(str::to_owned).collect();
@@ -38,7 +38,7 @@ fn try_publish(mut client: Command, topic: &str, message: &str) -> bool {
 }
 
 #[track_caller]
-fn retained(mut client: Command, topic: &str) -> String {
+fn read_retained_message(mut client: Command, topic: &str) -> String {
     run(client.args(["-t", topic, "-v", "-W", "20", "-C", "1"]))
 }
 
@@ -67,7 +67,7 @@ fn the_deployment_works() {
     manual::build_the_image(&deployment);
     image::prebuilt_works_with_both_builders(&deployment);
     image_works_without_compose(&deployment.engine);
-    manual::one_container(&deployment);
+    manual::run_single_container_examples(&deployment);
     pods_form_a_cluster(&deployment);
 
     manual::grow_and_remove_compose(&deployment);
@@ -113,12 +113,12 @@ fn check_bridge_round_trip(deployment: &ComposeDeployment, node: usize, round: &
     create_session(deployment.mosquitto_client("mosquitto_sub"), round, &format!("plant7/{out}"));
     publish(deployment.node(node, "mosquitto_pub"), &out, "21.5", &["-q", "2"]);
     assert_eq!(
-        fetch(deployment.mosquitto_client("mosquitto_sub"), round, &format!("plant7/{out}"), 1),
+        read_queued_messages(deployment.mosquitto_client("mosquitto_sub"), round, &format!("plant7/{out}"), 1),
         [format!("plant7/{out} 21.5")]
     );
     create_session(deployment.node(node, "mosquitto_sub"), round, &back);
     publish(deployment.mosquitto_client("mosquitto_pub"), &format!("plant7/{back}"), "on", &["-q", "2"]);
-    assert_eq!(fetch(deployment.node(node, "mosquitto_sub"), round, &back, 1), [format!("{back} on")]);
+    assert_eq!(read_queued_messages(deployment.node(node, "mosquitto_sub"), round, &back, 1), [format!("{back} on")]);
 }
 
 /// Each node gets some of the clients, with their addresses instead of HAProxy's.
@@ -126,7 +126,7 @@ fn haproxy_spreads_clients_and_passes_their_addresses(deployment: &ComposeDeploy
     let balancers = deployment.inspect("haproxy", "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}");
     let ids = ["watched 1", "watched 2", "watched 3"];
     let start = |id: &str| deployment.nightjar_client("mosquitto_sub").args(["-i", id, "-t", "x"]).spawn().unwrap();
-    let _clients = ids.map(|id| Running(start(id)));
+    let _clients = ids.map(|id| KillOnDrop(start(id)));
     // The node and the address of each client.
     let addresses = || -> BTreeMap<&str, Vec<String>> {
         let watched = |node: &&'static str| {
@@ -184,8 +184,11 @@ fn clients_continue_without_one_node(deployment: &ComposeDeployment) {
     });
     let survivors: Vec<_> = NODES.into_iter().filter(|node| *node != lost).collect();
     deployment.wait_for_nodes(&survivors);
-    assert_eq!(retained(deployment.nightjar_client("mosquitto_sub"), "site/without"), format!("site/without {lost}"));
-    let queued = fetch(deployment.nightjar_client("mosquitto_sub"), "survivor", "site/before/#", 2);
+    assert_eq!(
+        read_retained_message(deployment.nightjar_client("mosquitto_sub"), "site/without"),
+        format!("site/without {lost}")
+    );
+    let queued = read_queued_messages(deployment.nightjar_client("mosquitto_sub"), "survivor", "site/before/#", 2);
     assert_eq!(queued, ["site/before/1 once", "site/before/2 exactly once"]);
     prometheus_reports_a_missing_node(deployment);
     let other = NODES.iter().position(|node| *node == survivors[1]).unwrap();
@@ -208,18 +211,18 @@ fn data_survives_a_restart(deployment: &ComposeDeployment) {
     // This also removes the containers, so only the volumes remain.
     run(deployment.compose().args(["down", "-t", "10"]));
     deployment.up();
-    let queued = fetch(deployment.nightjar_client("mosquitto_sub"), "offline", "site/queued/#", 2);
+    let queued = read_queued_messages(deployment.nightjar_client("mosquitto_sub"), "offline", "site/queued/#", 2);
     assert_eq!(queued, ["site/queued/1 once", "site/queued/2 exactly once"]);
     // Nothing is delivered again: the next message is the next one published.
     publish(deployment.nightjar_client("mosquitto_pub"), "site/queued/3", "later", &["-q", "2"]);
     assert_eq!(
-        fetch(deployment.nightjar_client("mosquitto_sub"), "offline", "site/queued/#", 1),
+        read_queued_messages(deployment.nightjar_client("mosquitto_sub"), "offline", "site/queued/#", 1),
         ["site/queued/3 later"]
     );
     for node in 0..NODES.len() {
-        assert_eq!(retained(deployment.node(node, "mosquitto_sub"), "site/state"), "site/state kept");
+        assert_eq!(read_retained_message(deployment.node(node, "mosquitto_sub"), "site/state"), "site/state kept");
     }
     check_bridge_round_trip(deployment, 1, "second");
     let output = deployment.compose().args(["exec", "-T", "node2", "nightjar", "health"]).output().unwrap();
-    success("nightjar health", &output);
+    expect_success("nightjar health", &output);
 }

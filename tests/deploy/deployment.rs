@@ -36,8 +36,8 @@ impl ComposeDeployment {
     /// Prepares a Docker engine with all images except Nightjar's, without starting any service.
     pub(crate) fn prepare() -> Self {
         let engine = Engine::find();
-        let tree = tree(engine.directory());
-        images(&engine);
+        let tree = create_clone(engine.directory());
+        build_base_images(&engine);
         let project = format!("nightjar-test-{}", std::process::id());
         Self { engine, ports: Ports::free(), project, tree, secrets: RefCell::default() }
     }
@@ -123,7 +123,7 @@ impl ComposeDeployment {
     /// The nodes that HAProxy uses.
     fn backend_nodes(&self) -> Vec<String> {
         let ask = "exec 3<>/dev/tcp/127.0.0.1/8404; printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3";
-        balanced_nodes(&run(self.engine.docker().args(["exec", &self.container("haproxy"), "bash", "-c", ask])))
+        nodes_up_in_haproxy(&run(self.engine.docker().args(["exec", &self.container("haproxy"), "bash", "-c", ask])))
     }
 
     pub(crate) fn runs_the_bridge(&self, node: &str) -> bool {
@@ -183,7 +183,7 @@ pub(crate) fn is_serving(status: &Value, nodes: &[&str]) -> bool {
 }
 
 /// The nodes that are up according to HAProxy's metrics.
-pub(crate) fn balanced_nodes(metrics: &str) -> Vec<String> {
+pub(crate) fn nodes_up_in_haproxy(metrics: &str) -> Vec<String> {
     let is_up =
         |line: &&str| line.starts_with("haproxy_server_status{proxy=\"nightjar\"") && line.ends_with("state=\"UP\"} 1");
     let name = |line: &str| Some(line.split_once("server=\"")?.1.split_once('"')?.0.to_owned());
@@ -205,9 +205,9 @@ impl Drop for ComposeDeployment {
 }
 
 /// A process that is killed when this is dropped.
-pub(crate) struct Running(pub(crate) Child);
+pub(crate) struct KillOnDrop(pub(crate) Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -216,7 +216,7 @@ impl Drop for Running {
 
 /// Creates a fresh clone of the repository's deployment files, with an override file that selects the test's base
 /// images.
-fn tree(directory: &Path) -> PathBuf {
+fn create_clone(directory: &Path) -> PathBuf {
     let tree = directory.join("tree");
     check_out(&tree);
     image::copy_inputs(&tree);
@@ -229,12 +229,12 @@ fn tree(directory: &Path) -> PathBuf {
     tree
 }
 
-fn images(engine: &Engine) {
-    engine.debian(RUN_IMAGE, "ca-certificates", None, |_| ());
+fn build_base_images(engine: &Engine) {
+    engine.build_debian_image(RUN_IMAGE, "ca-certificates", None, |_| ());
     // The other images share one root file system, because each takes minutes to install.
     let packages = "ca-certificates,gcc,haproxy,libc6-dev,make,mosquitto,mosquitto-clients,prometheus,wget";
     for (image, entry) in [(TOOLS_IMAGE, None), (PROMETHEUS_IMAGE, Some("prometheus"))] {
-        engine.debian(image, packages, entry, |root| {
+        engine.build_debian_image(image, packages, entry, |root| {
             // Create the data directory that mosquitto's official image has.
             let data = root.join("mosquitto/data");
             fs::create_dir_all(&data).unwrap();

@@ -11,7 +11,7 @@ const CACHE_VARIABLE: &str = "NIGHTJAR_DOCKER_CACHE";
 
 /// The Docker engine.
 pub(crate) struct Engine {
-    own: Option<EngineProcess>,
+    private_engine: Option<EngineProcess>,
     directory: tempfile::TempDir,
 }
 
@@ -26,17 +26,17 @@ struct EngineProcess {
 #[track_caller]
 pub(crate) fn run(command: &mut Command) -> String {
     let output = command.stdin(Stdio::null()).output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    success(&format!("{command:?}"), &output)
+    expect_success(&format!("{command:?}"), &output)
 }
 
 #[track_caller]
-pub(crate) fn success(what: &str, output: &Output) -> String {
+pub(crate) fn expect_success(what: &str, output: &Output) -> String {
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{what}: {}\n{out}{err}", output.status);
     out.trim_end().to_owned()
 }
 
-pub(crate) fn works(command: &mut Command) -> bool {
+pub(crate) fn succeeds(command: &mut Command) -> bool {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|s| s.success())
 }
 
@@ -44,14 +44,14 @@ impl Engine {
     /// Uses the machine's engine if it works, and starts a private one otherwise.
     pub(crate) fn find() -> Self {
         let directory = tempfile::Builder::new().prefix("nightjar-docker-").tempdir().unwrap();
-        let mut engine = Self { own: None, directory };
-        if works(engine.docker().arg("info")) && works(engine.docker().args(["ps"])) {
+        let mut engine = Self { private_engine: None, directory };
+        if succeeds(engine.docker().arg("info")) && succeeds(engine.docker().args(["ps"])) {
             println!("docker: the engine of this machine");
             return engine;
         }
         for (how, options) in [("", &[][..]), (" without iptables", &["--iptables=false", "--ip6tables=false"][..])] {
-            if let Some(own) = engine.start(options) {
-                engine.own = Some(own);
+            if let Some(private_engine) = engine.start(options) {
+                engine.private_engine = Some(private_engine);
                 println!("docker: an engine of our own, in a network of its own{how}");
                 return engine;
             }
@@ -76,14 +76,14 @@ impl Engine {
         // Lowering the OOM score needs a capability that root in a container does not have.
         command.arg("--oom-score-adjust=0").args(options);
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        let mut own =
+        let mut private_engine =
             EngineProcess { daemon: command.spawn().expect("dockerd is there: apt-get install docker.io"), address };
         let mut answers = false;
         wait_until("dockerd answers or ends", secs(60), || {
-            answers = works(Command::new("docker").args(["--host", &own.address, "info"]));
-            answers || own.daemon.try_wait().unwrap().is_some()
+            answers = succeeds(Command::new("docker").args(["--host", &private_engine.address, "info"]));
+            answers || private_engine.daemon.try_wait().unwrap().is_some()
         });
-        answers.then_some(own)
+        answers.then_some(private_engine)
     }
 
     /// A directory for the test's files.
@@ -93,10 +93,10 @@ impl Engine {
 
     /// A command that runs in the engine's network namespace, with `DOCKER_HOST` set to the engine.
     pub(crate) fn program(&self, name: &str) -> Command {
-        let Some(own) = &self.own else { return Command::new(name) };
+        let Some(private_engine) = &self.private_engine else { return Command::new(name) };
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/proc/{}/ns/net", own.daemon.id())).arg(name);
-        command.env("DOCKER_HOST", &own.address).env_remove("DOCKER_CONTEXT");
+        command.arg(format!("--net=/proc/{}/ns/net", private_engine.daemon.id())).arg(name);
+        command.env("DOCKER_HOST", &private_engine.address).env_remove("DOCKER_CONTEXT");
         command
     }
 
@@ -105,7 +105,7 @@ impl Engine {
     }
 
     pub(crate) fn has_compose_plugin(&self) -> bool {
-        works(self.docker().args(["compose", "version"]))
+        succeeds(self.docker().args(["compose", "version"]))
     }
 
     /// `docker compose`, or Debian's `docker-compose`.
@@ -120,7 +120,13 @@ impl Engine {
 
     /// Builds a small Debian image with these packages and an optional entry point. The files come from Debian's
     /// archive, because a registry may not be reachable.
-    pub(crate) fn debian(&self, image: &str, packages: &str, entry: Option<&str>, and_then: impl FnOnce(&Path)) {
+    pub(crate) fn build_debian_image(
+        &self,
+        image: &str,
+        packages: &str,
+        entry: Option<&str>,
+        and_then: impl FnOnce(&Path),
+    ) {
         let cache = std::env::var_os(CACHE_VARIABLE).map_or_else(|| self.directory.path().join("cache"), PathBuf::from);
         fs::create_dir_all(&cache).unwrap();
         let archive = cache.join(format!("{}.tar", packages.replace(',', "+")));
@@ -144,14 +150,14 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        let Some(own) = &mut self.own else { return };
+        let Some(private_engine) = &mut self.private_engine else { return };
         if std::thread::panicking() {
             let log = fs::read_to_string(self.directory.path().join("dockerd.log")).unwrap_or_default();
             let last: Vec<&str> = log.lines().rev().take(20).collect();
             eprintln!("dockerd, the last first:\n{}", last.join("\n"));
         }
-        let _ = Command::new("kill").arg(own.daemon.id().to_string()).status();
-        let _ = own.daemon.wait();
+        let _ = Command::new("kill").arg(private_engine.daemon.id().to_string()).status();
+        let _ = private_engine.daemon.wait();
         // A leftover mount would prevent the removal of the directory.
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let directory = self.directory.path().to_str().unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use crate::engine::run;
 use crate::project::{FIVE_NODES, Project, check_out};
-use crate::{files, keys, read, strings, yaml};
+use crate::{list_files, read_source_file, read_yaml, yaml_keys, yaml_strings};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -12,14 +12,15 @@ use yaml_rust2::Yaml;
 
 #[test]
 fn every_yaml_and_json_file_can_be_read() {
-    let mut found = files("deploy", &[".yml", ".yaml"]);
+    let mut found = list_files("deploy", &[".yml", ".yaml"]);
     // Helm templates are not YAML until they are rendered.
     found.retain(|path| !path.contains("/templates/"));
     found.push("docker-compose.yml".to_owned());
     assert!(found.len() > 8, "{found:?}");
-    found.iter().for_each(|path| assert!(!yaml(path).is_badvalue(), "{path}"));
-    for path in files("deploy", &[".json"]) {
-        serde_json::from_str::<serde_json::Value>(&read(&path)).unwrap_or_else(|error| panic!("{path}: {error}"));
+    found.iter().for_each(|path| assert!(!read_yaml(path).is_badvalue(), "{path}"));
+    for path in list_files("deploy", &[".json"]) {
+        serde_json::from_str::<serde_json::Value>(&read_source_file(&path))
+            .unwrap_or_else(|error| panic!("{path}: {error}"));
     }
 }
 
@@ -30,7 +31,9 @@ pub(crate) const PASSWORD: &str = "client:$7$101$jN5jXf/Vn7UkGqzz$zr1zSrSgH3jUEY
 fn the_configuration_of_the_image_is_valid() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().to_str().unwrap();
-    let config = read("deploy/docker/nightjar.toml").replace("/run/secrets", root).replace("/var/lib/nightjar", root);
+    let config = read_source_file("deploy/docker/nightjar.toml")
+        .replace("/run/secrets", root)
+        .replace("/var/lib/nightjar", root);
     fs::write(directory.path().join("nightjar.toml"), config).unwrap();
     fs::write(directory.path().join("nightjar_passwords"), PASSWORD).unwrap();
     let mut program = Command::new(env!("CARGO_BIN_EXE_nightjar"));
@@ -38,7 +41,7 @@ fn the_configuration_of_the_image_is_valid() {
 }
 
 /// A fresh clone with five nodes, which has every service.
-fn project() -> (TempDir, Project) {
+fn five_node_project() -> (TempDir, Project) {
     let directory = tempfile::tempdir().unwrap();
     let clone = directory.path().join("clone");
     check_out(&clone);
@@ -50,12 +53,12 @@ const SCRIPTS: [&str; 2] = ["credentials", "secrets"];
 
 #[test]
 fn compose_services_are_hardened_and_mount_only_their_own_volumes() {
-    let (_directory, project) = project();
+    let (_directory, project) = five_node_project();
     for name in project.services() {
         let (service, is_script) = (project.service(name), SCRIPTS.contains(&name));
         assert_eq!(service["restart"].as_str(), Some(if is_script { "no" } else { "unless-stopped" }), "{name}");
         assert_eq!(service["read_only"].as_bool(), Some(true), "{name}");
-        assert_eq!(strings(&service["cap_drop"]), ["ALL"], "{name}");
+        assert_eq!(yaml_strings(&service["cap_drop"]), ["ALL"], "{name}");
         assert_eq!(service["cap_add"].is_badvalue(), name != "secrets", "{name}");
         assert_eq!(service["network_mode"].as_str() == Some("none"), is_script, "{name}");
         // Nodes use the health check of the image.
@@ -84,16 +87,16 @@ fn compose_services_are_hardened_and_mount_only_their_own_volumes() {
 
 #[test]
 fn one_service_builds_the_image_and_none_pulls_it() {
-    let compose = yaml("docker-compose.yml");
+    let compose = read_yaml("docker-compose.yml");
     // Compose 1 omits pull_policy from its output.
-    for shared in [&compose["x-image"], &yaml("deploy/compose/five-nodes.yml")["x-node"]] {
+    for shared in [&compose["x-image"], &read_yaml("deploy/compose/five-nodes.yml")["x-node"]] {
         assert_eq!(shared["pull_policy"].as_str(), Some("${NIGHTJAR_PULL_POLICY:-never}"));
     }
-    let (_directory, project) = project();
+    let (_directory, project) = five_node_project();
     let builds = |name: &&str| !project.service(name)["build"].is_badvalue();
     assert_eq!(project.services().into_iter().filter(builds).collect::<Vec<_>>(), ["secrets"]);
-    let dockerfile = read("deploy/docker/Dockerfile");
-    for argument in keys(&project.service("secrets")["build"]["args"]) {
+    let dockerfile = read_source_file("deploy/docker/Dockerfile");
+    for argument in yaml_keys(&project.service("secrets")["build"]["args"]) {
         assert!(dockerfile.contains(&format!("ARG {argument}=")), "{argument}");
     }
 }
@@ -101,7 +104,7 @@ fn one_service_builds_the_image_and_none_pulls_it() {
 /// `five-nodes.yml` has to repeat the settings of a node.
 #[test]
 fn all_compose_nodes_have_the_same_settings() {
-    let (_directory, project) = project();
+    let (_directory, project) = five_node_project();
     let common = |node: &str| {
         let mut settings = project.service(node).as_hash().unwrap().clone();
         settings.retain(|key, _| !["environment", "ports", "volumes"].contains(&key.as_str().unwrap()));
@@ -117,7 +120,7 @@ fn all_compose_nodes_have_the_same_settings() {
 
 #[test]
 fn only_haproxy_publishes_a_port_beyond_the_host() {
-    let (_directory, project) = project();
+    let (_directory, project) = five_node_project();
     let (mut seen, mut public) = (BTreeSet::new(), Vec::new());
     for name in project.services() {
         for (address, number) in project.ports(name) {
@@ -133,20 +136,21 @@ fn only_haproxy_publishes_a_port_beyond_the_host() {
 
 #[test]
 fn prometheus_has_a_target_for_each_node() {
-    let (_directory, project) = project();
-    let (prometheus, more) = (yaml("deploy/prometheus/prometheus.yml"), yaml("deploy/compose/five-nodes.targets.yml"));
-    let targets = |job: usize| strings(&prometheus["scrape_configs"][job]["static_configs"][0]["targets"]);
+    let (_directory, project) = five_node_project();
+    let (prometheus, more) =
+        (read_yaml("deploy/prometheus/prometheus.yml"), read_yaml("deploy/compose/five-nodes.targets.yml"));
+    let targets = |job: usize| yaml_strings(&prometheus["scrape_configs"][job]["static_configs"][0]["targets"]);
     let expected: Vec<_> = project.nodes().iter().map(|node| format!("{node}:9883")).collect();
-    assert_eq!([targets(0), strings(&more[0]["targets"])].concat(), expected);
+    assert_eq!([targets(0), yaml_strings(&more[0]["targets"])].concat(), expected);
     assert_eq!(targets(1), ["haproxy:8404"]);
-    assert_eq!(strings(&prometheus["scrape_configs"][0]["file_sd_configs"][0]["files"]), ["*.targets.yml"]);
+    assert_eq!(yaml_strings(&prometheus["scrape_configs"][0]["file_sd_configs"][0]["files"]), ["*.targets.yml"]);
     assert!(project.mounts("prometheus").iter().any(|mount| mount.target == "/etc/prometheus/five-nodes.targets.yml"));
 }
 
 /// Nodes trust PROXY headers from the network that they share with HAProxy, and HAProxy reaches them only there.
 #[test]
 fn compose_networks_connect_the_right_services() {
-    let (_directory, project) = project();
+    let (_directory, project) = five_node_project();
     assert_eq!(project.front_subnet(), "172.16.83.0/24");
     let in_front = project.services().into_iter().filter(|name| project.networks(name).contains(&"front"));
     assert_eq!(in_front.collect::<Vec<_>>(), [vec!["haproxy"], project.nodes()].concat());

@@ -2,7 +2,7 @@
 
 use crate::deployment::{ComposeDeployment, NIGHTJAR_IMAGE, RUN_IMAGE, TOOLS_IMAGE};
 use crate::engine::{Engine, run};
-use crate::{at, files, read};
+use crate::{list_files, read_source_file, source_path};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -13,8 +13,8 @@ pub(crate) const BUILD_IMAGE: &str = "nightjar-test/build:1";
 pub(crate) const PREBUILT_IMAGE: &str = "nightjar-test/prebuilt:1";
 
 /// The paths that the Dockerfile copies from the repository.
-pub(crate) fn inputs() -> Vec<String> {
-    let dockerfile = read("deploy/docker/Dockerfile");
+pub(crate) fn dockerfile_inputs() -> Vec<String> {
+    let dockerfile = read_source_file("deploy/docker/Dockerfile");
     let copies = dockerfile
         .lines()
         .filter_map(|line| line.strip_prefix("COPY "))
@@ -24,7 +24,7 @@ pub(crate) fn inputs() -> Vec<String> {
 }
 
 pub(crate) fn copy_inputs(target: &Path) {
-    let mut inputs = inputs();
+    let mut inputs = dockerfile_inputs();
     inputs.sort();
     inputs.dedup();
     run(Command::new("cp").args(["-R", "--parents"]).args(inputs).arg(".dockerignore").arg(target));
@@ -32,12 +32,12 @@ pub(crate) fn copy_inputs(target: &Path) {
 
 #[test]
 fn the_inputs_of_the_image_exist_and_are_not_ignored() {
-    let (dockerfile, ignore) = (read("deploy/docker/Dockerfile"), read(".dockerignore"));
+    let (dockerfile, ignore) = (read_source_file("deploy/docker/Dockerfile"), read_source_file(".dockerignore"));
     let allowed: Vec<&str> = ignore.lines().filter_map(|line| line.strip_prefix('!')).collect();
     assert!(ignore.lines().any(|line| line == "*") && allowed.contains(&"target/release/nightjar"));
-    assert!(inputs().len() >= 6);
-    for input in inputs() {
-        assert!(at(&input).exists(), "{input} does not exist");
+    assert!(dockerfile_inputs().len() >= 6);
+    for input in dockerfile_inputs() {
+        assert!(source_path(&input).exists(), "{input} does not exist");
         let matches = |rule: &&str| rule.strip_suffix('*').map_or(**rule == input, |start| input.starts_with(start));
         assert!(allowed.iter().any(matches), ".dockerignore excludes {input}");
     }
@@ -58,9 +58,9 @@ fn the_skeleton_has_the_same_dependencies_and_ignores_source_edits() {
     copy_inputs(&source);
     let skeleton = |name: &str| -> BTreeMap<String, String> {
         let target = directory.path().join(name);
-        run(Command::new("sh").arg(at("deploy/docker/skeleton.sh")).arg(&source).arg(&target));
+        run(Command::new("sh").arg(source_path("deploy/docker/skeleton.sh")).arg(&source).arg(&target));
         let target = target.to_str().unwrap();
-        files(target, &[""]).iter().map(|path| (path.replace(target, ""), read(path))).collect()
+        list_files(target, &[""]).iter().map(|path| (path.replace(target, ""), read_source_file(path))).collect()
     };
     let before = skeleton("before");
     for file in ["src/main.rs", "src/base/src/lib.rs", "src/base/src/new_module.rs"] {
@@ -75,10 +75,10 @@ fn the_skeleton_has_the_same_dependencies_and_ignores_source_edits() {
     };
     assert_eq!(dependencies(&directory.path().join("before")), dependencies(&source));
     // Dependencies are compiled against the [patch] crates, so those must be complete.
-    let manifest = read("Cargo.toml");
+    let manifest = read_source_file("Cargo.toml");
     let patches = manifest.split_once("[patch.crates-io]\n").unwrap().1.lines().take_while(|line| !line.is_empty());
-    for path in patches.flat_map(|patch| files(patch.split('"').nth(1).unwrap(), &[""])) {
-        assert_eq!(before[&format!("/{path}")], read(&path));
+    for path in patches.flat_map(|patch| list_files(patch.split('"').nth(1).unwrap(), &[""])) {
+        assert_eq!(before[&format!("/{path}")], read_source_file(&path));
     }
 }
 

@@ -24,29 +24,30 @@ use std::path::PathBuf;
 use yaml_rust2::{Yaml, YamlLoader};
 
 /// A path relative to the source tree.
-fn at(path: &str) -> PathBuf {
+fn source_path(path: &str) -> PathBuf {
     path.into()
 }
 
-fn read(path: &str) -> String {
-    fs::read_to_string(at(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+fn read_source_file(path: &str) -> String {
+    fs::read_to_string(source_path(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 /// Reads a YAML file with one document.
-fn yaml(path: &str) -> Yaml {
-    let mut documents = YamlLoader::load_from_str(&read(path)).unwrap_or_else(|error| panic!("{path}: {error}"));
+fn read_yaml(path: &str) -> Yaml {
+    let mut documents =
+        YamlLoader::load_from_str(&read_source_file(path)).unwrap_or_else(|error| panic!("{path}: {error}"));
     assert_eq!(documents.len(), 1, "{path}");
     documents.remove(0)
 }
 
 /// Lists the files below `directory` that have one of these suffixes, relative to the source tree.
-fn files(directory: &str, ends: &[&str]) -> Vec<String> {
+fn list_files(directory: &str, ends: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(at(directory)).unwrap() {
+    for entry in fs::read_dir(source_path(directory)).unwrap() {
         let entry = entry.unwrap();
         let path = format!("{directory}/{}", entry.file_name().to_str().unwrap());
         if entry.file_type().unwrap().is_dir() {
-            found.extend(files(&path, ends));
+            found.extend(list_files(&path, ends));
         } else if ends.iter().any(|end| path.ends_with(end)) {
             found.push(path);
         }
@@ -56,11 +57,11 @@ fn files(directory: &str, ends: &[&str]) -> Vec<String> {
 }
 
 /// The strings in a YAML list.
-fn strings(list: &Yaml) -> Vec<&str> {
+fn yaml_strings(list: &Yaml) -> Vec<&str> {
     list.as_vec().map(|items| items.iter().filter_map(Yaml::as_str).collect()).unwrap_or_default()
 }
 
 /// The keys of a map.
-fn keys(map: &Yaml) -> Vec<&str> {
+fn yaml_keys(map: &Yaml) -> Vec<&str> {
     map.as_hash().map(|map| map.keys().filter_map(Yaml::as_str).collect()).unwrap_or_default()
 }

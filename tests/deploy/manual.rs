@@ -2,7 +2,7 @@
 //!
 //! The test may use the machine's own engine, so it replaces the names and ports of the examples.
 
-use crate::deployment::{ComposeDeployment, NIGHTJAR_IMAGE, NODES, Running};
+use crate::deployment::{ComposeDeployment, KillOnDrop, NIGHTJAR_IMAGE, NODES};
 use crate::engine::run;
 use crate::image::build_options;
 use crate::pages::{self, Block};
@@ -14,25 +14,25 @@ use std::process::{Command, Stdio};
 
 /// The first code block of the deployment guide that [begins](Block::begins) with this text.
 #[track_caller]
-pub(crate) fn block(beginning: &str) -> Block {
+pub(crate) fn find_block(beginning: &str) -> Block {
     pages::blocks("docs/deployment.md").into_iter().find(|block| block.begins(beginning)).expect(beginning)
 }
 
 #[track_caller]
-pub(crate) fn commands(beginning: &str) -> Vec<String> {
-    block(beginning).steps().into_iter().map(|step| step.command).collect()
+pub(crate) fn block_commands(beginning: &str) -> Vec<String> {
+    find_block(beginning).steps().into_iter().map(|step| step.command).collect()
 }
 
 /// The commands of the recipe that contains `text`.
 #[track_caller]
-pub(crate) fn recipe(text: &str) -> String {
+pub(crate) fn recipe_commands(text: &str) -> String {
     let mut blocks = pages::blocks("docs/deployment.md").into_iter();
     let block = blocks.find(|block| block.language == "sh" && block.text.contains(text)).expect(text);
     assert!(block.steps().len() + block.text.matches("&&").count() <= 3, "{block} has more than three commands");
     block.text.trim_end().to_owned()
 }
 
-fn works(mut command: Command) -> bool {
+fn succeeds(mut command: Command) -> bool {
     command.stdin(Stdio::null()).output().unwrap().status.success()
 }
 
@@ -48,7 +48,7 @@ impl Container<'_> {
     fn shell(&self, command: &str) -> Command {
         let name = &self.deployment.project;
         let words: Vec<&str> = command.trim_start_matches("sudo ").split_whitespace().collect();
-        let own = |(at, word): (usize, &&str)| match (&words[..at], *word) {
+        let private_engine = |(at, word): (usize, &&str)| match (&words[..at], *word) {
             ([.., "--name" | "exec"], "nightjar") => name.clone(),
             ([.., "exec", _], program) => program.to_owned(),
             (_, "nightjar") => NIGHTJAR_IMAGE.to_owned(),
@@ -60,11 +60,11 @@ impl Container<'_> {
             }
             (_, word) => word.to_owned(),
         };
-        self.deployment.shell(&words.iter().enumerate().map(own).collect::<Vec<_>>().join(" "))
+        self.deployment.shell(&words.iter().enumerate().map(private_engine).collect::<Vec<_>>().join(" "))
     }
 
-    fn accepts(&self, port: usize, options: &str) -> bool {
-        works(
+    fn accepts_publish(&self, port: usize, options: &str) -> bool {
+        succeeds(
             self.deployment
                 .shell(&format!("mosquitto_pub -h localhost -p {} -q 1 -t a -n {options}", self.ports[port])),
         )
@@ -84,50 +84,52 @@ impl Drop for Container<'_> {
 
 /// Builds the default target. Compose has built it before, so the layers are cached.
 pub(crate) fn build_the_image(deployment: &ComposeDeployment) {
-    let build = commands("sh docker build").remove(0).replace("-t nightjar ", &format!("-t {NIGHTJAR_IMAGE} "));
+    let build = block_commands("sh docker build").remove(0).replace("-t nightjar ", &format!("-t {NIGHTJAR_IMAGE} "));
     run(&mut deployment.shell(&format!("{build} {}", build_options())));
 }
 
-pub(crate) fn one_container(deployment: &ComposeDeployment) {
+pub(crate) fn run_single_container_examples(deployment: &ComposeDeployment) {
     const ANN: &str = "-u ann -P secret";
     let container = Container { deployment, ports: [(); 3].map(|()| free_port()) };
-    let to_try = commands("sh docker run --rm").remove(0);
+    let to_try = block_commands("sh docker run --rm").remove(0);
     run(&mut container.shell(&to_try.replace("--rm", "-d --name nightjar")));
-    wait_until("an anonymous client is accepted", secs(60), || container.accepts(0, ""));
+    wait_until("an anonymous client is accepted", secs(60), || container.accepts_publish(0, ""));
     container.remove();
 
-    for command in commands("sh echo secret | docker") {
+    for command in block_commands("sh echo secret | docker") {
         if command.starts_with("docker exec") {
-            wait_until("a user is accepted", secs(60), || container.accepts(0, ANN));
+            wait_until("a user is accepted", secs(60), || container.accepts_publish(0, ANN));
         }
         run(&mut container.shell(&command));
     }
-    assert!(!container.accepts(0, ""));
+    assert!(!container.accepts_publish(0, ""));
     run(&mut deployment.shell(&format!("curl -f http://127.0.0.1:{}/readyz", container.ports[2])));
     container.remove();
 
     let program = env!("CARGO_BIN_EXE_nightjar");
     run(&mut deployment.shell(&format!("{program} cert dev tls && install -o 1883 -m 400 tls/server.* secrets")));
-    run(&mut container.shell(&commands("sh docker run -d")[0]));
-    wait_until("a user is accepted over TLS", secs(60), || container.accepts(1, &format!("{ANN} --cafile tls/ca.crt")));
-    assert!(container.accepts(0, ANN), "the image's own listener stays");
+    run(&mut container.shell(&block_commands("sh docker run -d")[0]));
+    wait_until("a user is accepted over TLS", secs(60), || {
+        container.accepts_publish(1, &format!("{ANN} --cafile tls/ca.crt"))
+    });
+    assert!(container.accepts_publish(0, ANN), "the image's own listener stays");
 }
 
 /// Follows the manual's first start of Compose, which builds the image, and sends a message in each direction.
 pub(crate) fn start_compose(deployment: &ComposeDeployment) {
     let printed: Vec<_> =
-        commands("sh docker compose up -d").iter().map(|line| run(&mut deployment.shell(line))).collect();
+        block_commands("sh docker compose up -d").iter().map(|line| run(&mut deployment.shell(line))).collect();
     assert!(printed.last().unwrap().contains(&deployment.secret("nightjar_client_password")));
-    let shown = run(&mut deployment.shell(&commands("sh sh deploy/compose/show.sh")[0]));
-    assert_eq!(shown, block("text published at").text.trim_end());
+    let shown = run(&mut deployment.shell(&block_commands("sh sh deploy/compose/show.sh")[0]));
+    assert_eq!(shown, find_block("text published at").text.trim_end());
     deployment.wait();
 
-    let [password, subscribe, publish] = &commands("sh password=")[..] else { panic!("other commands") };
+    let [password, subscribe, publish] = &block_commands("sh password=")[..] else { panic!("other commands") };
     let subscribe = subscribe.replace("-p 18833 ", &format!("-p {} ", deployment.ports.nodes[2].0));
     let publish = publish.replace("-p 1883 ", &format!("-p {} ", deployment.ports.mqtt));
     let mut subscriber = deployment.shell(&format!("{password}; exec {} -C 1", subscribe.trim_end_matches(" &")));
     let received = deployment.engine.directory().join("received");
-    let mut subscriber = Running(subscriber.stdout(fs::File::create(&received).unwrap()).spawn().unwrap());
+    let mut subscriber = KillOnDrop(subscriber.stdout(fs::File::create(&received).unwrap()).spawn().unwrap());
     wait_until("the subscriber has the message", secs(30), || {
         run(&mut deployment.shell(&format!("{password}; {publish}")));
         subscriber.0.try_wait().unwrap().is_some()
@@ -138,15 +140,15 @@ pub(crate) fn start_compose(deployment: &ComposeDeployment) {
 /// Adds a user, upgrades, and runs the common operations, of which the last one stops everything.
 pub(crate) fn operate_compose(deployment: &ComposeDeployment) {
     run(&mut deployment
-        .shell(&format!("echo secret | {} --stdin", recipe("passwd add ann").replace("--rm", "--rm -T"))));
+        .shell(&format!("echo secret | {} --stdin", recipe_commands("passwd add ann").replace("--rm", "--rm -T"))));
     let login = format!("mosquitto_pub -p {} -u ann -P secret -q 1 -t login -n", deployment.ports.mqtt);
-    wait_until("the new user is accepted", secs(60), || works(deployment.shell(&login)));
-    for command in commands("sh docker compose build") {
+    wait_until("the new user is accepted", secs(60), || succeeds(deployment.shell(&login)));
+    for command in block_commands("sh docker compose build") {
         run(&mut deployment.shell(&command));
     }
     deployment.wait();
 
-    for command in commands("sh docker compose exec") {
+    for command in block_commands("sh docker compose exec") {
         // Start only Prometheus, because Debian has no Grafana package to build an image from.
         run(&mut deployment.shell(&command.replace("watch up -d", "watch up -d prometheus")));
         if command.contains(" kill node2") {
@@ -159,12 +161,14 @@ pub(crate) fn operate_compose(deployment: &ComposeDeployment) {
 }
 
 pub(crate) fn grow_and_remove_compose(deployment: &ComposeDeployment) {
-    let [select, create, start, replicas] = &commands("sh echo COMPOSE_FILE")[..] else { panic!("other commands") };
+    let [select, create, start, replicas] = &block_commands("sh echo COMPOSE_FILE")[..] else {
+        panic!("other commands")
+    };
     run(&mut deployment.shell(&format!("{select}; {create}; {start}")));
     deployment.wait_for_nodes(&["node1", "node2", "node3", "node4", "node5"]);
     run(&mut deployment.shell(replicas));
     start_prometheus(deployment, 5);
-    for command in commands("sh docker compose --profile watch down -v") {
+    for command in block_commands("sh docker compose --profile watch down -v") {
         run(&mut deployment.shell(&command.replace("rm nightjar", &format!("rm {NIGHTJAR_IMAGE}"))));
     }
 }

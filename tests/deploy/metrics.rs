@@ -1,6 +1,6 @@
 //! The alerting rules and the Grafana dashboard use only metrics and labels that exist.
 
-use crate::{read, yaml};
+use crate::{read_source_file, read_yaml};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ impl DocumentedMetrics {
         let mut metrics = BTreeMap::new();
         // Prometheus adds this metric: whether a target could be scraped.
         metrics.insert("up".to_owned(), BTreeSet::new());
-        for line in read("docs/metrics.md").lines() {
+        for line in read_source_file("docs/metrics.md").lines() {
             let Some(row) = line.strip_prefix("| `nightjar_") else { continue };
             let cells: Vec<&str> = row.split('|').map(str::trim).collect();
             let [name, kind, _, labels, ..] = cells[..] else { panic!("{line}") };
@@ -119,7 +119,7 @@ fn the_check_finds_unknown_metrics_and_labels() {
 #[test]
 fn alerts_use_metrics_and_labels_that_exist() {
     let manual = DocumentedMetrics::read();
-    let rules = yaml(RULES);
+    let rules = read_yaml(RULES);
     let mut names = BTreeSet::new();
     let mut errors = Vec::new();
     for group in rules["groups"].as_vec().unwrap() {
@@ -143,7 +143,7 @@ fn alerts_use_metrics_and_labels_that_exist() {
 /// Release 5e8adba had these labels, and alert routing depends on them.
 #[test]
 fn alerts_about_a_bridge_or_listener_have_its_name_as_a_label() {
-    let rules = yaml(RULES);
+    let rules = read_yaml(RULES);
     let rules: Vec<_> =
         rules["groups"].as_vec().unwrap().iter().flat_map(|group| group["rules"].as_vec().unwrap()).collect();
     for (name, label) in [
@@ -159,7 +159,7 @@ fn alerts_about_a_bridge_or_listener_have_its_name_as_a_label() {
 }
 
 /// The anchors that GitHub generates for the headings of a page.
-fn sections(page: &str) -> BTreeSet<String> {
+fn heading_anchors(page: &str) -> BTreeSet<String> {
     let name = |title: &str| {
         let kept = title.to_lowercase().replace(' ', "-");
         kept.chars().filter(|c| c.is_alphanumeric() || ['-', '_'].contains(c)).collect()
@@ -170,14 +170,14 @@ fn sections(page: &str) -> BTreeSet<String> {
 
 #[test]
 fn every_alert_kind_has_a_runbook_section_and_a_prometheus_rule() {
-    let manual = sections(&read("docs/alerts.md"));
-    let rules = yaml(RULES);
+    let manual = heading_anchors(&read_source_file("docs/alerts.md"));
+    let rules = read_yaml(RULES);
     let mut covered = BTreeSet::new();
     for rule in rules["groups"].as_vec().unwrap().iter().flat_map(|group| group["rules"].as_vec().unwrap()) {
         let name = rule["alert"].as_str().unwrap();
         let runbook = rule["annotations"]["runbook"].as_str().unwrap_or_else(|| panic!("{name} has no runbook"));
         let (page, section) = runbook.split_once('#').unwrap_or_else(|| panic!("{name}: {runbook}"));
-        assert!(sections(&read(page)).contains(section), "{name}: {runbook} is not there");
+        assert!(heading_anchors(&read_source_file(page)).contains(section), "{name}: {runbook} is not there");
         let asked = rule["expr"].as_str().unwrap().split("alert=\"").nth(1).and_then(|rest| rest.split('"').next());
         assert!(asked.is_none_or(|kind| kind == section), "{name} asks for {asked:?}, and its runbook is {runbook}");
         covered.extend(asked.map(|kind| (kind, rule["labels"]["severity"].as_str().unwrap().to_owned())));
@@ -196,7 +196,7 @@ fn every_alert_kind_has_a_runbook_section_and_a_prometheus_rule() {
 #[test]
 fn the_dashboard_uses_metrics_and_labels_that_exist() {
     let manual = DocumentedMetrics::read();
-    let dashboard: Value = serde_json::from_str(&read(DASHBOARD)).unwrap();
+    let dashboard: Value = serde_json::from_str(&read_source_file(DASHBOARD)).unwrap();
     let mut errors = Vec::new();
     let mut ids = BTreeSet::new();
     let mut asked = 0;
@@ -224,18 +224,18 @@ fn the_dashboard_uses_metrics_and_labels_that_exist() {
 
 #[test]
 fn mounted_prometheus_and_grafana_files_match() {
-    let prometheus = yaml("deploy/prometheus/prometheus.yml");
+    let prometheus = read_yaml("deploy/prometheus/prometheus.yml");
     let jobs: Vec<_> =
         prometheus["scrape_configs"].as_vec().unwrap().iter().map(|job| job["job_name"].as_str()).collect();
     assert!(jobs.contains(&Some("nightjar")), "the alert NightjarDown asks for this job: {jobs:?}");
-    assert_eq!(crate::strings(&prometheus["rule_files"]), ["nightjar.rules.yml"]);
-    let source = yaml("deploy/grafana/provisioning/datasources/prometheus.yml");
+    assert_eq!(crate::yaml_strings(&prometheus["rule_files"]), ["nightjar.rules.yml"]);
+    let source = read_yaml("deploy/grafana/provisioning/datasources/prometheus.yml");
     assert_eq!(source["datasources"][0]["isDefault"].as_bool(), Some(true));
-    let boards = yaml("deploy/grafana/provisioning/dashboards/nightjar.yml");
+    let boards = read_yaml("deploy/grafana/provisioning/dashboards/nightjar.yml");
     let directory = boards["providers"][0]["options"]["path"].as_str().unwrap();
-    let compose = yaml("docker-compose.yml");
-    let mounts = crate::strings(&compose["services"]["grafana"]["volumes"]).join("\n");
+    let compose = read_yaml("docker-compose.yml");
+    let mounts = crate::yaml_strings(&compose["services"]["grafana"]["volumes"]).join("\n");
     assert!(mounts.contains(&format!("nightjar.json:{directory}/nightjar.json")), "{mounts}");
-    let mounts = crate::strings(&compose["services"]["prometheus"]["volumes"]).join("\n");
+    let mounts = crate::yaml_strings(&compose["services"]["prometheus"]["volumes"]).join("\n");
     assert!(mounts.contains("/prometheus/nightjar.rules.yml:/etc/prometheus/nightjar.rules.yml"), "{mounts}");
 }

@@ -3,9 +3,9 @@
 
 use crate::deployment::{ComposeDeployment, NIGHTJAR_IMAGE};
 use crate::engine::run;
+use crate::read_yaml;
 use crate::support::secrets::password_line;
 use crate::support::{secs, wait_until};
-use crate::yaml;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -23,13 +23,18 @@ struct Pods<'a> {
 impl Pods<'_> {
     /// Starts a pod with its own volume and its name in the network.
     fn start(&self, number: usize) {
-        let set = yaml("deploy/kubernetes/statefulset.yaml");
+        let set = read_yaml("deploy/kubernetes/statefulset.yaml");
         let container = &set["spec"]["template"]["spec"]["containers"][0];
         let directory = self.directory.path();
         let mut docker = self.deployment.engine.docker();
         docker.args(["run", "-d", "--read-only", "--cap-drop", "ALL", "--network", &self.name]);
-        docker.args(["--name", &self.pod(number), "--network-alias", &self.host.replace('#', &number.to_string())]);
-        let config = yaml("deploy/kubernetes/configmap.yaml");
+        docker.args([
+            "--name",
+            &self.container_name(number),
+            "--network-alias",
+            &self.host.replace('#', &number.to_string()),
+        ]);
+        let config = read_yaml("deploy/kubernetes/configmap.yaml");
         let pod_name = format!("nightjar-{number}");
         for variable in container["env"].as_vec().unwrap() {
             let key = variable["valueFrom"]["configMapKeyRef"]["key"].as_str();
@@ -44,19 +49,24 @@ impl Pods<'_> {
                 docker.args(["-v", &format!("{}:{path}:ro", directory.join(name).display())]);
             }
         }
-        docker.arg(NIGHTJAR_IMAGE).args(crate::strings(&container["args"]));
+        docker.arg(NIGHTJAR_IMAGE).args(crate::yaml_strings(&container["args"]));
         run(&mut docker);
     }
 
-    fn pod(&self, number: usize) -> String {
+    fn container_name(&self, number: usize) -> String {
         format!("{}-{number}", self.name)
     }
 
     /// Sends a probe request, and returns the HTTP status line.
     fn probe(&self, number: usize, path: &str) -> String {
         let ask = format!("exec 3<>/dev/tcp/127.0.0.1/9883; printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3; head -1 <&3");
-        let output =
-            self.deployment.engine.docker().args(["exec", &self.pod(number), "bash", "-c", &ask]).output().unwrap();
+        let output = self
+            .deployment
+            .engine
+            .docker()
+            .args(["exec", &self.container_name(number), "bash", "-c", &ask])
+            .output()
+            .unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 }
@@ -65,27 +75,32 @@ impl Drop for Pods<'_> {
     fn drop(&mut self) {
         for number in 0..3 {
             if std::thread::panicking() {
-                let log = self.deployment.engine.docker().args(["logs", "--tail", "20", &self.pod(number)]).output();
+                let log = self
+                    .deployment
+                    .engine
+                    .docker()
+                    .args(["logs", "--tail", "20", &self.container_name(number)])
+                    .output();
                 eprintln!("{}", log.map(|log| String::from_utf8_lossy(&log.stderr).into_owned()).unwrap_or_default());
             }
-            let _ = self.deployment.engine.docker().args(["rm", "-f", "-v", &self.pod(number)]).output();
+            let _ = self.deployment.engine.docker().args(["rm", "-f", "-v", &self.container_name(number)]).output();
         }
         let _ = self.deployment.engine.docker().args(["network", "rm", &self.name]).output();
     }
 }
 
 pub(crate) fn pods_form_a_cluster(deployment: &ComposeDeployment) {
-    let set = yaml("deploy/kubernetes/statefulset.yaml");
+    let set = read_yaml("deploy/kubernetes/statefulset.yaml");
     let service = set["spec"]["serviceName"].as_str().unwrap();
     let (name, host) = (format!("{}-pods", deployment.project), format!("nightjar-#.{service}"));
     let pods = Pods { deployment, directory: tempfile::tempdir().unwrap(), name, host };
     let directory = pods.directory.path();
-    let config = yaml("deploy/kubernetes/configmap.yaml");
+    let config = read_yaml("deploy/kubernetes/configmap.yaml");
     for (name, text) in config["data"].as_hash().unwrap() {
-        write(&directory.join("config").join(name.as_str().unwrap()), text.as_str().unwrap());
+        write_file(&directory.join("config").join(name.as_str().unwrap()), text.as_str().unwrap());
     }
-    write(&directory.join("secrets/admin-token"), "not a secret, but long enough");
-    write(&directory.join("secrets/passwords"), &password_line("client", "secret"));
+    write_file(&directory.join("secrets/admin-token"), "not a secret, but long enough");
+    write_file(&directory.join("secrets/passwords"), &password_line("client", "secret"));
     let mut certificates = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     certificates.args(["cert", "dev"]).arg(directory.join("cluster"));
     (0..3).for_each(|number| {
@@ -105,7 +120,7 @@ pub(crate) fn pods_form_a_cluster(deployment: &ComposeDeployment) {
     let ready = |number| pods.probe(number, "/readyz").contains(" 200 ");
     wait_until("all are ready", secs(60), || (0..3).all(ready));
     let mut status = deployment.engine.docker();
-    status.args(["exec", &pods.pod(2), "nightjar", "ctl", "--json", "cluster", "status"]);
+    status.args(["exec", &pods.container_name(2), "nightjar", "ctl", "--json", "cluster", "status"]);
     let status: serde_json::Value = serde_json::from_str(&run(&mut status)).unwrap();
     let names = status["nodes"].as_array().unwrap().iter().filter(|node| node["up"] == true);
     let mut names: Vec<_> = names.map(|node| node["name"].as_str().unwrap()).collect();
@@ -113,7 +128,7 @@ pub(crate) fn pods_form_a_cluster(deployment: &ComposeDeployment) {
     assert_eq!(names, ["nightjar-0", "nightjar-1", "nightjar-2"]);
 }
 
-fn write(path: &Path, text: &str) {
+fn write_file(path: &Path, text: &str) {
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, text).unwrap();
 }

@@ -1,8 +1,8 @@
 //! A copy of the Compose deployment, as Compose itself resolves it.
 
-use crate::engine::{run, works};
+use crate::engine::{run, succeeds};
 use crate::support::missing;
-use crate::{at, keys, strings};
+use crate::{source_path, yaml_keys, yaml_strings};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -18,7 +18,12 @@ pub(crate) fn check_out(clone: &Path) {
     let archive = clone.with_extension("tar");
     // The developer may run a deployment from the source tree.
     let local = ["--exclude=deploy/compose/secrets", "--exclude=*.local.*"];
-    run(Command::new("tar").args(local).arg("-cf").arg(&archive).arg(at("docker-compose.yml")).arg(at("deploy")));
+    run(Command::new("tar")
+        .args(local)
+        .arg("-cf")
+        .arg(&archive)
+        .arg(source_path("docker-compose.yml"))
+        .arg(source_path("deploy")));
     run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(clone));
 }
 
@@ -47,14 +52,14 @@ impl Project {
         static PROGRAM: OnceLock<Option<&[&str]>> = OnceLock::new();
         let programs = [&["docker", "compose"][..], &["docker-compose"]];
         let program = PROGRAM
-            .get_or_init(|| programs.into_iter().find(|words| works(compose(words).args(["version", "--short"]))));
+            .get_or_init(|| programs.into_iter().find(|words| succeeds(compose(words).args(["version", "--short"]))));
         let mut config = compose(program.unwrap_or_else(|| missing("docker-compose")));
         let text = run(config.args(["--profile", "watch", "--profile", "credentials", "config"]));
         Self(YamlLoader::load_from_str(&text).unwrap().remove(0))
     }
 
     pub(crate) fn services(&self) -> Vec<&str> {
-        keys(&self.0["services"])
+        yaml_keys(&self.0["services"])
     }
 
     pub(crate) fn nodes(&self) -> Vec<&str> {
@@ -113,6 +118,6 @@ impl Project {
 
     pub(crate) fn networks(&self, name: &str) -> Vec<&str> {
         let networks = &self.service(name)["networks"];
-        [keys(networks), strings(networks)].concat()
+        [yaml_keys(networks), yaml_strings(networks)].concat()
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::deployment::{ComposeDeployment, NODES};
 use crate::engine::run;
-use crate::read;
+use crate::read_source_file;
 use crate::support::{secs, wait_until};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -36,7 +36,7 @@ pub(crate) fn prometheus_scrapes_all_targets(deployment: &ComposeDeployment) {
     wait_until("every rule was evaluated", secs(60), || rules().iter().all(|rule| rule["health"] == "ok"));
     assert!(rules().len() > 20, "{:?}", rules());
     // Alerts that compare with earlier samples can be pending until there is some history.
-    wait_until("nothing alerts", secs(60), || alerts(deployment).is_empty());
+    wait_until("nothing alerts", secs(60), || active_alerts(deployment).is_empty());
     the_dashboard_queries_return_data(deployment);
 }
 
@@ -48,7 +48,7 @@ fn the_dashboard_queries_return_data(deployment: &ComposeDeployment) {
         let results = answer["result"].as_array().unwrap().iter();
         results.map(|result| result["value"][1].as_str().unwrap().parse().unwrap()).collect()
     };
-    let dashboard: Value = serde_json::from_str(&read("deploy/grafana/nightjar.json")).unwrap();
+    let dashboard: Value = serde_json::from_str(&read_source_file("deploy/grafana/nightjar.json")).unwrap();
     let panels = dashboard["panels"].as_array().unwrap().iter();
     let targets = panels.flat_map(|panel| panel["targets"].as_array().into_iter().flatten());
     let queries: Vec<&str> = targets.map(|target| target["expr"].as_str().unwrap()).collect();
@@ -65,17 +65,17 @@ fn the_dashboard_queries_return_data(deployment: &ComposeDeployment) {
 /// After a node is lost there is an alert for it. There is none for the bridge, which another node runs.
 pub(crate) fn prometheus_reports_a_missing_node(deployment: &ComposeDeployment) {
     wait_until("alerts report the missing node", secs(90), || {
-        let alerts = alerts(deployment);
+        let alerts = active_alerts(deployment);
         alerts.contains("NightjarDown") && alerts.contains("NightjarNodesDown")
     });
     // A scrape between the loss and the takeover leaves these pending until the next one.
     wait_until("no bridge or quorum alert is active", secs(45), || {
-        !alerts(deployment).iter().any(|name| name.contains("Bridge") || name.contains("OutOfTouch"))
+        !active_alerts(deployment).iter().any(|name| name.contains("Bridge") || name.contains("OutOfTouch"))
     });
 }
 
 /// Firing and pending alerts, without those about this machine's disk.
-fn alerts(deployment: &ComposeDeployment) -> BTreeSet<String> {
+fn active_alerts(deployment: &ComposeDeployment) -> BTreeSet<String> {
     let alerts = deployment.prometheus("alerts", &[]);
     let names = alerts["alerts"].as_array().unwrap().iter().map(|alert| alert["labels"]["alertname"].as_str().unwrap());
     names.filter(|name| !name.contains("Disk")).map(str::to_owned).collect()

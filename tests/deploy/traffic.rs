@@ -1,6 +1,6 @@
 //! Message checks that the tests with containers and the tests with processes share.
 
-use crate::deployment::Running;
+use crate::deployment::KillOnDrop;
 use crate::engine::run;
 use crate::support::{secs, wait_until};
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ pub(crate) fn publish_numbers(publisher: impl Fn() -> Command, topic: &str, numb
     let start = |number: &u32| {
         let mut command = publisher();
         command.args(["-q", "1", "-t", topic, "-m", &number.to_string()]).stderr(Stdio::null());
-        (*number, Running(command.spawn().unwrap()))
+        (*number, KillOnDrop(command.spawn().unwrap()))
     };
     let mut pending: Vec<_> = numbers.iter().map(start).collect();
     meanwhile();
@@ -48,7 +48,7 @@ pub(crate) fn publish_numbers(publisher: impl Fn() -> Command, topic: &str, numb
 pub(crate) fn expect_numbers(mut subscriber: Command, id: &str, filter: &str, count: u32) {
     let output = tempfile::NamedTempFile::new().unwrap();
     subscriber.args(["-i", id, "-c", "-q", "2", "-t", filter]).stdout(output.reopen().unwrap());
-    let _subscriber = Running(subscriber.spawn().unwrap());
+    let _subscriber = KillOnDrop(subscriber.spawn().unwrap());
     let received = || -> BTreeSet<u32> {
         let text = fs::read_to_string(&output).unwrap();
         text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')?.parse().ok()).collect()

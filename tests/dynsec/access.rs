@@ -1,6 +1,9 @@
 //! Access control for dynamic security commands, secrecy of passwords, and durability of changes.
 
-use crate::fixture::{Admin, Fixture, REQUEST_TOPIC, RESPONSE_TOPIC, ctl, ctl_stdout, login, role, user};
+use crate::fixture::{
+    Admin, Fixture, REQUEST_TOPIC, RESPONSE_TOPIC, create_role_command, create_user_command, ctl, ctl_stdout,
+    password_login,
+};
 use crate::support::{Broker, Connect, VERSIONS};
 use serde_json::json;
 
@@ -21,7 +24,7 @@ fn control_topics_require_an_acl_that_names_them() {
     let config =
         "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\nrules = \"{folder}/rules\"\n";
     let mut fixture = Fixture::with_broker(Broker::configured(config, &[("rules", rules)]));
-    fixture.admin.change(&json!([
+    fixture.admin.apply_commands(&json!([
         {"command": "createRole", "rolename": "wide", "acls": [
             {"acltype": "publishClientSend", "topic": "#", "allow": true},
             {"acltype": "publishClientReceive", "topic": "#", "allow": true},
@@ -51,9 +54,9 @@ fn control_topics_require_an_acl_that_names_them() {
 fn acknowledged_changes_survive_a_crash() {
     let mut fixture = Fixture::start();
     for number in 0..20 {
-        fixture.admin.change(&json!([{"command": "createRole", "rolename": format!("r{number}")}]));
+        fixture.admin.apply_commands(&json!([{"command": "createRole", "rolename": format!("r{number}")}]));
     }
-    fixture.admin.change(&json!([{"command": "createClient", "username": "u", "password": "p"}]));
+    fixture.admin.apply_commands(&json!([{"command": "createClient", "username": "u", "password": "p"}]));
     fixture.broker.crash();
     let roles = ctl_stdout(&fixture.broker, &["role", "list"]);
     (0..20).for_each(|number| assert!(roles.contains(&format!("r{number}")), "{roles}"));
@@ -61,7 +64,7 @@ fn acknowledged_changes_survive_a_crash() {
     // The roles also survive a checkpoint and a clean restart.
     fixture.broker.restart();
     let mut admin = Admin::connect(&fixture.broker);
-    assert_eq!(admin.change(&json!([{"command": "getDetails"}]))["responses"][0]["data"]["roleCount"], 21);
+    assert_eq!(admin.apply_commands(&json!([{"command": "getDetails"}]))["responses"][0]["data"]["roleCount"], 21);
 }
 
 /// An administrator who changes their own account gets the response before being disconnected.
@@ -69,7 +72,7 @@ fn acknowledged_changes_survive_a_crash() {
 fn the_response_arrives_before_the_requester_is_disconnected() {
     let mut fixture = Fixture::start();
     let change = json!([{"command": "setClientPassword", "username": "admin", "password": "other"}]);
-    fixture.admin.change(&change);
+    fixture.admin.apply_commands(&change);
     fixture.admin.0.expect_disconnect(&[0x98]);
     assert_eq!(Connect::v5("").user("admin", Some(b"admin")).open_any(&fixture.broker).1, 0x86);
     Connect::v5("").user("admin", Some(b"other")).open(&fixture.broker).ping();
@@ -78,7 +81,7 @@ fn the_response_arrives_before_the_requester_is_disconnected() {
 #[test]
 fn no_password_is_shown_or_logged() {
     let mut fixture = Fixture::start();
-    fixture.admin.change(&json!([
+    fixture.admin.apply_commands(&json!([
         {"command": "createClient", "username": "u", "password": "hidden-1"},
         {"command": "setClientPassword", "username": "u", "password": "hidden-2"},
     ]));
@@ -86,7 +89,7 @@ fn no_password_is_shown_or_logged() {
     let shown = [
         ctl_stdout(&fixture.broker, &["user", "show", "u", "--json"]),
         ctl_stdout(&fixture.broker, &["user", "export"]),
-        fixture.admin.change(&json!([{"command": "getClient", "username": "u"}])).to_string(),
+        fixture.admin.apply_commands(&json!([{"command": "getClient", "username": "u"}])).to_string(),
         fixture.broker.wait_log(&["users not changed", "Client already exists"]),
     ];
     assert!(shown.iter().all(|text| !text.contains("hidden-")), "{shown:?}");
@@ -97,7 +100,7 @@ fn no_password_is_shown_or_logged() {
 #[test]
 fn the_acl_that_refuses_a_shared_subscription_is_named() {
     let mut fixture = Fixture::start();
-    fixture.admin.change(&json!([
+    fixture.admin.apply_commands(&json!([
         {"command": "setDefaultACLAccess", "acls": [{"acltype": "subscribe", "allow": true}]},
         {"command": "createRole", "rolename": "r", "acls": [{"acltype": "subscribeLiteral", "topic": "$share/g/lamps", "allow": false}]},
         {"command": "createClient", "username": "u", "password": "p", "roles": [{"rolename": "r"}]},
@@ -113,7 +116,7 @@ fn the_acl_that_refuses_a_shared_subscription_is_named() {
 #[test]
 fn live_topics_reveal_no_passwords() {
     let mut fixture = Fixture::start();
-    fixture.admin.change(&json!([
+    fixture.admin.apply_commands(&json!([
         {"command": "createRole", "rolename": "r", "acls": [{"acltype": "publishClientSend", "topic": "#", "allow": true}]},
         {"command": "createClient", "username": "u", "password": "hidden-0", "roles": [{"rolename": "r"}]},
     ]));
@@ -124,8 +127,10 @@ fn live_topics_reveal_no_passwords() {
         let control = scope.spawn(|| ctl_stdout(broker, &["topics", "$CONTROL/dynamic-security", "--json"]));
         while !all.is_finished() || !control.is_finished() {
             assert_eq!(client.publish("moves", "seen", 1), 16);
-            fixture.admin.change(&json!([{"command": "createClient", "username": "v", "password": "hidden-1"}]));
-            fixture.admin.change(&json!([{"command": "deleteClient", "username": "v"}]));
+            fixture
+                .admin
+                .apply_commands(&json!([{"command": "createClient", "username": "v", "password": "hidden-1"}]));
+            fixture.admin.apply_commands(&json!([{"command": "deleteClient", "username": "v"}]));
         }
         (all.join().unwrap(), control.join().unwrap())
     });
@@ -149,7 +154,7 @@ fn password_file_users_are_authorized_by_the_rules_file() {
     let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/users\"\n[access]\nrules = \"{folder}/rules\"\n";
     let rules = "allow authenticated to all on by-rule/#\ndeny everyone to all on by-role/#\n";
     let mut fixture = Fixture::with_broker(Broker::configured(config, &[("users", &passwords), ("rules", rules)]));
-    fixture.admin.change(&json!([
+    fixture.admin.apply_commands(&json!([
         {"command": "createRole", "rolename": "r", "acls": [{"acltype": "publishClientSend", "topic": "by-role/#", "allow": true}]},
         {"command": "createClient", "username": "u", "password": "p", "roles": [{"rolename": "r"}]},
     ]));
@@ -182,13 +187,14 @@ fn default_access_does_not_deliver_what_the_rules_withhold() {
         let config =
             format!("[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\n[access]\n{setting} = \"{{folder}}/rules\"\n");
         let mut fixture = Fixture::with_broker(Broker::configured(&config, &[("rules", rules)]));
-        fixture.admin.change(&json!([
-            role("sends", "publishClientSend", "a/#"),
-            role("reads", "subscribePattern", "a/granted"),
-            user("writer", "sends"),
-            user("reader", "reads"),
+        fixture.admin.apply_commands(&json!([
+            create_role_command("sends", "publishClientSend", "a/#"),
+            create_role_command("reads", "subscribePattern", "a/granted"),
+            create_user_command("writer", "sends"),
+            create_user_command("reader", "reads"),
         ]));
-        let (mut reader, mut writer) = (login("reader").open(&fixture.broker), login("writer").open(&fixture.broker));
+        let (mut reader, mut writer) =
+            (password_login("reader").open(&fixture.broker), password_login("writer").open(&fixture.broker));
         assert_eq!(reader.subscribe("a/#", 1), 1);
         for topic in ["a/secret", "a/granted", "a/public"] {
             writer.publish(topic, topic, 1);

@@ -1,6 +1,6 @@
 //! Replays recorded cases of permissions, changes and sessions, and compares the results with those of mosquitto.
 
-use crate::fixture::{Admin, Fixture, cases, connect, ctl_stdout};
+use crate::fixture::{Admin, Fixture, connect_of_case, ctl_stdout, recorded_cases};
 use crate::support::{Client, Publish, Will};
 use serde_json::{Value, json};
 use std::collections::HashMap;
@@ -38,7 +38,7 @@ fn reset_users(fixture: &mut Fixture, setup: &Value) {
     let file = fixture.broker.scratch().join("start.json");
     ctl_stdout(&fixture.broker, &["user", "import", file.to_str().unwrap()]);
     fixture.admin = Admin::connect(&fixture.broker);
-    fixture.admin.change(setup);
+    fixture.admin.apply_commands(setup);
 }
 
 /// The definition of a user that may publish to every topic.
@@ -54,13 +54,13 @@ fn is_allowed(fixture: &Fixture, client: &Value, check: &Value) -> bool {
     if check["action"] == "connect" {
         let mut login = check.clone();
         login["clientid"] = check.get("clientid").cloned().unwrap_or_else(|| "c1".into());
-        let mut login = connect(&login);
+        let mut login = connect_of_case(&login);
         if let Some(topic) = check["will"].as_str() {
             login = login.will(Will::new(topic, "x"));
         }
         return login.open_any(&fixture.broker).1 == 0;
     }
-    let mut client = connect(client).open(&fixture.broker);
+    let mut client = connect_of_case(client).open(&fixture.broker);
     match check["action"].as_str().unwrap() {
         "publish" => client.publish(topic, "x", 1) < 0x80,
         "subscribe" => client.subscribe(topic, 0) < 0x80,
@@ -68,7 +68,7 @@ fn is_allowed(fixture: &Fixture, client: &Value, check: &Value) -> bool {
         _ => {
             assert!(client.subscribe(check["via"].as_str().unwrap(), 0) < 0x80);
             let mut helper_user =
-                connect(&json!({"clientid": "h", "username": "helper", "password": "h"})).open(&fixture.broker);
+                connect_of_case(&json!({"clientid": "h", "username": "helper", "password": "h"})).open(&fixture.broker);
             helper_user.publish(topic, "x", 1);
             // A delivery would arrive before the PINGRESP or shortly after it.
             client.ping();
@@ -80,9 +80,9 @@ fn is_allowed(fixture: &Fixture, client: &Value, check: &Value) -> bool {
 #[test]
 fn access_decisions_match_mosquitto() {
     let mut fixture = Fixture::start();
-    for case in cases("access") {
+    for case in recorded_cases("access") {
         reset_users(&mut fixture, &case["setup"]);
-        fixture.admin.change(&helper_user());
+        fixture.admin.apply_commands(&helper_user());
         for check in case["checks"].as_array().unwrap() {
             let allowed = is_allowed(&fixture, &case["client"], check);
             assert_eq!(allowed, check["expected"] == "allow", "{}: {check}", case["id"]);
@@ -93,12 +93,12 @@ fn access_decisions_match_mosquitto() {
 #[test]
 fn a_change_disconnects_exactly_the_affected_clients() {
     let mut fixture = Fixture::start();
-    let base = cases("about").into_iter().find(|case| case["id"] == "change-base").unwrap();
-    for case in cases("change") {
+    let base = recorded_cases("about").into_iter().find(|case| case["id"] == "change-base").unwrap();
+    for case in recorded_cases("change") {
         reset_users(&mut fixture, &base["setup"]);
         let clients = base["change_clients"].as_array().unwrap().iter();
         let clients: Vec<(&Value, Client)> =
-            clients.map(|client| (&client["name"], connect(client).open(&fixture.broker))).collect();
+            clients.map(|client| (&client["name"], connect_of_case(client).open(&fixture.broker))).collect();
         let answer = fixture.admin.send(&json!({"commands": [case["command"]]}).to_string());
         assert_eq!(answer["responses"][0].get("error").unwrap_or(&Value::Null), &case["error"], "{}", case["id"]);
         let ended = case.get("better").unwrap_or(&case["disconnected"]).as_array().unwrap();
@@ -124,9 +124,9 @@ impl Clients {
         let who = step["who"].as_str().unwrap_or_default().to_owned();
         let text = |field: &str| step[field].as_str().unwrap_or_default();
         match text("do") {
-            "command" => drop(fixture.admin.change(&step["commands"])),
+            "command" => drop(fixture.admin.apply_commands(&step["commands"])),
             "connect" => {
-                let mut login = connect(step);
+                let mut login = connect_of_case(step);
                 if step["keep_session"] == true {
                     login = login.persistent();
                 }
@@ -176,7 +176,7 @@ impl Clients {
 #[test]
 fn sessions_queues_and_wills_follow_permission_changes() {
     let mut differences = DIFFERENCES.to_vec();
-    for case in cases("scenario") {
+    for case in recorded_cases("scenario") {
         let (id, mut fixture, mut clients) = (case["id"].as_str().unwrap(), Fixture::start(), Clients::default());
         for (number, step) in case["steps"].as_array().unwrap().iter().enumerate() {
             let differs = differences.iter().position(|(scenario, at, ..)| (*scenario, *at) == (id, number));

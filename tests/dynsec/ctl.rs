@@ -51,16 +51,16 @@ fn ctl_sets_up_users_and_roles_on_an_empty_broker() {
 fn a_user_cannot_log_in_after_its_expiry_date() {
     let mut fixture = Fixture::start();
     let end = |text: &str| json!([{"command": "modifyClient", "username": "u", "expires": text}]);
-    fixture
-        .admin
-        .change(&json!([{"command": "createClient", "username": "u", "password": "p", "expires": "2001-01-01"}]));
+    fixture.admin.apply_commands(
+        &json!([{"command": "createClient", "username": "u", "password": "p", "expires": "2001-01-01"}]),
+    );
     let login = Connect::v5("c").user("u", Some(b"p"));
     assert_eq!(login.open_any(&fixture.broker).1, 0x86);
-    fixture.admin.change(&end("2099-12-31"));
+    fixture.admin.apply_commands(&end("2099-12-31"));
     login.open(&fixture.broker).ping();
     let shown = ctl_stdout(&fixture.broker, &["user", "show", "u"]);
     assert!(shown.contains("2099-12-31T00:00:00.000Z"), "{shown}");
-    fixture.admin.change(&end(""));
+    fixture.admin.apply_commands(&end(""));
     login.open(&fixture.broker).ping();
     let answer = fixture.admin.send(&json!({"commands": end("tomorrow")}).to_string());
     assert!(answer.to_string().contains("expected a date"), "{answer}");
@@ -89,7 +89,7 @@ fn a_mosquitto_file_can_be_imported_and_exported() {
 #[test]
 fn explain_names_the_role() {
     let mut fixture = Fixture::start();
-    fixture.admin.change(&json!([
+    fixture.admin.apply_commands(&json!([
         {"command": "createRole", "rolename": "r", "acls": [
             {"acltype": "subscribePattern", "topic": "a/#", "allow": true},
             {"acltype": "publishClientReceive", "topic": "a/secret", "allow": false}]},
@@ -100,9 +100,9 @@ fn explain_names_the_role() {
     let explained = ctl_stdout(&fixture.broker, &["explain", "c", "a/secret"]);
     assert!(explained.contains("role r: publishClientReceive deny a/secret"), "{explained}");
     client.disconnect();
-    fixture
-        .admin
-        .change(&json!([{"command": "removeRoleACL", "rolename": "r", "acltype": "subscribePattern", "topic": "a/#"}]));
+    fixture.admin.apply_commands(
+        &json!([{"command": "removeRoleACL", "rolename": "r", "acltype": "subscribePattern", "topic": "a/#"}]),
+    );
     wait_until("the subscription is muted", secs(5), || {
         ctl_stdout(&fixture.broker, &["explain", "c", "a/x"]).contains("do not allow a/#")
     });
@@ -114,7 +114,7 @@ fn a_mosquitto_import_includes_the_users() {
     let shards = format!("store.shards={}", nightjar::config::internal::Config::default().store.shards);
     let mut broker = Broker::prepare(&[&shards]);
     let directory = broker.scratch().to_owned();
-    broker.write("dynamic-security.json", &crate::fixture::cases("about")[0]["start_file"].to_string());
+    broker.write("dynamic-security.json", &crate::fixture::recorded_cases("about")[0]["start_file"].to_string());
     let plugin = "plugin /usr/lib/mosquitto_dynamic_security.so\nplugin_opt_config_file";
     let conf =
         format!("listener {} 127.0.0.1\n{plugin} {}/dynamic-security.json\n", broker.port(), directory.display());

@@ -1,6 +1,6 @@
 //! Commands report what they achieved, and wrongly typed input is rejected.
 
-use crate::fixture::{Fixture, ctl_stdout, http, output_of};
+use crate::fixture::{Fixture, ctl_output_with_code, ctl_stdout, http_request};
 use crate::support::Broker;
 use crate::support::secrets::password_line;
 use serde_json::json;
@@ -67,14 +67,14 @@ fn commands_without_effect_say_why() {
     let broker = Fixture::with_broker(Broker::configured(config, &[("passwords", &password_line("bob", "p"))])).broker;
     for line in COMMAND_SCRIPT.lines() {
         let [command, code, expected] = line.split(" | ").collect::<Vec<_>>()[..] else { panic!("{line}") };
-        let output = output_of(&broker, command, code.parse().unwrap());
+        let output = ctl_output_with_code(&broker, command, code.parse().unwrap());
         let is_expected = if expected.contains(' ') { output.contains(expected) } else { output.trim() == expected };
         assert!(is_expected, "{line}\n{output}");
     }
     let plain = r#"{"responses":[{"command":"disableClient"}]}"#;
     assert_eq!(ctl_stdout(&broker, &["user", "disable", "ann", "--json"]).trim(), plain);
     let request = json!({"commands": [{"command": "disableClient", "username": "ann"}]});
-    assert_eq!(http(&broker, "POST", "dynsec", &request).1, plain);
+    assert_eq!(http_request(&broker, "POST", "dynsec", &request).1, plain);
 }
 
 #[test]
@@ -82,7 +82,11 @@ fn wrongly_typed_fields_are_rejected_with_their_location() {
     let mut fixture = Fixture::start();
     let import = |text: &str| {
         fixture.broker.write("users.json", text);
-        output_of(&fixture.broker, &format!("user import {}", fixture.broker.scratch().join("users.json").display()), 1)
+        ctl_output_with_code(
+            &fixture.broker,
+            &format!("user import {}", fixture.broker.scratch().join("users.json").display()),
+            1,
+        )
     };
     let output = import(
         r#"{"clients": [{"username": "u", "Disabled": "true", "password": 987654321, "textname": null},
@@ -107,8 +111,8 @@ fn wrongly_typed_fields_are_rejected_with_their_location() {
     assert!(fixture.admin.send(&create.to_string()).to_string().contains("disabled: expected"));
     let acls = json!([{"acltype": "publishClientReceive", "topic": "t", "allow": "false"}]);
     let defaults = json!({"commands": [{"command": "setDefaultACLAccess", "acls": acls}]});
-    assert!(http(&fixture.broker, "POST", "dynsec", &defaults).1.contains("allow: expected"));
-    assert_eq!(http(&fixture.broker, "PUT", "roles/r", &json!({"acls": acls})).0, 422);
+    assert!(http_request(&fixture.broker, "POST", "dynsec", &defaults).1.contains("allow: expected"));
+    assert_eq!(http_request(&fixture.broker, "PUT", "roles/r", &json!({"acls": acls})).0, 422);
     assert_eq!(ctl_stdout(&fixture.broker, &["user", "list"]).lines().count(), 2, "only the header and admin");
 }
 

@@ -12,7 +12,7 @@ pub(crate) const RESPONSE_TOPIC: &str = "$CONTROL/dynamic-security/v1/response";
 const CASES: &str = include_str!("../../src/dynsec/tests/cases.jsonl");
 
 /// All test cases of this kind that were recorded with mosquitto.
-pub(crate) fn cases(kind: &str) -> Vec<Value> {
+pub(crate) fn recorded_cases(kind: &str) -> Vec<Value> {
     let all = CASES.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let found: Vec<Value> = all.filter(|case| case["kind"] == kind).collect();
     assert!(!found.is_empty(), "no case of the kind {kind}");
@@ -36,7 +36,7 @@ pub(crate) fn ctl_stdout(broker: &Broker, arguments: &[&str]) -> String {
 
 /// Standard output and standard error of a `nightjar ctl` command that must exit with `code`.
 #[track_caller]
-pub(crate) fn output_of(broker: &Broker, command: &str, code: i32) -> String {
+pub(crate) fn ctl_output_with_code(broker: &Broker, command: &str, code: i32) -> String {
     let output = ctl(broker, &command.split(' ').collect::<Vec<_>>());
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert_eq!(output.status.code(), Some(code), "{command}: {text}");
@@ -57,7 +57,7 @@ impl Fixture {
 
     #[track_caller]
     pub(crate) fn with_broker(broker: Broker) -> Self {
-        broker.write("start.json", &cases("about")[0]["start_file"].to_string());
+        broker.write("start.json", &recorded_cases("about")[0]["start_file"].to_string());
         ctl_stdout(&broker, &["user", "import", broker.scratch().join("start.json").to_str().unwrap()]);
         let admin = Admin::connect(&broker);
         Self { broker, admin }
@@ -86,7 +86,7 @@ impl Admin {
 
     /// Sends commands, all of which must succeed.
     #[track_caller]
-    pub(crate) fn change(&mut self, commands: &Value) -> Value {
+    pub(crate) fn apply_commands(&mut self, commands: &Value) -> Value {
         let answer = self.send(&json!({"commands": commands}).to_string());
         assert!(!answer.to_string().contains("\"error\""), "{commands}: {answer}");
         answer
@@ -94,7 +94,7 @@ impl Admin {
 }
 
 /// The CONNECT of a client in a recorded case.
-pub(crate) fn connect(client: &Value) -> Connect {
+pub(crate) fn connect_of_case(client: &Value) -> Connect {
     let connect = Connect::of(V5, client["clientid"].as_str().unwrap_or_default());
     let password = client["password"].as_str().map(str::as_bytes);
     match client.get("username").or(client.get("user")).and_then(Value::as_str) {
@@ -104,17 +104,17 @@ pub(crate) fn connect(client: &Value) -> Connect {
 }
 
 /// A role that allows one action, `publishClientSend` for example, on a topic.
-pub(crate) fn role(name: &str, kind: &str, topic: &str) -> Value {
+pub(crate) fn create_role_command(name: &str, kind: &str, topic: &str) -> Value {
     json!({"command": "createRole", "rolename": name, "acls": [{"acltype": kind, "topic": topic, "allow": true}]})
 }
 
 /// A user with one role, and the password `p`.
-pub(crate) fn user(name: &str, role: &str) -> Value {
+pub(crate) fn create_user_command(name: &str, role: &str) -> Value {
     json!({"command": "createClient", "username": name, "password": "p", "roles": [{"rolename": role}]})
 }
 
-/// The CONNECT of a user that [`user`] created. The client identifier is the user name.
-pub(crate) fn login(name: &str) -> Connect {
+/// The CONNECT of a user that [`create_user_command`] created. The client identifier is the user name.
+pub(crate) fn password_login(name: &str) -> Connect {
     Connect::v5(name).user(name, Some(b"p"))
 }
 
@@ -128,7 +128,7 @@ pub(crate) fn send_http(broker: &Broker, method: &str, path: &str, body: &str) -
 }
 
 /// Sends a request to the admin API. Returns the status and the body of the response.
-pub(crate) fn http(broker: &Broker, method: &str, path: &str, body: &Value) -> (u16, String) {
+pub(crate) fn http_request(broker: &Broker, method: &str, path: &str, body: &Value) -> (u16, String) {
     let mut answer = Vec::new();
     // The broker does not read a rejected body to its end, so the connection may be reset after the response.
     let _ = send_http(broker, method, path, &body.to_string()).read_to_end(&mut answer);

@@ -14,7 +14,7 @@ const LOGINS: u32 = 500;
 const NEW_USERS: usize = 1_000;
 
 /// A mosquitto dynamic security file with all users and roles. Each user has one role, and each role has ten ACLs.
-fn file(start: &Value) -> Value {
+fn dynsec_file(start: &Value) -> Value {
     let mut file = start.clone();
     let acl = |number| json!({"acltype": "publishClientSend", "topic": format!("plant/{number}/#"), "allow": true});
     let role = |number| json!({"rolename": format!("role-{number}"), "acls": (0..10).map(acl).collect::<Value>()});
@@ -34,7 +34,10 @@ fn start_with_imported_users() -> Broker {
     let shards = format!("store.shards={}", nightjar::config::internal::Config::default().store.shards);
     let mut broker = Broker::prepare(&[&shards]);
     let directory = broker.scratch().to_owned();
-    broker.write("dynamic-security.json", &file(&crate::fixture::cases("about")[0]["start_file"]).to_string());
+    broker.write(
+        "dynamic-security.json",
+        &dynsec_file(&crate::fixture::recorded_cases("about")[0]["start_file"]).to_string(),
+    );
     let plugin = "plugin /usr/lib/mosquitto_dynamic_security.so\nplugin_opt_config_file";
     let conf =
         format!("listener {} 127.0.0.1\n{plugin} {}/dynamic-security.json\n", broker.port(), directory.display());
@@ -72,7 +75,7 @@ fn measure_cost_of_many_users() {
     let begin = Instant::now();
     for number in 0..CHANGES {
         let name = format!("user-{number}");
-        fixture.admin.change(&json!([{"command": "addClientRole", "username": name, "rolename": "role-999"}]));
+        fixture.admin.apply_commands(&json!([{"command": "addClientRole", "username": name, "rolename": "role-999"}]));
     }
     let spent = (processor_time(fixture.broker.pid()) - before) / CHANGES;
     println!("a change: {spent:?} of processor time, answered after {:?}", begin.elapsed() / CHANGES);
@@ -92,7 +95,7 @@ fn measure_cost_of_many_users() {
 /// Measures logins with uncached passwords while one request creates many users.
 fn measure_uncached_logins(fixture: &mut Fixture) {
     let create_user = |name: &str, number| json!({"command": "createClient", "username": format!("{name}-{number}"), "password": "p"});
-    fixture.admin.change(&(0..100).map(|number| create_user("probe", number)).collect());
+    fixture.admin.apply_commands(&(0..100).map(|number| create_user("probe", number)).collect());
     let commands: Value = (0..NEW_USERS).map(|number| create_user("new", number)).collect();
     let first_logins = |broker: &Broker, users: std::ops::Range<usize>| {
         let mut latencies: Vec<Duration> = users

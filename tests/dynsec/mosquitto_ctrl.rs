@@ -6,14 +6,14 @@ use serde_json::{Value, json};
 use std::process::{Command, Output};
 
 /// Runs `mosquitto_ctrl … dynsec …` as an administrator.
-fn dynsec(broker: &Broker, arguments: &[&str]) -> Output {
+fn run_mosquitto_ctrl(broker: &Broker, arguments: &[&str]) -> Output {
     let port = broker.port().to_string();
     let login = ["-h", "127.0.0.1", "-p", &port, "-u", "admin", "-P", "first", "dynsec"];
     Command::new("mosquitto_ctrl").args(login).args(arguments).output().unwrap()
 }
 
 /// The tool's output without its warning about missing encryption.
-fn text(output: &Output) -> String {
+fn output_without_warning(output: &Output) -> String {
     let printed = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let is_warning = |line: &&str| line.contains("without encryption") || line.contains("This means all of the");
     printed.lines().filter(|line| !is_warning(line)).collect::<Vec<_>>().join("\n")
@@ -57,7 +57,7 @@ fn mosquitto_ctrl_works_as_with_mosquitto() {
         (&["deleteClient", "pump"], ""),
         (&["getClient", "pump"], "Client not found"),
     ] {
-        let printed = text(&dynsec(&broker, arguments));
+        let printed = output_without_warning(&run_mosquitto_ctrl(&broker, arguments));
         let is_expected = if expected.is_empty() { printed.trim().is_empty() } else { printed.contains(expected) };
         assert!(is_expected, "{arguments:?}: {printed}");
     }

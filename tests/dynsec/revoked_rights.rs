@@ -1,6 +1,8 @@
 //! Revoked permissions stop working, and permissions cannot be bypassed.
 
-use crate::fixture::{Fixture, REQUEST_TOPIC, RESPONSE_TOPIC, ctl_stdout, http, login, user};
+use crate::fixture::{
+    Fixture, REQUEST_TOPIC, RESPONSE_TOPIC, create_user_command, ctl_stdout, http_request, password_login,
+};
 use crate::support::secrets::{in_seconds, password_line, token};
 use crate::support::service::wait_until_idle;
 use crate::support::{Broker, Connect, Will, secs, wait_until};
@@ -14,14 +16,14 @@ const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 fn pending_requests_of_a_revoked_administrator_are_denied() {
     let mut fixture = Fixture::start();
     for (name, command) in [("eve", "deleteClient"), ("mal", "setClientPassword")] {
-        fixture.admin.change(&json!([user(name, "admin")]));
-        let mut eve = login(name).open(&fixture.broker);
+        fixture.admin.apply_commands(&json!([create_user_command(name, "admin")]));
+        let mut eve = password_login(name).open(&fixture.broker);
         for count in [60, 1] {
             let commands: Vec<Value> =
-                (0..count).map(|number| user(&format!("made-{count}-{number}"), "admin")).collect();
+                (0..count).map(|number| create_user_command(&format!("made-{count}-{number}"), "admin")).collect();
             eve.publish(REQUEST_TOPIC, json!({"commands": commands}).to_string(), 1);
         }
-        fixture.admin.change(&json!([{"command": command, "username": name, "password": "other"}]));
+        fixture.admin.apply_commands(&json!([{"command": command, "username": name, "password": "other"}]));
         eve.expect_closed();
         // The request is denied after its last password is hashed, and that time depends on the load of the machine.
         wait_until_idle(&fixture.broker);
@@ -36,7 +38,8 @@ fn a_dynsec_user_cannot_log_in_through_the_password_file() {
         let config = format!("{LISTENER}[auth]\npassword_file = \"{{folder}}/passwords\"\nchain = [{chain}]\n");
         let broker = Broker::configured(&config, &[("passwords", &password_line("admin", "file"))]);
         let by = |password: &str| Connect::v5("c").user("admin", Some(password.as_bytes()));
-        let (status, summary) = http(&broker, "POST", "dynsec/init", &json!({"username": "admin", "password": "own"}));
+        let (status, summary) =
+            http_request(&broker, "POST", "dynsec/init", &json!({"username": "admin", "password": "own"}));
         assert_eq!((status, summary.contains("no listener uses the dynsec method")), (200, code != 0), "{summary}");
         ctl_stdout(&broker, &["role", "allow", "admin", "publish", "will"]);
         ctl_stdout(&broker, &["user", "off"]);
@@ -69,11 +72,11 @@ fn responses_cannot_be_forged_and_requests_are_not_delivered() {
     let broker = Broker::start();
     broker.v5("early").retain(RESPONSE_TOPIC, r#"{"responses":[]}"#, 1);
     let mut fixture = Fixture::with_broker(broker);
-    assert!(fixture.admin.change(&json!([{"command": "listRoles"}])).to_string().contains("admin"));
+    assert!(fixture.admin.apply_commands(&json!([{"command": "listRoles"}])).to_string().contains("admin"));
     ctl_stdout(&fixture.broker, &["user", "off"]);
     let mut listener = fixture.broker.v5("listener");
     listener.subscribe("$CONTROL/#", 1);
-    let request = json!({"commands": [user("u", "admin")]}).to_string();
+    let request = json!({"commands": [create_user_command("u", "admin")]}).to_string();
     assert_eq!(fixture.broker.v5("tool").publish(REQUEST_TOPIC, request, 1), 0x87);
     listener.expect_nothing();
 }
@@ -82,7 +85,7 @@ fn responses_cannot_be_forged_and_requests_are_not_delivered() {
 fn a_delayed_will_requires_publish_permission() {
     let mut fixture = Fixture::start();
     let acl = json!({"acltype": "publishClientSend", "topic": "wills/#", "allow": true});
-    fixture.admin.change(&json!([
+    fixture.admin.apply_commands(&json!([
         {"command": "createRole", "rolename": "r", "acls": [acl]},
         {"command": "createClient", "username": "may", "password": "p", "roles": [{"rolename": "r"}]},
         {"command": "createClient", "username": "may-not", "password": "p"},
@@ -103,7 +106,7 @@ fn a_token_cannot_authenticate_a_dynsec_user() {
     const SECRET: &str = "a secret that signs tokens";
     let config = format!("{LISTENER}[auth]\njwt_secret = \"{SECRET}\"\n");
     let mut fixture = Fixture::with_broker(Broker::configured(&config, &[]));
-    fixture.admin.change(&json!([{"command": "createClient", "username": "kim", "password": "p"}]));
+    fixture.admin.apply_commands(&json!([{"command": "createClient", "username": "kim", "password": "p"}]));
     const NOT_AUTHORIZED: u8 = 5;
     let refused = [("kim", ""), ("kim", "zzz"), ("kim", "kim"), ("admin", "")].map(|login| (login, NOT_AUTHORIZED));
     for ((subject, user), code) in refused.into_iter().chain([(("lee", ""), 0)]) {
@@ -121,7 +124,7 @@ fn a_revoked_subscription_delivers_nothing() {
         let mut fixture =
             Fixture::with_broker(Broker::configured(&config, &[("rules", "allow everyone to all on other/#\n")]));
         let acl = json!({"acltype": "subscribePattern", "topic": "a/#", "allow": true});
-        fixture.admin.change(&json!([
+        fixture.admin.apply_commands(&json!([
             {"command": "createRole", "rolename": "r", "acls": [acl]},
             {"command": "createRole", "rolename": "sends", "acls": [{"acltype": "publishClientSend", "topic": "#", "allow": true}]},
             {"command": "createClient", "username": "u", "password": "p", "roles": [{"rolename": "r"}]},
@@ -130,14 +133,14 @@ fn a_revoked_subscription_delivers_nothing() {
         let login = Connect::v5("c").user("u", Some(b"p")).clean(false).expiry(600);
         let mut client = login.open(&fixture.broker);
         assert_eq!(client.subscribe("a/#", 1), 1);
-        fixture.admin.change(&json!([{"command": "removeClientRole", "username": "u", "rolename": "r"}]));
+        fixture.admin.apply_commands(&json!([{"command": "removeClientRole", "username": "u", "rolename": "r"}]));
         client.expect_closed();
         let mut sender = Connect::v5("s").user("s", Some(b"p")).open(&fixture.broker);
         sender.publish("a/1", "queued", 1);
         let mut client = login.open(&fixture.broker);
         sender.publish("a/1", "live", 1);
         client.expect_nothing();
-        fixture.admin.change(&json!([{"command": "addClientRole", "username": "u", "rolename": "r"}]));
+        fixture.admin.apply_commands(&json!([{"command": "addClientRole", "username": "u", "rolename": "r"}]));
         client.expect_closed();
         let mut client = login.open(&fixture.broker);
         sender.publish("a/1", "again", 1);
@@ -151,7 +154,7 @@ fn subscriptions_granted_by_a_token_keep_working_offline() {
     const SECRET: &str = "a secret that signs tokens";
     let config = format!("{LISTENER}[auth]\njwt_secret = \"{SECRET}\"\n");
     let mut fixture = Fixture::with_broker(Broker::configured(&config, &[]));
-    fixture.admin.change(&json!([
+    fixture.admin.apply_commands(&json!([
         {"command": "createRole", "rolename": "sends", "acls": [{"acltype": "publishClientSend", "topic": "#", "allow": true}]},
         {"command": "createClient", "username": "s", "password": "p", "roles": [{"rolename": "sends"}]},
     ]));

@@ -1,6 +1,8 @@
 //! The effect of user changes on sessions, queues and wills.
 
-use crate::fixture::{Admin, Fixture, REQUEST_TOPIC, ctl_stdout, login, role, user};
+use crate::fixture::{
+    Admin, Fixture, REQUEST_TOPIC, create_role_command, create_user_command, ctl_stdout, password_login,
+};
 use crate::support::secrets::{in_seconds, token};
 use crate::support::{Broker, Client, Connect, Publish, Will, secs, wait_until};
 use nightjar_base::Wall;
@@ -10,7 +12,7 @@ const SECRET: &str = "a secret that signs tokens";
 
 /// Starts a broker with dynamic security, tokens and a rules file. The latter two could wrongly grant permissions that
 /// were revoked.
-fn start() -> Fixture {
+fn start_with_tokens_and_rules() -> Fixture {
     let config = format!(
         "[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\nanonymous = true\n[auth]\njwt_secret = \"{SECRET}\"\n\
          [access]\nrules = \"{{folder}}/rules\"\n"
@@ -19,7 +21,7 @@ fn start() -> Fixture {
     Fixture::with_broker(Broker::configured(&config, &[("rules", rules)]))
 }
 
-fn sender(fixture: &Fixture) -> Client {
+fn connect_sender(fixture: &Fixture) -> Client {
     fixture.broker.v5("sender")
 }
 
@@ -31,73 +33,87 @@ fn a_user_can_resume_an_anonymous_session() {
     device.subscribe("cmd/dev", 1);
     device.disconnect();
     let mut fixture = Fixture::with_broker(broker);
-    let roles = [role("reads", "subscribePattern", "cmd/#"), role("sends", "publishClientSend", "#")];
-    fixture.admin.change(&json!([roles[0], roles[1], user("dev", "reads"), user("s", "sends")]));
-    let mut device = login("dev").persistent().open(&fixture.broker);
+    let roles = [
+        create_role_command("reads", "subscribePattern", "cmd/#"),
+        create_role_command("sends", "publishClientSend", "#"),
+    ];
+    fixture.admin.apply_commands(&json!([
+        roles[0],
+        roles[1],
+        create_user_command("dev", "reads"),
+        create_user_command("s", "sends")
+    ]));
+    let mut device = password_login("dev").persistent().open(&fixture.broker);
     assert!(device.session_present);
-    assert_eq!(login("s").open(&fixture.broker).publish("cmd/dev", "go", 1), 0);
+    assert_eq!(password_login("s").open(&fixture.broker).publish("cmd/dev", "go", 1), 0);
     device.expect_payload("go");
 }
 
 #[test]
 fn jobs_wait_for_a_worker_whose_token_allows_them() {
-    let mut fixture = start();
+    let mut fixture = start_with_tokens_and_rules();
     let claims = format!(r##"{{"sub":"w","exp":{},"subscribe":["jobs/#"]}}"##, in_seconds(600));
     let worker = Connect::v5("w").user("w", Some(token(SECRET, &claims).as_bytes())).persistent();
     let mut client = worker.open(&fixture.broker);
     assert_eq!(client.subscribe("$share/g/jobs/#", 1), 1);
     client.disconnect();
     fixture.broker.restart();
-    assert_eq!(sender(&fixture).publish("jobs/1", "job", 1), 0);
+    assert_eq!(connect_sender(&fixture).publish("jobs/1", "job", 1), 0);
     fixture.broker.crash();
     worker.open(&fixture.broker).expect_payload("job");
 }
 
 #[test]
 fn a_muted_shared_subscription_works_again_without_a_new_connection() {
-    let mut fixture = start();
+    let mut fixture = start_with_tokens_and_rules();
     let default =
         |allow| json!([{"command": "setDefaultACLAccess", "acls": [{"acltype": "subscribe", "allow": allow}]}]);
-    fixture.admin.change(&default(true));
+    fixture.admin.apply_commands(&default(true));
     let worker = Connect::v5("w").persistent();
     assert_eq!(worker.open(&fixture.broker).subscribe("$share/g/jobs", 1), 1);
-    fixture.admin.change(&default(false));
+    fixture.admin.apply_commands(&default(false));
     let mut client = worker.open(&fixture.broker);
-    assert_eq!(sender(&fixture).publish("jobs", "muted", 1), 0x10);
-    fixture.admin.change(&default(true));
-    assert_eq!(sender(&fixture).publish("jobs", "job", 1), 0);
+    assert_eq!(connect_sender(&fixture).publish("jobs", "muted", 1), 0x10);
+    fixture.admin.apply_commands(&default(true));
+    assert_eq!(connect_sender(&fixture).publish("jobs", "job", 1), 0);
     client.expect_payload("job");
 }
 
 /// The default access lets every client receive, so a reader needs a role only to subscribe.
 #[test]
 fn messages_queued_only_by_a_revoked_subscription_are_not_sent() {
-    let mut fixture = start();
-    fixture.admin.change(&json!([role("reader", "subscribePattern", "plant/#"), user("ann", "reader")]));
-    let mut ann = login("ann").persistent().open(&fixture.broker);
+    let mut fixture = start_with_tokens_and_rules();
+    fixture.admin.apply_commands(&json!([
+        create_role_command("reader", "subscribePattern", "plant/#"),
+        create_user_command("ann", "reader")
+    ]));
+    let mut ann = password_login("ann").persistent().open(&fixture.broker);
     assert_eq!(ann.subscribe_many(&[("plant/#", 1), ("open/#", 1)], &[]), [1, 1]);
     ann.disconnect();
     for topic in ["plant/1", "open/1"] {
-        assert_eq!(sender(&fixture).publish(topic, topic, 1), 0);
+        assert_eq!(connect_sender(&fixture).publish(topic, topic, 1), 0);
     }
     ctl_stdout(&fixture.broker, &["user", "revoke", "ann", "reader"]);
-    login("ann").persistent().open(&fixture.broker).expect_payload("open/1");
+    password_login("ann").persistent().open(&fixture.broker).expect_payload("open/1");
 }
 
 /// There are more sessions than the broker updates in the step that applies the change.
 #[test]
 fn a_permission_change_applies_to_many_sessions_once_acknowledged() {
-    let mut fixture = start();
-    fixture.admin.change(&json!([role("reader", "subscribePattern", "plant/#"), user("fleet", "reader")]));
+    let mut fixture = start_with_tokens_and_rules();
+    fixture.admin.apply_commands(&json!([
+        create_role_command("reader", "subscribePattern", "plant/#"),
+        create_user_command("fleet", "reader")
+    ]));
     let device = |number: usize| Connect::v5(&format!("d{number}")).user("fleet", Some(b"p")).persistent();
     device(0).open(&fixture.broker);
     let mut all: Vec<Client> = (0..300).map(|number| device(number).send_to(&fixture.broker)).collect();
     all.iter_mut().for_each(|client| drop(client.recv()));
     assert_eq!(all[299].subscribe("plant/last", 1), 1);
     drop(all);
-    let mut sender = sender(&fixture);
+    let mut sender = connect_sender(&fixture);
     for (command, code) in [("disableClient", 0x10), ("enableClient", 0)] {
-        fixture.admin.change(&json!([{"command": command, "username": "fleet"}]));
+        fixture.admin.apply_commands(&json!([{"command": command, "username": "fleet"}]));
         assert_eq!(sender.publish("plant/last", command, 1), code);
     }
     device(299).open(&fixture.broker).expect_payload("enableClient");
@@ -107,7 +123,7 @@ fn a_permission_change_applies_to_many_sessions_once_acknowledged() {
 fn create_offline_sessions(fixture: &Fixture, names: &[&str], delay: u32) {
     let connect = |name: &&str| {
         let will = Will::new(&format!("open/wills/{name}"), "gone").delay(delay);
-        let mut client = login(name).persistent().will(will).open(&fixture.broker);
+        let mut client = password_login(name).persistent().will(will).open(&fixture.broker);
         assert_eq!(client.subscribe(&format!("open/{name}"), 1), 1);
         client
     };
@@ -118,52 +134,52 @@ fn create_offline_sessions(fixture: &Fixture, names: &[&str], delay: u32) {
         wait_until("the client is offline", secs(10), || {
             !ctl_stdout(&fixture.broker, &["clients", "list", "--user", name]).contains(name)
         });
-        assert_eq!(sender(fixture).publish(&format!("open/{name}"), "queued", 1), 0);
+        assert_eq!(connect_sender(fixture).publish(&format!("open/{name}"), "queued", 1), 0);
     }
 }
 
 #[test]
 fn removed_disabled_and_expired_users_get_no_messages_and_publish_no_wills() {
-    let mut fixture = start();
+    let mut fixture = start_with_tokens_and_rules();
     let names = ["removed", "disabled", "ended", "stays"];
-    fixture.admin.change(&names.map(|name| user(name, "admin")).into_iter().collect());
+    fixture.admin.apply_commands(&names.map(|name| create_user_command(name, "admin")).into_iter().collect());
     let mut watcher = fixture.broker.v5("watcher");
     watcher.subscribe("open/wills/#", 1);
     create_offline_sessions(&fixture, &names, 4);
     let soon = Wall(u64::try_from(in_seconds(1)).unwrap() * 1_000).to_date_time();
-    fixture.admin.change(&json!([
+    fixture.admin.apply_commands(&json!([
         {"command": "deleteClient", "username": "removed"},
         {"command": "disableClient", "username": "disabled"},
         {"command": "modifyClient", "username": "ended", "expires": soon},
     ]));
     assert_eq!(watcher.expect_publish().topic, "open/wills/stays", "the others were due before it");
     watcher.expect_nothing();
-    let codes = names.map(|name| sender(&fixture).publish(&format!("open/{name}"), "more", 1));
+    let codes = names.map(|name| connect_sender(&fixture).publish(&format!("open/{name}"), "more", 1));
     assert_eq!(codes, [0x10, 0x10, 0x10, 0]);
     // The client gets a generic refusal, while the operator sees the cause.
     for (name, cause) in [("disabled", "the user is disabled"), ("ended", "the user expired at")] {
-        assert_eq!(login(name).open_any(&fixture.broker).1, 0x86);
+        assert_eq!(password_login(name).open_any(&fixture.broker).1, 0x86);
         fixture.broker.wait_log(&["refused", cause]);
         assert!(ctl_stdout(&fixture.broker, &["acl", "test", name, name, "unsubscribe", "open/a"]).contains(cause));
         assert!(ctl_stdout(&fixture.broker, &["explain", name]).contains(cause));
     }
-    fixture.admin.change(&json!([{"command": "enableClient", "username": "disabled"}]));
-    login("disabled").persistent().open(&fixture.broker).expect_payload("queued");
+    fixture.admin.apply_commands(&json!([{"command": "enableClient", "username": "disabled"}]));
+    password_login("disabled").persistent().open(&fixture.broker).expect_payload("queued");
     assert!(!Connect::v5("removed").persistent().open(&fixture.broker).session_present, "its identifier is free");
 }
 
 /// The broker is killed before the request, before the sessions are deleted, or after the response.
 #[test]
 fn a_recreated_user_inherits_no_sessions_even_after_a_crash() {
-    let mut fixture = start();
+    let mut fixture = start_with_tokens_and_rules();
     for round in 0..4 {
         let name = format!("ann{round}");
-        fixture.admin.change(&json!([user(&name, "admin")]));
+        fixture.admin.apply_commands(&json!([create_user_command(&name, "admin")]));
         create_offline_sessions(&fixture, &[&name], 600);
         let again = json!({"command": "createClient", "username": name, "textname": "the next"});
         let commands = json!([{"command": "deleteClient", "username": name}, again]);
         if round == 0 {
-            fixture.admin.change(&commands);
+            fixture.admin.apply_commands(&commands);
         } else {
             fixture.admin.0.publish_as(Publish::new(REQUEST_TOPIC, json!({"commands": commands}).to_string()).qos(1));
             std::thread::sleep(crate::support::ms(round - 1));
@@ -172,19 +188,19 @@ fn a_recreated_user_inherits_no_sessions_even_after_a_crash() {
         fixture.admin = Admin::connect(&fixture.broker);
         let is_next = ctl_stdout(&fixture.broker, &["user", "show", &name]).contains("the next");
         assert!(is_next || round > 0);
-        fixture.admin.change(&json!([{"command": "setClientPassword", "username": name, "password": "p"}]));
-        assert_eq!(login(&name).persistent().open(&fixture.broker).session_present, !is_next, "round {round}");
+        fixture.admin.apply_commands(&json!([{"command": "setClientPassword", "username": name, "password": "p"}]));
+        assert_eq!(password_login(&name).persistent().open(&fixture.broker).session_present, !is_next, "round {round}");
     }
 }
 
 #[test]
 fn an_import_deletes_only_the_sessions_of_omitted_users() {
-    let mut fixture = start();
-    fixture.admin.change(&json!([user("stays", "admin")]));
+    let mut fixture = start_with_tokens_and_rules();
+    fixture.admin.apply_commands(&json!([create_user_command("stays", "admin")]));
     fixture.broker.write("users.json", &ctl_stdout(&fixture.broker, &["user", "export"]));
-    fixture.admin.change(&json!([user("goes", "admin")]));
+    fixture.admin.apply_commands(&json!([create_user_command("goes", "admin")]));
     ["stays", "goes"].into_iter().for_each(|name| create_offline_sessions(&fixture, &[name], 600));
     ctl_stdout(&fixture.broker, &["user", "import", fixture.broker.scratch().join("users.json").to_str().unwrap()]);
-    login("stays").persistent().open(&fixture.broker).expect_payload("queued");
+    password_login("stays").persistent().open(&fixture.broker).expect_payload("queued");
     assert!(!Connect::v5("goes").persistent().open(&fixture.broker).session_present);
 }

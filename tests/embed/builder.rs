@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 
 const TOKEN: &str = "the-admin-token-of-the-tests";
 
-pub(crate) fn in_memory() -> Builder {
+pub(crate) fn in_memory_builder() -> Builder {
     Builder::new().in_memory().listen("127.0.0.1:0").set("node.workers", 2)
 }
 
-pub(crate) fn on_disk(directory: &Path) -> Builder {
+pub(crate) fn on_disk_builder(directory: &Path) -> Builder {
     let builder = Builder::new().data(directory).listen("127.0.0.1:0").set("node.workers", 2);
     builder.set("store.segment_size", "1MiB").set("store.reserve", "1MiB")
 }
@@ -29,7 +29,7 @@ pub(crate) fn connect(broker: &Broker, connect: Connect) -> Client {
     connect.try_open(broker.local_addr().unwrap().port(), WAIT_TIMEOUT).unwrap()
 }
 
-fn text(subscription: &mut Subscription) -> String {
+fn receive_text(subscription: &mut Subscription) -> String {
     String::from_utf8(subscription.blocking_recv().unwrap().payload).unwrap()
 }
 
@@ -41,7 +41,7 @@ fn ctl(directory: &Path, arguments: &[&str]) -> String {
 
 #[test]
 fn the_host_and_a_network_client_exchange_messages() {
-    let broker = in_memory().start().unwrap();
+    let broker = in_memory_builder().start().unwrap();
     let mut client = connect(&broker, Connect::v5("client"));
     client.subscribe("down", 1);
     broker.blocking_publish(Message::new("down", "to the client")).unwrap();
@@ -66,7 +66,7 @@ fn the_host_and_a_network_client_exchange_messages() {
 
 async fn use_from_async_code() {
     let directory = tempfile::tempdir().unwrap();
-    let broker = Arc::new(on_disk(directory.path()).start().unwrap());
+    let broker = Arc::new(on_disk_builder(directory.path()).start().unwrap());
     let mut subscription = broker.subscribe("numbers").await.unwrap();
     let publisher = Arc::clone(&broker);
     let publish = async move { join_all((0..200_u8).map(|n| publisher.publish(Message::new("numbers", [n])))).await };
@@ -77,8 +77,8 @@ async fn use_from_async_code() {
     assert_eq!(numbers, Vec::from_iter(0..200));
     broker.shutdown().unwrap();
     broker.stopped().await.unwrap();
-    drop(on_disk(directory.path()).start().unwrap());
-    on_disk(directory.path()).start().unwrap().shutdown().unwrap();
+    drop(on_disk_builder(directory.path()).start().unwrap());
+    on_disk_builder(directory.path()).start().unwrap().shutdown().unwrap();
 }
 
 #[tokio::test]
@@ -93,7 +93,7 @@ async fn embedded_broker_works_in_a_multi_thread_runtime() {
 
 #[test]
 fn all_retained_messages_arrive() {
-    let broker = in_memory().start().unwrap();
+    let broker = in_memory_builder().start().unwrap();
     for (number, qos) in (0..3_000).zip([QoS::AtMostOnce, QoS::AtLeastOnce].into_iter().cycle()) {
         broker.blocking_publish(Message::new(format!("r/{number}"), vec![0; 1_000]).with_qos(qos).retained()).unwrap();
     }
@@ -105,7 +105,7 @@ fn all_retained_messages_arrive() {
 
 #[test]
 fn dropping_a_subscription_unsubscribes() {
-    let broker = in_memory().start().unwrap();
+    let broker = in_memory_builder().start().unwrap();
     let mut client = connect(&broker, Connect::v5("client"));
     let subscription = broker.blocking_subscribe("t").unwrap();
     assert_eq!(client.publish("t", "", 1), 0);
@@ -115,7 +115,7 @@ fn dropping_a_subscription_unsubscribes() {
 
 #[test]
 fn a_slow_reader_loses_the_oldest_messages_and_stays_subscribed() {
-    let builder = in_memory().set("session.transient_queue_messages", 10).set("limits.write_timeout", "50ms");
+    let builder = in_memory_builder().set("session.transient_queue_messages", 10).set("limits.write_timeout", "50ms");
     let broker = builder.start().unwrap();
     let mut subscription = broker.blocking_subscribe("t").unwrap();
     for number in 0..500 {
@@ -125,14 +125,15 @@ fn a_slow_reader_loses_the_oldest_messages_and_stays_subscribed() {
     std::thread::sleep(Duration::from_millis(300));
     let mut numbers = Vec::<u32>::new();
     while numbers.last() != Some(&499) {
-        numbers.push(text(&mut subscription).trim().parse().unwrap());
+        numbers.push(receive_text(&mut subscription).trim().parse().unwrap());
     }
     assert!(numbers.is_sorted() && numbers.len() <= 16 + 64 + 10, "{numbers:?}");
 }
 
 #[test]
 fn with_the_refuse_policy_a_slow_reader_gets_an_error() {
-    let builder = in_memory().set("session.transient_queue_messages", 10).set("session.queue_overflow", "refuse");
+    let builder =
+        in_memory_builder().set("session.transient_queue_messages", 10).set("session.queue_overflow", "refuse");
     let broker = builder.start().unwrap();
     let mut subscription = broker.blocking_subscribe("t").unwrap();
     (0..500).for_each(|number| broker.blocking_publish(Message::new("t", number.to_string())).unwrap());
@@ -143,7 +144,7 @@ fn with_the_refuse_policy_a_slow_reader_gets_an_error() {
 
 #[test]
 fn an_unread_subscription_does_not_delay_the_shutdown() {
-    let broker = in_memory().set("node.shutdown_timeout", "60s").start().unwrap();
+    let broker = in_memory_builder().set("node.shutdown_timeout", "60s").start().unwrap();
     let _unread = broker.blocking_subscribe("t").unwrap();
     (0..100).for_each(|_| broker.blocking_publish(Message::new("t", vec![0; 100_000])).unwrap());
     let started_at = Instant::now();
@@ -153,7 +154,7 @@ fn an_unread_subscription_does_not_delay_the_shutdown() {
 
 #[test]
 fn invalid_requests_name_the_problem() {
-    let builder = in_memory().set("mqtt.max_packet_size", "1KiB").set("limits.retained_messages", 1);
+    let builder = in_memory_builder().set("mqtt.max_packet_size", "1KiB").set("limits.retained_messages", 1);
     let broker = builder.start().unwrap();
     let too_long = "x".repeat(70_000);
     for (topic, bytes, expected) in [
@@ -178,7 +179,7 @@ fn invalid_requests_name_the_problem() {
 fn invalid_settings_name_the_fix() {
     let error = |builder: Builder| builder.start().unwrap_err().to_string();
     assert!(error(Builder::new()).contains("Builder::in_memory"));
-    assert!(error(in_memory().set("session.queue_mesages", 1)).contains("session.queue_messages"));
+    assert!(error(in_memory_builder().set("session.queue_mesages", 1)).contains("session.queue_messages"));
     assert!(error(Builder::from_config(Config::default()).in_memory()).contains("change the Config"));
 }
 
@@ -207,30 +208,30 @@ fn a_subscription_ignores_access_rules_and_survives_a_new_admin_token() {
     fs::write(path("passwords"), password_line("ann", "secret")).unwrap();
     fs::write(path("acl"), "topic read nothing\n").unwrap();
     fs::write(path("token"), TOKEN).unwrap();
-    let builder = on_disk(&path("data")).set("auth.password_file", path("passwords").display());
+    let builder = on_disk_builder(&path("data")).set("auth.password_file", path("passwords").display());
     let builder = builder.set("access.mosquitto_acl", path("acl").display());
     let broker = builder.set("admin.token_file", path("token").display()).start().unwrap();
     let mut subscription = broker.blocking_subscribe("t").unwrap();
     fs::write(path("token"), TOKEN.repeat(2)).unwrap();
     assert!(ctl(&path("data"), &["reload"]).contains("admin.token"));
     broker.blocking_publish(Message::new("t", "still here")).unwrap();
-    assert_eq!(text(&mut subscription), "still here");
+    assert_eq!(receive_text(&mut subscription), "still here");
 }
 
 #[test]
 fn dropping_the_broker_releases_the_port_and_the_directory() {
     let directory = tempfile::tempdir().unwrap();
     let address = format!("127.0.0.1:{}", free_port());
-    let builder = on_disk(directory.path()).set("listeners.fixed.address", &address);
+    let builder = on_disk_builder(directory.path()).set("listeners.fixed.address", &address);
     let first = builder.clone().start().unwrap();
     first.blocking_publish(Message::new("t", "kept").retained()).unwrap();
     let (_client, _subscription) = (connect(&first, Connect::v5("client")), first.blocking_subscribe("t").unwrap());
-    let error = on_disk(directory.path()).start().unwrap_err();
+    let error = on_disk_builder(directory.path()).start().unwrap_err();
     assert!(matches!(error, Error::Start(nightjar::node::Error::Store(_))), "{error:?}");
     drop(first);
     drop(TcpListener::bind(&address).unwrap());
     let second = builder.start().unwrap();
-    assert_eq!(text(&mut second.blocking_subscribe("t").unwrap()), "kept");
+    assert_eq!(receive_text(&mut second.blocking_subscribe("t").unwrap()), "kept");
 }
 
 #[test]
@@ -238,17 +239,17 @@ fn a_start_that_fails_late_releases_the_directory() {
     let (directory, taken) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     // The listeners are bound before the store starts, and the admin API starts last.
     for key in ["listeners.other.address", "admin.address"] {
-        let error = on_disk(directory.path()).set(key, taken.local_addr().unwrap()).start().unwrap_err();
+        let error = on_disk_builder(directory.path()).set(key, taken.local_addr().unwrap()).start().unwrap_err();
         assert!(error.to_string().contains("in use"), "{error}");
-        on_disk(directory.path()).start().unwrap().shutdown().unwrap();
+        on_disk_builder(directory.path()).start().unwrap().shutdown().unwrap();
     }
 }
 
 #[test]
 fn two_brokers_do_not_share_messages_or_traces() {
     let admin = format!("127.0.0.1:{}", free_port());
-    let first = in_memory().set("admin.address", &admin).set("admin.token", TOKEN).start().unwrap();
-    let second = in_memory().start().unwrap();
+    let first = in_memory_builder().set("admin.address", &admin).set("admin.token", TOKEN).start().unwrap();
+    let second = in_memory_builder().start().unwrap();
     let mut trace = TcpStream::connect(&admin).unwrap();
     trace.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     write!(trace, "GET /api/v1/trace?topic=t HTTP/1.1\r\nHost: {admin}\r\nAuthorization: Bearer {TOKEN}\r\n\r\n")
@@ -260,7 +261,7 @@ fn two_brokers_do_not_share_messages_or_traces() {
     connect(&second, Connect::v5("of-second")).retain("t", "second", 1);
     second.shutdown().unwrap();
     connect(&first, Connect::v5("of-first")).publish("t", "first", 1);
-    assert_eq!(text(&mut subscription), "first");
+    assert_eq!(receive_text(&mut subscription), "first");
     let event = trace.find(|line| line.contains("\"routed\"")).unwrap();
     assert!(event.contains("of-first"), "{event}");
 }
@@ -281,7 +282,7 @@ fn three_brokers_form_a_cluster_and_restart() {
     let directory = tempfile::tempdir().unwrap();
     let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let start = |number: usize| {
-        let builder = on_disk(&directory.path().join(number.to_string())).set("cluster.insecure", true);
+        let builder = on_disk_builder(&directory.path().join(number.to_string())).set("cluster.insecure", true);
         builder.set("cluster.listen", &addresses[number]).set("cluster.nodes", addresses.join(",")).start().unwrap()
     };
     // A node that never had a quorum also releases its directory.
@@ -289,10 +290,10 @@ fn three_brokers_form_a_cluster_and_restart() {
     let nodes = [0, 1, 2].map(start);
     let mut subscription = nodes[1].blocking_subscribe("t").unwrap();
     nodes[0].blocking_publish(Message::new("t", "replicated").retained()).unwrap();
-    assert_eq!(text(&mut subscription), "replicated");
+    assert_eq!(receive_text(&mut subscription), "replicated");
     nodes.iter().for_each(|node| node.shutdown().unwrap());
     let nodes = [0, 1, 2].map(start);
-    assert_eq!(text(&mut nodes[2].blocking_subscribe("t").unwrap()), "replicated");
+    assert_eq!(receive_text(&mut nodes[2].blocking_subscribe("t").unwrap()), "replicated");
 }
 
 #[tokio::test]
@@ -301,7 +302,7 @@ async fn a_failed_disk_stops_only_its_broker() {
     let data = directory.path().join("data");
     let disk = Disk::ext4(&data, directory.path().join("image"), 256, "data=ordered");
     let disk = disk.unwrap_or_else(|reason| missing(&reason));
-    let (broker, other) = (on_disk(&data).start().unwrap(), in_memory().start().unwrap());
+    let (broker, other) = (on_disk_builder(&data).start().unwrap(), in_memory_builder().start().unwrap());
     let mut subscription = broker.subscribe("other").await.unwrap();
     broker.publish(Message::new("t", "before").retained()).await.unwrap();
     assert_eq!(broker.failure(), None);
@@ -316,6 +317,6 @@ async fn a_failed_disk_stops_only_its_broker() {
 
     // Unmounting also shows that the broker has closed its files.
     disk.power_on();
-    let broker = on_disk(&data).start().unwrap();
+    let broker = on_disk_builder(&data).start().unwrap();
     assert_eq!(broker.subscribe("t").await.unwrap().recv().await.unwrap().payload, b"before");
 }

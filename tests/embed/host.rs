@@ -1,6 +1,6 @@
 //! The effects of an embedded broker on its host process. Each test runs itself in a child process, which is the host.
 
-use crate::builder::{connect, in_memory, on_disk};
+use crate::builder::{connect, in_memory_builder, on_disk_builder};
 use crate::panics::PanicAt;
 use nightjar::{Error, Message};
 use nightjar_test_support::broker::free_port;
@@ -48,7 +48,7 @@ fn thread_names() -> Vec<String> {
 #[test]
 fn a_message_survives_a_kill_after_publish_has_returned() {
     if let Some(directory) = host_directory() {
-        let broker = on_disk(&directory).start().unwrap();
+        let broker = on_disk_builder(&directory).start().unwrap();
         let mut client = connect(&broker, Connect::v311("offline").persistent());
         client.subscribe("numbers", 1);
         client.disconnect();
@@ -65,7 +65,7 @@ fn a_message_survives_a_kill_after_publish_has_returned() {
     assert_eq!(published.by_ref().take(50).count(), 50);
     host.kill().unwrap();
     host.wait().unwrap();
-    let broker = on_disk(directory.path()).start().unwrap();
+    let broker = on_disk_builder(directory.path()).start().unwrap();
     let mut client = connect(&broker, Connect::v311("offline").persistent());
     for number in 0..50 + published.count() {
         client.expect_payload(number.to_string());
@@ -98,12 +98,12 @@ fn an_embedded_broker_leaves_process_state_unchanged() {
     // The C library installs a handler of its own when the first thread starts.
     std::thread::spawn(|| ()).join().unwrap();
     let (before, files) = (state(), count(&directory));
-    in_memory().start().unwrap().shutdown().unwrap();
+    in_memory_builder().start().unwrap().shutdown().unwrap();
     assert_eq!(count(&directory), files, "a broker in memory has created a file");
 
     let (threads, descriptors) = (thread_names().len(), count(Path::new("/proc/self/fd")));
     fs::write("passwords", nightjar_test_support::secrets::password_line("ann", "secret")).unwrap();
-    let broker = on_disk(&directory.join("data")).set("auth.password_file", "passwords").start().unwrap();
+    let broker = on_disk_builder(&directory.join("data")).set("auth.password_file", "passwords").start().unwrap();
     let mut client = connect(&broker, Connect::v5("ann").user("ann", Some(b"secret")).expiry(60));
     client.subscribe("t", 1);
     let subscription = broker.blocking_subscribe("t").unwrap();
@@ -132,9 +132,9 @@ fn an_embedded_broker_leaves_process_state_unchanged() {
 fn a_panic_stops_only_its_broker() {
     in_own_process(|directory| {
         tracing::subscriber::set_global_default(PanicAt("openraft::core")).unwrap();
-        let other = in_memory().start().unwrap();
+        let other = in_memory_builder().start().unwrap();
         let address = format!("127.0.0.1:{}", free_port());
-        let builder = on_disk(directory).set("cluster.listen", &address).set("cluster.nodes", &address);
+        let builder = on_disk_builder(directory).set("cluster.listen", &address).set("cluster.nodes", &address);
         // The panic may come before the start has returned.
         let error = match builder.set("cluster.insecure", true).start() {
             Err(error) => error,
@@ -176,7 +176,7 @@ fn the_recovery_guard_forwards_to_the_logger_of_the_host() {
     }
     in_own_process(|directory| {
         install(Recorder).unwrap();
-        (0..2).for_each(|_| on_disk(directory).start().unwrap().shutdown().unwrap());
+        (0..2).for_each(|_| on_disk_builder(directory).start().unwrap().shutdown().unwrap());
         log::info!("from the host");
         let records = RECORDS.lock().clone();
         assert!(records.iter().all(|(level, _)| *level <= log::Level::Info), "{records:?}");
@@ -193,13 +193,13 @@ fn the_recovery_guard_fails_the_start_on_a_read_error() {
     }
     if let Some(directory) = host_directory() {
         install().unwrap();
-        let error = on_disk(&directory.join("data")).start().unwrap_err().to_string();
+        let error = on_disk_builder(&directory.join("data")).start().unwrap_err().to_string();
         assert!(error.contains("the disk has failed to read"), "{error}");
         return;
     }
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
-    on_disk(&path("data")).start().unwrap().blocking_publish(Message::new("t", "kept").retained()).unwrap();
+    on_disk_builder(&path("data")).start().unwrap().blocking_publish(Message::new("t", "kept").retained()).unwrap();
     let mut compile = Command::new("cc");
     compile.args(["-shared", "-fPIC", "-o"]).arg(path("bad_reads.so")).args(["tests/support/src/bad_reads.c", "-ldl"]);
     need("cc", compile.status().is_ok_and(|status| status.success()));
@@ -207,6 +207,6 @@ fn the_recovery_guard_fails_the_start_on_a_read_error() {
     assert_passes(
         host_command(directory.path()).env("LD_PRELOAD", path("bad_reads.so")).env("BAD_READS", directory.path()),
     );
-    let broker = on_disk(&path("data")).start().unwrap();
+    let broker = on_disk_builder(&path("data")).start().unwrap();
     assert_eq!(broker.blocking_subscribe("t").unwrap().blocking_recv().unwrap().payload, b"kept");
 }

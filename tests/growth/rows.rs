@@ -5,44 +5,73 @@ use crate::support::{Broker, Client, Connect, Packet, Publish, wire};
 use crate::{Measurement, Row};
 
 pub(crate) const ROWS: &[Row] = &[
-    Row { description: "messages that wait for a client, then sent", size: 100_000, work: queue },
-    Row { description: "a start with messages that wait", size: 100_000, work: start_with_queue },
-    Row { description: "persistent sessions, each opened, left and sent a message", size: 10_000, work: sessions },
-    Row { description: "a start with sessions", size: 10_000, work: start_with_sessions },
-    Row { description: "retained messages, stored and sent to one client", size: 50_000, work: retained },
-    Row { description: "filters of one session, and a message for each", size: 10_000, work: filters },
-    Row { description: "filters in one SUBSCRIBE, again, and in one UNSUBSCRIBE", size: 10_000, work: filters_at_once },
+    Row { description: "messages that wait for a client, then sent", size: 100_000, work: fill_and_drain_queue },
+    Row { description: "a start with messages that wait", size: 100_000, work: restart_with_queue },
+    Row {
+        description: "persistent sessions, each opened, left and sent a message",
+        size: 10_000,
+        work: create_sessions_with_messages,
+    },
+    Row { description: "a start with sessions", size: 10_000, work: restart_with_sessions },
+    Row {
+        description: "retained messages, stored and sent to one client",
+        size: 50_000,
+        work: retain_and_receive_messages,
+    },
+    Row { description: "filters of one session, and a message for each", size: 10_000, work: publish_to_many_filters },
+    Row {
+        description: "filters in one SUBSCRIBE, again, and in one UNSUBSCRIBE",
+        size: 10_000,
+        work: subscribe_to_filters_in_one_packet,
+    },
     Row {
         description: "filters in one SUBSCRIBE, each with a retained message",
         size: 2_000,
-        work: filters_with_retained,
+        work: subscribe_to_filters_with_retained,
     },
-    Row { description: "clients that get the same 100 messages", size: 1_000, work: fan_out },
-    Row { description: "absent sessions that get the same 100 messages", size: 1_000, work: broadcast },
+    Row { description: "clients that get the same 100 messages", size: 1_000, work: fan_out_to_online_clients },
+    Row {
+        description: "absent sessions that get the same 100 messages",
+        size: 1_000,
+        work: broadcast_to_offline_sessions,
+    },
     Row {
         description: "bytes of a queued and a retained message for 25 sessions",
         size: 1_000_000,
-        work: large_message,
+        work: deliver_large_message,
     },
-    Row { description: "members of a group, a job for each, that end together", size: 1_000, work: members },
-    Row { description: "jobs for one member, beside as many busy members", size: 500, work: busy_members },
+    Row {
+        description: "members of a group, a job for each, that end together",
+        size: 1_000,
+        work: end_member_sessions,
+    },
+    Row {
+        description: "jobs for one member, beside as many busy members",
+        size: 500,
+        work: dispatch_beside_busy_members,
+    },
     Row {
         description: "absent members, and ten messages of QoS 0 each, on topics of their own",
         size: 1_000,
-        work: absent_members,
+        work: publish_to_offline_members,
     },
 ];
 
-fn receive(client: &mut Client, count: usize) {
+fn receive_messages(client: &mut Client, count: usize) {
     (0..count).for_each(|_| drop(client.expect_publish()));
 }
 
-fn publish(broker: &Broker, messages: impl Iterator<Item = Publish>) {
+fn publish_messages(broker: &Broker, messages: impl Iterator<Item = Publish>) {
     assert_eq!(publish_all(&mut broker.v5("publisher"), messages), 0);
 }
 
 /// Connects clients that subscribe at QoS 1, with keep alive disabled so that they never time out.
-fn subscribers(broker: &Broker, count: usize, filter: &str, connect: impl Fn(Connect) -> Connect) -> Vec<Client> {
+fn connect_subscribers(
+    broker: &Broker,
+    count: usize,
+    filter: &str,
+    connect: impl Fn(Connect) -> Connect,
+) -> Vec<Client> {
     let subscriber = |number: usize| {
         let mut client = connect(Connect::v5(&format!("client-{number}")).keep_alive(0)).open(broker);
         assert_eq!(client.subscribe(filter, 1), 1);
@@ -53,90 +82,93 @@ fn subscribers(broker: &Broker, count: usize, filter: &str, connect: impl Fn(Con
 
 fn fill_queue(run: &Measurement, size: usize) -> Connect {
     let reader = offline_subscriber(&run.broker, "reader", "jobs");
-    publish(&run.broker, (0..size).map(|_| Publish::new("jobs", [7; 100])));
+    publish_messages(&run.broker, (0..size).map(|_| Publish::new("jobs", [7; 100])));
     run.settle();
     reader
 }
 
-fn queue(run: &mut Measurement, size: usize) {
-    receive(&mut fill_queue(run, size).open(&run.broker), size);
+fn fill_and_drain_queue(run: &mut Measurement, size: usize) {
+    receive_messages(&mut fill_queue(run, size).open(&run.broker), size);
 }
 
-fn start_with_queue(run: &mut Measurement, size: usize) {
+fn restart_with_queue(run: &mut Measurement, size: usize) {
     fill_queue(run, size);
     run.measure_restart();
 }
 
-fn sessions(run: &mut Measurement, size: usize) {
+fn create_sessions_with_messages(run: &mut Measurement, size: usize) {
     offline_subscribers(&run.broker, size, |number| format!("to/{number}"));
-    publish(&run.broker, (0..size).map(|number| Publish::new(&format!("to/{number}"), "x")));
+    publish_messages(&run.broker, (0..size).map(|number| Publish::new(&format!("to/{number}"), "x")));
 }
 
-fn start_with_sessions(run: &mut Measurement, size: usize) {
-    sessions(run, size);
+fn restart_with_sessions(run: &mut Measurement, size: usize) {
+    create_sessions_with_messages(run, size);
     run.measure_restart();
 }
 
-fn retain(run: &Measurement, size: usize) {
-    publish(&run.broker, (0..size).map(|number| Publish::new(&format!("plant/{number}/value"), "21.5").retain()));
+fn retain_messages(run: &Measurement, size: usize) {
+    publish_messages(
+        &run.broker,
+        (0..size).map(|number| Publish::new(&format!("plant/{number}/value"), "21.5").retain()),
+    );
 }
 
-fn retained(run: &mut Measurement, size: usize) {
-    retain(run, size);
-    receive(&mut subscribers(&run.broker, 1, "plant/#", |connect| connect)[0], size);
+fn retain_and_receive_messages(run: &mut Measurement, size: usize) {
+    retain_messages(run, size);
+    receive_messages(&mut connect_subscribers(&run.broker, 1, "plant/#", |connect| connect)[0], size);
 }
 
 fn filter_names(size: usize) -> Vec<String> {
     (0..size).map(|number| format!("plant/{number}/+")).collect()
 }
 
-fn subscribe(client: &mut Client, names: &[String]) {
+fn subscribe_to_all(client: &mut Client, names: &[String]) {
     let filters: Vec<(&str, u8)> = names.iter().map(|name| (&name[..], 1)).collect();
     assert!(client.subscribe_many(&filters, &[]).iter().all(|&code| code == 1));
 }
 
-fn filters(run: &mut Measurement, size: usize) {
+fn publish_to_many_filters(run: &mut Measurement, size: usize) {
     let mut reader = Connect::v5("reader").persistent().open(&run.broker);
-    filter_names(size).chunks(500).for_each(|names| subscribe(&mut reader, names));
-    publish(&run.broker, (0..size).map(|number| Publish::new(&format!("plant/{number}/value"), "x")));
-    receive(&mut reader, size);
+    filter_names(size).chunks(500).for_each(|names| subscribe_to_all(&mut reader, names));
+    publish_messages(&run.broker, (0..size).map(|number| Publish::new(&format!("plant/{number}/value"), "x")));
+    receive_messages(&mut reader, size);
 }
 
 /// Retains a message first, so that each filter needs a retained lookup.
-fn filters_at_once(run: &mut Measurement, size: usize) {
+fn subscribe_to_filters_in_one_packet(run: &mut Measurement, size: usize) {
     let (mut reader, names) = (run.broker.v5("reader"), filter_names(size));
     reader.retain("other", "x", 1);
-    subscribe(&mut reader, &names);
-    subscribe(&mut reader, &names);
+    subscribe_to_all(&mut reader, &names);
+    subscribe_to_all(&mut reader, &names);
     let body = [0, 9, 0].into_iter().chain(names.iter().flat_map(|name| wire::field(name.as_bytes())));
     reader.send(&wire::packet(0xa2, &body.collect::<Vec<u8>>()));
     assert!(matches!(reader.recv(), Packet::Unsuback { .. }));
 }
 
 /// Uses a small window, so that most retained replays have to wait.
-fn filters_with_retained(run: &mut Measurement, size: usize) {
-    retain(run, size);
+fn subscribe_to_filters_with_retained(run: &mut Measurement, size: usize) {
+    retain_messages(run, size);
     run.start_measuring();
     let mut reader = Connect::v5("reader").receive_maximum(10).open(&run.broker);
-    subscribe(&mut reader, &filter_names(size));
-    receive(&mut reader, size);
+    subscribe_to_all(&mut reader, &filter_names(size));
+    receive_messages(&mut reader, size);
 }
 
-fn fan_out(run: &mut Measurement, size: usize) {
-    let mut readers = subscribers(&run.broker, size, "all", |connect| connect);
+fn fan_out_to_online_clients(run: &mut Measurement, size: usize) {
+    let mut readers = connect_subscribers(&run.broker, size, "all", |connect| connect);
     for _ in 0..5 {
-        publish(&run.broker, (0..20).map(|_| Publish::new("all", "x")));
-        readers.iter_mut().for_each(|reader| receive(reader, 20));
+        publish_messages(&run.broker, (0..20).map(|_| Publish::new("all", "x")));
+        readers.iter_mut().for_each(|reader| receive_messages(reader, 20));
     }
 }
 
-fn broadcast(run: &mut Measurement, size: usize) {
+fn broadcast_to_offline_sessions(run: &mut Measurement, size: usize) {
     offline_subscribers(&run.broker, size, |_| "all".to_owned());
-    publish(&run.broker, (0..100).map(|_| Publish::new("all", [7; 200])));
+    publish_messages(&run.broker, (0..100).map(|_| Publish::new("all", [7; 200])));
 }
 
 /// Sends the message to all readers at once, first from their queues and then as a retained message.
-fn large_message(run: &mut Measurement, size: usize) {
+fn deliver_large_message(run: &mut Measurement, size: usize) {
     let broker = &run.broker;
     let readers: Vec<Connect> =
         (0..25).map(|number| offline_subscriber(broker, &format!("reader-{number}"), "large")).collect();
@@ -153,31 +185,31 @@ fn large_message(run: &mut Measurement, size: usize) {
 }
 
 /// Connects members with persistent sessions, each with one unacknowledged job.
-fn members_with_a_job(run: &Measurement, size: usize) -> Vec<Client> {
+fn connect_members_with_a_job(run: &Measurement, size: usize) -> Vec<Client> {
     let connect = |connect: Connect| connect.persistent().manual().receive_maximum(1);
-    let mut members = subscribers(&run.broker, size, "$share/all/jobs", connect);
-    publish(&run.broker, (0..size).map(|_| Publish::new("jobs", "x")));
-    members.iter_mut().for_each(|member| receive(member, 1));
+    let mut members = connect_subscribers(&run.broker, size, "$share/all/jobs", connect);
+    publish_messages(&run.broker, (0..size).map(|_| Publish::new("jobs", "x")));
+    members.iter_mut().for_each(|member| receive_messages(member, 1));
     members
 }
 
-fn members(run: &mut Measurement, size: usize) {
-    for member in members_with_a_job(run, size) {
+fn end_member_sessions(run: &mut Measurement, size: usize) {
+    for member in connect_members_with_a_job(run, size) {
         member.disconnect_with(0, &[wire::prop::session_expiry(0)]);
     }
 }
 
-fn busy_members(run: &mut Measurement, size: usize) {
-    let _busy = members_with_a_job(run, size);
-    publish(&run.broker, (0..size).map(|_| Publish::new("jobs", "x")));
+fn dispatch_beside_busy_members(run: &mut Measurement, size: usize) {
+    let _busy = connect_members_with_a_job(run, size);
+    publish_messages(&run.broker, (0..size).map(|_| Publish::new("jobs", "x")));
     run.start_measuring();
     let mut worker = Connect::v5("worker").persistent().receive_maximum(1).open(&run.broker);
     worker.subscribe("$share/all/jobs", 1);
-    receive(&mut worker, size);
+    receive_messages(&mut worker, size);
 }
 
 /// Publishes half of the messages while no member is online, and the rest while one is.
-fn absent_members(run: &mut Measurement, size: usize) {
+fn publish_to_offline_members(run: &mut Measurement, size: usize) {
     offline_subscribers(&run.broker, size, |_| "$share/all/jobs/+".to_owned());
     run.start_measuring();
     let mut publisher = run.broker.v5("publisher");
@@ -187,9 +219,9 @@ fn absent_members(run: &mut Measurement, size: usize) {
         publisher.ping();
     };
     publish(0..5 * size);
-    let mut worker = subscribers(&run.broker, 1, "$share/all/jobs/+", |connect| connect).remove(0);
+    let mut worker = connect_subscribers(&run.broker, 1, "$share/all/jobs/+", |connect| connect).remove(0);
     for first in (0..5 * size).step_by(1_000) {
         publish(first..first + 1_000);
-        receive(&mut worker, 1_000);
+        receive_messages(&mut worker, 1_000);
     }
 }

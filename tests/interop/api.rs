@@ -1,14 +1,14 @@
 //! Runs the examples of `docs/api.md` and `docs/bridges-operating.md`.
 
-use super::{success, works};
+use super::{expect_success, succeeds};
 use crate::support::broker::free_port;
 use crate::support::{Broker, Connect, WAIT_TIMEOUT, need, wait_until};
 use std::process::{Command, Stdio};
 
 /// Each `$ ` line of the console blocks with its expected output.
-fn examples(document: &str) -> Vec<(String, String)> {
+fn console_examples(document: &str) -> Vec<(String, String)> {
     let mut found: Vec<(String, String)> = Vec::new();
-    for line in super::examples(document, "console").lines() {
+    for line in super::code_blocks(document, "console").lines() {
         match (line.strip_prefix("$ "), found.last_mut()) {
             (Some(command), _) => found.push((command.to_owned(), String::new())),
             (None, Some((_, answer))) => {
@@ -42,20 +42,20 @@ fn patterns_match_as_documented() {
 
 #[test]
 fn the_api_examples_give_the_documented_answers() {
-    need("curl", works(Command::new("curl").arg("--version")));
+    need("curl", succeeds(Command::new("curl").arg("--version")));
     let port = free_port();
     let broker = Broker::with(&[&format!("admin.address=127.0.0.1:{port}"), "log.level=info"]);
     broker.wait_log(&["the admin API is listening"]);
     let mut lamp = Connect::v311("lamp").clean(false).open(&broker);
     lamp.subscribe("home/#", 1);
-    let examples = examples("docs/api.md");
+    let examples = console_examples("docs/api.md");
     assert!(examples.len() > 8, "{examples:#?}");
     for (command, expected) in examples {
         let local_command = command
             .replace("nightjar-data", &broker.data().display().to_string())
             .replace("127.0.0.1:9883", &format!("127.0.0.1:{port}"));
         let shell = Command::new("bash").args(["-c", &local_command]).stdin(Stdio::null()).output().unwrap();
-        let answer = success(&command, shell);
+        let answer = expect_success(&command, shell);
         assert!(matches_pattern(&expected, answer.trim_end()), "{command}\nexpected {expected}\ngot      {answer}");
     }
     lamp.expect_publish();
@@ -67,7 +67,7 @@ fn the_bridge_examples_give_the_documented_answers() {
     let hub = Broker::start();
     let broker = Broker::start();
     wait_until("the admin API opens", WAIT_TIMEOUT, || broker.data().join("admin.sock").exists());
-    let examples = examples("docs/bridges-operating.md");
+    let examples = console_examples("docs/bridges-operating.md");
     assert!(examples.len() > 8, "{examples:#?}");
     for (command, expected) in examples {
         let local_command = command
@@ -80,7 +80,7 @@ fn the_bridge_examples_give_the_documented_answers() {
         let is_reading = [" list", " show ", " map "].iter().any(|command_part| command.contains(command_part));
         wait_until(&format!("{command} answers\n{expected}\n"), WAIT_TIMEOUT, || {
             let shell = Command::new("bash").args(["-c", &local_command]).stdin(Stdio::null()).output().unwrap();
-            answer = success(&command, shell);
+            answer = expect_success(&command, shell);
             let is_match = matches_pattern(&expected, answer.trim_end());
             assert!(is_match || is_reading, "{command}\nexpected {expected}\ngot      {answer}");
             is_match

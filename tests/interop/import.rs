@@ -1,14 +1,14 @@
 //! Migration from mosquitto: the tests stop a real mosquitto, import its configuration and database, and check that its
 //! clients resume their sessions on Nightjar.
 
-use super::{success, works};
+use super::{expect_success, succeeds};
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, need, prop, secs, wait_until};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 
-fn need_mosquitto() {
-    need("mosquitto", works(Command::new("sh").args(["-c", "command -v mosquitto"])));
+fn require_mosquitto() {
+    need("mosquitto", succeeds(Command::new("sh").args(["-c", "command -v mosquitto"])));
 }
 
 /// A mosquitto that uses the directory and port of a stopped broker. It is killed on drop.
@@ -57,11 +57,11 @@ impl Drop for Mosquitto {
 }
 
 /// Imports the mosquitto files in the broker's scratch directory, and returns the report.
-fn import(broker: &Broker, arguments: &[&str]) -> String {
+fn run_import(broker: &Broker, arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     let directory = broker.scratch();
     command.args(["import", "mosquitto", "--conf"]).arg(directory.join("mosquitto.conf")).arg("--out").arg(directory);
-    success("import", command.args(arguments).output().unwrap())
+    expect_success("import", command.args(arguments).output().unwrap())
 }
 
 /// Reads the next PUBLISH or PUBREL, and returns its type, packet identifier, DUP flag and payload.
@@ -115,17 +115,17 @@ fn fill_mosquitto(broker: &Broker) {
 
 #[test]
 fn clients_continue_their_sessions_after_an_import() {
-    need_mosquitto();
+    require_mosquitto();
     let mut broker = Broker::prepare(&[]);
     let mosquitto = Mosquitto::start(&broker, "");
     fill_mosquitto(&broker);
     mosquitto.stop();
 
-    let dry = import(&broker, &["--dry-run"]);
+    let dry = run_import(&broker, &["--dry-run"]);
     assert!(
         dry.ends_with("nothing was written (--dry-run)\n") && !broker.config_path().exists() && !broker.data().exists()
     );
-    let report = import(&broker, &[]);
+    let report = run_import(&broker, &[]);
     for line in [
         "format 6",
         "         3 sessions",
@@ -207,7 +207,7 @@ fn check_import(broker: &mut Broker) {
 
 #[test]
 fn a_database_of_a_running_mosquitto_is_reported_as_stale() {
-    need_mosquitto();
+    require_mosquitto();
     let broker = Broker::prepare(&[]);
     let mosquitto = Mosquitto::start(&broker, "");
     broker.v311("publisher").retain("a", "kept", 1);
@@ -215,14 +215,14 @@ fn a_database_of_a_running_mosquitto_is_reported_as_stale() {
     let database = broker.scratch().join("mosquitto.db");
     wait_until("mosquitto saves", secs(10), || database.exists());
     drop(mosquitto);
-    let report = import(&broker, &["--dry-run"]);
+    let report = run_import(&broker, &["--dry-run"]);
     assert!(report.contains("note: mosquitto was running when it wrote the database"), "{report}");
     assert!(report.contains("1 retained message"), "{report}");
 }
 
 #[test]
 fn a_bridge_continues_with_its_imported_queue() {
-    need_mosquitto();
+    require_mosquitto();
     let (mut broker, remote) = (Broker::prepare(&[]), Broker::prepare(&[]));
     let options = format!("connection Up\naddress 127.0.0.1:{}\ntopic t/# out 2 \"\" from/\n", remote.port());
     let mosquitto = Mosquitto::start(&broker, &options);
@@ -234,7 +234,7 @@ fn a_bridge_continues_with_its_imported_queue() {
     let state = publisher.expect_payload("0").topic;
     publisher.disconnect();
     mosquitto.stop();
-    let report = import(&broker, &[]);
+    let report = run_import(&broker, &[]);
     assert!(report.contains("bridge up keeps its queue of 2 messages"), "{report}");
 
     let _other = Mosquitto::start(&remote, "");
@@ -277,7 +277,7 @@ INSERT INTO client_msgs VALUES ('keeper', 2, 2, 0, 1, 0, 1, 0, 11, 0);
 
 #[test]
 fn a_sqlite_database_is_imported() {
-    need("sqlite3", works(Command::new("sqlite3").arg("-version")));
+    need("sqlite3", succeeds(Command::new("sqlite3").arg("-version")));
     let mut broker = Broker::prepare(&[]);
     let (directory, port) = (broker.scratch().to_owned(), broker.port());
     let conf = format!(
@@ -285,8 +285,11 @@ fn a_sqlite_database_is_imported() {
         directory.display()
     );
     broker.write("mosquitto.conf", &conf);
-    success("sqlite3", Command::new("sqlite3").arg(directory.join("mosquitto.sqlite3")).arg(SQLITE).output().unwrap());
-    let report = import(&broker, &[]);
+    expect_success(
+        "sqlite3",
+        Command::new("sqlite3").arg(directory.join("mosquitto.sqlite3")).arg(SQLITE).output().unwrap(),
+    );
+    let report = run_import(&broker, &[]);
     for line in ["format SQLite", " 1 session", " 1 queued message", " 1 message in flight", " 1 retained message"] {
         assert!(report.contains(line), "{line}:\n{report}");
     }

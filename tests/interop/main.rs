@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use support::{Broker, need, secs, wait_until};
 
-fn works(command: &mut Command) -> bool {
+fn succeeds(command: &mut Command) -> bool {
     command.stdin(Stdio::null()).output().is_ok_and(|o| o.status.success())
 }
 
@@ -24,13 +24,13 @@ fn interop_directory() -> PathBuf {
 }
 
 /// The content of all blocks of `language` in a document.
-fn examples(document: &str, language: &str) -> String {
+fn code_blocks(document: &str, language: &str) -> String {
     let text = std::fs::read_to_string(document).unwrap();
     let opening = format!("```{language}\n");
     text.split(&opening).skip(1).filter_map(|rest| rest.split_once("```").map(|(block, _)| block)).collect()
 }
 
-fn success(what: &str, output: Output) -> String {
+fn expect_success(what: &str, output: Output) -> String {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{what}: {}\n{text}{}", output.status, String::from_utf8_lossy(&output.stderr));
     text
@@ -48,7 +48,7 @@ impl Mosquitto {
     fn publish(&self, arguments: &[&str]) {
         let mut command = Command::new("mosquitto_pub");
         command.args(["-p", &self.port, "-V", self.version]).args(arguments);
-        success("mosquitto_pub", command.output().unwrap());
+        expect_success("mosquitto_pub", command.output().unwrap());
     }
 
     /// Starts `mosquitto_sub`, without waiting for its subscription.
@@ -60,17 +60,17 @@ impl Mosquitto {
 
     /// Waits until the process exits, and returns its output lines.
     fn lines(&self, child: Child) -> Vec<String> {
-        success("mosquitto_sub", child.wait_with_output().unwrap()).lines().map(str::to_owned).collect()
+        expect_success("mosquitto_sub", child.wait_with_output().unwrap()).lines().map(str::to_owned).collect()
     }
 }
 
-fn need_mosquitto_clients() {
-    let installed = works(Command::new("sh").args(["-c", "command -v mosquitto_sub && command -v mosquitto_pub"]));
+fn require_mosquitto_clients() {
+    let installed = succeeds(Command::new("sh").args(["-c", "command -v mosquitto_sub && command -v mosquitto_pub"]));
     need("mosquitto_pub and mosquitto_sub", installed);
 }
 
-fn with_mosquitto(test: impl Fn(&Broker, &Mosquitto)) {
-    need_mosquitto_clients();
+fn run_with_each_mqtt_version(test: impl Fn(&Broker, &Mosquitto)) {
+    require_mosquitto_clients();
     for version in VERSIONS {
         let broker = Broker::start();
         test(&broker, &Mosquitto { port: broker.port().to_string(), version });
@@ -84,7 +84,7 @@ fn wait_connected(broker: &Broker, id: &str) {
 
 #[test]
 fn mosquitto_clients_exchange_messages_at_every_qos() {
-    with_mosquitto(|broker, m| {
+    run_with_each_mqtt_version(|broker, m| {
         for subscribed in ["0", "1", "2"] {
             for published in ["0", "1", "2"] {
                 // With a persistent session that has subscribed before, the order of the two programs does not matter.
@@ -114,7 +114,7 @@ fn mosquitto_clients_exchange_messages_at_every_qos() {
 
 #[test]
 fn mosquitto_clients_store_and_delete_retained_messages() {
-    with_mosquitto(|_, m| {
+    run_with_each_mqtt_version(|_, m| {
         m.publish(&["-t", "kept", "-m", "value", "-q", "1", "-r"]);
         assert_eq!(m.lines(m.subscribe(&["-t", "kept", "-q", "2", "-C", "1"])), ["kept value 1 1"]);
         m.publish(&["-t", "kept", "-n", "-r", "-q", "1"]);
@@ -125,7 +125,7 @@ fn mosquitto_clients_store_and_delete_retained_messages() {
 
 #[test]
 fn the_will_of_a_killed_mosquitto_client_is_published() {
-    with_mosquitto(|broker, m| {
+    run_with_each_mqtt_version(|broker, m| {
         let dying = [
             "-i",
             "dying",
@@ -152,7 +152,7 @@ fn the_will_of_a_killed_mosquitto_client_is_published() {
 
 #[test]
 fn mosquitto_clients_keep_a_session() {
-    with_mosquitto(|_, m| {
+    run_with_each_mqtt_version(|_, m| {
         let mut session = vec!["-i", "keeper", "-c", "-q", "2", "-t", "away/#"];
         if m.version == "mqttv5" {
             session.extend(["-x", "300"]);
@@ -170,7 +170,7 @@ fn mosquitto_clients_keep_a_session() {
 
 #[test]
 fn mosquitto_sub_reads_the_statistics() {
-    with_mosquitto(|_, m| {
+    run_with_each_mqtt_version(|_, m| {
         let lines = m.lines(m.subscribe(&["-t", "$SYS/broker/version", "-C", "1"]));
         assert!(lines[0].starts_with("$SYS/broker/version "), "{lines:?}");
     });
@@ -183,33 +183,33 @@ fn paho_for_python() {
         let broker = Broker::start();
         let mut command = Command::new(&python);
         command.arg(interop_directory().join("paho_flow.py")).args([&broker.port().to_string(), level]);
-        success(&format!("paho at level {level}"), command.output().unwrap());
+        expect_success(&format!("paho at level {level}"), command.output().unwrap());
     }
 }
 
 /// Finds a Python interpreter with Paho: the one that `tests/setup.sh` installs, or the system's.
 fn python_with_paho() -> String {
     let own = "target/paho/bin/python";
-    let has_paho = |python: &&str| works(Command::new(python).args(["-c", "import paho.mqtt.client"]));
+    let has_paho = |python: &&str| succeeds(Command::new(python).args(["-c", "import paho.mqtt.client"]));
     let found = [own, "python3", "/usr/bin/python3"].into_iter().find(has_paho);
     found.unwrap_or_else(|| support::missing("paho for Python")).to_owned()
 }
 
-fn need_mqttjs() {
+fn require_mqttjs() {
     let installed =
-        works(Command::new("node").arg("--version")) && interop_directory().join("node_modules/mqtt").exists();
+        succeeds(Command::new("node").arg("--version")) && interop_directory().join("node_modules/mqtt").exists();
     need("MQTT.js", installed);
 }
 
 #[test]
 fn mqttjs() {
-    need_mqttjs();
+    require_mqttjs();
     for version in ["3", "4", "5"] {
         let broker = Broker::start();
         let mut command = Command::new("node");
         command
             .arg(interop_directory().join("mqttjs.mjs"))
             .args([&format!("mqtt://127.0.0.1:{}", broker.port()), version]);
-        success(&format!("MQTT.js at level {version}"), command.output().unwrap());
+        expect_success(&format!("MQTT.js at level {version}"), command.output().unwrap());
     }
 }

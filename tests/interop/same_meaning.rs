@@ -1,23 +1,27 @@
 //! An imported configuration behaves like the original: a real mosquitto and Nightjar get the same requests.
 
-use super::{interop_directory, success, works};
+use super::{expect_success, interop_directory, succeeds};
 use crate::support::need;
 use std::process::Command;
 
 /// Compares both brokers with one of the `configurations`. Returns the number of matching results, and the output.
-fn compare(name: &str) -> (usize, String) {
-    need("unshare", works(Command::new("unshare").args(["--map-root-user", "--net", "--pid", "--fork", "true"])));
-    need("mosquitto and openssl", works(Command::new("sh").args(["-c", "command -v mosquitto && command -v openssl"])));
+fn compare_brokers(name: &str) -> (usize, String) {
+    need("unshare", succeeds(Command::new("unshare").args(["--map-root-user", "--net", "--pid", "--fork", "true"])));
+    need(
+        "mosquitto and openssl",
+        succeeds(Command::new("sh").args(["-c", "command -v mosquitto && command -v openssl"])),
+    );
     let mut command = Command::new("python3");
     command.args(["-B", "tests/suites/compare_mosquitto.py", env!("CARGO_BIN_EXE_nightjar")]);
-    let output = success(name, command.arg(interop_directory().join("configurations").join(name)).output().unwrap());
+    let output =
+        expect_success(name, command.arg(interop_directory().join("configurations").join(name)).output().unwrap());
     let facts = output.split_once("the same: ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
     (facts.unwrap(), output)
 }
 
 #[track_caller]
 fn assert_equivalent(name: &str) {
-    let (facts, output) = compare(name);
+    let (facts, output) = compare_brokers(name);
     assert!(facts > 50 && !output.contains("less at"), "{output}");
 }
 
@@ -58,8 +62,8 @@ fn import_preserves_acl_rules_for_unauthenticated_user_names() {
 
 #[test]
 fn import_preserves_user_names_as_client_ids() {
-    // `compare` fails on any difference. The count only shows that the comparison ran; this configuration has 31
-    // results.
-    let (facts, output) = compare("names_as_identifiers");
+    // `compare_brokers` fails on any difference. The count only shows that the comparison ran; this configuration has
+    // 31 results.
+    let (facts, output) = compare_brokers("names_as_identifiers");
     assert!(facts > 30 && !output.contains("less at"), "{output}");
 }

@@ -1,6 +1,6 @@
 //! `nightjar import mosquitto --service`, in a mount namespace with private directories and a fake `systemctl`.
 
-use super::works;
+use super::succeeds;
 use crate::support::broker::free_port;
 use crate::support::need;
 use std::process::Command;
@@ -47,8 +47,8 @@ pidof mosquitto >"$DIR/mosquitto.pid"
 
 /// Runs the script in a new namespace, and returns all of its output.
 fn run_in_namespace(script: &str) -> String {
-    need("unshare -m, as root", works(Command::new("unshare").args(["-mp", "--fork", "--mount-proc", "true"])));
-    need("mosquitto", works(Command::new("sh").args(["-c", "command -v mosquitto && command -v mosquitto_passwd"])));
+    need("unshare -m, as root", succeeds(Command::new("unshare").args(["-mp", "--fork", "--mount-proc", "true"])));
+    need("mosquitto", succeeds(Command::new("sh").args(["-c", "command -v mosquitto && command -v mosquitto_passwd"])));
     let directory = tempfile::tempdir().unwrap();
     let mut command = Command::new("unshare");
     command

@@ -1,6 +1,6 @@
 //! The same clients over every transport: TLS, WebSocket, secure WebSocket, Unix socket.
 
-use super::{interop_directory, need_mosquitto_clients, need_mqttjs, python_with_paho, success, works};
+use super::{expect_success, interop_directory, python_with_paho, require_mosquitto_clients, require_mqttjs, succeeds};
 use crate::support::{Broker, need};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ impl Listeners {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name).display().to_string();
         let made = Command::new(env!("CARGO_BIN_EXE_nightjar")).args(["cert", "dev", &path("tls")]).output().unwrap();
-        success("nightjar cert dev", made);
+        expect_success("nightjar cert dev", made);
         let settings = [
             "listeners.tls.address=127.0.0.1:0".to_owned(),
             format!("listeners.tls.certificate={}", path("tls/server.crt")),
@@ -47,7 +47,7 @@ impl Listeners {
 
 #[test]
 fn mqttjs_over_every_transport() {
-    need_mqttjs();
+    require_mqttjs();
     let listeners = Listeners::open();
     let (plain, tls) = (listeners.broker.port().to_string(), listeners.tls_port());
     for scheme in ["tcp", "ws", "mqtts", "wss", "unix"] {
@@ -60,18 +60,18 @@ fn mqttjs_over_every_transport() {
         for version in ["4", "5"] {
             let mut command = Command::new("node");
             command.arg(interop_directory().join("mqttjs.mjs")).args([&url, version, &listeners.ca()]);
-            success(&format!("MQTT.js by {url} at level {version}"), command.output().unwrap());
+            expect_success(&format!("MQTT.js by {url} at level {version}"), command.output().unwrap());
         }
     }
 }
 
 #[test]
 fn mqttjs_authenticates_against_a_mosquitto_password_file() {
-    need("mosquitto_passwd", works(Command::new("sh").args(["-c", "command -v mosquitto_passwd"])));
-    need_mqttjs();
+    need("mosquitto_passwd", succeeds(Command::new("sh").args(["-c", "command -v mosquitto_passwd"])));
+    require_mqttjs();
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("users").display().to_string();
-    success(
+    expect_success(
         "mosquitto_passwd",
         Command::new("mosquitto_passwd").args(["-b", "-c", &file, "ann", "secret"]).output().unwrap(),
     );
@@ -81,7 +81,7 @@ fn mqttjs_authenticates_against_a_mosquitto_password_file() {
         for version in ["4", "5"] {
             let mut command = Command::new("node");
             command.arg(interop_directory().join("mqttjs.mjs")).args([&url, version, "-", "ann", "secret"]);
-            success(&format!("MQTT.js by {url} at level {version}"), command.output().unwrap());
+            expect_success(&format!("MQTT.js by {url} at level {version}"), command.output().unwrap());
         }
     }
 }
@@ -97,14 +97,17 @@ fn paho_for_python_over_every_transport() {
         for level in ["4", "5"] {
             let mut command = Command::new(&python);
             command.arg(interop_directory().join("paho_flow.py")).args([port, level, transport]).args(ca);
-            success(&format!("paho by {transport} at level {level}, TLS {}", ca.is_some()), command.output().unwrap());
+            expect_success(
+                &format!("paho by {transport} at level {level}, TLS {}", ca.is_some()),
+                command.output().unwrap(),
+            );
         }
     }
 }
 
 #[test]
 fn mosquitto_clients_over_tls_and_a_unix_socket() {
-    need_mosquitto_clients();
+    require_mosquitto_clients();
     let listeners = Listeners::open();
     let (tls, ca) = (listeners.tls_port(), listeners.ca());
     let socket = listeners.path("mqtt.sock").display().to_string();
@@ -113,10 +116,10 @@ fn mosquitto_clients_over_tls_and_a_unix_socket() {
         let (topic, message) = (format!("door/{number}"), format!("by door {number}"));
         let mut publish = Command::new("mosquitto_pub");
         publish.args(endpoint).args(["-V", "5", "-q", "2", "-r", "-t", &topic, "-m", &message]);
-        success("mosquitto_pub", publish.output().unwrap());
+        expect_success("mosquitto_pub", publish.output().unwrap());
         let mut subscribe = Command::new("mosquitto_sub");
         subscribe.args(endpoint).args(["-V", "5", "-q", "2", "-C", "1", "-W", "20", "-t", &topic]);
-        assert_eq!(success("mosquitto_sub", subscribe.output().unwrap()).trim(), message);
+        assert_eq!(expect_success("mosquitto_sub", subscribe.output().unwrap()).trim(), message);
     }
 }
 
@@ -125,11 +128,11 @@ fn paho_for_c_over_every_transport() {
     let out = tempfile::tempdir().unwrap();
     let program = out.path().join("paho_flow");
     // The library with TLS and WebSocket. Without its header the test is skipped.
-    let header = works(Command::new("sh").args(["-c", "echo '#include <MQTTClient.h>' | cc -E - >/dev/null 2>&1"]));
+    let header = succeeds(Command::new("sh").args(["-c", "echo '#include <MQTTClient.h>' | cc -E - >/dev/null 2>&1"]));
     need("paho for C", header);
     let mut compile = Command::new("cc");
     compile.arg("-o").arg(&program).arg(interop_directory().join("paho_flow.c")).arg("-lpaho-mqtt3cs");
-    success("cc", compile.output().unwrap());
+    expect_success("cc", compile.output().unwrap());
     let flow = |scheme: &str, level: &str| {
         let listeners = Listeners::open();
         let (plain, tls, ca) = (listeners.broker.port(), listeners.tls_port(), listeners.ca());
@@ -140,7 +143,7 @@ fn paho_for_c_over_every_transport() {
             _ => (format!("wss://localhost:{tls}/mqtt"), Some(ca)),
         };
         let output = Command::new(&program).args([url.as_str(), level]).args(ca).output().unwrap();
-        success(&format!("paho for C by {url} at level {level}"), output);
+        expect_success(&format!("paho for C by {url} at level {level}"), output);
     };
     // The library waits for seconds in each run, so the runs are concurrent.
     std::thread::scope(|scope| {
@@ -159,21 +162,21 @@ fn rumqttc_over_every_transport() {
     build.args(["build", "--quiet", "--locked", "--manifest-path"]).arg(interop_directory().join("rumqttc/Cargo.toml"));
     let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("rumqttc");
     build.arg("--target-dir").arg(&target);
-    success("the build of rumqttc's program", build.output().unwrap());
+    expect_success("the build of rumqttc's program", build.output().unwrap());
     let listeners = Listeners::open();
     let (plain, tls, ca) = (listeners.broker.port().to_string(), listeners.tls_port(), listeners.ca());
     for (scheme, port) in [("mqtt", &plain), ("ws", &plain), ("mqtts", &tls), ("wss", &tls)] {
         for level in ["4", "5"] {
             let mut command = Command::new(target.join("debug/rumqttc-flow"));
             command.args([scheme, port, level, &ca]);
-            success(&format!("rumqttc by {scheme} at level {level}"), command.output().unwrap());
+            expect_success(&format!("rumqttc by {scheme} at level {level}"), command.output().unwrap());
         }
     }
 }
 
 #[test]
 fn tls_records_respect_the_max_fragment_length() {
-    need("openssl", works(Command::new("openssl").arg("version")));
+    need("openssl", succeeds(Command::new("openssl").arg("version")));
     let listeners = Listeners::open();
     listeners.broker.v311("publisher").retain("config", "x".repeat(6_000), 1);
     let address = format!("127.0.0.1:{}", listeners.tls_port());

@@ -1,6 +1,6 @@
 //! What the chart renders for different values, and which values it rejects.
 
-use crate::objects::{CHART, Objects, containers, helm, list, name, text};
+use crate::objects::{CHART, Objects, as_text, containers, list_items, object_name, run_helm};
 use crate::pages;
 use crate::support::copy_directory;
 use serde_json::{Value, json};
@@ -9,12 +9,12 @@ use std::fs;
 use std::path::Path;
 
 /// Chart values that omit the user and group IDs, as OpenShift requires.
-pub(crate) const NO_IDS: &str = "podSecurityContext: {runAsUser: '', runAsGroup: '', fsGroup: ''}";
+pub(crate) const VALUES_WITHOUT_USER_IDS: &str = "podSecurityContext: {runAsUser: '', runAsGroup: '', fsGroup: ''}";
 
 /// Sets of chart values that together use every value of the chart.
 pub(crate) const VALUES: [&str; 13] = [
     "",
-    NO_IDS,
+    VALUES_WITHOUT_USER_IDS,
     "{enabled: true, maintenance: false, podSecurityContext: {runAsUser: 568, runAsGroup: 568, fsGroup: 568}}",
     "replicas: 1",
     "{replicas: 5, existingSecret: other, networkPolicy: false, resources: null}",
@@ -46,8 +46,8 @@ extraObjects: [{apiVersion: v1, kind: ConfigMap, metadata: {name: rules}, data: 
 #[test]
 fn all_values_pass_the_linter_and_render_identically_twice() {
     for values in VALUES {
-        helm(&["lint", "--strict", CHART], values).unwrap();
-        let render = || helm(&["template", "nightjar", CHART], values).unwrap();
+        run_helm(&["lint", "--strict", CHART], values).unwrap();
+        let render = || run_helm(&["template", "nightjar", CHART], values).unwrap();
         assert_eq!(render(), render(), "{values}");
     }
 }
@@ -73,11 +73,14 @@ fn invalid_values_are_rejected_with_a_reason() {
         ("image: {tag: 1.10}", "string"),
         ("extraVolumes: [{name: rules, emptyDir: {}}]", "mountPath"),
     ] {
-        let error = helm(&["template", "nightjar", CHART], values).unwrap_err();
+        let error = run_helm(&["template", "nightjar", CHART], values).unwrap_err();
         assert!(error.contains(reason), "{values}: {error}");
     }
     for release in ["1st", "my.broker", &"a".repeat(44)] {
-        assert!(helm(&["template", release, CHART], "").unwrap_err().contains("Choose a release name"), "{release}");
+        assert!(
+            run_helm(&["template", release, CHART], "").unwrap_err().contains("Choose a release name"),
+            "{release}"
+        );
     }
 }
 
@@ -120,15 +123,19 @@ fn a_tag_overrides_the_pinned_digest() {
 fn objects_refer_to_existing_pods_ports_and_volumes() {
     for values in VALUES {
         // Another release name shows whether any name is fixed.
-        let objects = Objects::parse(&helm(&["template", "home", CHART], values).unwrap());
+        let objects = Objects::parse(&run_helm(&["template", "home", CHART], values).unwrap());
         assert_selectors(&objects);
         assert_ports(&objects);
         let (set, pod) = (&objects.get("StatefulSet")["spec"], &objects.template("StatefulSet")["spec"]);
-        let claims = list(&set["volumeClaimTemplates"]).map(name);
-        let volumes: BTreeSet<_> = list(&pod["volumes"]).map(|volume| text(&volume["name"])).chain(claims).collect();
-        assert_eq!(volumes, list(&pod["containers"][0]["volumeMounts"]).map(|mount| text(&mount["name"])).collect());
+        let claims = list_items(&set["volumeClaimTemplates"]).map(object_name);
+        let volumes: BTreeSet<_> =
+            list_items(&pod["volumes"]).map(|volume| as_text(&volume["name"])).chain(claims).collect();
+        assert_eq!(
+            volumes,
+            list_items(&pod["containers"][0]["volumeMounts"]).map(|mount| as_text(&mount["name"])).collect()
+        );
         // No pod is ready until it has found the others, so pods must start together and resolve before they are ready.
-        let headless = objects.all("Service").find(|service| set["serviceName"] == name(service)).unwrap();
+        let headless = objects.all("Service").find(|service| set["serviceName"] == object_name(service)).unwrap();
         assert_eq!(headless["spec"]["clusterIP"], "None");
         assert_eq!(headless["spec"]["publishNotReadyAddresses"], true);
         assert_eq!(set["podManagementPolicy"], "Parallel");
@@ -144,7 +151,7 @@ fn assert_selectors(objects: &Objects) {
         objects.all(kind).for_each(|object| assert_eq!(object["spec"]["selector"]["matchLabels"], labels));
     }
     objects.all("PodDisruptionBudget").for_each(|budget| assert_eq!(budget["spec"]["maxUnavailable"], 1));
-    for spread in list(&pod["spec"]["topologySpreadConstraints"]) {
+    for spread in list_items(&pod["spec"]["topologySpreadConstraints"]) {
         assert_eq!(spread["labelSelector"]["matchLabels"], labels);
     }
     for policy in objects.all("NetworkPolicy").map(|policy| &policy["spec"]) {
@@ -159,16 +166,16 @@ fn assert_selectors(objects: &Objects) {
 
 fn assert_ports(objects: &Objects) {
     let ports = &objects.template("StatefulSet")["spec"]["containers"][0]["ports"];
-    for port in objects.all("Service").flat_map(|service| list(&service["spec"]["ports"])) {
-        let target = list(ports).find(|target| target["name"] == port["targetPort"]).unwrap();
+    for port in objects.all("Service").flat_map(|service| list_items(&service["spec"]["ports"])) {
+        let target = list_items(ports).find(|target| target["name"] == port["targetPort"]).unwrap();
         assert_eq!(target["containerPort"], port["port"]);
     }
-    let config = text(&objects.get("ConfigMap")["data"]["nightjar.toml"]);
-    for port in list(ports).map(|port| &port["containerPort"]) {
+    let config = as_text(&objects.get("ConfigMap")["data"]["nightjar.toml"]);
+    for port in list_items(ports).map(|port| &port["containerPort"]) {
         assert!(config.contains(&format!("\"0.0.0.0:{port}\"")), "nothing listens on {port}");
         for open in objects.all("NetworkPolicy").map(|policy| &policy["spec"]["ingress"][0]) {
             assert!(open["from"].is_null());
-            assert_eq!(list(&open["ports"]).any(|open| open["port"] == *port), *port != 7883, "{port}");
+            assert_eq!(list_items(&open["ports"]).any(|open| open["port"] == *port), *port != 7883, "{port}");
         }
     }
 }
@@ -192,15 +199,16 @@ fn pods_have_minimal_privileges() {
 
 #[test]
 fn the_alerting_rules_use_the_job_of_the_service_monitor() {
-    let rendered = helm(&["template", "home", CHART], "metrics: {serviceMonitor: true, rules: true}").unwrap();
+    let rendered = run_helm(&["template", "home", CHART], "metrics: {serviceMonitor: true, rules: true}").unwrap();
     let objects = Objects::parse(&rendered);
     let monitor = &objects.get("ServiceMonitor")["spec"];
-    let has_port =
-        |service: &&Value| list(&service["spec"]["ports"]).any(|port| port["name"] == monitor["endpoints"][0]["port"]);
+    let has_port = |service: &&Value| {
+        list_items(&service["spec"]["ports"]).any(|port| port["name"] == monitor["endpoints"][0]["port"])
+    };
     let [service] = objects.all("Service").filter(has_port).collect::<Vec<_>>()[..] else {
         panic!("expected each pod to be scraped through one Service")
     };
-    let job = &service["metadata"]["labels"][text(&monitor["jobLabel"])];
+    let job = &service["metadata"]["labels"][as_text(&monitor["jobLabel"])];
     let rules = fs::read_to_string("deploy/prometheus/nightjar.rules.yml").unwrap();
     let expected = Objects::parse(&rules.replace("job=\"nightjar\"", &format!("job={job}")));
     assert_eq!(objects.get("PrometheusRule")["spec"], expected.0[0]);
@@ -214,16 +222,17 @@ fn the_cert_manager_example_covers_all_nodes() {
     let [self_signed, ca, issuer, certificate] = &example.0[..] else {
         panic!("expected two issuers and two certificates")
     };
-    assert_eq!(ca["spec"]["issuerRef"]["name"], name(self_signed));
+    assert_eq!(ca["spec"]["issuerRef"]["name"], object_name(self_signed));
     assert_eq!(ca["spec"]["privateKey"]["rotationPolicy"], "Never");
     assert_eq!(issuer["spec"]["ca"]["secretName"], ca["spec"]["secretName"]);
-    assert_eq!(certificate["spec"]["issuerRef"]["name"], name(issuer));
-    let nodes: Vec<_> = list(&certificate["spec"]["dnsNames"]).map(|host| format!("{}:7883", text(host))).collect();
+    assert_eq!(certificate["spec"]["issuerRef"]["name"], object_name(issuer));
+    let nodes: Vec<_> =
+        list_items(&certificate["spec"]["dnsNames"]).map(|host| format!("{}:7883", as_text(host))).collect();
     assert_eq!(Objects::plain().get("ConfigMap")["data"]["nodes"], nodes.join(","));
 }
 
 #[track_caller]
-fn assert_ids(objects: &Objects, expected: [Option<u32>; 3]) {
+fn assert_user_and_group_ids(objects: &Objects, expected: [Option<u32>; 3]) {
     for context in ["StatefulSet", "Job"].map(|kind| &objects.template(kind)["spec"]["securityContext"]) {
         let ids = ["runAsUser", "runAsGroup", "fsGroup"].map(|key| context.get(key).cloned());
         assert_eq!(ids, expected.map(|id| id.map(Value::from)));
@@ -235,10 +244,10 @@ fn assert_ids(objects: &Objects, expected: [Option<u32>; 3]) {
 #[test]
 fn the_user_and_groups_can_be_changed_or_omitted() {
     let changed = Objects::render("podSecurityContext: {runAsUser: 1000680000, runAsGroup: 0}");
-    assert_ids(&changed, [Some(1_000_680_000), Some(0), Some(1883)]);
-    assert_ids(&Objects::render(NO_IDS), [None; 3]);
-    assert_ids(&Objects::render(&NO_IDS.replace("''", "null")), [None; 3]);
-    assert_ids(&Objects::render("podSecurityContext: null"), [None; 3]);
+    assert_user_and_group_ids(&changed, [Some(1_000_680_000), Some(0), Some(1883)]);
+    assert_user_and_group_ids(&Objects::render(VALUES_WITHOUT_USER_IDS), [None; 3]);
+    assert_user_and_group_ids(&Objects::render(&VALUES_WITHOUT_USER_IDS.replace("''", "null")), [None; 3]);
+    assert_user_and_group_ids(&Objects::render("podSecurityContext: null"), [None; 3]);
 }
 
 /// `helm upgrade --reuse-values` omits the values that the installed chart does not have.
@@ -250,7 +259,7 @@ fn the_values_of_an_older_chart_render_the_default_objects() {
 #[test]
 fn a_disabled_chart_renders_nothing() {
     for values in VALUES {
-        assert_eq!(helm(&["template", "nightjar", CHART, "--set=enabled=false"], values).unwrap().trim(), "");
+        assert_eq!(run_helm(&["template", "nightjar", CHART, "--set=enabled=false"], values).unwrap().trim(), "");
     }
 }
 
@@ -262,21 +271,21 @@ fn a_parent_chart_can_disable_the_chart_and_omit_the_ids() {
     let chart = json!({"apiVersion": "v2", "name": "home", "version": "1.0.0", "dependencies": [dependency]});
     fs::write(parent.path().join("Chart.yaml"), chart.to_string()).unwrap();
     let render = |values: &str| {
-        Objects::parse(&helm(&["template", "nightjar", parent.path().to_str().unwrap()], values).unwrap())
+        Objects::parse(&run_helm(&["template", "nightjar", parent.path().to_str().unwrap()], values).unwrap())
     };
     assert_eq!(render("nightjar: {enabled: true}"), Objects::render(""));
     assert_eq!(render("nightjar: {enabled: false}"), Objects::default());
-    let no_ids = format!("nightjar: {{{NO_IDS}}}");
-    assert_ids(&render(&no_ids), [None; 3]);
+    let no_ids = format!("nightjar: {{{VALUES_WITHOUT_USER_IDS}}}");
+    assert_user_and_group_ids(&render(&no_ids), [None; 3]);
     fs::write(parent.path().join("values.yaml"), no_ids).unwrap();
-    assert_ids(&render(""), [None; 3]);
+    assert_user_and_group_ids(&render(""), [None; 3]);
 }
 
 #[test]
 fn stopping_the_brokers_removes_no_node_and_keeps_the_cluster_configuration() {
     let config = |objects: &Objects| objects.get("ConfigMap")["data"]["nightjar.toml"].clone();
     for (values, replicas) in [("replicas: 0", 0), ("maintenance: true", 3)] {
-        helm(&["lint", "--strict", CHART], values).unwrap();
+        run_helm(&["lint", "--strict", CHART], values).unwrap();
         let objects = Objects::render(values);
         assert_eq!(objects.get("StatefulSet")["spec"]["replicas"], replicas);
         assert_eq!(objects.all("Job").count(), 0);
@@ -287,7 +296,8 @@ fn stopping_the_brokers_removes_no_node_and_keeps_the_cluster_configuration() {
 #[test]
 fn an_extra_volume_replaces_the_temporary_directory() {
     let objects = Objects::render("extraVolumes: [{name: tmp, mountPath: /tmp, emptyDir: {medium: Memory}}]");
-    let mounts = list(&objects.template("StatefulSet")["spec"]["containers"][0]["volumeMounts"]);
-    let names: Vec<_> = mounts.filter(|mount| mount["mountPath"] == "/tmp").map(|mount| text(&mount["name"])).collect();
+    let mounts = list_items(&objects.template("StatefulSet")["spec"]["containers"][0]["volumeMounts"]);
+    let names: Vec<_> =
+        mounts.filter(|mount| mount["mountPath"] == "/tmp").map(|mount| as_text(&mount["name"])).collect();
     assert_eq!(names, ["tmp"]);
 }

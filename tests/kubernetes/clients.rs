@@ -12,7 +12,7 @@ impl Load {
     /// Publishes numbers to the nodes in turn, and prints those that a node has acknowledged.
     pub(crate) fn start(shell: &Sandbox, replicas: usize) -> Self {
         shell.run("rm -f stop-load");
-        shell.until(&format!("mosquitto_sub -h nightjar-0.nightjar-nodes {OPTIONS} -i sink -c -E"));
+        shell.retry_until_success(&format!("mosquitto_sub -h nightjar-0.nightjar-nodes {OPTIONS} -i sink -c -E"));
         let publish = format!("mosquitto_pub -d -h nightjar-$((n % {replicas})).nightjar-nodes {OPTIONS} -m $n");
         let step = format!("if timeout 10 {publish} 2>&1 | grep -q 'received PUBACK'; then echo $n; fi; sleep 0.1");
         let load = Self(Process::start(

@@ -1,8 +1,8 @@
 //! A real etcd, API server and controller manager. The kubelet stand-in runs their pods in its private network.
 
 use crate::kubelet::{Kubelet, Process, poll};
-use crate::objects::{Objects, list, name, text};
-use crate::tools::find;
+use crate::objects::{Objects, as_text, list_items, object_name};
+use crate::tools::find_program;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::env;
@@ -10,7 +10,7 @@ use std::env;
 /// An image with this tag cannot be pulled, so its pods stay pending.
 pub(crate) const MISSING_TAG: &str = "missing";
 
-const SERVERS: &str = "
+const START_SERVERS_SCRIPT: &str = "
 mkdir control-plane; cd control-plane
 openssl genrsa -out accounts.key 2048 2>/dev/null
 echo 'test-token,admin,admin,system:masters' >tokens.csv
@@ -39,7 +39,7 @@ until kubectl get serviceaccount default; do sleep 1; done";
 pub(crate) struct ControlPlane {
     pub(crate) kubelet: Kubelet,
     /// The UID of each pod that the kubelet has started.
-    started: BTreeMap<String, Value>,
+    started_pod_uids: BTreeMap<String, Value>,
     /// The highest number of brokers that were not ready at the same time.
     pub(crate) max_unready: usize,
 }
@@ -48,13 +48,13 @@ impl ControlPlane {
     pub(crate) fn start() -> Self {
         let kubelet = Kubelet::new();
         for program in ["etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "helm", "openssl"] {
-            kubelet.shell.run(&format!("ln -s '{}' .jobs/{program}", find(program).display()));
+            kubelet.shell.run(&format!("ln -s '{}' .jobs/{program}", find_program(program).display()));
         }
         let root = env::current_dir().unwrap();
         kubelet.shell.run(&format!("ln -s '{0}/deploy' '{0}/tests' .", root.display()));
-        let servers = Process::start(&kubelet.shell, SERVERS);
+        let servers = Process::start(&kubelet.shell, START_SERVERS_SCRIPT);
         poll("the control plane starts", || servers.result()).unwrap();
-        Self { kubelet, started: BTreeMap::new(), max_unready: 0 }
+        Self { kubelet, started_pod_uids: BTreeMap::new(), max_unready: 0 }
     }
 
     /// Runs a command, and keeps the pods in sync with the API server meanwhile.
@@ -89,14 +89,14 @@ impl ControlPlane {
     /// Starts and stops processes to match the API server's pods, and reports their status.
     fn sync(&mut self) -> Objects {
         let listed = self.kubelet.shell.run("kubectl get statefulsets,pods,pvc,configmaps,secrets -o json");
-        let objects = Objects(list(&serde_json::from_str::<Value>(&listed).unwrap()["items"]).cloned().collect());
+        let objects = Objects(list_items(&serde_json::from_str::<Value>(&listed).unwrap()["items"]).cloned().collect());
         let secrets = objects.all("Secret").filter(|secret| secret["type"] == "Opaque");
-        secrets.chain(objects.all("ConfigMap")).for_each(|object| self.kubelet.project(object));
+        secrets.chain(objects.all("ConfigMap")).for_each(|object| self.kubelet.write_projected_volume(object));
         for claim in objects.all("PersistentVolumeClaim") {
             self.set_status(claim, &json!({"phase": "Bound"}));
         }
         let exists = |uid: &Value| objects.all("Pod").any(|pod| pod["metadata"]["uid"] == *uid);
-        let deleted: Vec<_> = self.started.extract_if(.., |_, uid| !exists(uid)).map(|(pod, _)| pod).collect();
+        let deleted: Vec<_> = self.started_pod_uids.extract_if(.., |_, uid| !exists(uid)).map(|(pod, _)| pod).collect();
         self.kubelet.stop_all(&deleted, "TERM");
         let is_broker = |pod: &&Value| pod["spec"]["restartPolicy"] == "Always";
         let ready: Vec<_> = objects.all("Pod").filter(|pod| self.sync_pod(pod, &objects)).collect();
@@ -108,10 +108,10 @@ impl ControlPlane {
     /// Returns whether the pod is ready.
     fn sync_pod(&mut self, pod: &Value, objects: &Objects) -> bool {
         let (spec, is_hook) = (&pod["spec"], pod["spec"]["restartPolicy"] == "Never");
-        let result = self.kubelet.pods.get(name(pod)).map(Process::result);
+        let result = self.kubelet.pods.get(object_name(pod)).map(Process::result);
         match result {
             Some(None) => {
-                let is_ready = !is_hook && self.kubelet.probe(name(pod), spec, "readinessProbe");
+                let is_ready = !is_hook && self.kubelet.probe(object_name(pod), spec, "readinessProbe");
                 let status = if is_ready { "True" } else { "False" };
                 if pod["status"]["conditions"][0]["status"] != status {
                     let now = self.kubelet.shell.run("date -u +%FT%TZ");
@@ -126,8 +126,8 @@ impl ControlPlane {
             // Like the kubelet, this also restarts a node that the hook has removed.
             _ => {
                 if let Some(claim) = volume_if_startable(spec, objects) {
-                    self.kubelet.start(name(pod), spec, claim);
-                    self.started.insert(name(pod).to_owned(), pod["metadata"]["uid"].clone());
+                    self.kubelet.start(object_name(pod), spec, claim);
+                    self.started_pod_uids.insert(object_name(pod).to_owned(), pod["metadata"]["uid"].clone());
                 }
             }
         }
@@ -138,7 +138,7 @@ impl ControlPlane {
         if status.as_object().unwrap().iter().any(|(key, value)| object["status"][key] != *value) {
             // The patch fails harmlessly if the object has been deleted or replaced meanwhile.
             let patch = json!({"metadata": {"uid": object["metadata"]["uid"]}, "status": status});
-            let target = format!("{}/{}", text(&object["kind"]), name(object));
+            let target = format!("{}/{}", as_text(&object["kind"]), object_name(object));
             self.kubelet
                 .shell
                 .start(&format!("kubectl patch {target} --subresource status --type merge -p '{patch}'"))
@@ -150,15 +150,15 @@ impl ControlPlane {
 /// The directory name of a pod's data volume, once its image, Secrets and claim exist.
 fn volume_if_startable<'a>(spec: &Value, objects: &'a Objects) -> Option<&'a str> {
     let mut directory = "none";
-    for volume in list(&spec["volumes"]) {
+    for volume in list_items(&spec["volumes"]) {
         if let Some(secret) = volume["secret"]["secretName"].as_str() {
-            objects.all("Secret").find(|object| name(object) == secret)?;
+            objects.all("Secret").find(|object| object_name(object) == secret)?;
         }
         if let Some(claim) = volume["persistentVolumeClaim"]["claimName"].as_str() {
-            let claim = objects.all("PersistentVolumeClaim").find(|object| name(object) == claim)?;
+            let claim = objects.all("PersistentVolumeClaim").find(|object| object_name(object) == claim)?;
             // The short form of the UID keeps the path of the admin socket within its limit.
-            directory = &text(&claim["metadata"]["uid"])[..8];
+            directory = &as_text(&claim["metadata"]["uid"])[..8];
         }
     }
-    (!text(&spec["containers"][0]["image"]).ends_with(MISSING_TAG)).then_some(directory)
+    (!as_text(&spec["containers"][0]["image"]).ends_with(MISSING_TAG)).then_some(directory)
 }

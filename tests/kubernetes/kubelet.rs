@@ -1,6 +1,6 @@
 //! A stand-in for the kubelet. Each pod is a process with its own address and mounts, in a private network.
 
-use crate::objects::{containers, list, name, text};
+use crate::objects::{as_text, containers, list_items, object_name};
 use crate::sandbox::{Job, Sandbox};
 use crate::support::{ms, secs};
 use serde_json::Value;
@@ -20,7 +20,7 @@ cat | nsenter --target "$pid" --mount env -i "${variables[@]}" "${@:3}"
 "#;
 
 /// The addresses are not in 127.0.0.0/8, where the admin API rejects host names.
-fn address(pod: &str) -> String {
+fn pod_address(pod: &str) -> String {
     let ordinal: usize = pod.rsplit('-').next().unwrap().parse().unwrap_or(MAX_REPLICAS);
     format!("10.42.0.{}", 10 + ordinal.min(MAX_REPLICAS))
 }
@@ -63,7 +63,7 @@ pub(crate) struct Kubelet {
     pub(crate) pods: BTreeMap<String, Process>,
     /// The data of each projected ConfigMap and Secret, by directory.
     projected: BTreeMap<String, Value>,
-    generation: usize,
+    projection_count: usize,
 }
 
 impl Kubelet {
@@ -71,30 +71,31 @@ impl Kubelet {
         let shell = Sandbox::new();
         let pods = (0..MAX_REPLICAS).map(|ordinal| format!("nightjar-{ordinal}"));
         let hosts: String =
-            pods.map(|pod| format!("{} {pod}.nightjar-nodes nightjar-nodes\n", address(&pod))).collect();
+            pods.map(|pod| format!("{} {pod}.nightjar-nodes nightjar-nodes\n", pod_address(&pod))).collect();
         shell.write(".jobs/hosts", &format!("127.0.0.1 localhost\n{hosts}"));
         let image_config = fs::read_to_string("deploy/docker/nightjar.toml").unwrap();
         shell.write("/etc/nightjar/nightjar.toml", &image_config.replace("0.0.0.0", "${POD_IP}"));
         shell.write(".jobs/kubectl-exec", KUBECTL_EXEC);
         shell.run("chmod +x .jobs/kubectl-exec; ip address add 10.42.0.1/24 dev lo");
-        Self { shell, pods: BTreeMap::new(), projected: BTreeMap::new(), generation: 0 }
+        Self { shell, pods: BTreeMap::new(), projected: BTreeMap::new(), projection_count: 0 }
     }
 
     /// Writes the files of a ConfigMap or Secret, and switches to them with one symlink, as the kubelet does.
-    pub(crate) fn project(&mut self, object: &Value) {
-        let (directory, data) = (format!("{}/{}", text(&object["kind"]), name(object)), &object["data"]);
+    pub(crate) fn write_projected_volume(&mut self, object: &Value) {
+        let (directory, data) = (format!("{}/{}", as_text(&object["kind"]), object_name(object)), &object["data"]);
         if self.projected.insert(directory.clone(), data.clone()).as_ref() == Some(data) {
             return;
         }
-        self.generation += 1;
-        let version = format!("..{}", self.generation);
+        self.projection_count += 1;
+        let version = format!("..{}", self.projection_count);
         self.shell.run(&format!("mkdir -p {directory}/{version}"));
         let mut script = vec![format!("cd {directory}")];
         for (key, value) in data.as_object().into_iter().flatten() {
             if object["kind"] == "Secret" {
-                script.push(format!("base64 -d <<<'{}' >{version}/{key}; chmod 440 {version}/{key}", text(value)));
+                script.push(format!("base64 -d <<<'{}' >{version}/{key}; chmod 440 {version}/{key}", as_text(value)));
             } else {
-                self.shell.write(&format!("{directory}/{version}/{key}"), &text(value).replace("0.0.0.0", "${POD_IP}"));
+                self.shell
+                    .write(&format!("{directory}/{version}/{key}"), &as_text(value).replace("0.0.0.0", "${POD_IP}"));
             }
             script.push(format!("ln -sf ..data/{key} {key}"));
         }
@@ -107,7 +108,7 @@ impl Kubelet {
         let mut script = vec![format!("mkdir -p claims/{claim} pods/{pod}; rm -f pods/{pod}/pid")];
         script.push(format!("ln -sfn ../../claims/{claim} pods/{pod}/nightjar-data"));
         for container in containers(spec) {
-            let commands = [mounts(spec, container, claim), self.environment(pod, container)].join("\n");
+            let commands = [mount_commands(spec, container, claim), self.environment(pod, container)].join("\n");
             let run = format!("echo $$ >pods/{pod}/pid; exec {}", command_line(spec, container));
             script.push(format!("unshare --mount bash -e <<'END'\n{commands}\n{run}\nEND"));
         }
@@ -115,18 +116,18 @@ impl Kubelet {
     }
 
     fn environment(&self, pod: &str, container: &Value) -> String {
-        let mut lines = vec![format!("export NIGHTJAR_CONFIG=/etc/nightjar/nightjar.toml POD_IP={}", address(pod))];
-        for variable in list(&container["env"]) {
+        let mut lines = vec![format!("export NIGHTJAR_CONFIG=/etc/nightjar/nightjar.toml POD_IP={}", pod_address(pod))];
+        for variable in list_items(&container["env"]) {
             let (source, reference) = (&variable["valueFrom"], &variable["valueFrom"]["configMapKeyRef"]);
             let value = if source["fieldRef"]["fieldPath"] == "metadata.name" {
                 pod
             } else if let Some(map) = reference["name"].as_str() {
-                text(&self.projected[&format!("ConfigMap/{map}")][text(&reference["key"])])
+                as_text(&self.projected[&format!("ConfigMap/{map}")][as_text(&reference["key"])])
             } else {
-                text(&variable["value"])
+                as_text(&variable["value"])
             };
-            let value = value.replace("$(POD_NAME)", pod).replace("0.0.0.0", &address(pod));
-            lines.push(format!("export {}='{value}'", text(&variable["name"])));
+            let value = value.replace("$(POD_NAME)", pod).replace("0.0.0.0", &pod_address(pod));
+            lines.push(format!("export {}='{value}'", as_text(&variable["name"])));
         }
         lines.join("\n")
     }
@@ -160,11 +161,12 @@ impl Kubelet {
         let container = &spec["containers"][0];
         let request = &container[probe]["httpGet"];
         if request.is_null() {
-            let program = text(&container["command"][0]);
+            let program = as_text(&container["command"][0]);
             return self.succeeds(&format!("grep -x {program} /proc/$(cat pods/{pod}/pid)/comm"));
         }
-        let port = &list(&container["ports"]).find(|port| port["name"] == request["port"]).unwrap()["containerPort"];
-        self.succeeds(&format!("curl -fsm 5 http://{}:{port}{}", address(pod), text(&request["path"])))
+        let port =
+            &list_items(&container["ports"]).find(|port| port["name"] == request["port"]).unwrap()["containerPort"];
+        self.succeeds(&format!("curl -fsm 5 http://{}:{port}{}", pod_address(pod), as_text(&request["path"])))
     }
 
     /// Runs a `nightjar ctl` command as `kubectl exec` would.
@@ -177,8 +179,8 @@ impl Kubelet {
     pub(crate) fn members(&self) -> BTreeMap<String, Value> {
         let status = self.exec("nightjar-0", "nightjar ctl --json cluster status").unwrap();
         let status: Value = serde_json::from_str(&status).unwrap();
-        let members = list(&status["nodes"]).filter(|node| node["stage"] != "gone");
-        members.map(|node| (text(&node["name"]).to_owned(), text(&node["id"]).into())).collect()
+        let members = list_items(&status["nodes"]).filter(|node| node["stage"] != "gone");
+        members.map(|node| (as_text(&node["name"]).to_owned(), as_text(&node["id"]).into())).collect()
     }
 
     /// Waits until a node uses this value of `session.queue_messages`.
@@ -201,20 +203,21 @@ impl Kubelet {
 fn command_line(spec: &Value, container: &Value) -> String {
     let user = spec["securityContext"]["runAsUser"].as_u64().unwrap_or(1_000_680_000);
     let entrypoint = container["command"].is_null().then_some("nightjar");
-    let arguments = list(&container["command"]).chain(list(&container["args"])).map(text);
+    let arguments = list_items(&container["command"]).chain(list_items(&container["args"])).map(as_text);
     let words: Vec<_> = entrypoint.into_iter().chain(arguments).collect();
     format!("unshare --map-user={user} --map-group=0 {}", words.join(" "))
 }
 
 /// The commands that give a container its volumes, and no others.
-fn mounts(spec: &Value, container: &Value, claim: &str) -> String {
+fn mount_commands(spec: &Value, container: &Value, claim: &str) -> String {
     let mut lines = vec!["mount -t tmpfs none /run/secrets".to_owned()];
     // The parent of the data volume belongs to the read-only root file system.
     lines.push("mount --bind -o ro var/lib var/lib".to_owned());
     // The sandbox itself is in /tmp, so $TMPDIR represents that directory of the read-only root file system.
     lines.push("export TMPDIR=$PWD/tmp; mkdir -p tmp; mount -t tmpfs -o ro none tmp".to_owned());
-    for mount in list(&container["volumeMounts"]) {
-        let volume = list(&spec["volumes"]).find(|volume| volume["name"] == mount["name"]).unwrap_or(&Value::Null);
+    for mount in list_items(&container["volumeMounts"]) {
+        let volume =
+            list_items(&spec["volumes"]).find(|volume| volume["name"] == mount["name"]).unwrap_or(&Value::Null);
         if mount["mountPath"] == "/tmp" && volume["emptyDir"].is_object() && mount["readOnly"] != true {
             lines.push("mount -t tmpfs none tmp".to_owned());
             continue;
@@ -224,7 +227,7 @@ fn mounts(spec: &Value, container: &Value, claim: &str) -> String {
             (_, Some(secret)) => format!("Secret/{secret}"),
             _ => format!("claims/{claim}"),
         };
-        let path = text(&mount["mountPath"]);
+        let path = as_text(&mount["mountPath"]);
         lines.push(format!("mkdir -p {path}; mount --bind {source} {path}"));
     }
     lines.join("\n")

@@ -1,8 +1,8 @@
 //! The plain manifests in `deploy/kubernetes`.
 
-use crate::objects::{Objects, RELEASED, list, name, text};
+use crate::objects::{Objects, RELEASED, as_text, list_items, object_name};
 use crate::support::{copy_directory, list_files};
-use crate::tools::{find, run, search_path};
+use crate::tools::{find_program, run, search_path};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use std::process::Command;
 
 #[test]
 fn the_generated_files_are_up_to_date() {
-    find("helm");
+    find_program("helm");
     let copy = tempfile::tempdir().unwrap();
     for directory in ["deploy/helm", "deploy/kubernetes", "deploy/prometheus"] {
         copy_directory(Path::new(directory), &copy.path().join(directory));
@@ -36,13 +36,14 @@ fn the_kustomization_lists_all_objects_except_the_hook() {
 fn the_released_names_secrets_and_immutable_fields_are_kept() {
     let (released, current) = (Objects::read(RELEASED), Objects::plain());
     let names = |objects: &Objects| -> BTreeSet<_> {
-        objects.0.iter().map(|object| format!("{}/{}", text(&object["kind"]), name(object))).collect()
+        objects.0.iter().map(|object| format!("{}/{}", as_text(&object["kind"]), object_name(object))).collect()
     };
     assert_eq!(names(&released), names(&current));
     for field in ["serviceName", "selector", "podManagementPolicy", "volumeClaimTemplates", "replicas"] {
         assert_eq!(released.get("StatefulSet")["spec"][field], current.get("StatefulSet")["spec"][field], "{field}");
     }
-    let volumes =
-        |objects: &Objects| list(&objects.template("StatefulSet")["spec"]["volumes"]).cloned().collect::<Vec<_>>();
+    let volumes = |objects: &Objects| {
+        list_items(&objects.template("StatefulSet")["spec"]["volumes"]).cloned().collect::<Vec<_>>()
+    };
     assert!(volumes(&current).starts_with(&volumes(&released)));
 }

@@ -1,6 +1,6 @@
 //! Kubernetes objects, rendered from the chart or read from files.
 
-use crate::tools::{find, run};
+use crate::tools::{find_program, run};
 use serde_json::{Value, json};
 use std::fs;
 use std::process::Command;
@@ -10,11 +10,15 @@ pub(crate) const CHART: &str = "deploy/helm/nightjar";
 pub(crate) const RELEASED: &str = "tests/kubernetes/released.yaml";
 
 /// Runs Helm with a values file that contains `values`.
-pub(crate) fn helm(arguments: &[&str], values: &str) -> Result<String, String> {
+pub(crate) fn run_helm(arguments: &[&str], values: &str) -> Result<String, String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, values).unwrap();
     // Helm must never see the developer's own cluster.
-    run(Command::new(find("helm")).args(arguments).arg("--values").arg(file.path()).env("KUBECONFIG", "/dev/null"))
+    run(Command::new(find_program("helm"))
+        .args(arguments)
+        .arg("--values")
+        .arg(file.path())
+        .env("KUBECONFIG", "/dev/null"))
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -23,7 +27,7 @@ pub(crate) struct Objects(pub(crate) Vec<Value>);
 impl Objects {
     #[track_caller]
     pub(crate) fn render(values: &str) -> Self {
-        Self::parse(&helm(&["template", "nightjar", CHART], values).unwrap())
+        Self::parse(&run_helm(&["template", "nightjar", CHART], values).unwrap())
     }
 
     pub(crate) fn parse(text: &str) -> Self {
@@ -37,7 +41,7 @@ impl Objects {
     /// The resources of `deploy/kubernetes/kustomization.yaml`.
     pub(crate) fn plain() -> Self {
         let read = |file: &str| Self::read(&format!("deploy/kubernetes/{file}")).0;
-        Self(list(&read("kustomization.yaml")[0]["resources"]).flat_map(|file| read(text(file))).collect())
+        Self(list_items(&read("kustomization.yaml")[0]["resources"]).flat_map(|file| read(as_text(file))).collect())
     }
 
     pub(crate) fn all(&self, kind: &'static str) -> impl Iterator<Item = &Value> {
@@ -69,21 +73,21 @@ fn to_json(yaml: &Yaml) -> Value {
 }
 
 /// The items of a list, which may be absent.
-pub(crate) fn list(value: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn list_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
 #[track_caller]
-pub(crate) fn text(value: &Value) -> &str {
+pub(crate) fn as_text(value: &Value) -> &str {
     value.as_str().unwrap_or_else(|| panic!("expected a string, found {value}"))
 }
 
 #[track_caller]
-pub(crate) fn name(object: &Value) -> &str {
-    text(&object["metadata"]["name"])
+pub(crate) fn object_name(object: &Value) -> &str {
+    as_text(&object["metadata"]["name"])
 }
 
 /// The containers of a pod specification, in the order in which they run.
 pub(crate) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
-    list(&pod["initContainers"]).chain(list(&pod["containers"]))
+    list_items(&pod["initContainers"]).chain(list_items(&pod["containers"]))
 }

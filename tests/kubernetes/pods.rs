@@ -1,11 +1,11 @@
 //! Runs the rendered pods as processes. These tests take the place of Helm and the StatefulSet controller, so that
 //! `make test-extended` needs no control plane.
 
-use crate::chart::{NO_IDS, VALUES};
+use crate::chart::{VALUES, VALUES_WITHOUT_USER_IDS};
 use crate::clients::Load;
 use crate::kubelet::{Kubelet, poll};
-use crate::manual::{BACK_UP, MOVE_DATA_ASIDE, RESTORE, example};
-use crate::objects::{Objects, RELEASED, list, name};
+use crate::manual::{BACK_UP, MOVE_DATA_ASIDE, RESTORE, find_example};
+use crate::objects::{Objects, RELEASED, list_items, object_name};
 use crate::pages;
 use crate::support::secrets::password_line;
 use crate::support::secs;
@@ -17,7 +17,7 @@ struct Installation {
     objects: Objects,
 }
 
-fn pod(ordinal: usize) -> String {
+fn pod_name(ordinal: usize) -> String {
     format!("nightjar-{ordinal}")
 }
 
@@ -72,9 +72,9 @@ impl Installation {
         }
         let before = self.replicas();
         self.objects = objects;
-        self.kubelet.project(self.objects.get("ConfigMap"));
+        self.kubelet.write_projected_volume(self.objects.get("ConfigMap"));
         (before..self.replicas()).for_each(|ordinal| self.start(ordinal));
-        self.kubelet.stop_all(&(self.replicas()..before).map(pod).collect::<Vec<_>>(), "TERM");
+        self.kubelet.stop_all(&(self.replicas()..before).map(pod_name).collect::<Vec<_>>(), "TERM");
     }
 
     /// Stops all pods together, and starts those of `objects` on the same volumes.
@@ -86,8 +86,8 @@ impl Installation {
     }
 
     /// Runs an example of the manual that needs no API server.
-    fn follow(&self, beginning: &str) -> Result<String, String> {
-        let job = self.kubelet.shell.start(&example(beginning).text.replace("kubectl exec", "kubectl-exec"));
+    fn run_example(&self, beginning: &str) -> Result<String, String> {
+        let job = self.kubelet.shell.start(&find_example(beginning).text.replace("kubectl exec", "kubectl-exec"));
         if job.wait() == 0 { Ok(job.output()) } else { Err(job.output()) }
     }
 
@@ -98,11 +98,11 @@ impl Installation {
 
     fn start(&mut self, ordinal: usize) {
         let spec = self.spec().clone();
-        self.kubelet.start(&pod(ordinal), &spec, &pod(ordinal));
+        self.kubelet.start(&pod_name(ordinal), &spec, &pod_name(ordinal));
     }
 
     fn restart(&mut self, ordinal: usize) {
-        self.kubelet.stop(&pod(ordinal), "TERM");
+        self.kubelet.stop(&pod_name(ordinal), "TERM");
         self.start(ordinal);
     }
 
@@ -114,16 +114,16 @@ impl Installation {
     }
 
     fn delete_volume(&mut self, ordinal: usize) {
-        self.kubelet.stop(&pod(ordinal), "KILL");
-        self.kubelet.shell.run(&format!("rm -r claims/{}", pod(ordinal)));
+        self.kubelet.stop(&pod_name(ordinal), "KILL");
+        self.kubelet.shell.run(&format!("rm -r claims/{}", pod_name(ordinal)));
     }
 
     fn is_ready(&self, ordinal: usize) -> bool {
-        self.kubelet.probe(&pod(ordinal), self.spec(), "readinessProbe")
+        self.kubelet.probe(&pod_name(ordinal), self.spec(), "readinessProbe")
     }
 
     fn wait_for(&self, ordinal: usize, probe: &str) {
-        let pod = pod(ordinal);
+        let pod = pod_name(ordinal);
         poll(&format!("{probe} of {pod}"), || {
             assert_eq!(self.kubelet.pods[&pod].result(), None, "{pod} has exited");
             self.kubelet.probe(&pod, self.spec(), probe).then_some(())
@@ -134,13 +134,16 @@ impl Installation {
         (0..self.replicas()).for_each(|ordinal| self.wait_for(ordinal, "readinessProbe"));
     }
 
-    fn load(&self) -> Load {
+    fn start_load(&self) -> Load {
         Load::start(&self.kubelet.shell, self.replicas())
     }
 
     #[track_caller]
     fn assert_members(&self, count: usize) {
-        assert_eq!(self.kubelet.members().into_keys().collect::<Vec<_>>(), (0..count).map(pod).collect::<Vec<_>>());
+        assert_eq!(
+            self.kubelet.members().into_keys().collect::<Vec<_>>(),
+            (0..count).map(pod_name).collect::<Vec<_>>()
+        );
     }
 }
 
@@ -149,7 +152,7 @@ fn check_config_accepts_every_rendered_configuration() {
     let mut kubelet = Installation::empty().kubelet;
     for values in VALUES {
         let objects = Objects::render(values);
-        objects.all("ConfigMap").for_each(|map| kubelet.project(map));
+        objects.all("ConfigMap").for_each(|map| kubelet.write_projected_volume(map));
         let mut spec = objects.template("StatefulSet")["spec"].clone();
         spec["containers"][0]["args"] = json!(["check-config"]);
         kubelet.start("nightjar-0", &spec, "empty");
@@ -164,14 +167,14 @@ fn the_example_secrets_are_sufficient_for_the_plain_manifests() {
     kubelet.shell.run("mv Secret all");
     for file in ["secret", "secret-cluster"] {
         let secret = Objects::read(&format!("deploy/kubernetes/{file}.example.yaml")).0.remove(0);
-        let (name, keys) = (name(&secret), secret["stringData"].as_object().unwrap().keys());
+        let (name, keys) = (object_name(&secret), secret["stringData"].as_object().unwrap().keys());
         let files: Vec<_> = keys.map(|key| format!("all/{name}/{key}")).collect();
         kubelet.shell.run(&format!("mkdir -p Secret/{name}; cp {} Secret/{name}", files.join(" ")));
     }
-    kubelet.project(objects.get("ConfigMap"));
+    kubelet.write_projected_volume(objects.get("ConfigMap"));
     let mut spec = objects.template("StatefulSet")["spec"].clone();
     spec["containers"][0]["args"] = json!(["check-config"]);
-    for pod in (0..3).map(pod) {
+    for pod in (0..3).map(pod_name) {
         kubelet.start(&pod, &spec, "empty");
         kubelet.wait_for_exit(&pod).unwrap();
     }
@@ -189,8 +192,8 @@ fn a_pod_without_the_cluster_secret_exits_and_names_the_key() {
 #[test]
 fn the_cluster_returns_with_its_data_after_all_pods_are_killed() {
     let mut installation = Installation::of(render(3, ""));
-    let load = installation.load();
-    (0..3).for_each(|ordinal| installation.kubelet.stop(&pod(ordinal), "KILL"));
+    let load = installation.start_load();
+    (0..3).for_each(|ordinal| installation.kubelet.stop(&pod_name(ordinal), "KILL"));
     // A single node must pass the startup probe, or Kubernetes would restart it while it waits for the others.
     installation.start(2);
     installation.wait_for(2, "startupProbe");
@@ -206,7 +209,7 @@ fn a_rolling_update_from_the_released_manifests_loses_no_message() {
     installation.kubelet.shell.run("rm Secret/nightjar/cluster-secret");
     installation.apply(Objects::read(RELEASED));
     installation.wait_until_ready();
-    let (load, members) = (installation.load(), installation.kubelet.members());
+    let (load, members) = (installation.start_load(), installation.kubelet.members());
     installation.apply(Objects::plain());
     installation.restart_one_at_a_time();
     assert_eq!(installation.kubelet.members(), members);
@@ -216,7 +219,7 @@ fn a_rolling_update_from_the_released_manifests_loses_no_message() {
 #[test]
 fn certificates_can_be_replaced_by_the_shared_secret() {
     let mut installation = Installation::of(Objects::plain());
-    let load = installation.load();
+    let load = installation.start_load();
     installation.apply(render(3, ""));
     installation.restart_one_at_a_time();
     load.finish(&installation.kubelet.shell);
@@ -226,7 +229,7 @@ fn certificates_can_be_replaced_by_the_shared_secret() {
 fn a_changed_setting_takes_effect_without_a_restart() {
     let mut installation = Installation::of(render(3, ""));
     installation.apply(render(3, "[session]\nqueue_messages = 777"));
-    (0..3).for_each(|ordinal| installation.kubelet.wait_for_queue_limit(&pod(ordinal), 777));
+    (0..3).for_each(|ordinal| installation.kubelet.wait_for_queue_limit(&pod_name(ordinal), 777));
 }
 
 #[test]
@@ -239,11 +242,13 @@ fn removing_all_settings_restores_the_defaults() {
 #[test]
 fn a_lost_volume_is_replaced_automatically() {
     let mut installation = Installation::of(render(3, ""));
-    let (load, before) = (installation.load(), installation.kubelet.members());
+    let (load, before) = (installation.start_load(), installation.kubelet.members());
     installation.delete_volume(1);
     installation.start(1);
     installation.wait_until_ready();
-    poll("the old node is removed", || (installation.kubelet.members()[&pod(1)] != before[&pod(1)]).then_some(()));
+    poll("the old node is removed", || {
+        (installation.kubelet.members()[&pod_name(1)] != before[&pod_name(1)]).then_some(())
+    });
     installation.assert_members(3);
     load.finish(&installation.kubelet.shell);
 }
@@ -267,7 +272,7 @@ fn two_lost_volumes_are_not_replaced_and_do_not_block_upgrades() {
 #[test]
 fn a_standalone_broker_becomes_a_cluster_with_its_data() {
     let mut installation = Installation::of(render(1, ""));
-    let load = installation.load();
+    let load = installation.start_load();
     installation.apply(render(3, ""));
     installation.restart(0);
     installation.wait_until_ready();
@@ -288,7 +293,7 @@ fn the_cluster_scales_up_and_down_under_load() {
 
     installation.apply(render(5, ""));
     for ordinal in 3..5 {
-        let error = installation.kubelet.wait_for_exit(&pod(ordinal)).unwrap_err();
+        let error = installation.kubelet.wait_for_exit(&pod_name(ordinal)).unwrap_err();
         assert!(error.contains("empty data directory"), "{error}");
         installation.delete_volume(ordinal);
         installation.start(ordinal);
@@ -304,7 +309,7 @@ fn a_stopped_first_node_blocks_scaling_down_but_not_other_upgrades() {
     installation.kubelet.stop("nightjar-0", "TERM");
     let is_down = "nightjar ctl --json cluster status | grep -E '\"up\": ?false'";
     poll("the node is marked down", || {
-        (1..3).try_for_each(|ordinal| installation.kubelet.exec(&pod(ordinal), is_down).map(drop)).ok()
+        (1..3).try_for_each(|ordinal| installation.kubelet.exec(&pod_name(ordinal), is_down).map(drop)).ok()
     });
     installation.run_hook(&render(4, "")).unwrap();
     let error = installation.run_hook(&render(3, "")).unwrap_err();
@@ -325,7 +330,7 @@ fn environment_variables_alone_form_a_cluster() {
     let container = &mut set["spec"]["template"]["spec"]["containers"][0];
     container["env"] = Objects::parse(&example.text).0[0]["env"].take();
     container["volumeMounts"] =
-        list(&container["volumeMounts"]).filter(|mount| mount["name"] != "config").cloned().collect();
+        list_items(&container["volumeMounts"]).filter(|mount| mount["name"] != "config").cloned().collect();
     Installation::of(objects).assert_members(3);
 }
 
@@ -334,7 +339,7 @@ fn scaling_to_zero_and_back_keeps_the_members_and_the_data() {
     for replicas in [1, 3] {
         let mut installation = Installation::of(render(replicas, ""));
         let members = |installation: &Installation| (replicas > 1).then(|| installation.kubelet.members());
-        let (load, before) = (installation.load(), members(&installation));
+        let (load, before) = (installation.start_load(), members(&installation));
         installation.recreate(render(replicas, ""));
         assert_eq!(members(&installation), before);
         load.finish(&installation.kubelet.shell);
@@ -344,14 +349,14 @@ fn scaling_to_zero_and_back_keeps_the_members_and_the_data() {
 #[test]
 fn a_backup_is_restored_in_maintenance_mode() {
     let mut installation = Installation::of(render(3, ""));
-    let messages = installation.load().stop(&installation.kubelet.shell);
-    installation.follow(BACK_UP).unwrap();
-    assert!(installation.follow(MOVE_DATA_ASIDE).unwrap_err().contains("failed to get lock"));
+    let messages = installation.start_load().stop(&installation.kubelet.shell);
+    installation.run_example(BACK_UP).unwrap();
+    assert!(installation.run_example(MOVE_DATA_ASIDE).unwrap_err().contains("failed to get lock"));
     // This empties the queue, so only a restore can deliver the messages again.
     messages.expect_delivery(&installation.kubelet.shell);
     installation.recreate(Objects::render("maintenance: true"));
-    installation.follow(MOVE_DATA_ASIDE).unwrap();
-    installation.follow(RESTORE).unwrap();
+    installation.run_example(MOVE_DATA_ASIDE).unwrap();
+    installation.run_example(RESTORE).unwrap();
     installation.recreate(render(3, ""));
     installation.assert_members(3);
     messages.expect_delivery(&installation.kubelet.shell);
@@ -359,9 +364,9 @@ fn a_backup_is_restored_in_maintenance_mode() {
 
 #[test]
 fn a_pod_with_an_assigned_user_serves_clients_and_has_a_temporary_directory() {
-    let installation = Installation::of(Objects::render(&format!("replicas: 1\n{NO_IDS}")));
+    let installation = Installation::of(Objects::render(&format!("replicas: 1\n{VALUES_WITHOUT_USER_IDS}")));
     let shell = &installation.kubelet.shell;
-    installation.load().finish(shell);
+    installation.start_load().finish(shell);
     // The export unpacks the backup in the temporary directory.
     let export =
         shell.run("kubectl-exec nightjar-0 -- sh -c 'nightjar ctl backup - | nightjar store export --backup -'");

@@ -1,15 +1,15 @@
 //! The release workflow and its script. Stand-ins record the commands that would publish something.
 
-use crate::objects::{Objects, helm};
+use crate::objects::{Objects, run_helm};
 use crate::support::copy_directory;
-use crate::tools::{find, run};
+use crate::tools::{find_program, run};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const SETTINGS: [(&str, &str); 5] = [
+const WORKFLOW_VARIABLES: [(&str, &str); 5] = [
     ("IMAGE_REPOSITORY", "registry.example.org/team/nightjar"),
     ("CHART_REPOSITORY", "registry.example.org/team/charts"),
     ("REGISTRY_USERNAME", "team"),
@@ -17,15 +17,15 @@ const SETTINGS: [(&str, &str); 5] = [
     ("GITHUB_REF_NAME", concat!("v", env!("CARGO_PKG_VERSION"))),
 ];
 
-fn step(root: &Path, name: &str) -> Command {
+fn release_step_command(root: &Path, name: &str) -> Command {
     let mut command = Command::new("bash");
-    command.arg(root.join(".github/release.sh")).arg(name).envs(SETTINGS);
+    command.arg(root.join(".github/release.sh")).arg(name).envs(WORKFLOW_VARIABLES);
     command
 }
 
 #[test]
 fn actionlint_accepts_the_workflow() {
-    run(Command::new(find("actionlint")).arg(".github/workflows/release.yml")).unwrap();
+    run(Command::new(find_program("actionlint")).arg(".github/workflows/release.yml")).unwrap();
 }
 
 #[test]
@@ -37,10 +37,10 @@ fn the_workflow_uses_the_rust_version_of_the_workspace() {
 
 #[test]
 fn the_first_job_names_each_missing_or_invalid_setting() {
-    let check = || step(Path::new("."), "check");
+    let check = || release_step_command(Path::new("."), "check");
     run(&mut check()).unwrap();
     let workflow = fs::read_to_string(".github/workflows/release.yml").unwrap();
-    for (name, _) in &SETTINGS[..4] {
+    for (name, _) in &WORKFLOW_VARIABLES[..4] {
         assert!(workflow.contains(&format!(".{name} }}}}")), "the workflow does not pass {name}");
         assert!(run(check().env(name, "")).unwrap_err().contains(&format!("{name} is missing")));
     }
@@ -57,7 +57,7 @@ fn the_first_job_names_each_missing_or_invalid_setting() {
 }
 
 /// A copy of the files that the script reads, with archives and with stand-ins in `bin`.
-fn checkout(digest: &str) -> tempfile::TempDir {
+fn create_checkout(digest: &str) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     for directory in [".github", "deploy/helm"] {
         copy_directory(Path::new(directory), &root.path().join(directory));
@@ -80,7 +80,7 @@ fn checkout(digest: &str) -> tempfile::TempDir {
                 "case $* in build\\ *) cat target/release/nightjar >>log ;; *inspect*) echo '\"{digest}\"' ;; esac"
             ),
         ),
-        ("helm", format!("[ $1 = push ] || exec '{}' \"$@\"", find("helm").display())),
+        ("helm", format!("[ $1 = push ] || exec '{}' \"$@\"", find_program("helm").display())),
         ("gh", String::new()),
     ] {
         let path = root.path().join("bin").join(program);
@@ -93,19 +93,20 @@ fn checkout(digest: &str) -> tempfile::TempDir {
 #[test]
 fn the_published_chart_pins_the_published_image() {
     let digest = format!("sha256:{}", "ab".repeat(32));
-    let root = checkout(&digest);
+    let root = create_checkout(&digest);
     let path = format!("{}/bin:{}", root.path().display(), env::var("PATH").unwrap());
     for name in ["image", "chart", "draft"] {
-        run(step(root.path(), name).env("PATH", &path)).unwrap();
+        run(release_step_command(root.path(), name).env("PATH", &path)).unwrap();
     }
     let read = |file: &str| fs::read_to_string(root.path().join(file)).unwrap();
-    let (log, image, chart) = (read("log"), format!("{}:{VERSION}", SETTINGS[0].1), format!("nightjar-{VERSION}.tgz"));
+    let (log, image, chart) =
+        (read("log"), format!("{}:{VERSION}", WORKFLOW_VARIABLES[0].1), format!("nightjar-{VERSION}.tgz"));
     for expected in [
         format!(
             "--tag {image}-arm64 --build-arg BINARY=target/release/nightjar --build-arg VERSION={VERSION} .\narm64\n"
         ),
         format!(" {image}-amd64 {image}-arm64\n"),
-        format!("helm push target/package/{chart} oci://{}\n", SETTINGS[1].1),
+        format!("helm push target/package/{chart} oci://{}\n", WORKFLOW_VARIABLES[1].1),
         format!("gh release create v{VERSION} --draft"),
     ] {
         assert!(log.contains(&expected), "{expected}\nis not in\n{log}");
@@ -113,6 +114,6 @@ fn the_published_chart_pins_the_published_image() {
     assert_eq!(read("target/package/SHA256SUMS").lines().count(), 3);
     assert!(read("target/notes.md").contains("### ") && !read("target/notes.md").contains("\n## "));
     let package = root.path().join("target/package").join(chart);
-    let objects = Objects::parse(&helm(&["template", "nightjar", package.to_str().unwrap()], "").unwrap());
+    let objects = Objects::parse(&run_helm(&["template", "nightjar", package.to_str().unwrap()], "").unwrap());
     assert_eq!(objects.template("StatefulSet")["spec"]["containers"][0]["image"], format!("{image}@{digest}"));
 }

@@ -14,7 +14,7 @@ pub(crate) fn search_path() -> String {
 
 /// Ends the test if the program is not installed.
 #[track_caller]
-pub(crate) fn find(program: &str) -> PathBuf {
+pub(crate) fn find_program(program: &str) -> PathBuf {
     let found = env::split_paths(&search_path()).map(|directory| directory.join(program)).find(|path| path.is_file());
     found.unwrap_or_else(|| missing(&format!("{program}, see tests/install-tool.sh")))
 }

@@ -1,7 +1,7 @@
 //! Checks the manual's cargo and make commands. A test cannot run them without building or starting itself, so it
 //! checks that each selects an existing target or test.
 
-use crate::commands::{all, arguments};
+use crate::commands::{all_commands, arguments};
 use crate::support::need;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -91,7 +91,7 @@ fn missing_target(words: &[&str]) -> Option<String> {
 }
 
 #[track_caller]
-fn assert_selects(command: &str, place: &str) {
+fn assert_target_exists(command: &str, place: &str) {
     if let Some(what) = arguments(command, "cargo").and_then(|words| missing_target(&words)) {
         panic!("{place}: `{command}` lacks {what}");
     }
@@ -99,7 +99,7 @@ fn assert_selects(command: &str, place: &str) {
 
 /// Runs a command without the environment variables that cargo and make set for this test, and returns its output.
 #[track_caller]
-fn output(program: &str, arguments: &[&str]) -> String {
+fn run_with_clean_environment(program: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(program);
     let output = command.args(arguments).env_clear().env("PATH", env::var_os("PATH").unwrap()).output().unwrap();
     assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -118,29 +118,31 @@ fn a_command_that_would_run_no_test_is_noticed() {
 
 #[test]
 fn each_cargo_command_selects_an_existing_target() {
-    let mut commands = all();
+    let mut commands = all_commands();
     commands.retain(|command, _| arguments(command, "cargo").is_some());
     assert!(commands.len() > 20, "{commands:?}");
-    commands.iter().for_each(|(command, page)| assert_selects(command, page));
+    commands.iter().for_each(|(command, page)| assert_target_exists(command, page));
 }
 
 #[test]
 fn each_make_command_has_a_recipe() {
     need("make", Command::new("make").arg("--version").output().is_ok());
     let mut seen = 0;
-    for (command, page) in all().into_iter().filter(|(command, _)| arguments(command, "make").is_some()) {
-        let recipe = output("sh", &["-c", &command.replacen("make", "make --dry-run --silent", 1)]);
+    for (command, page) in all_commands().into_iter().filter(|(command, _)| arguments(command, "make").is_some()) {
+        let recipe = run_with_clean_environment("sh", &["-c", &command.replacen("make", "make --dry-run --silent", 1)]);
         assert!(!recipe.is_empty(), "{page}: `{command}` does nothing");
         for line in recipe.lines() {
-            assert_selects(line, &page);
+            assert_target_exists(line, &page);
             let script = line.split(' ').find(|word| word.ends_with(".sh"));
             assert!(script.is_none_or(|script| Path::new(script).exists()), "{page}: `{command}` runs {line}");
             if let Some(parts) = arguments(line, "tests/long.sh") {
                 // Make the script print its cargo commands instead of running them, and skip building old releases.
-                let script_output =
-                    output("env", &[&["CARGO=echo", "NIGHTJAR_OLD_BIN=.", "tests/long.sh"], &*parts].concat());
+                let script_output = run_with_clean_environment(
+                    "env",
+                    &[&["CARGO=echo", "NIGHTJAR_OLD_BIN=.", "tests/long.sh"], &*parts].concat(),
+                );
                 let runs = script_output.lines().filter(|line| !line.starts_with("---"));
-                runs.for_each(|run| assert_selects(&format!("cargo {run}"), "tests/long.sh"));
+                runs.for_each(|run| assert_target_exists(&format!("cargo {run}"), "tests/long.sh"));
             }
         }
         seen += 1;
@@ -150,10 +152,10 @@ fn each_make_command_has_a_recipe() {
 
 #[test]
 fn environment_variables_in_build_commands_are_used_by_the_code() {
-    let read = output("grep", &["-rhoE", "--include=*.rs", "\"NIGHTJAR_[A-Z_]+\"", "src", "tests"]);
+    let read = run_with_clean_environment("grep", &["-rhoE", "--include=*.rs", "\"NIGHTJAR_[A-Z_]+\"", "src", "tests"]);
     let read: BTreeSet<&str> = read.lines().map(|name| name.trim_matches('"')).collect();
     let mut seen = 0;
-    for (command, page) in all() {
+    for (command, page) in all_commands() {
         if ["cargo", "make"].iter().any(|program| arguments(&command, program).is_some()) {
             let names = command.split(' ').filter_map(|word| Some(word.split_once('=')?.0));
             // A name with two consecutive underscores is a broker setting.

@@ -3,6 +3,6 @@
 use crate::reader::Reader;
 
 pub(crate) fn first_event(reader: &Reader) {
-    reader.enter("nightjar serve --set mqtt.client_events=all");
-    reader.follow("console $ mosquitto_sub");
+    reader.run_command("nightjar serve --set mqtt.client_events=all");
+    reader.run_block("console $ mosquitto_sub");
 }

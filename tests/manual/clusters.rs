@@ -2,12 +2,12 @@
 
 use crate::reader::Reader;
 use crate::sandbox::Job;
-use crate::sinks::RECEIVER;
+use crate::sinks::WEBHOOK_RECEIVER_COMMAND;
 use crate::support::{ms, need, secs, wait_until};
 use serde_json::Value;
 
 /// Starts a node at the address of its host `nodeN`, with its data in `dataN`.
-fn start(reader: &Reader, number: usize, config: &str) -> Job {
+fn start_node(reader: &Reader, number: usize, config: &str) -> Job {
     reader.shell.write(&format!("node{number}.toml"), &config.replace("0.0.0.0", &format!("127.0.0.1{number}")));
     reader
         .shell
@@ -16,8 +16,8 @@ fn start(reader: &Reader, number: usize, config: &str) -> Job {
 
 /// Points `nightjar ctl` at this node.
 fn select_node(reader: &Reader, number: usize) {
-    reader.enter(&format!("ln -sfn data{number} nightjar-data"));
-    reader.shell.until("nightjar ctl cluster status");
+    reader.run_command(&format!("ln -sfn data{number} nightjar-data"));
+    reader.shell.retry_until_success("nightjar ctl cluster status");
 }
 
 /// Waits until these are the cluster's nodes, and all of them vote.
@@ -46,40 +46,40 @@ pub(crate) fn cluster(reader: &Reader) {
     let config = |number: usize, nodes: &str| {
         first.replace(listed, "NODES").replace("node1", &format!("node{number}")).replace("NODES", nodes)
     };
-    reader.follow("sh nightjar cert dev");
+    reader.run_block("sh nightjar cert dev");
     need("openssl", reader.shell.start("command -v openssl").wait() == 0);
-    reader.follow("sh (umask");
-    reader.enter("cp cluster-secret /etc/nightjar");
+    reader.run_block("sh (umask");
+    reader.run_command("cp cluster-secret /etc/nightjar");
 
-    let [one, two, three] = [1, 2, 3].map(|number| start(reader, number, &config(number, listed)));
+    let [one, two, three] = [1, 2, 3].map(|number| start_node(reader, number, &config(number, listed)));
     select_node(reader, 1);
     wait_for_voters(reader, ["node1", "node2", "node3"]);
-    reader.follow("sh nightjar ctl cluster status")[0].prints("node3");
-    reader.enter("mosquitto_pub -h node2 -q 1 -r -t kept -m hello");
-    reader.follow("sh nightjar ctl cluster replicas");
+    reader.run_block("sh nightjar ctl cluster status")[0].expect_output("node3");
+    reader.run_command("mosquitto_pub -h node2 -q 1 -r -t kept -m hello");
+    reader.run_block("sh nightjar ctl cluster replicas");
 
     reader.shell.stop(&three);
-    reader.enter("rm -r data3");
-    reader.follow("sh nightjar ctl cluster replace node3\n");
-    let three = start(reader, 3, &config(3, listed));
-    reader.shell.until("nightjar health --data data3");
+    reader.run_command("rm -r data3");
+    reader.run_block("sh nightjar ctl cluster replace node3\n");
+    let three = start_node(reader, 3, &config(3, listed));
+    reader.shell.retry_until_success("nightjar health --data data3");
     wait_for_voters(reader, ["node1", "node2", "node3"]);
 
     reader.shell.stop(&three);
-    let four = start(reader, 4, &config(4, &listed.replace(']', ", \"node4:7883\"]")));
-    reader.shell.until("nightjar health --data data4");
-    reader.follow("sh nightjar ctl cluster replace node3 node4");
+    let four = start_node(reader, 4, &config(4, &listed.replace(']', ", \"node4:7883\"]")));
+    reader.shell.retry_until_success("nightjar health --data data4");
+    reader.run_block("sh nightjar ctl cluster replace node3 node4");
     wait_for_voters(reader, ["node1", "node2", "node4"]);
 
     [one, two, four].iter().for_each(|node| reader.shell.stop(node));
     recover(reader);
-    let one = start(reader, 1, &config(1, listed));
-    reader.shell.until("mosquitto_sub -h node1 -t kept -C 1 -W 5 | grep hello");
+    let one = start_node(reader, 1, &config(1, listed));
+    reader.shell.retry_until_success("mosquitto_sub -h node1 -t kept -C 1 -W 5 | grep hello");
     reader.shell.stop(&one);
 
-    reader.enter("rm -r data?");
-    from_the_environment(reader);
-    let _nodes = [1, 2, 3].map(|number| start(reader, number, &config(number, "")));
+    reader.run_command("rm -r data?");
+    start_cluster_from_environment(reader);
+    let _nodes = [1, 2, 3].map(|number| start_node(reader, number, &config(number, "")));
     let by_command = reader.take("sh nightjar ctl cluster form").steps();
     for (number, step) in [(1, &by_command[0]), (2, &by_command[1]), (3, &by_command[1])] {
         select_node(reader, number);
@@ -87,12 +87,12 @@ pub(crate) fn cluster(reader: &Reader) {
     }
     select_node(reader, 1);
     wait_for_voters(reader, ["node1", "node2", "node3"]);
-    reader.follow("sh nightjar ctl cluster drain");
+    reader.run_block("sh nightjar ctl cluster drain");
 }
 
-fn from_the_environment(reader: &Reader) {
+fn start_cluster_from_environment(reader: &Reader) {
     let example = reader.take("sh export NIGHTJAR_").text.replace("nightjar serve", "exec nightjar serve");
-    reader.enter(
+    reader.run_command(
         "for name in CLUSTER_SECRET ADMIN_TOKEN MQTT_PASSWORD; do echo $name=$(openssl rand -hex 32); done > values",
     );
     let nodes = [1, 2, 3].map(|number| {
@@ -103,18 +103,24 @@ fn from_the_environment(reader: &Reader) {
         reader.shell.start(&format!(". ./values\n{own}"))
     });
     let ctl = "NIGHTJAR_ADMIN_TOKEN=$ADMIN_TOKEN nightjar ctl --url http://127.0.0.12:9883";
-    reader.shell.until("nightjar health --data data2");
-    reader.shell.until(&format!(". ./values; {ctl} role allow admin publish kept"));
-    reader.shell.until(". ./values; mosquitto_pub -h node1 -u admin -P $MQTT_PASSWORD -q 1 -r -t kept -m hello");
-    reader.shell.until(". ./values; mosquitto_sub -h node3 -u admin -P $MQTT_PASSWORD -t kept -C 1 -W 5 | grep hello");
+    reader.shell.retry_until_success("nightjar health --data data2");
+    reader.shell.retry_until_success(&format!(". ./values; {ctl} role allow admin publish kept"));
+    reader
+        .shell
+        .retry_until_success(". ./values; mosquitto_pub -h node1 -u admin -P $MQTT_PASSWORD -q 1 -r -t kept -m hello");
+    reader.shell.retry_until_success(
+        ". ./values; mosquitto_sub -h node3 -u admin -P $MQTT_PASSWORD -t kept -C 1 -W 5 | grep hello",
+    );
     nodes.iter().for_each(|node| reader.shell.stop(node));
-    reader.enter("rm -r data?");
+    reader.run_command("rm -r data?");
 }
 
 /// Follows the recovery procedure: restores the first node's data from `damaged`, and makes it a single-node cluster.
 fn recover(reader: &Reader) {
-    reader.enter("mv data1 /var/lib/nightjar/damaged && cd /var/lib/nightjar && mkdir sled && touch cluster journal-1");
-    reader.enter(&reader.take("sh cd /var/lib/nightjar").text);
+    reader.run_command(
+        "mv data1 /var/lib/nightjar/damaged && cd /var/lib/nightjar && mkdir sled && touch cluster journal-1",
+    );
+    reader.run_command(&reader.take("sh cd /var/lib/nightjar").text);
 
     let compare = &reader.take("console $ nightjar store recover").steps()[0];
     let without_numbers = |table: &str| -> Vec<String> {
@@ -124,8 +130,8 @@ fn recover(reader: &Reader) {
     printed.expect(&compare.output, |output| without_numbers(output).starts_with(&without_numbers(&compare.output)));
     printed.wait();
 
-    reader.follow("sh nightjar store recover");
-    reader.enter("mv /var/lib/nightjar data1");
+    reader.run_block("sh nightjar store recover");
+    reader.run_command("mv /var/lib/nightjar data1");
 }
 
 pub(crate) fn alerts(reader: &Reader) {
@@ -136,22 +142,24 @@ pub(crate) fn alerts(reader: &Reader) {
              name = 'n{number}'\nlisten = '0.0.0.0:7883'\nadvertise = 'node{number}:7883'\ninsecure = true\n\
              nodes = ['node1:7883', 'node2:7883', 'node3:7883']\n"
         );
-        start(reader, number, &config)
+        start_node(reader, number, &config)
     });
     select_node(reader, 1);
     wait_for_voters(reader, ["n1", "n2", "n3"]);
-    reader.enter("mosquitto_pub -h node1 -i press-1 -q 1 -t hall/temp -m 21 --repeat 71");
+    reader.run_command("mosquitto_pub -h node1 -i press-1 -q 1 -t hall/temp -m 21 --repeat 71");
     reader.shell.stop(&third);
 
-    reader.shell.until("nightjar ctl status | grep '3 alerts'");
-    reader.follow("console $ nightjar ctl status");
+    reader.shell.retry_until_success("nightjar ctl status | grep '3 alerts'");
+    reader.run_block("console $ nightjar ctl status");
 
-    let receiver = reader.shell.start(RECEIVER);
-    reader.shell.until("curl -s http://127.0.0.1:8080");
+    let receiver = reader.shell.start(WEBHOOK_RECEIVER_COMMAND);
+    reader.shell.retry_until_success("curl -s http://127.0.0.1:8080");
     for step in reader.take("sh nightjar ctl alerts webhook").steps() {
         let hosts = ["https://hooks.slack.com", "https://ntfy.sh"];
-        reader.enter(&hosts.iter().fold(step.command, |command, host| command.replace(host, "http://127.0.0.1:8080")));
+        reader.run_command(
+            &hosts.iter().fold(step.command, |command, host| command.replace(host, "http://127.0.0.1:8080")),
+        );
     }
-    receiver.prints(r#""text":"Nightjar: warning test began\nThis is a test of the webhook chat."#);
-    receiver.prints("\nThis is a test of the webhook phone.");
+    receiver.expect_output(r#""text":"Nightjar: warning test began\nThis is a test of the webhook chat."#);
+    receiver.expect_output("\nThis is a test of the webhook phone.");
 }

@@ -9,17 +9,17 @@ use std::path::Path;
 use std::process::Command;
 
 /// The commands of a page's examples.
-fn in_examples(page: &str) -> Vec<String> {
+fn example_commands(page: &str) -> Vec<String> {
     pages::blocks(page).iter().flat_map(pages::Block::steps).map(|step| step.command).collect()
 }
 
 /// Every example command and inline code span in the manual, mapped to a page that contains it.
-pub(crate) fn all() -> BTreeMap<String, String> {
+pub(crate) fn all_commands() -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     for page in pages::all() {
         let text = fs::read_to_string(&page).unwrap();
         let quoted = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2)).map(String::from);
-        all.extend(quoted.chain(in_examples(&page)).map(|command| (command, page.clone())));
+        all.extend(quoted.chain(example_commands(&page)).map(|command| (command, page.clone())));
     }
     all
 }
@@ -44,7 +44,7 @@ fn arguments_of_nightjar(command: &str) -> Option<Vec<&str>> {
 #[test]
 fn documented_nightjar_commands_exist() {
     let mut seen = BTreeSet::new();
-    for (command, page) in all() {
+    for (command, page) in all_commands() {
         let Some(words) = arguments_of_nightjar(&command) else { continue };
         // Stop at shell syntax and at quoted words. `tests/config/examples.rs` checks commands with quoted words.
         let is_plain = |word: &&str| !word.starts_with(['&', '|', '<', '>', '\'', '…']);
@@ -63,7 +63,7 @@ fn documented_nightjar_commands_exist() {
 #[test]
 fn documented_repository_paths_exist() {
     let mut seen = 0;
-    for (command, page) in all() {
+    for (command, page) in all_commands() {
         let is_ours = |word: &&str| ["deploy/", "tests/", "docs/"].iter().any(|directory| word.starts_with(directory));
         // These files belong to the operator of a Compose deployment.
         let is_local = |word: &&str| word.ends_with(".local.toml") || word.split('/').any(|part| part == "secrets");
@@ -107,7 +107,7 @@ fn no_command_is_on_two_pages() {
     let mut first_on = BTreeMap::new();
     // The README repeats the command that starts a cluster.
     for page in pages::all().into_iter().filter(|page| page != "README.md") {
-        for command in in_examples(&page).into_iter().filter(|command| command.split(' ').count() >= MIN_WORDS) {
+        for command in example_commands(&page).into_iter().filter(|command| command.split(' ').count() >= MIN_WORDS) {
             assert_eq!(*first_on.entry(command.clone()).or_insert(page.clone()), page, "{command}");
         }
     }

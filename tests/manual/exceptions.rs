@@ -5,7 +5,7 @@ use std::fs;
 
 /// How an example is tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Tested {
+pub(crate) enum TestMethod {
     /// The walkthrough of its page runs the example, loads it, or compares it with the program's output.
     ByWalkthrough,
     /// A configuration file, which `tests/config/examples.rs` validates with `nightjar check-config`.
@@ -20,7 +20,7 @@ pub(crate) enum Tested {
     Diagram,
 }
 
-use Tested::{Diagram, Elsewhere, Untested};
+use TestMethod::{Diagram, Elsewhere, Untested};
 
 const API: &str = "tests/interop/api.rs";
 /// Part of `make test-containers`.
@@ -31,7 +31,7 @@ const PACKAGE: &str = "tests/package/manual.py";
 
 /// Each entry has a page, the prefix of its code blocks, how those are tested, and the test file or the reason why
 /// there is none.
-const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
+const EXCEPTIONS: &[(&str, &str, TestMethod, &str)] = &[
     ("docs/api.md", "console ", Elsewhere, API),
     ("docs/backup-and-upgrade.md", "sh nightjar serve --data first", Elsewhere, "tests/backup/manual.rs"),
     ("docs/backup-and-upgrade.md", "ini [Service]", Elsewhere, PACKAGE),
@@ -80,19 +80,19 @@ const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
 ];
 
 /// Whether a command builds something or starts other tests.
-fn is_build(command: &str) -> bool {
+fn is_build_command(command: &str) -> bool {
     matches!(command.split(' ').find(|word| !word.contains('=')), Some("cargo" | "make"))
 }
 
-pub(crate) fn tested(block: &Block) -> Tested {
+pub(crate) fn how_tested(block: &Block) -> TestMethod {
     let exception = EXCEPTIONS.iter().find(|(page, beginning, ..)| block.page == *page && block.begins(beginning));
     match exception {
         Some(&(_, _, how, _)) => how,
-        None if block.language == "toml" => Tested::ByCheckConfig,
-        None if block.language == "sh" && block.steps().iter().all(|step| is_build(&step.command)) => {
-            Tested::BySelection
+        None if block.language == "toml" => TestMethod::ByCheckConfig,
+        None if block.language == "sh" && block.steps().iter().all(|step| is_build_command(&step.command)) => {
+            TestMethod::BySelection
         }
-        None => Tested::ByWalkthrough,
+        None => TestMethod::ByWalkthrough,
     }
 }
 

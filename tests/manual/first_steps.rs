@@ -4,11 +4,11 @@ use crate::pages;
 use crate::reader::Reader;
 
 pub(crate) fn readme(reader: &Reader) {
-    let broker = reader.enter("nightjar serve");
-    reader.follow("sh mosquitto_sub")[0].prints("hello/world first message");
+    let broker = reader.run_command("nightjar serve");
+    reader.run_block("sh mosquitto_sub")[0].expect_output("hello/world first message");
     reader.shell.stop(&broker);
 
-    reader.enter("mkdir -p target/quick && ln -s \"$(command -v nightjar)\" target/quick/");
+    reader.run_command("mkdir -p target/quick && ln -s \"$(command -v nightjar)\" target/quick/");
     // The commands share a variable, so they run in one shell. `wait` reports the kill as a failure.
     let output = reader.shell.run(&format!("set +e\n{}", reader.take("sh target/quick").text));
     assert!(output.contains("still here"), "{output}");
@@ -19,20 +19,20 @@ pub(crate) fn readme(reader: &Reader) {
 }
 
 pub(crate) fn tutorial(reader: &Reader) {
-    let broker = reader.follow("sh nightjar serve").remove(0);
-    reader.follow("console $ mosquitto_pub");
+    let broker = reader.run_block("sh nightjar serve").remove(0);
+    reader.run_block("console $ mosquitto_pub");
 
-    reader.follow("sh nightjar passwd");
+    reader.run_block("sh nightjar passwd");
     let config = reader.take("toml [auth]").text;
     reader.shell.write("nightjar.toml", &config);
     reader.shell.stop(&broker);
-    reader.follow("sh nightjar serve -c");
-    reader.follow("console $ mosquitto_sub");
-    reader.shell.start("mosquitto_pub -p 8883 --cafile tls/ca.crt -t anonymous -n").prints("Refused");
+    reader.run_block("sh nightjar serve -c");
+    reader.run_block("console $ mosquitto_sub");
+    reader.shell.start("mosquitto_pub -p 8883 --cafile tls/ca.crt -t anonymous -n").expect_output("Refused");
 
     reader.shell.write("rules", &reader.take("text allow").text);
     reader.shell.write("nightjar.toml", &(config + &reader.take("toml [access]").text));
-    reader.follow("console $ nightjar ctl reload");
-    reader.enter("nightjar ctl retained show sensors/kitchen").prints("22.0");
-    reader.follow("sh nightjar ctl status")[1].prints("rule");
+    reader.run_block("console $ nightjar ctl reload");
+    reader.run_command("nightjar ctl retained show sensors/kitchen").expect_output("22.0");
+    reader.run_block("sh nightjar ctl status")[1].expect_output("rule");
 }

@@ -3,10 +3,10 @@
 /// Generates every sentence of a grammar, and replaces its placeholders with `words`.
 pub(crate) fn sentences(grammar: &str, words: &[(&str, &str)]) -> Vec<String> {
     let fill = |sentence: String| words.iter().fold(sentence, |sentence, (name, word)| sentence.replace(name, word));
-    forms(grammar.trim()).into_iter().map(fill).collect()
+    expand_choices(grammar.trim()).into_iter().map(fill).collect()
 }
 
-fn forms(grammar: &str) -> Vec<String> {
+fn expand_choices(grammar: &str) -> Vec<String> {
     let choices: Vec<String> = if let Some((front, rest)) = grammar.rsplit_once('[') {
         let (optional, back) = rest.split_once(']').unwrap();
         vec![format!("{front}{optional}{back}"), format!("{}{back}", front.trim_end())]
@@ -17,7 +17,7 @@ fn forms(grammar: &str) -> Vec<String> {
     } else {
         return vec![grammar.to_owned()];
     };
-    let mut forms: Vec<String> = choices.iter().flat_map(|choice| forms(choice)).collect();
+    let mut forms: Vec<String> = choices.iter().flat_map(|choice| expand_choices(choice)).collect();
     forms.sort();
     forms.dedup();
     forms

@@ -21,7 +21,7 @@ mod security;
 mod sinks;
 mod streams;
 
-use exceptions::{Tested, tested};
+use exceptions::{TestMethod, how_tested};
 use nightjar_test_support as support;
 use reader::Reader;
 use std::collections::BTreeMap;
@@ -74,11 +74,11 @@ walkthroughs! {
 /// With `--nocapture`, this prints the number of examples for each test method.
 #[test]
 fn each_example_has_a_walkthrough_or_an_exception() {
-    let mut counts: BTreeMap<Tested, usize> = BTreeMap::new();
+    let mut counts: BTreeMap<TestMethod, usize> = BTreeMap::new();
     for block in pages::all().iter().flat_map(|page| pages::blocks(page)) {
-        let how = tested(&block);
+        let how = how_tested(&block);
         assert!(
-            how != Tested::ByWalkthrough || PAGES_WITH_WALKTHROUGH.contains(&&*block.page),
+            how != TestMethod::ByWalkthrough || PAGES_WITH_WALKTHROUGH.contains(&&*block.page),
             "{block} needs a walkthrough or an exception"
         );
         *counts.entry(how).or_default() += 1;

@@ -7,86 +7,89 @@ use std::process::Command;
 use yaml_rust2::YamlLoader;
 
 pub(crate) fn api(reader: &Reader) {
-    reader.follow("sh nightjar serve");
-    reader.enter("nightjar ctl sessions show lamp");
+    reader.run_block("sh nightjar serve");
+    reader.run_command("nightjar ctl sessions show lamp");
 }
 
 pub(crate) fn backup(reader: &Reader) {
-    let old = reader.enter("nightjar serve --data old");
-    reader.enter("mosquitto_sub -i gateway-01 -c -q 1 -t orders -E").succeeds();
-    reader.enter("mosquitto_pub -q 1 -t orders -m chairs && mosquitto_pub -q 1 -r -t sensors/1 -m 21.5");
-    reader.enter("nightjar ctl --data old backup nightjar.backup");
+    let old = reader.run_command("nightjar serve --data old");
+    reader.run_command("mosquitto_sub -i gateway-01 -c -q 1 -t orders -E").succeeds();
+    reader.run_command("mosquitto_pub -q 1 -t orders -m chairs && mosquitto_pub -q 1 -r -t sensors/1 -m 21.5");
+    reader.run_command("nightjar ctl --data old backup nightjar.backup");
     reader.shell.stop(&old);
 
     let serve = "nightjar serve --data /var/lib/nightjar";
-    let mut service = reader.enter(serve);
+    let mut service = reader.run_command(serve);
     for step in reader.take("sh sudo systemctl stop").steps() {
         match &*step.command {
             "sudo systemctl stop nightjar" => reader.shell.stop(&service),
-            "sudo systemctl start nightjar" => service = reader.enter(serve),
-            command => drop(reader.enter(command)),
+            "sudo systemctl start nightjar" => service = reader.run_command(serve),
+            command => drop(reader.run_command(command)),
         }
     }
-    reader.enter("nightjar ctl --data /var/lib/nightjar retained show sensors/1").prints("21.5");
+    reader.run_command("nightjar ctl --data /var/lib/nightjar retained show sensors/1").expect_output("21.5");
     reader.shell.stop(&service);
 
-    reader.enter("nightjar serve");
-    reader.follow("sh nightjar store export");
-    reader.enter("nightjar ctl retained show sensors/1").prints("21.5");
-    reader.enter("nightjar store export --data new").prints("chairs");
+    reader.run_command("nightjar serve");
+    reader.run_block("sh nightjar store export");
+    reader.run_command("nightjar ctl retained show sensors/1").expect_output("21.5");
+    reader.run_command("nightjar store export --data new").expect_output("chairs");
 }
 
 pub(crate) fn backup_format(reader: &Reader) {
     let lines = reader.take("json").text;
     reader.shell.write("lines.jsonl", &lines);
-    reader.enter("nightjar store import lines.jsonl --data new");
-    let export = reader.enter("nightjar store export --data new");
+    reader.run_command("nightjar store import lines.jsonl --data new");
+    let export = reader.run_command("nightjar store export --data new");
     // The first line has the time of the export.
-    lines.lines().skip(1).for_each(|line| export.prints(line));
+    lines.lines().skip(1).for_each(|line| export.expect_output(line));
 }
 
 pub(crate) fn configuration(reader: &Reader) {
     reader.shell.write("/etc/nightjar/nightjar.toml", &reader.take("toml include").text);
-    reader.enter("cd /etc/nightjar && mkdir conf.d && touch passwords && echo a-token-of-some-length > admin-token");
-    reader.follow("sh nightjar check-config")[1].prints("0.0.0.0:1883");
+    reader.run_command(
+        "cd /etc/nightjar && mkdir conf.d && touch passwords && echo a-token-of-some-length > admin-token",
+    );
+    reader.run_block("sh nightjar check-config")[1].expect_output("0.0.0.0:1883");
 }
 
 pub(crate) fn ctl(reader: &Reader) {
     // Make all three data directories of the examples refer to the same broker.
-    reader.enter("ln -s /var/lib/nightjar nightjar-data && ln -s /var/lib/nightjar /srv/nightjar");
-    reader.enter("nightjar serve --data /var/lib/nightjar");
-    reader.follow("sh nightjar ctl status");
+    reader.run_command("ln -s /var/lib/nightjar nightjar-data && ln -s /var/lib/nightjar /srv/nightjar");
+    reader.run_command("nightjar serve --data /var/lib/nightjar");
+    reader.run_block("sh nightjar ctl status");
 }
 
 pub(crate) fn dashboard(reader: &Reader) {
-    reader.enter("nightjar serve");
-    let token = reader.follow("sh cat")[0].output();
-    reader.enter(&format!("curl -f -H 'Authorization: Bearer {}' http://127.0.0.1:9883/api/v1/log", token.trim()));
+    reader.run_command("nightjar serve");
+    let token = reader.run_block("sh cat")[0].output();
+    reader
+        .run_command(&format!("curl -f -H 'Authorization: Bearer {}' http://127.0.0.1:9883/api/v1/log", token.trim()));
 }
 
 pub(crate) fn stand_in_for_the_dashboard(reader: &Reader) {
     need("Node.js", Command::new("node").arg("--version").output().is_ok());
     let (top, command) = (env::current_dir().unwrap(), reader.take("sh node tests/page/fake").text);
     let stand_in = reader.shell.start(&format!("cd '{}'; {command}", top.display()));
-    stand_in.prints("http://127.0.0.1:8000, token \"fake\"");
-    reader.enter("curl -f http://127.0.0.1:8000/").prints("<title>Nightjar</title>");
+    stand_in.expect_output("http://127.0.0.1:8000, token \"fake\"");
+    reader.run_command("curl -f http://127.0.0.1:8000/").expect_output("<title>Nightjar</title>");
 }
 
 pub(crate) fn install(reader: &Reader) {
     reader.shell.write("nightjar.toml", &reader.take("toml [node]").text);
-    reader.enter("nightjar passwd add /etc/nightjar/passwords ann");
-    reader.enter("nightjar serve --config nightjar.toml");
-    reader.follow("console $ nightjar health");
-    reader.follow("console $ nightjar completions");
-    reader.enter("source /etc/bash_completion.d/nightjar && complete -p nightjar && test -s man/nightjar.1");
+    reader.run_command("nightjar passwd add /etc/nightjar/passwords ann");
+    reader.run_command("nightjar serve --config nightjar.toml");
+    reader.run_block("console $ nightjar health");
+    reader.run_block("console $ nightjar completions");
+    reader.run_command("source /etc/bash_completion.d/nightjar && complete -p nightjar && test -s man/nightjar.1");
 }
 
 pub(crate) fn metrics(reader: &Reader) {
-    reader.enter("nightjar serve");
-    reader.follow(" curl")[0].prints("nightjar_ready 1");
+    reader.run_command("nightjar serve");
+    reader.run_block(" curl")[0].expect_output("nightjar_ready 1");
     let config = YamlLoader::load_from_str(&reader.take("yaml").text).unwrap();
     let target = config[0]["scrape_configs"][0]["static_configs"][0]["targets"][0].as_str().unwrap();
-    reader.enter(&format!("curl -f http://{target}/metrics"));
+    reader.run_command(&format!("curl -f http://{target}/metrics"));
 }
 
 pub(crate) fn import_report(reader: &Reader) {
@@ -94,45 +97,45 @@ pub(crate) fn import_report(reader: &Reader) {
     let config = "\n\nlistener 8883 0.0.0.0\ncertfile tls/server.crt\nkeyfile tls/server.key\nallow_anonymous true\n\n\n\
                   max_queued_bytes 1048576\n\n\npid_file mosquitto.pid\n";
     reader.shell.write("/etc/mosquitto/mosquitto.conf", config);
-    reader.enter("nightjar cert dev tls");
-    let import = reader.enter("nightjar import mosquitto --conf /etc/mosquitto/mosquitto.conf --dry-run");
-    reader.take("text /etc/mosquitto").text.lines().for_each(|line| import.prints(line));
+    reader.run_command("nightjar cert dev tls");
+    let import = reader.run_command("nightjar import mosquitto --conf /etc/mosquitto/mosquitto.conf --dry-run");
+    reader.take("text /etc/mosquitto").text.lines().for_each(|line| import.expect_output(line));
 }
 
 pub(crate) fn queues(reader: &Reader) {
-    reader.enter("nightjar serve");
-    reader.enter("mosquitto_sub -c -i ID -q 1 -t news -E").succeeds();
-    reader.follow("sh nightjar ctl sessions")[0].prints("news");
-    reader.enter("mosquitto_pub -q 1 -t news -m today");
-    let browsed = reader.follow("sh nightjar ctl queue");
-    browsed[0].prints("today");
-    browsed[1].prints(r#""payload_base64":"dG9kYXk=""#);
+    reader.run_command("nightjar serve");
+    reader.run_command("mosquitto_sub -c -i ID -q 1 -t news -E").succeeds();
+    reader.run_block("sh nightjar ctl sessions")[0].expect_output("news");
+    reader.run_command("mosquitto_pub -q 1 -t news -m today");
+    let browsed = reader.run_block("sh nightjar ctl queue");
+    browsed[0].expect_output("today");
+    browsed[1].expect_output(r#""payload_base64":"dG9kYXk=""#);
 }
 
 pub(crate) fn delayed_messages(reader: &Reader) {
-    reader.enter("nightjar serve --set mqtt.delayed_publish=true");
+    reader.run_command("nightjar serve --set mqtt.delayed_publish=true");
     for topic in ["lamp/off", "lamp/on"] {
-        reader.enter(&format!("mosquitto_pub -q 1 -t '$delayed/600/{topic}' -m now"));
+        reader.run_command(&format!("mosquitto_pub -q 1 -t '$delayed/600/{topic}' -m now"));
     }
     let steps = reader.take("sh nightjar ctl delayed").steps();
     let [list, cancel, cancel_all] = &steps[..] else { panic!("expected three commands") };
-    reader.step(list).prints("lamp/off");
-    reader.enter(&cancel.command.replace("ID", "$(nightjar ctl delayed | grep lamp/off | cut -d' ' -f1)"));
-    reader.step(cancel_all).prints("1 cancelled");
+    reader.step(list).expect_output("lamp/off");
+    reader.run_command(&cancel.command.replace("ID", "$(nightjar ctl delayed | grep lamp/off | cut -d' ' -f1)"));
+    reader.step(cancel_all).expect_output("1 cancelled");
 }
 
 pub(crate) fn sys_topics(reader: &Reader) {
-    reader.enter("nightjar serve --set sys.presence=true");
-    reader.follow("sh mosquitto_sub")[0].prints("$SYS/broker/version");
-    reader.enter("mosquitto_sub -i press-1 -t commands");
-    reader.follow("console $ mosquitto_sub");
+    reader.run_command("nightjar serve --set sys.presence=true");
+    reader.run_block("sh mosquitto_sub")[0].expect_output("$SYS/broker/version");
+    reader.run_command("mosquitto_sub -i press-1 -t commands");
+    reader.run_block("console $ mosquitto_sub");
 }
 
 pub(crate) fn troubleshooting(reader: &Reader) {
-    reader.enter("nightjar serve");
-    reader.enter("mosquitto_sub -i CLIENT -t TOPIC");
-    reader.enter("mosquitto_sub -i NAME -t other");
+    reader.run_command("nightjar serve");
+    reader.run_command("mosquitto_sub -i CLIENT -t TOPIC");
+    reader.run_command("mosquitto_sub -i NAME -t other");
     for step in reader.take("sh nightjar ctl status").steps() {
-        reader.enter(&step.command.replace("--for 30s", "--for 1s"));
+        reader.run_command(&step.command.replace("--for 30s", "--for 1s"));
     }
 }

@@ -1,6 +1,6 @@
 //! Simulates a reader who types the examples of one page into a sandbox.
 
-use crate::exceptions::{Tested, tested};
+use crate::exceptions::{TestMethod, how_tested};
 use crate::pages::{self, Block, Step};
 use crate::sandbox::{Job, Sandbox};
 use std::cell::RefCell;
@@ -31,14 +31,14 @@ impl Reader {
 
     /// Removes the next code block that begins with this text, and runs each of its commands.
     #[track_caller]
-    pub(crate) fn follow(&self, beginning: &str) -> Vec<Job> {
+    pub(crate) fn run_block(&self, beginning: &str) -> Vec<Job> {
         self.take(beginning).steps().iter().map(|step| self.step(step)).collect()
     }
 
     /// Runs one step. If the block shows its output, this checks the output instead of the exit code.
     pub(crate) fn step(&self, step: &Step) -> Job {
         if step.output.is_empty() {
-            return self.enter(&step.command);
+            return self.run_command(&step.command);
         }
         let job = self.start(&step.command);
         job.expect(&step.output, |output| matches_pattern(step.output.trim_end(), without_trace(output).trim_end()));
@@ -47,15 +47,15 @@ impl Reader {
 
     /// Runs a command and waits until it succeeds or, for a long-running command, until it is ready.
     #[track_caller]
-    pub(crate) fn enter(&self, command: &str) -> Job {
+    pub(crate) fn run_command(&self, command: &str) -> Job {
         let job = self.start(command);
         if command.starts_with("nightjar serve") {
-            job.prints("listening name=");
+            job.expect_output("listening name=");
             if !command.contains("admin.address=off") {
-                job.prints("the admin API is listening");
+                job.expect_output("the admin API is listening");
             }
         } else if command.starts_with("mosquitto_sub") {
-            job.prints("Subscribed (mid");
+            job.expect_output("Subscribed (mid");
         } else {
             job.succeeds();
         }
@@ -76,7 +76,7 @@ impl Reader {
 
     pub(crate) fn assert_all_blocks_used(&self) {
         for block in self.remaining_blocks.borrow().iter() {
-            assert_ne!(tested(block), Tested::ByWalkthrough, "the walkthrough omits {block}");
+            assert_ne!(how_tested(block), TestMethod::ByWalkthrough, "the walkthrough omits {block}");
         }
     }
 }

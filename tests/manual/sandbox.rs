@@ -20,7 +20,7 @@ const HOSTS: &str = "127.0.0.1 localhost broker broker.example.org hub.example
 127.0.0.11 node1\n127.0.0.12 node2\n127.0.0.13 node3\n127.0.0.14 node4\n";
 
 /// Sets up the namespaces. The second mount hides the socket of an installed broker, which `ctl` would find.
-const PREPARE: &str = "set -e; ip link set lo up; mount --bind .jobs/hosts /etc/hosts
+const NAMESPACE_SETUP_SCRIPT: &str = "set -e; ip link set lo up; mount --bind .jobs/hosts /etc/hosts
 [ ! -d /var/lib/nightjar ] || mount -t tmpfs none /var/lib/nightjar; set +e";
 
 /// The system directories that examples use. They are redirected into the sandbox's directory.
@@ -52,7 +52,7 @@ impl Sandbox {
         command.args(NAMESPACES).arg("bash").current_dir(&directory).stdin(Stdio::piped());
         command.env_clear().env("PATH", format!("{}:{path}", jobs.display())).env("HOME", directory.path());
         let sandbox = Self { shell: command.spawn().unwrap(), directory, jobs: Cell::new(0) };
-        sandbox.send(PREPARE);
+        sandbox.send(NAMESPACE_SETUP_SCRIPT);
         sandbox
     }
 
@@ -90,7 +90,7 @@ impl Sandbox {
 
     /// Repeats a command until it succeeds.
     #[track_caller]
-    pub(crate) fn until(&self, command: &str) {
+    pub(crate) fn retry_until_success(&self, command: &str) {
         let started_at = Instant::now();
         loop {
             let job = self.start(command);
@@ -166,7 +166,7 @@ impl Job {
     }
 
     #[track_caller]
-    pub(crate) fn prints(&self, text: &str) {
+    pub(crate) fn expect_output(&self, text: &str) {
         self.expect(text, |output| output.contains(text));
     }
 }

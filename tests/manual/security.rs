@@ -10,8 +10,8 @@ use std::net::TcpListener;
 pub(crate) fn access_rules(reader: &Reader) {
     reader.shell.write("nightjar.toml", &reader.take("toml [access]").text);
     reader.shell.write("/etc/nightjar/rules", &reader.take("text group").text);
-    reader.enter("nightjar serve --config nightjar.toml");
-    reader.follow("console $ nightjar ctl acl test");
+    reader.run_command("nightjar serve --config nightjar.toml");
+    reader.run_block("console $ nightjar ctl acl test");
 
     let grammar = reader.take("text allow|deny").text;
     let mut rules = Vec::new();
@@ -22,41 +22,41 @@ pub(crate) fn access_rules(reader: &Reader) {
         }
     }
     reader.shell.write("/etc/nightjar/rules", &rules.join("\n"));
-    reader.enter("nightjar check-config --config nightjar.toml");
+    reader.run_command("nightjar check-config --config nightjar.toml");
 }
 
 pub(crate) fn accounts(reader: &Reader) {
-    reader.enter("nightjar serve");
+    reader.run_command("nightjar serve");
     let steps = reader.take("sh nightjar ctl account").steps();
     let [add, change_role, disable] = &steps[..] else { panic!("expected three commands") };
-    reader.enter(&format!("{} --stdin <<<a-long-password", add.command));
+    reader.run_command(&format!("{} --stdin <<<a-long-password", add.command));
     let log_in = r#"curl -s http://127.0.0.1:9883/api/v1/login -H 'Content-Type: application/json' \
         -d '{"username": "alice", "password": "a-long-password"}'"#;
     reader.step(change_role);
-    reader.enter(log_in).prints(r#""role":"operator""#);
+    reader.run_command(log_in).expect_output(r#""role":"operator""#);
     reader.step(disable);
-    reader.enter(log_in).prints("this account is disabled");
+    reader.run_command(log_in).expect_output("this account is disabled");
 
     let steps = reader.take("sh nightjar ctl api-key").steps();
     let [add, status, remove] = &steps[..] else { panic!("expected three commands") };
     reader.step(add);
     reader.step(status);
-    reader.enter("mosquitto_sub -c -i lamp -t light -E").succeeds();
-    reader.enter(&status.command.replace("status", "sessions delete lamp"));
+    reader.run_command("mosquitto_sub -c -i lamp -t light -E").succeeds();
+    reader.run_command(&status.command.replace("status", "sessions delete lamp"));
     reader.step(remove);
-    reader.shell.start(&status.command).prints("has been removed");
-    reader.follow("console $ nightjar ctl audit");
+    reader.shell.start(&status.command).expect_output("has been removed");
+    reader.run_block("console $ nightjar ctl audit");
 }
 
 pub(crate) fn authentication(reader: &Reader) {
     reader.shell.write("nightjar.toml", &reader.take("toml [auth]\npassword_file").text);
-    reader.enter("nightjar passwd add /etc/nightjar/passwords bob");
-    reader.enter("nightjar serve --config nightjar.toml");
-    reader.follow("sh nightjar passwd add /etc");
+    reader.run_command("nightjar passwd add /etc/nightjar/passwords bob");
+    reader.run_command("nightjar serve --config nightjar.toml");
+    reader.run_block("sh nightjar passwd add /etc");
 
-    reader.enter("nightjar passwd remove /etc/nightjar/passwords ann");
-    reader.follow("sh nightjar passwd add --scram");
-    reader.enter("grep -i ^ann:.*scram /etc/nightjar/passwords");
+    reader.run_command("nightjar passwd remove /etc/nightjar/passwords ann");
+    reader.run_block("sh nightjar passwd add --scram");
+    reader.run_command("grep -i ^ann:.*scram /etc/nightjar/passwords");
 
     device_certificates(reader);
 
@@ -66,13 +66,13 @@ pub(crate) fn authentication(reader: &Reader) {
 }
 
 fn device_certificates(reader: &Reader) {
-    reader.enter("nightjar cert dev tls");
-    reader.follow("sh nightjar cert dev tls --client");
+    reader.run_command("nightjar cert dev tls");
+    reader.run_block("sh nightjar cert dev tls --client");
     let listener = "[listeners.devices]\naddress = '127.0.0.1:8883'\ncertificate = 'tls/server.crt'\n\
                     key = 'tls/server.key'\nclient_ca = 'tls/ca.crt'\ncrl = 'tls/ca.crl'\nidentity = 'cn'\n";
     reader.shell.write("devices.toml", listener);
-    reader.enter("nightjar serve --config devices.toml --data devices --set admin.address=off");
-    reader.enter("nightjar cert dev tls --client pump-8");
+    reader.run_command("nightjar serve --config devices.toml --data devices --set admin.address=off");
+    reader.run_command("nightjar cert dev tls --client pump-8");
     let publish = |name: &str| {
         let files = format!("--cafile tls/ca.crt --cert tls/{name}.crt --key tls/{name}.key");
         reader.shell.start(&format!("mosquitto_pub -p 8883 {files} -q 1 -t level -m 3")).wait()
@@ -99,23 +99,23 @@ fn capture_auth_request() -> Value {
 }
 
 pub(crate) fn dynamic_security(reader: &Reader) {
-    reader.enter("nightjar cert dev tls --name broker.example.org && cp tls/ca.crt ca.pem");
-    let broker = reader.enter(
+    reader.run_command("nightjar cert dev tls --name broker.example.org && cp tls/ca.crt ca.pem");
+    let broker = reader.run_command(
         "nightjar serve --set listeners.main.address=127.0.0.1:1883 --set listeners.tls.address=127.0.0.1:8883 \
          --set listeners.tls.certificate=tls/server.crt --set listeners.tls.key=tls/server.key",
     );
-    reader.follow("sh nightjar ctl user init");
-    reader.follow("sh mosquitto_sub")[0].prints("\n7\n");
-    reader.follow("console $ nightjar ctl acl test");
-    reader.follow("console $ curl");
+    reader.run_block("sh nightjar ctl user init");
+    reader.run_block("sh mosquitto_sub")[0].expect_output("\n7\n");
+    reader.run_block("console $ nightjar ctl acl test");
+    reader.run_block("console $ curl");
 
     // Pass the password as an option, because `mosquitto_ctrl` would prompt for it.
     let list = reader.take("sh mosquitto_ctrl").text.replace(" dynsec ", " -P secret dynsec ");
-    reader.enter(&list).prints("pump");
+    reader.run_command(&list).expect_output("pump");
 
-    reader.enter("nightjar ctl user export > dynamic-security.json");
-    reader.follow("sh nightjar ctl user import");
-    reader.enter("grep pump dynamic-security.json");
+    reader.run_command("nightjar ctl user export > dynamic-security.json");
+    reader.run_block("sh nightjar ctl user import");
+    reader.run_command("grep pump dynamic-security.json");
 
     let audit = reader.take("text INFO users changed").text;
     let fields = |line: &str| -> Vec<String> {
@@ -126,5 +126,5 @@ pub(crate) fn dynamic_security(reader: &Reader) {
 }
 
 pub(crate) fn tls(reader: &Reader) {
-    reader.follow("sh nightjar cert dev");
+    reader.run_block("sh nightjar cert dev");
 }

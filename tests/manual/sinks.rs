@@ -3,7 +3,7 @@
 use crate::reader::Reader;
 
 /// Prints the body of each request.
-pub(crate) const RECEIVER: &str = "python3 -u -c 'import http.server as s
+pub(crate) const WEBHOOK_RECEIVER_COMMAND: &str = "python3 -u -c 'import http.server as s
 class H(s.BaseHTTPRequestHandler):
     def do_POST(self):
         print(self.rfile.read(int(self.headers[\"content-length\"])).decode())
@@ -15,10 +15,10 @@ pub(crate) fn webhook(reader: &Reader) {
     let config = reader.take("toml [bridges.hook]").text;
     reader.shell.write("hook.toml", &config.replace("https://hooks.example", "http://127.0.0.1:8080"));
     reader.shell.write("/run/secrets/hook", "token");
-    let receiver = reader.shell.start(RECEIVER);
-    reader.enter("nightjar serve --config hook.toml");
-    reader.enter(r#"mosquitto_pub -q 1 -t alarms/pump -m '{"level":3}'"#);
+    let receiver = reader.shell.start(WEBHOOK_RECEIVER_COMMAND);
+    reader.run_command("nightjar serve --config hook.toml");
+    reader.run_command(r#"mosquitto_pub -q 1 -t alarms/pump -m '{"level":3}'"#);
     for part in reader.take("json {").text.trim().split('…') {
-        receiver.prints(part);
+        receiver.expect_output(part);
     }
 }

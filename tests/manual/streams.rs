@@ -1,34 +1,37 @@
 //! The examples of the page about streams.
 
 use crate::reader::Reader;
-use crate::sinks::RECEIVER;
+use crate::sinks::WEBHOOK_RECEIVER_COMMAND;
 
 const SINK: &str = "[bridges.archive]\naddress = 'http://127.0.0.1:8080'\ntopics = ['plant/# out 1']\n";
 
 pub(crate) fn record_and_read(reader: &Reader) {
     let stream = reader.take("toml [streams.plant]").text;
     reader.shell.write("plant.toml", &stream);
-    let broker = reader.enter("nightjar serve --config plant.toml");
-    reader.follow("sh nightjar ctl stream set")[1].prints("office/#");
-    reader.enter("mosquitto_pub -q 1 -t plant/7/temperature -m 21.5");
-    reader.follow("console $ nightjar ctl history");
-    reader.enter("cat plant.csv").prints("plant/7/temperature,1,false,21.5,");
-    reader.follow("console $ mosquitto_sub");
+    let broker = reader.run_command("nightjar serve --config plant.toml");
+    reader.run_block("sh nightjar ctl stream set")[1].expect_output("office/#");
+    reader.run_command("mosquitto_pub -q 1 -t plant/7/temperature -m 21.5");
+    reader.run_block("console $ nightjar ctl history");
+    reader.run_command("cat plant.csv").expect_output("plant/7/temperature,1,false,21.5,");
+    reader.run_block("console $ mosquitto_sub");
     reader.shell.stop(&broker);
 
     // The sink is newer than the message, so only a replay can deliver it.
     reader.shell.write("sink.toml", &format!("{stream}\n{SINK}"));
-    let receiver = reader.shell.start(RECEIVER);
-    let broker = reader.enter("nightjar serve --config sink.toml");
+    let receiver = reader.shell.start(WEBHOOK_RECEIVER_COMMAND);
+    let broker = reader.run_command("nightjar serve --config sink.toml");
     let steps = reader.take("sh nightjar ctl replay").steps();
-    let jobs: Vec<_> = steps.iter().map(|step| reader.enter(&step.command.replace("-8h", "now"))).collect();
-    jobs[2].prints("finished");
-    receiver.prints(r#""payload":21.5"#);
-    reader.enter("mosquitto_pub -q 1 -t plant/8/temperature -m 19 && mosquitto_pub -q 1 -t plant/7/state -m on");
+    let jobs: Vec<_> = steps.iter().map(|step| reader.run_command(&step.command.replace("-8h", "now"))).collect();
+    jobs[2].expect_output("finished");
+    receiver.expect_output(r#""payload":21.5"#);
+    reader.run_command("mosquitto_pub -q 1 -t plant/8/temperature -m 19 && mosquitto_pub -q 1 -t plant/7/state -m on");
     reader.shell.stop(&broker);
 
     reader.shell.write("rules", &reader.take("text allow user ann").text);
-    reader.enter("nightjar passwd add passwords ann");
-    reader.enter("nightjar serve --config plant.toml --set auth.password_file=passwords --set access.rules=rules");
-    reader.enter("timeout 10 mosquitto_sub -u ann -P secret -C 2 -t '$stream/plant' | paste -s").prints("21.5\ton");
+    reader.run_command("nightjar passwd add passwords ann");
+    reader
+        .run_command("nightjar serve --config plant.toml --set auth.password_file=passwords --set access.rules=rules");
+    reader
+        .run_command("timeout 10 mosquitto_sub -u ann -P secret -C 2 -t '$stream/plant' | paste -s")
+        .expect_output("21.5\ton");
 }

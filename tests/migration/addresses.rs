@@ -11,7 +11,7 @@ const RULES: &str = "\
 
 on_one_node_and_three!(rules_use_the_client_address_from_the_proxy_header);
 
-fn through_proxy(site: &Site, node: usize, address: &str, connect: &Connect) -> Client {
+fn connect_through_proxy(site: &Site, node: usize, address: &str, connect: &Connect) -> Client {
     let header = match address.contains(':') {
         true => format!("PROXY TCP6 {address} ::1 40000 1883\r\n"),
         false => format!("PROXY TCP4 {address} 127.0.0.1 40000 1883\r\n"),
@@ -32,25 +32,29 @@ fn rules_use_the_client_address_from_the_proxy_header(nodes: usize) {
         ("10.9.0.1", false),
         ("192.0.2.1", false),
     ] {
-        let code = through_proxy(&site, 0, address, &Connect::v5("client")).publish("plant/a", "x", 1);
+        let code = connect_through_proxy(&site, 0, address, &Connect::v5("client")).publish("plant/a", "x", 1);
         assert_eq!(code != 0x87, is_allowed, "{address}");
         let verdict = site.ctl(0, &["acl", "test", "-", "client", "publish", "plant/a", "--from", address]);
         assert_eq!(verdict["allowed"], is_allowed, "{address}");
     }
     let sessions = ["stays", "moves"].map(|name| Connect::v5(name).persistent());
     for session in &sessions {
-        let mut client = through_proxy(&site, 0, "10.1.2.3", session);
+        let mut client = connect_through_proxy(&site, 0, "10.1.2.3", session);
         assert_eq!(client.subscribe("plant/#", 1), 1);
         client.disconnect();
     }
-    let _device =
-        through_proxy(&site, 1, "10.1.2.3", &Connect::v5("device").will(Will::new("plant/will", "gone").qos(1)));
+    let _device = connect_through_proxy(
+        &site,
+        1,
+        "10.1.2.3",
+        &Connect::v5("device").will(Will::new("plant/will", "gone").qos(1)),
+    );
     site.crash();
     // After the restart, no node knows the client addresses that belong to the sessions and to the will.
     assert_eq!(site.connect(2, &Connect::v5("publisher")).publish("plant/a", "queued", 1), 0);
-    let mut client = through_proxy(&site, 1, "10.4.4.4", &sessions[0]);
+    let mut client = connect_through_proxy(&site, 1, "10.4.4.4", &sessions[0]);
     let mut payloads = [(); 2].map(|()| client.expect_publish().text());
     payloads.sort();
     assert_eq!(payloads, ["gone", "queued"]);
-    through_proxy(&site, 1, "192.0.2.1", &sessions[1]).expect_nothing();
+    connect_through_proxy(&site, 1, "192.0.2.1", &sessions[1]).expect_nothing();
 }

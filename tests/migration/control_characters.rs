@@ -43,10 +43,10 @@ fn only_clients_that_expect_them_get_control_characters(nodes: usize) {
     let small = Connect::v5("small").prop(prop::maximum_packet_size(20));
     let mut subscribers = [
         (allowed, TOPIC),
-        (site.subscriber(1, &Connect::v311("exact").persistent(), TOPIC), TOPIC),
-        (site.subscriber(2, &Connect::v311("wildcard"), "c/+/+"), ESCAPED),
-        (site.subscriber(0, &Connect::v5("member").persistent(), "$share/g/#"), ESCAPED),
-        (site.subscriber(0, &small, "#"), "c/33/SERIAL_"),
+        (site.connect_subscriber(1, &Connect::v311("exact").persistent(), TOPIC), TOPIC),
+        (site.connect_subscriber(2, &Connect::v311("wildcard"), "c/+/+"), ESCAPED),
+        (site.connect_subscriber(0, &Connect::v5("member").persistent(), "$share/g/#"), ESCAPED),
+        (site.connect_subscriber(0, &small, "#"), "c/33/SERIAL_"),
     ];
     let mut stick = site.connect_second(0, &Connect::v311("stick").will(Will::new(TOPIC, "w").qos(1)));
     stick.publish(TOPIC, "x", 1);

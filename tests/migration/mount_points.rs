@@ -5,7 +5,7 @@ use crate::support::broker::free_port;
 use crate::support::secrets::password_line;
 use crate::support::{Client, Connect, Mosquitto, Publish, Random, WAIT_TIMEOUT, Will, prop, seed, wait_until, wire};
 
-const TENANTS: &str = "mount_point = 't/%u/'\n[auth]\npassword_file = '{folder}/passwords'";
+const TENANT_LISTENER_CONFIG: &str = "mount_point = 't/%u/'\n[auth]\npassword_file = '{folder}/passwords'";
 const USERS: [&str; 3] = ["a", "ab", "b"];
 
 on_one_node_and_three!(
@@ -14,22 +14,22 @@ on_one_node_and_three!(
     a_user_name_is_the_client_id
 );
 
-fn with_tenants(nodes: usize) -> Site {
+fn start_with_tenants(nodes: usize) -> Site {
     let passwords: String = USERS.iter().chain(&["a/b", "+"]).map(|user| password_line(user, "secret")).collect();
     Site::with_listener(
         nodes,
         &["mqtt.queue_prefix=true", "mqtt.delayed_publish=true"],
-        TENANTS,
+        TENANT_LISTENER_CONFIG,
         &[("passwords", &passwords)],
     )
 }
 
-fn tenant(user: &str, id: &str) -> Connect {
+fn tenant_login(user: &str, id: &str) -> Connect {
     Connect::v5(&format!("{user}-{id}")).user(user, Some(b"secret"))
 }
 
 /// Reads messages until the payload `end`, and returns the topics and payloads before it.
-fn until_end(client: &mut Client) -> Vec<(String, String)> {
+fn read_until_end_marker(client: &mut Client) -> Vec<(String, String)> {
     let messages = std::iter::repeat_with(|| client.expect_publish()).take_while(|message| message.text() != "end");
     messages.map(|message| (message.topic.clone(), message.text())).collect()
 }
@@ -37,7 +37,7 @@ fn until_end(client: &mut Client) -> Vec<(String, String)> {
 /// A property test: random topics and filters, built from the levels that could reach another tenant.
 fn tenants_never_see_each_other(nodes: usize) {
     const LEVELS: [&str; 11] = ["", "t", "a", "ab", "b", "..", "$SYS", "$share", "$queue", "%u", "x"];
-    let (site, mut random) = (with_tenants(nodes), Random(seed()));
+    let (site, mut random) = (start_with_tenants(nodes), Random(seed()));
     let mut path = |wildcards: &[&str]| {
         let depth = 1 + random.below(3);
         let mut level = |last: bool| {
@@ -53,7 +53,7 @@ fn tenants_never_see_each_other(nodes: usize) {
     publish_outside();
     let mut subscribers = Vec::new();
     for (index, user) in USERS.iter().cycle().take(6).enumerate() {
-        let connect = tenant(user, &index.to_string());
+        let connect = tenant_login(user, &index.to_string());
         let mut client = site.connect_second(index, &if index < 3 { connect } else { connect.persistent() });
         for prefix in ["", "$share/g/", "$queue/"].into_iter().cycle().take(30) {
             client.subscribe(&format!("{prefix}{}", path(&["+", "+", "+", "#"])), 1);
@@ -64,7 +64,7 @@ fn tenants_never_see_each_other(nodes: usize) {
     publish_outside();
     let mut sent = Vec::new();
     for (node, user) in USERS.iter().enumerate() {
-        let mut client = site.connect_second(node, &tenant(user, "publisher"));
+        let mut client = site.connect_second(node, &tenant_login(user, "publisher"));
         for number in 0..60 {
             let message = Publish::new(&path(&[]), user).qos(1);
             sent.push((message.topic.clone(), message.text()));
@@ -72,25 +72,25 @@ fn tenants_never_see_each_other(nodes: usize) {
         }
     }
     for (node, user) in USERS.iter().enumerate() {
-        site.connect_second(node, &tenant(user, "publisher")).publish("x/x/x/x/end", "end", 1);
+        site.connect_second(node, &tenant_login(user, "publisher")).publish("x/x/x/x/end", "end", 1);
     }
     for (user, client) in &mut subscribers {
-        let received = until_end(client);
+        let received = read_until_end_marker(client);
         assert!(received.iter().all(|message| message.1 == **user && sent.contains(message)), "{user}: {received:?}");
         assert!(sent.iter().filter(|message| message.1 == **user).all(|message| received.contains(message)), "{user}");
     }
 }
 
 fn stored_topics_stay_mounted_through_a_kill(nodes: usize) {
-    let mut site = with_tenants(nodes);
+    let mut site = start_with_tenants(nodes);
     let sessions = [("a", "$share/g/#"), ("b", "$share/g/#")].map(|(user, filter)| {
-        let session = tenant(user, "worker").persistent();
+        let session = tenant_login(user, "worker").persistent();
         let mut client = site.connect_second(0, &session);
         assert_eq!(client.subscribe(filter, 1), 1);
         client.disconnect();
         session
     });
-    let mut device = site.connect_second(1, &tenant("a", "device").will(Will::new("state", "gone").qos(1)));
+    let mut device = site.connect_second(1, &tenant_login("a", "device").will(Will::new("state", "gone").qos(1)));
     device.retain("value", "21", 1);
     device.publish("$delayed/1/later", "x", 1);
     site.crash();
@@ -100,28 +100,33 @@ fn stored_topics_stay_mounted_through_a_kill(nodes: usize) {
     assert_eq!(topics, ["later", "state", "value"]);
     workers[1].subscribe("#", 1);
     workers[1].expect_nothing();
-    assert_eq!(site.subscriber(0, &Connect::v5("root"), "#").expect_payload("21").topic, "t/a/value");
+    assert_eq!(site.connect_subscriber(0, &Connect::v5("root"), "#").expect_payload("21").topic, "t/a/value");
     assert_eq!(workers[0].unsubscribe("$share/g/#"), 0);
 }
 
 #[test]
 fn a_client_without_a_usable_verified_name_gets_no_mount_point() {
     let passwords = ["a/b", "+"].map(|user| password_line(user, "secret")).concat();
-    let site = Site::with_listener(1, &[], &format!("anonymous = true\n{TENANTS}"), &[("passwords", &passwords)]);
-    for connect in [Connect::v5("anonymous"), tenant("a/b", "x"), tenant("+", "x")] {
+    let site = Site::with_listener(
+        1,
+        &[],
+        &format!("anonymous = true\n{TENANT_LISTENER_CONFIG}"),
+        &[("passwords", &passwords)],
+    );
+    for connect in [Connect::v5("anonymous"), tenant_login("a/b", "x"), tenant_login("+", "x")] {
         assert_eq!(connack_code(site.second_port(0), &connect), 0x87);
     }
     site.node(0).wait_log(&["mount_point", "verified user name"]);
-    let unchecked = format!("anonymous = true\nauthentication = []\n{TENANTS}");
+    let unchecked = format!("anonymous = true\nauthentication = []\n{TENANT_LISTENER_CONFIG}");
     let site = Site::with_listener(1, &[], &unchecked, &[("passwords", &passwords)]);
-    assert_eq!(connack_code(site.second_port(0), &tenant("claimed", "x")), 0x87);
+    assert_eq!(connack_code(site.second_port(0), &tenant_login("claimed", "x")), 0x87);
 }
 
 #[test]
 fn a_session_does_not_follow_its_client_to_another_mount_point() {
     let site = Site::with_listener(1, &[], "anonymous = true\nmount_point = 'one/'", &[]);
     let session = Connect::v311("device").persistent();
-    site.subscriber(0, &session, "#").disconnect();
+    site.connect_subscriber(0, &session, "#").disconnect();
     site.node(0).v5("root").publish("secret", "x", 1);
     let mut client = site.connect_second(0, &session);
     assert!(!client.session_present);
@@ -136,7 +141,7 @@ fn a_session_does_not_follow_its_client_to_another_mount_point() {
 
 #[test]
 fn a_loop_through_two_mosquitto_bridges_is_detected() {
-    let site = with_tenants(1);
+    let site = start_with_tenants(1);
     let bridges = ["in", "out"].map(|direction| {
         format!(
             "connection {direction}\naddress 127.0.0.1:{}\nremote_username a\nremote_password secret\n\
@@ -149,12 +154,12 @@ fn a_loop_through_two_mosquitto_bridges_is_detected() {
         let log = remote.log();
         log.matches("Received CONNACK").count() == 2 && log.contains("Received SUBACK")
     });
-    let mut client = site.connect_second(0, &tenant("a", "sensor"));
+    let mut client = site.connect_second(0, &tenant_login("a", "sensor"));
     client.subscribe("sensors/#", 1);
     client.publish("sensors/1", "21", 1);
     site.node(0).wait_log(&["dropping duplicate messages", "t/a/sensors/1"]);
     remote.client(5, "marker").publish("sensors/2", "end", 1);
-    let copies = until_end(&mut client).len();
+    let copies = read_until_end_marker(&mut client).len();
     assert!((1..=3).contains(&copies), "{copies} copies");
 }
 
@@ -175,7 +180,7 @@ fn a_user_name_is_the_client_id(nodes: usize) {
 }
 
 /// Returns what clients observe at a plain listener, and at one with a mount point and user names as client IDs.
-fn observe(plain: u16, mounted: u16) -> Vec<String> {
+fn observe_clients(plain: u16, mounted: u16) -> Vec<String> {
     let open = |port, connect: Connect| connect.try_open(port, WAIT_TIMEOUT).unwrap();
     let as_user = |id: &str, user: &str| Connect::v311(id).user(user, None);
     let mut facts = vec![format!("no user: {}", connack_code(mounted, &Connect::v311("x")))];
@@ -221,7 +226,7 @@ fn clients_observe_the_same_as_with_mosquitto() {
         Site::with_listener(1, &[], "anonymous = true\nmount_point = 'm/'\nuse_username_as_clientid = true", &[]);
     // Before version 2.0.12, mosquitto has a bug that leaves the mount point in delivered topics.
     let expected: Vec<_> =
-        observe(mosquitto.port(), port).iter().map(|fact| fact.replace("inside: m/", "inside: ")).collect();
+        observe_clients(mosquitto.port(), port).iter().map(|fact| fact.replace("inside: m/", "inside: ")).collect();
     assert!(expected.len() > 15, "{expected:#?}");
-    assert_eq!(observe(site.node(0).port(), site.second_port(0)), expected);
+    assert_eq!(observe_clients(site.node(0).port(), site.second_port(0)), expected);
 }

@@ -21,19 +21,19 @@ fn the_retain_policy_stores_messages_without_the_retain_flag(nodes: usize) {
     device.retain("sensors/b", "", 1);
     assert_eq!(["1", "2", ""].map(|payload| live.expect_payload(payload).retain), [false; 3]);
     site.crash();
-    let mut late = site.subscriber(2, &Connect::v5("late"), "#");
+    let mut late = site.connect_subscriber(2, &Connect::v5("late"), "#");
     let kept = late.expect_payload("2");
     assert_eq!((&*kept.topic, kept.retain), ("sensors/a", true));
     late.expect_nothing();
     site.connect(0, &Connect::v311("device").will(Will::new("sensors/state", "offline").qos(1))).rst();
     late.expect_payload("offline");
-    site.subscriber(0, &Connect::v5("later"), "sensors/state").expect_payload("offline");
+    site.connect_subscriber(0, &Connect::v5("later"), "sensors/state").expect_payload("offline");
 }
 
 fn mqtt_3_messages_get_a_default_expiry(nodes: usize) {
     let mut site = Site::start(nodes, &["mqtt.topic_policies=cmd/now expiry=1s,cmd/# expiry=1h"]);
     let session = Connect::v5("actuator").persistent();
-    site.subscriber(0, &session, "cmd/#").disconnect();
+    site.connect_subscriber(0, &session, "cmd/#").disconnect();
     let (mut old, mut new) = (site.connect(1, &Connect::v311("old")), site.connect(2, &Connect::v5("new")));
     old.publish("cmd/now", "expires", 1);
     old.publish("cmd/later", "old", 1);
@@ -50,7 +50,7 @@ fn mqtt_3_messages_get_a_default_expiry(nodes: usize) {
 #[test]
 fn a_limit_on_retained_messages_does_not_refuse_a_message_without_the_flag() {
     let site = Site::start(1, &["mqtt.topic_policies=# retain", "limits.retained_messages=1"]);
-    let mut client = site.subscriber(0, &Connect::v5("client"), "#");
+    let mut client = site.connect_subscriber(0, &Connect::v5("client"), "#");
     for topic in ["a", "b"] {
         assert_eq!(client.publish(topic, topic, 1), 0);
         client.expect_payload(topic);

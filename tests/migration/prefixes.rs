@@ -9,7 +9,7 @@ on_one_node_and_three!(queue_subscribers_share_messages, client_events_have_the_
 fn queue_subscribers_share_messages(nodes: usize) {
     let mut site = Site::start(nodes, &["mqtt.queue_prefix=true"]);
     let workers = [Connect::v311("w0").persistent(), Connect::v5("w1").persistent()];
-    let mut clients = [0, 1].map(|node| site.subscriber(node, &workers[node], "$queue/jobs/#"));
+    let mut clients = [0, 1].map(|node| site.connect_subscriber(node, &workers[node], "$queue/jobs/#"));
     let mut publisher = site.connect(2, &Connect::v5("publisher"));
     for number in 0..10 {
         assert_eq!(publisher.publish("jobs/print", number.to_string(), 2), 0);
@@ -36,8 +36,8 @@ fn queue_subscribers_share_messages(nodes: usize) {
 fn client_events_have_the_format_of_emqx(nodes: usize) {
     let mut site = Site::start(nodes, &["mqtt.client_events=connected,disconnected", "mqtt.client_event_format=emqx"]);
     let backend = Connect::v5("backend").persistent();
-    site.subscriber(0, &backend, "$SYS/brokers/+/clients/pump/+").disconnect();
-    let mut live = site.subscriber(1, &Connect::v311("live"), "$SYS/brokers/+/clients/+/disconnected");
+    site.connect_subscriber(0, &backend, "$SYS/brokers/+/clients/pump/+").disconnect();
+    let mut live = site.connect_subscriber(1, &Connect::v311("live"), "$SYS/brokers/+/clients/+/disconnected");
     site.connect(2, &Connect::v311("pump").user("ann", None).keep_alive(30)).disconnect();
     let node = if nodes == 1 { "nightjar" } else { "n3" };
     let prefix = format!("$SYS/brokers/{node}/clients");
@@ -63,7 +63,7 @@ fn client_events_have_the_format_of_emqx(nodes: usize) {
 #[test]
 fn a_prefix_without_effect_raises_an_alert_that_names_the_alternative() {
     let site = Site::start(1, &["mqtt.ordinary_prefixes=$local"]);
-    let mut client = site.subscriber(0, &Connect::v5("worker"), "$local/a");
+    let mut client = site.connect_subscriber(0, &Connect::v5("worker"), "$local/a");
     for (filter, advice) in [
         ("$queue/jobs/#", "mqtt.queue_prefix"),
         ("$exclusive/a", "hash_topic"),
@@ -89,7 +89,7 @@ fn a_prefix_without_effect_raises_an_alert_that_names_the_alternative() {
 fn a_subscription_from_before_the_setting_is_reported_until_it_is_renewed() {
     let mut site = Site::start(1, &[]);
     let worker = Connect::v311("worker").persistent();
-    site.subscriber(0, &worker, "$queue/jobs").disconnect();
+    site.connect_subscriber(0, &worker, "$queue/jobs").disconnect();
     site.cluster.append_config(0, "[mqtt]\nqueue_prefix = true\n");
     site.crash();
     let mut client = site.connect(0, &worker);

@@ -3,13 +3,13 @@
 use crate::site::Site;
 use crate::support::{Broker, Client, Connect, Mosquitto, Packet, Publish, WAIT_TIMEOUT, Will, prop, wait_until};
 
-const ORIGINAL: &str = "{\n\"load\": 5\n}";
-const ESCAPED: &str = "{%0A\"load\": 5%0A}";
+const ORIGINAL_VALUE: &str = "{\n\"load\": 5\n}";
+const ESCAPED_VALUE: &str = "{%0A\"load\": 5%0A}";
 
 on_one_node_and_three!(only_a_listener_that_opts_in_escapes_properties);
 
 fn message(topic: &str, payload: &str) -> Publish {
-    Publish::new(topic, payload).qos(1).prop(prop::user("json", ORIGINAL))
+    Publish::new(topic, payload).qos(1).prop(prop::user("json", ORIGINAL_VALUE))
 }
 
 #[track_caller]
@@ -22,7 +22,10 @@ fn expect_property(client: &mut Client, payload: &str, value: &str) -> Publish {
 fn only_a_listener_that_opts_in_escapes_properties(nodes: usize) {
     let site = Site::with_listener(nodes, &[], "anonymous = true\nescape_properties = 'always'", &[]);
     let open = |connect: fn(&str) -> Connect| {
-        [(site.connect(0, &connect("plain")), ORIGINAL), (site.connect_second(2, &connect("strict")), ESCAPED)]
+        [
+            (site.connect(0, &connect("plain")), ORIGINAL_VALUE),
+            (site.connect_second(2, &connect("strict")), ESCAPED_VALUE),
+        ]
     };
     let offline = |name: &str| Connect::v5(&format!("{name}-offline")).persistent();
     for (mut client, _) in open(offline) {
@@ -31,7 +34,7 @@ fn only_a_listener_that_opts_in_escapes_properties(nodes: usize) {
     }
     let mut online = open(Connect::v5);
     online.iter_mut().for_each(|(client, _)| assert_eq!(client.subscribe("live/#", 1), 1));
-    let will = Will::new("live/will", "will").qos(1).prop(prop::user("json", ORIGINAL));
+    let will = Will::new("live/will", "will").qos(1).prop(prop::user("json", ORIGINAL_VALUE));
     let mut writer = site.connect(1, &Connect::v5("writer").will(will));
     writer.publish_as(message("queued", "queued"));
     site.wait_alert("control_character", &["Client writer", "127.0.0.1", "escape_properties"]);
@@ -59,10 +62,10 @@ fn properties_are_escaped_only_where_topics_are_escaped() {
     let mut client = broker.v5("client");
     client.subscribe("#", 1);
     client.publish_as(message("a\n", "x"));
-    assert_eq!(expect_property(&mut client, "x", ORIGINAL).topic, "a\n");
+    assert_eq!(expect_property(&mut client, "x", ORIGINAL_VALUE).topic, "a\n");
 }
 
-fn bridged_to(port: u16) -> Broker {
+fn start_bridged_to(port: u16) -> Broker {
     let bridge = format!("[bridges.up]\naddress = 'mqtt://127.0.0.1:{port}'\ntopics = ['out/# out 1', 'in/# in 1']");
     let broker = Broker::configured(&format!("[listeners.mqtt]\naddress = '127.0.0.1:{{port}}'\n{bridge}"), &[]);
     broker.wait_log(&["connected", r#"bridge="up""#]);
@@ -83,9 +86,9 @@ fn expect_forwarded(from: &Broker, mut subscriber: Client, topic: &str, value: &
 #[test]
 fn a_bridge_between_nightjar_brokers_preserves_line_feeds() {
     let hub = Broker::start();
-    let edge = bridged_to(hub.port());
-    expect_forwarded(&edge, hub.v5("reader"), "out/a", ORIGINAL);
-    expect_forwarded(&hub, edge.v5("reader"), "in/a", ORIGINAL);
+    let edge = start_bridged_to(hub.port());
+    expect_forwarded(&edge, hub.v5("reader"), "out/a", ORIGINAL_VALUE);
+    expect_forwarded(&hub, edge.v5("reader"), "in/a", ORIGINAL_VALUE);
 }
 
 /// This behaviour of mosquitto is why bridges escape properties by default.
@@ -101,7 +104,7 @@ fn mosquitto_disconnects_a_client_that_publishes_line_feeds() {
 #[test]
 fn line_feeds_do_not_block_a_bridge_to_mosquitto() {
     let remote = Mosquitto::start();
-    expect_forwarded(&bridged_to(remote.port()), remote.client(5, "reader"), "out/a", ESCAPED);
+    expect_forwarded(&start_bridged_to(remote.port()), remote.client(5, "reader"), "out/a", ESCAPED_VALUE);
 }
 
 #[test]
@@ -112,6 +115,6 @@ fn line_feeds_do_not_block_a_bridge_from_mosquitto() {
             "connection hub{port}\naddress 127.0.0.1:{port}\nbridge_protocol_version mqttv50\ntopic {rule}"
         ));
         wait_until("the bridge has subscribed", WAIT_TIMEOUT, || remote.log().contains("Received SUBACK"));
-        expect_forwarded(site.node(0), remote.client(5, "reader"), topic, ESCAPED);
+        expect_forwarded(site.node(0), remote.client(5, "reader"), topic, ESCAPED_VALUE);
     }
 }

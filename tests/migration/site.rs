@@ -60,7 +60,7 @@ impl Site {
     }
 
     /// Connects a client, and subscribes it at QoS 2.
-    pub(crate) fn subscriber(&self, node: usize, connect: &Connect, filter: &str) -> Client {
+    pub(crate) fn connect_subscriber(&self, node: usize, connect: &Connect, filter: &str) -> Client {
         let mut client = self.connect(node, connect);
         assert_eq!(client.subscribe(filter, 2), 2, "{filter}");
         client
@@ -70,7 +70,7 @@ impl Site {
     pub(crate) fn crash(&mut self) {
         (0..self.cluster.count()).for_each(|node| self.cluster.kill(node));
         self.cluster.launch_all();
-        self.cluster.wait_all();
+        self.cluster.wait_until_all_serving();
     }
 
     pub(crate) fn ctl(&self, node: usize, arguments: &[&str]) -> Value {
@@ -101,7 +101,8 @@ pub(crate) fn connack_code(port: u16, connect: &Connect) -> u8 {
     }
 }
 
-/// Reads from all clients until they have received `count` messages together. Returns each with the index of its client.
+/// Reads from all clients until they have received `count` messages together. Returns each with the index of its
+/// client.
 #[track_caller]
 pub(crate) fn receive_together(clients: &mut [Client], count: usize) -> Vec<(usize, Publish)> {
     let mut received = Vec::new();

@@ -1,34 +1,34 @@
 //! Backlogs and dead letters of bridges and sinks.
 
-use crate::endpoint::{Endpoint, HANG, Request};
-use crate::site::{ALLOW, Site, bridge, expect_numbers, reader};
+use crate::endpoint::{Endpoint, NO_RESPONSE, Request};
+use crate::site::{ALLOW_ALL_RULES, Site, bridge_config, expect_numbers, reader_connect};
 use crate::support::Connect;
 use serde_json::json;
 
 const QUEUE: &str = "queue $bridge/out";
 
-fn bridge_to(remote: &Site) -> String {
-    bridge(&format!("mqtt://127.0.0.1:{}", remote.cluster.port(0)))
+fn bridge_config_to(remote: &Site) -> String {
+    bridge_config(&format!("mqtt://127.0.0.1:{}", remote.cluster.port(0)))
 }
 
-fn remote_with_reader(tables: &str) -> Site {
+fn start_remote_with_reader(tables: &str) -> Site {
     let remote = Site::start(&[tables]);
-    remote.subscribe(&reader());
+    remote.subscribe(&reader_connect());
     remote
 }
 
 #[test]
 fn a_missing_bridge_keeps_its_queue_until_it_is_renamed() {
     let endpoint = Endpoint::start(503);
-    let mut site = Site::start(&[&bridge(&endpoint.url)]);
+    let mut site = Site::start(&[&bridge_config(&endpoint.url)]);
     site.publish("t/n", 0..5);
-    let first = endpoint.wait_requests(1)[0].messages();
-    site.reload("", ALLOW);
+    let first = endpoint.wait_for_requests(1)[0].messages();
+    site.reload("", ALLOW_ALL_RULES);
     site.publish("t/n", 5..10);
     site.crash();
     site.wait_alert("bridge_missing", true);
     endpoint.respond(200);
-    site.reload(&bridge(&endpoint.url).replace(".out", ".new"), ALLOW);
+    site.reload(&bridge_config(&endpoint.url).replace(".out", ".new"), ALLOW_ALL_RULES);
     site.wait("bridge show new", |status| status["state"] == "connected");
     site.publish("t/n", 10..11);
     assert_eq!(site.ctl("bridge rename out new"), json!({"replayed": 10, "kept": {"already_received": 1}}));
@@ -41,14 +41,14 @@ fn a_missing_bridge_keeps_its_queue_until_it_is_renamed() {
 
 #[test]
 fn unmatched_messages_return_when_the_rule_is_corrected() {
-    let remote = remote_with_reader("");
-    let correct = bridge_to(&remote);
+    let remote = start_remote_with_reader("");
+    let correct = bridge_config_to(&remote);
     let mut site = Site::start(&[&format!("{correct}mode = 'paused'")]);
     site.publish("t/n", 0..50);
-    site.reload(&correct.replace("t/#", "typo/#"), ALLOW);
+    site.reload(&correct.replace("t/#", "typo/#"), ALLOW_ALL_RULES);
     site.wait_for_dead_letters("unmatched", 50);
-    site.reload(&correct, ALLOW);
-    expect_numbers(&mut remote.connect(&reader()), 0..50);
+    site.reload(&correct, ALLOW_ALL_RULES);
+    expect_numbers(&mut remote.connect(&reader_connect()), 0..50);
     site.wait_for_dead_letters("unmatched", 0);
 }
 
@@ -62,20 +62,20 @@ fn messages_queued_at_the_remote_survive_a_wrong_incoming_rule_and_a_crash() {
              client_id = 'site'\nlocal_user = 'site'\n"
         );
         let mut site = Site::start(&vec![&*correct; nodes]);
-        site.subscribe(&reader());
+        site.subscribe(&reader_connect());
         remote.wait("sessions show site", |session| session.to_string().contains("us/#"));
-        site.reload(&format!("{correct}mode = 'paused'"), ALLOW);
+        site.reload(&format!("{correct}mode = 'paused'"), ALLOW_ALL_RULES);
         remote.wait("clients list", |clients| *clients == json!([]));
         remote.publish("us/n", 0..49);
         remote.connect(&Connect::v5("sensor")).retain("us/n", "49", 1);
         remote.publish("us/secret", 0..1);
-        let rules = format!("deny user site to publish on t/secret\n{ALLOW}");
+        let rules = format!("deny user site to publish on t/secret\n{ALLOW_ALL_RULES}");
         site.reload(&correct.replace("us/", "uss/"), &rules);
         site.wait_for_dead_letters("unmatched", 51);
         remote.wait("queue site", |account| account["delivered"] == 51);
         site.crash();
         site.reload(&correct, &rules);
-        expect_numbers(&mut site.connect(&reader()), 0..50);
+        expect_numbers(&mut site.connect(&reader_connect()), 0..50);
         site.wait_for_dead_letters("unmatched", 1);
         assert_eq!(site.ctl(QUEUE)["accepted"], 0, "nothing returns to the remote");
     }
@@ -89,28 +89,28 @@ fn unmatched_incoming_messages_follow_a_renamed_bridge() {
         "[bridges.out]\naddress = 'mqtt://127.0.0.1:{port}'\ntopics = ['# both 1 t/ us/']\nclient_id = 'site'\n"
     );
     let mut site = Site::start(&[&correct]);
-    site.subscribe(&reader());
+    site.subscribe(&reader_connect());
     remote.wait("sessions show site", |session| session.to_string().contains("us/#"));
-    site.reload(&format!("{correct}mode = 'paused'"), ALLOW);
+    site.reload(&format!("{correct}mode = 'paused'"), ALLOW_ALL_RULES);
     remote.wait("clients list", |clients| *clients == json!([]));
     remote.publish("us/n", 0..5);
-    site.reload(&correct.replace("us/", "uss/"), ALLOW);
+    site.reload(&correct.replace("us/", "uss/"), ALLOW_ALL_RULES);
     remote.wait("queue site", |account| account["delivered"] == 5);
     assert_eq!(site.ctl("dead-letters replay --all")["kept"], json!({"incoming": 5}));
     site.ctl("bridge rename out new");
-    site.reload(&correct, ALLOW);
-    expect_numbers(&mut site.connect(&reader()), 0..5);
+    site.reload(&correct, ALLOW_ALL_RULES);
+    expect_numbers(&mut site.connect(&reader_connect()), 0..5);
 }
 
 #[test]
 fn a_bridge_waits_while_the_remote_rejects_everything() {
-    let mut remote = remote_with_reader("");
-    remote.reload("", &format!("deny everyone to publish on t/#\n{ALLOW}"));
-    let site = Site::start(&[&format!("{}max_inflight = 10", bridge_to(&remote))]);
+    let mut remote = start_remote_with_reader("");
+    remote.reload("", &format!("deny everyone to publish on t/#\n{ALLOW_ALL_RULES}"));
+    let site = Site::start(&[&format!("{}max_inflight = 10", bridge_config_to(&remote))]);
     (0..50).for_each(|number| site.publish(&format!("t/n/{number}"), number..number + 1));
     site.wait_alert("bridge_refused", true);
     assert_eq!(site.ctl(QUEUE)["queued"], 50);
-    remote.reload("", &format!("deny everyone to publish on t/bad\n{ALLOW}"));
+    remote.reload("", &format!("deny everyone to publish on t/bad\n{ALLOW_ALL_RULES}"));
     site.wait(QUEUE, |account| account["delivered"] == 50);
 
     site.publish("t/bad", 0..50);
@@ -121,12 +121,12 @@ fn a_bridge_waits_while_the_remote_rejects_everything() {
 
 #[test]
 fn a_replay_does_not_replace_a_newer_retained_value() {
-    let remote = remote_with_reader("");
-    let mut site = Site::start(&[&format!("{}mode = 'paused'\nqueue_age = '1s'", bridge_to(&remote))]);
+    let remote = start_remote_with_reader("");
+    let mut site = Site::start(&[&format!("{}mode = 'paused'\nqueue_age = '1s'", bridge_config_to(&remote))]);
     let mut publisher = site.connect(&Connect::v5("publisher"));
     publisher.retain("t/n", "old", 1);
     site.wait_for_dead_letters("queue_age", 1);
-    site.reload(&bridge_to(&remote), ALLOW);
+    site.reload(&bridge_config_to(&remote), ALLOW_ALL_RULES);
     site.wait("bridge show out", |status| status["state"] == "connected");
     publisher.retain("t/n", "new", 1);
     assert_eq!(site.ctl("dead-letters replay --bridge out")["replayed"], 1);
@@ -141,7 +141,7 @@ fn messages_that_keep_failing_do_not_block_others() {
     let endpoint = Endpoint::start(200);
     let is_bad = |request: &Request| request.numbers().iter().any(|number| *number < 20 || *number == 25);
     endpoint.script(move |request| (if is_bad(request) { 500 } else { 200 }, String::new()));
-    let site = Site::start(&[&format!("{}batch_messages = 8", bridge(&endpoint.url))]);
+    let site = Site::start(&[&format!("{}batch_messages = 8", bridge_config(&endpoint.url))]);
     site.publish("t/bad", 0..20);
     site.publish("t/n", 20..40);
     site.wait_for_dead_letters("rejected", 21);
@@ -153,11 +153,12 @@ fn messages_that_keep_failing_do_not_block_others() {
 #[test]
 fn a_node_without_the_sink_records_times_and_obeys_its_refuse_policy() {
     let endpoint = Endpoint::start(503);
-    let sink = format!("{}queue_messages = 3\nqueue_overflow = 'refuse'\nmode = 'paused'", bridge(&endpoint.url));
+    let sink =
+        format!("{}queue_messages = 3\nqueue_overflow = 'refuse'\nmode = 'paused'", bridge_config(&endpoint.url));
     let site = Site::start(&[&sink, "", ""]);
     site.wait("bridge show out", |status| status["state"] == "paused");
     // This SUBACK shows that all nodes have caught up.
-    site.subscribe(&reader());
+    site.subscribe(&reader_connect());
     let mut publisher = site.cluster[2].v5("publisher");
     assert_eq!([0, 1, 2, 3].map(|number| publisher.publish("t/n", number.to_string(), 1)), [0, 0, 0, 0x97]);
     site.ctl("bridge remove out --yes");
@@ -169,15 +170,15 @@ fn a_node_without_the_sink_records_times_and_obeys_its_refuse_policy() {
 fn a_full_queue_refuses_messages_from_bridges_in_both_directions() {
     const REFUSE: &str = "[session]\nqueue_messages = 5\nqueue_overflow = 'refuse'\n";
     for pulls in [false, true] {
-        let mut hub = remote_with_reader(REFUSE);
-        let site = Site::start(&[&if pulls { String::new() } else { bridge_to(&hub) }]);
+        let mut hub = start_remote_with_reader(REFUSE);
+        let site = Site::start(&[&if pulls { String::new() } else { bridge_config_to(&hub) }]);
         if pulls {
-            hub.reload(&(bridge_to(&site).replace("out 1", "in 1") + REFUSE), ALLOW);
+            hub.reload(&(bridge_config_to(&site).replace("out 1", "in 1") + REFUSE), ALLOW_ALL_RULES);
             hub.wait("bridge show out", |status| status["state"] == "connected");
         }
         site.publish("t/n", 0..30);
         hub.wait_alert("queue_full", true);
-        let mut client = hub.connect(&reader());
+        let mut client = hub.connect(&reader_connect());
         let mut numbers = std::collections::BTreeSet::new();
         while numbers.len() < 30 {
             numbers.insert(client.expect_publish().text());
@@ -188,8 +189,8 @@ fn a_full_queue_refuses_messages_from_bridges_in_both_directions() {
 #[test]
 fn a_running_bridge_is_renamed_with_its_backlog_and_its_remote_session() {
     for nodes in [1, 3] {
-        let remote = remote_with_reader("");
-        let table = bridge_to(&remote).replace("out 1'", "out 1', 'in/# in 1'");
+        let remote = start_remote_with_reader("");
+        let table = bridge_config_to(&remote).replace("out 1'", "out 1', 'in/# in 1'");
         let mut site = Site::start(&vec![table.as_str(); nodes]);
         site.wait("bridge show out --all", |status| status["state"] == "connected");
         site.ctl("bridge pause out");
@@ -199,11 +200,11 @@ fn a_running_bridge_is_renamed_with_its_backlog_and_its_remote_session() {
         assert_eq!(site.ctl("bridge rename out typo"), json!({"replayed": 20, "kept": {}}));
         assert_eq!(site.ctl("bridge rename typo new"), json!({"replayed": 20, "kept": {}}));
         site.crash();
-        site.reload(&table.replace(".out", ".new"), ALLOW);
-        let mut client = site.connect(&reader());
+        site.reload(&table.replace(".out", ".new"), ALLOW_ALL_RULES);
+        let mut client = site.connect(&reader_connect());
         client.subscribe("in/#", 1);
         site.cluster.ctl(0, &["bridge", "resume", "new"]);
-        expect_numbers(&mut remote.connect(&reader()), 0..20);
+        expect_numbers(&mut remote.connect(&reader_connect()), 0..20);
         expect_numbers(&mut client, 0..3);
         site.wait_alert("bridge_missing", false);
     }
@@ -211,10 +212,10 @@ fn a_running_bridge_is_renamed_with_its_backlog_and_its_remote_session() {
 
 #[test]
 fn failing_messages_that_fill_the_window_block_no_other_topic() {
-    for status in [400, 500, HANG] {
+    for status in [400, 500, NO_RESPONSE] {
         let endpoint = Endpoint::start(200);
         endpoint.script(move |request| (if request.numbers()[0] < 3 { status } else { 200 }, String::new()));
-        let site = Site::start(&[&format!("{}max_inflight = 3\nack_timeout = '1s'", bridge(&endpoint.url))]);
+        let site = Site::start(&[&format!("{}max_inflight = 3\nack_timeout = '1s'", bridge_config(&endpoint.url))]);
         site.publish("t/bad", 0..3);
         site.publish("t/n", 3..9);
         site.wait(QUEUE, |account| account["delivered"] == 6 && account["dead"]["rejected"] == 3);
@@ -224,12 +225,12 @@ fn failing_messages_that_fill_the_window_block_no_other_topic() {
 
 #[test]
 fn a_node_without_the_bridges_queues_or_counts_qos0_messages_durably() {
-    let counting = format!("{}mode = 'paused'\n", bridge("mqtt://127.0.0.1:1"));
+    let counting = format!("{}mode = 'paused'\n", bridge_config("mqtt://127.0.0.1:1"));
     let tables = format!("{counting}{}queue_qos0 = true", counting.replace(".out", ".keeps"));
     let mut site = Site::start(&[&tables, "", ""]);
     site.wait("bridge list", |bridges| bridges[0]["state"] == "paused" && bridges[1]["state"] == "paused");
     // This SUBACK shows that all nodes have caught up.
-    site.subscribe(&reader());
+    site.subscribe(&reader_connect());
     let mut publisher = site.cluster[2].v5("publisher");
     for qos in [0, 0, 1] {
         publisher.publish("t/n", "x", qos);
@@ -243,12 +244,12 @@ fn a_node_without_the_bridges_queues_or_counts_qos0_messages_durably() {
 
 #[test]
 fn allowed_topics_pass_a_denied_backlog_after_a_partial_correction() {
-    let mut remote = remote_with_reader("");
-    remote.reload("", &format!("deny everyone to publish on t/#\n{ALLOW}"));
-    let site = Site::start(&[&format!("{}max_inflight = 5", bridge_to(&remote))]);
+    let mut remote = start_remote_with_reader("");
+    remote.reload("", &format!("deny everyone to publish on t/#\n{ALLOW_ALL_RULES}"));
+    let site = Site::start(&[&format!("{}max_inflight = 5", bridge_config_to(&remote))]);
     (0..100).for_each(|number| site.publish(&format!("t/bad/{number}"), 0..1));
     site.publish("t/n", 0..5);
     site.wait_alert("bridge_refused", true);
-    remote.reload("", &format!("deny everyone to publish on t/bad/#\n{ALLOW}"));
-    expect_numbers(&mut remote.connect(&reader()), 0..5);
+    remote.reload("", &format!("deny everyone to publish on t/bad/#\n{ALLOW_ALL_RULES}"));
+    expect_numbers(&mut remote.connect(&reader_connect()), 0..5);
 }

@@ -1,7 +1,7 @@
 //! Nodes whose configurations differ, and changes that must reach all of them.
 
 use crate::endpoint::Endpoint;
-use crate::site::{ALLOW, DENY, Site, bridge, expect_numbers, reader};
+use crate::site::{ALLOW_ALL_RULES, DENY_READER_RULES, Site, bridge_config, expect_numbers, reader_connect};
 use crate::support::Connect;
 use serde_json::json;
 use std::io::Write as _;
@@ -20,14 +20,14 @@ fn ctl_text(site: &Site, command: &str, input: &str) -> (bool, String) {
 fn a_difference_is_reported_without_its_secret_until_it_is_fixed_or_declared() {
     let token = |number: u8| format!("[admin]\nread_token = 'hidden-read-token-{number}'\n");
     let mut site = Site::start(&[&token(1), &token(1), &token(2)]);
-    site.reload_node(1, &token(1), DENY);
+    site.reload_node(1, &token(1), DENY_READER_RULES);
     site.wait("alerts", |alerts| {
         alerts.to_string().contains("access.rules (n1, n3 versus n2); admin.read_token (n1, n2 versus n3)")
     });
     let shown = site.ctl("config diff").to_string() + &ctl_text(&site, "config diff", "").1;
     assert!(shown.contains("different contents") && !shown.contains("hidden") && !shown.contains("digest"), "{shown}");
 
-    site.write(1, &token(1), &format!("# A comment.\r\n{ALLOW}"));
+    site.write(1, &token(1), &format!("# A comment.\r\n{ALLOW_ALL_RULES}"));
     let path = site.cluster[0].config_path();
     let declared =
         std::fs::read_to_string(&path).unwrap().replace("insecure", "may_differ = ['admin.read_token']\ninsecure");
@@ -41,15 +41,15 @@ fn a_difference_is_reported_without_its_secret_until_it_is_fixed_or_declared() {
 #[test]
 fn an_unapplied_edit_and_a_failed_reload_are_reported_until_they_are_undone() {
     let mut site = Site::start(&[""; 3]);
-    site.write(2, "", DENY);
+    site.write(2, "", DENY_READER_RULES);
     assert!(ctl_text(&site, "reload --local", "").0);
     site.wait_alert("config_not_applied", true);
-    site.write(2, "typo = 1", DENY);
+    site.write(2, "typo = 1", DENY_READER_RULES);
     let (has_succeeded, output) = ctl_text(&site, "reload", "");
     assert!(has_succeeded && output.contains("node n3: not reloaded"), "{output}");
     assert!(!ctl_text(&site, "reload --all", "").0 && !ctl_text(&site, "reload --dry-run", "").0);
     site.wait_alert("reload_failed", true);
-    site.write(2, "", ALLOW);
+    site.write(2, "", ALLOW_ALL_RULES);
     site.wait_alert("reload_failed", false);
     site.wait_alert("config_not_applied", false);
 }
@@ -57,10 +57,10 @@ fn an_unapplied_edit_and_a_failed_reload_are_reported_until_they_are_undone() {
 #[test]
 fn a_node_with_older_rules_queues_exactly_what_the_newer_rules_allow() {
     let mut site = Site::start(&[""; 3]);
-    site.reload("", DENY);
-    site.reload_node(0, "", &DENY.replace("t/#", "t/private"));
+    site.reload("", DENY_READER_RULES);
+    site.reload_node(0, "", &DENY_READER_RULES.replace("t/#", "t/private"));
     for filter in ["t/#", "$share/g/t/#"] {
-        let mut client = site.connect(&reader());
+        let mut client = site.connect(&reader_connect());
         client.subscribe(filter, 1);
         site.publish("t/private", 100..101);
         site.publish("t/n", 0..5);
@@ -73,9 +73,9 @@ fn a_node_with_older_rules_queues_exactly_what_the_newer_rules_allow() {
 #[test]
 fn a_revocation_applies_at_once_although_other_nodes_still_allow_the_topic() {
     let mut site = Site::start(&[""; 3]);
-    let mut client = site.connect(&reader());
+    let mut client = site.connect(&reader_connect());
     client.subscribe("#", 1);
-    site.reload_node(0, "", DENY);
+    site.reload_node(0, "", DENY_READER_RULES);
     for node in [0, 2] {
         let mut publisher = site.cluster[node].v5("publisher");
         publisher.publish("t/n", "denied", 0);
@@ -88,11 +88,11 @@ fn a_revocation_applies_at_once_although_other_nodes_still_allow_the_topic() {
 #[test]
 fn a_bridge_change_is_checked_on_every_node_and_its_secret_is_replicated() {
     let endpoint = Endpoint::start(200);
-    let table = bridge(&endpoint.url);
+    let table = bridge_config(&endpoint.url);
     let mut site = Site::start(&[&table, &table, &format!("{table}username = 'ann'")]);
     let (has_succeeded, output) = ctl_text(&site, "bridge set out --stdin token", "hidden\r\n");
     assert!(!has_succeeded && output.contains("node n3: "), "{output}");
-    site.reload(&table, ALLOW);
+    site.reload(&table, ALLOW_ALL_RULES);
     assert!(ctl_text(&site, "bridge set out --stdin token", "hidden\r\n").0);
     for command in ["config", "bridge show out", "reload --dry-run", "config diff"] {
         assert!(!ctl_text(&site, command, "").1.contains("hidden"), "{command}");
@@ -100,14 +100,14 @@ fn a_bridge_change_is_checked_on_every_node_and_its_secret_is_replicated() {
     site.crash();
     site.cluster.terminate(0);
     site.publish("t/n", 0..1);
-    assert_eq!(endpoint.wait_requests(1)[0].headers["authorization"], "Bearer hidden");
+    assert_eq!(endpoint.wait_for_requests(1)[0].headers["authorization"], "Bearer hidden");
     assert!((0..3).all(|node| !site.cluster[node].log().contains("hidden")));
 }
 
 #[test]
 fn a_broken_bridge_blocks_no_change_and_no_start() {
     let endpoint = Endpoint::start(200);
-    let mut site = Site::start(&[bridge(&endpoint.url).as_str(); 3]);
+    let mut site = Site::start(&[bridge_config(&endpoint.url).as_str(); 3]);
     let token = site.cluster[0].scratch().join("token");
     std::fs::write(&token, "abc").unwrap();
     assert!(
@@ -132,13 +132,14 @@ fn a_broken_bridge_blocks_no_change_and_no_start() {
 
 #[test]
 fn a_preview_names_clients_backlogs_and_protections_and_changes_nothing() {
-    let table = format!("{}mode = 'paused'\n", bridge("mqtt://127.0.0.1:1"));
+    let table = format!("{}mode = 'paused'\n", bridge_config("mqtt://127.0.0.1:1"));
     let mut site = Site::start(&[&format!("{table}[admin]\nopen_metrics = false")]);
-    site.subscribe(&reader());
+    site.subscribe(&reader_connect());
     site.publish("t/n", 0..3);
     let [mut sensor, mut viewer, _unaffected] = ["sensor", "viewer", "other"].map(|id| site.connect(&Connect::v5(id)));
     viewer.subscribe("#", 1);
-    let rules = format!("deny client sensor to publish on a/#\ndeny client viewer to receive on a/+\n{DENY}");
+    let rules =
+        format!("deny client sensor to publish on a/#\ndeny client viewer to receive on a/+\n{DENY_READER_RULES}");
     site.write(0, &format!("{}[sys]\npresence = true", table.replace("t/#", "typo/#")), &rules);
     let preview = &site.ctl("reload --dry-run")["nodes"][0];
     assert_eq!(preview["applied"], json!(["admin.open_metrics", "bridges.out.topics", "access.rules"]));
@@ -166,10 +167,10 @@ fn an_emptied_node_says_where_to_replace_it() {
 
 #[test]
 fn a_bridge_change_neither_applies_other_edits_nor_is_blocked_by_them() {
-    let table = bridge("mqtt://127.0.0.1:1");
+    let table = bridge_config("mqtt://127.0.0.1:1");
     let mut site = Site::start(&[table.as_str(); 3]);
-    site.write(1, &table, DENY);
-    site.write(2, &format!("typo = 1\n{table}"), ALLOW);
+    site.write(1, &table, DENY_READER_RULES);
+    site.write(2, &format!("typo = 1\n{table}"), ALLOW_ALL_RULES);
     site.cluster.ctl(0, &["bridge", "pause", "out"]);
     (0..3).for_each(|node| site.wait_at(node, "bridge show out", |status| status["mode"] == "paused"));
     let (_, output) = ctl_text(&site, "config diff", "");

@@ -1,5 +1,5 @@
-//! Seeded sequences of mistakes and crashes. After the corrections and a replay, every queued message must have reached a
-//! client, a sink and a remote broker, and a stream must still have every message that it has recorded.
+//! Seeded sequences of mistakes and crashes. After the corrections and a replay, every queued message must have reached
+//! a client, a sink and a remote broker, and a stream must still have every message that it has recorded.
 //!
 //! `NIGHTJAR_MISTAKE` selects one mistake. Unless that mistake concerns streams, the test then uses only features that
 //! older releases have too, so it can show which messages those releases lose.
@@ -7,7 +7,7 @@
 use crate::TIMEOUT;
 use crate::endpoint::Endpoint;
 use crate::fake_clocks::{set_clock, use_fake_clocks};
-use crate::site::{ALLOW, DENY, Site, bridge, dead_letter_count, reader};
+use crate::site::{ALLOW_ALL_RULES, DENY_READER_RULES, Site, bridge_config, dead_letter_count, reader_connect};
 use crate::support::{Random, seed, wait_until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -63,33 +63,33 @@ const MISTAKES: &[Mistake] = &[
     Mistake::Stream(StreamMistake::LoweredLimits),
 ];
 
-struct World {
+struct Harness {
     site: Site,
     endpoint: Endpoint,
     remote: Site,
     /// The correct configuration. Its MQTT bridge is paused, so that a backlog forms.
     correct: String,
-    published: u64,
+    published_count: u64,
     /// The stream's messages at the last check.
-    recorded: Vec<Value>,
+    recorded_messages: Vec<Value>,
 }
 
-impl World {
+impl Harness {
     fn start(nodes: usize, stream: &str) -> Self {
         let endpoint = Endpoint::start(503);
         let remote = Site::start(&[""]);
-        remote.subscribe(&reader());
+        remote.subscribe(&reader_connect());
         set_remote_denial(&remote, true);
-        let hub = bridge(&format!("mqtt://127.0.0.1:{}", remote.cluster.port(0))).replace(".out", ".hub");
-        let correct = format!("{stream}{}batch_messages = 50\n{hub}mode = 'paused'\n", bridge(&endpoint.url));
+        let hub = bridge_config(&format!("mqtt://127.0.0.1:{}", remote.cluster.port(0))).replace(".out", ".hub");
+        let correct = format!("{stream}{}batch_messages = 50\n{hub}mode = 'paused'\n", bridge_config(&endpoint.url));
         let site = Site::start_with(&vec![correct.as_str(); nodes], use_fake_clocks);
-        site.subscribe(&reader());
-        Self { site, endpoint, remote, correct, published: 0, recorded: Vec::new() }
+        site.subscribe(&reader_connect());
+        Self { site, endpoint, remote, correct, published_count: 0, recorded_messages: Vec::new() }
     }
 
     fn publish(&mut self) {
-        self.site.publish("t/n", self.published..self.published + MESSAGES_PER_STEP);
-        self.published += MESSAGES_PER_STEP;
+        self.site.publish("t/n", self.published_count..self.published_count + MESSAGES_PER_STEP);
+        self.published_count += MESSAGES_PER_STEP;
     }
 
     /// Waits for a condition on a session, as seen by the publisher's node.
@@ -99,7 +99,7 @@ impl World {
     }
 
     #[track_caller]
-    fn wait_empty(&self, name: &str) {
+    fn wait_for_empty_queue(&self, name: &str) {
         self.wait_session(name, |session| session["queued"] == 0);
     }
 
@@ -109,7 +109,7 @@ impl World {
         let site = &mut self.site;
         match mistake {
             Mistake::MissingBridge => {
-                site.reload("", ALLOW);
+                site.reload("", ALLOW_ALL_RULES);
                 self.publish();
             }
             Mistake::RemovedBridge => {
@@ -118,17 +118,17 @@ impl World {
                 site.cluster.ctl(0, &["bridge", "reset", name]);
             }
             Mistake::BridgeRule => {
-                site.reload(&running.replace("t/#", "typo/#"), ALLOW);
-                self.wait_empty(SINK);
-                self.wait_empty(BRIDGE);
+                site.reload(&running.replace("t/#", "typo/#"), ALLOW_ALL_RULES);
+                self.wait_for_empty_queue(SINK);
+                self.wait_for_empty_queue(BRIDGE);
             }
             Mistake::AccessRule => {
-                site.reload(&self.correct, DENY);
-                let _client = site.connect(&reader());
-                self.wait_empty("reader");
+                site.reload(&self.correct, DENY_READER_RULES);
+                let _client = site.connect(&reader_connect());
+                self.wait_for_empty_queue("reader");
             }
             Mistake::QueueLimit => {
-                site.reload(&format!("{}[session]\nqueue_messages = 2\n", self.correct), ALLOW);
+                site.reload(&format!("{}[session]\nqueue_messages = 2\n", self.correct), ALLOW_ALL_RULES);
                 QUEUES.iter().for_each(|name| self.wait_session(name, |session| session["queue_messages"] == 2));
                 // Only this new message may be dropped.
                 self.site.publish("t/n", 1_000_000..1_000_001);
@@ -138,9 +138,9 @@ impl World {
                 let config = std::fs::read_to_string(&path).unwrap();
                 std::fs::write(path, config.replace("anonymous =", "mount_point = 'typo/'\nanonymous =")).unwrap();
                 site.cluster.ctl(0, &["reload"]);
-                assert!(!site.connect(&reader()).resumed());
-                site.reload(&self.correct, ALLOW);
-                site.subscribe(&reader());
+                assert!(!site.connect(&reader_connect()).resumed());
+                site.reload(&self.correct, ALLOW_ALL_RULES);
+                site.subscribe(&reader_connect());
             }
             Mistake::Clock => {
                 let node = site.cluster.count() - 1;
@@ -152,22 +152,22 @@ impl World {
             }
             Mistake::DeletedSession => {
                 site.cluster.ctl(0, &["sessions", "delete", "reader"]);
-                site.subscribe(&reader());
+                site.subscribe(&reader_connect());
             }
             Mistake::RejectingSink => {
                 self.endpoint.respond(413);
-                self.wait_empty(SINK);
+                self.wait_for_empty_queue(SINK);
                 self.endpoint.respond(503);
             }
             Mistake::NodeThatDiffers => {
-                site.reload_node(site.cluster.count() - 1, "", DENY);
+                site.reload_node(site.cluster.count() - 1, "", DENY_READER_RULES);
                 if random.below(2) == 0 {
                     site.crash();
                 }
                 self.publish();
             }
             Mistake::RejectingBroker => {
-                site.reload(&running, ALLOW);
+                site.reload(&running, ALLOW_ALL_RULES);
                 site.wait("bridge show hub --all", |status| {
                     !status["suspect"].is_null() || status["queue"]["messages"] == 0
                 });
@@ -192,9 +192,9 @@ impl World {
         };
         let tables = self.correct.replace(STREAM, &table);
         if random.below(2) == 0 {
-            self.site.reload(&tables, ALLOW);
+            self.site.reload(&tables, ALLOW_ALL_RULES);
         } else {
-            (0..self.site.cluster.count()).for_each(|node| self.site.write(node, &tables, ALLOW));
+            (0..self.site.cluster.count()).for_each(|node| self.site.write(node, &tables, ALLOW_ALL_RULES));
             self.site.crash();
         }
         self.site.wait("stream show history", |stream| match mistake {
@@ -219,15 +219,19 @@ impl World {
                 let found = self.site.ctl_at(node, "history t/n --stream history --limit 100000");
                 messages = found.as_array().cloned().unwrap_or_default();
                 let has = |number: u64| messages.iter().any(|message| message["payload"] == *number.to_string());
-                messages.len() >= self.recorded.len() && numbers.clone().all(has)
+                messages.len() >= self.recorded_messages.len() && numbers.clone().all(has)
             });
-            assert_eq!(self.recorded.iter().zip(&messages).find(|(before, now)| before != now), None, "node {node}");
-            self.recorded = messages;
+            assert_eq!(
+                self.recorded_messages.iter().zip(&messages).find(|(before, now)| before != now),
+                None,
+                "node {node}"
+            );
+            self.recorded_messages = messages;
         }
     }
 
-    fn correct(&mut self) {
-        self.site.reload(&self.correct, ALLOW);
+    fn restore_correct_config(&mut self) {
+        self.site.reload(&self.correct, ALLOW_ALL_RULES);
         for name in QUEUES {
             self.wait_session(name, |session| {
                 session["subscriptions"][0]["filter"] == "t/#" && session["queue_messages"] != 2
@@ -235,16 +239,16 @@ impl World {
         }
     }
 
-    fn recover(&mut self) {
+    fn replay_and_forward_all(&mut self) {
         self.endpoint.respond(200);
         set_remote_denial(&self.remote, false);
-        self.site.reload(&self.correct.replace("paused", "running"), ALLOW);
+        self.site.reload(&self.correct.replace("paused", "running"), ALLOW_ALL_RULES);
         wait_until("everything is replayed and forwarded", TIMEOUT, || {
             self.site.ctl("dead-letters replay --all");
             // The acknowledgement shows that the publisher's node has applied the replay.
             self.site.publish("t/n", 1_000_000..1_000_001);
-            self.wait_empty(SINK);
-            self.wait_empty(BRIDGE);
+            self.wait_for_empty_queue(SINK);
+            self.wait_for_empty_queue(BRIDGE);
             dead_letter_count(&self.site.ctl("dead-letters list")).unwrap_or(0) == 0
         });
     }
@@ -252,21 +256,21 @@ impl World {
 
 fn set_remote_denial(remote: &Site, denies: bool) {
     remote.cluster[0]
-        .write("rules", &format!("{}{ALLOW}", if denies { "deny everyone to publish on t/#\n" } else { "" }));
+        .write("rules", &format!("{}{ALLOW_ALL_RULES}", if denies { "deny everyone to publish on t/#\n" } else { "" }));
     remote.cluster.ctl(0, &["reload"]);
 }
 
 /// Reads the backlog of the client `reader`, and returns its message numbers.
-fn backlog(site: &Site) -> Vec<u64> {
+fn read_backlog(site: &Site) -> Vec<u64> {
     const END: u64 = 2_000_000;
     site.publish("t/n", END..END + 1);
-    let mut client = site.connect(&reader());
+    let mut client = site.connect(&reader_connect());
     std::iter::repeat_with(|| client.expect_publish().text().parse().unwrap())
         .take_while(|number| *number != END)
         .collect()
 }
 
-fn run(nodes: usize) {
+fn run_random_mistakes(nodes: usize) {
     let mut random = Random(seed() ^ nodes as u64);
     let mut mistakes = MISTAKES.to_vec();
     mistakes.retain(|mistake| std::env::var("NIGHTJAR_MISTAKE").ok().is_none_or(|name| name == format!("{mistake:?}")));
@@ -274,15 +278,15 @@ fn run(nodes: usize) {
     mistakes.retain(|mistake| nodes > 1 || !matches!(mistake, Mistake::NodeThatDiffers));
     mistakes.sort_by_cached_key(|_| random.next());
     let has_stream = mistakes.iter().any(|mistake| matches!(mistake, Mistake::Stream(_)));
-    let mut world = World::start(nodes, if has_stream { STREAM } else { "" });
-    let publish_and_check = |world: &mut World| {
-        let first = world.published;
+    let mut world = Harness::start(nodes, if has_stream { STREAM } else { "" });
+    let publish_and_check = |world: &mut Harness| {
+        let first = world.published_count;
         world.publish();
         if has_stream {
-            world.check_stream(&(first..world.published));
+            world.check_stream(&(first..world.published_count));
         }
     };
-    world.correct();
+    world.restore_correct_config();
     for mistake in mistakes {
         println!("{mistake:?}");
         publish_and_check(&mut world);
@@ -290,7 +294,7 @@ fn run(nodes: usize) {
         if random.below(3) == 0 {
             world.site.crash();
         }
-        world.correct();
+        world.restore_correct_config();
     }
     publish_and_check(&mut world);
     if has_stream {
@@ -298,18 +302,18 @@ fn run(nodes: usize) {
         world.site.wait("stream show history", |stream| stream["max_bytes"] == 1 << 30);
         assert_eq!(world.site.ctl("stream trim history --yes")["first_offset"], 1);
     }
-    world.recover();
-    let received = [world.endpoint.numbers(), backlog(&world.remote), backlog(&world.site)];
-    let counts = received.map(|numbers| BTreeSet::from_iter(numbers).range(..world.published).count() as u64);
-    assert_eq!(counts, [world.published; 3], "the messages that have reached {QUEUES:?}");
+    world.replay_and_forward_all();
+    let received = [world.endpoint.numbers(), read_backlog(&world.remote), read_backlog(&world.site)];
+    let counts = received.map(|numbers| BTreeSet::from_iter(numbers).range(..world.published_count).count() as u64);
+    assert_eq!(counts, [world.published_count; 3], "the messages that have reached {QUEUES:?}");
 }
 
 #[test]
 fn mistakes_on_one_node_lose_nothing() {
-    run(1);
+    run_random_mistakes(1);
 }
 
 #[test]
 fn mistakes_on_three_nodes_lose_nothing() {
-    run(3);
+    run_random_mistakes(3);
 }

@@ -1,31 +1,31 @@
 //! Dead letters of clients and shared subscriptions.
 
-use crate::site::{ALLOW, DENY, Site, dead_letter_count, expect_numbers, reader};
+use crate::site::{ALLOW_ALL_RULES, DENY_READER_RULES, Site, dead_letter_count, expect_numbers, reader_connect};
 use crate::support::broker::{free_port, program};
 use crate::support::{Connect, Random, ms, prop, seed};
 use serde_json::json;
 use std::process::{Command, Stdio};
 
-fn with_backlog(tables: &str, count: u64) -> Site {
+fn start_with_backlog(tables: &str, count: u64) -> Site {
     let site = Site::start(&[tables]);
-    site.subscribe(&reader());
+    site.subscribe(&reader_connect());
     site.publish("t/n", 0..count);
     site
 }
 
 #[test]
 fn a_denied_backlog_survives_a_kill_and_is_authorized_again_on_replay() {
-    let mut site = with_backlog("", 50);
-    site.reload("", DENY);
-    site.connect(&reader()).expect_nothing();
+    let mut site = start_with_backlog("", 50);
+    site.reload("", DENY_READER_RULES);
+    site.connect(&reader_connect()).expect_nothing();
     site.wait_for_dead_letters("denied", 50);
     site.crash();
     site.wait_alert("dead_letters", true);
     assert_eq!(site.ctl("dead-letters replay --all"), json!({"replayed": 0, "kept": {"denied": 50}}));
-    site.reload("", ALLOW);
+    site.reload("", ALLOW_ALL_RULES);
     site.subscribe(&Connect::v5("bystander").persistent());
     assert_eq!(site.ctl("dead-letters replay --all")["replayed"], 50);
-    let mut client = site.connect(&reader());
+    let mut client = site.connect(&reader_connect());
     expect_numbers(&mut client, 0..50);
     let account = json!({"accepted": 100, "delivered": 50, "queued": 0, "dead": {"denied": 50}, "discarded": {}});
     site.wait("queue reader", |found| *found == account);
@@ -36,7 +36,7 @@ fn a_denied_backlog_survives_a_kill_and_is_authorized_again_on_replay() {
 #[test]
 fn only_a_broker_imposed_session_expiry_creates_dead_letters() {
     let site = Site::start(&["[session]\nexpiry_v3 = '1s'\n"]);
-    let clients = [reader(), Connect::v5("own").persistent().expiry(1)].map(|connect| {
+    let clients = [reader_connect(), Connect::v5("own").persistent().expiry(1)].map(|connect| {
         let mut client = site.connect(&connect.manual());
         client.subscribe("t/#", 1);
         client
@@ -52,18 +52,19 @@ fn only_a_broker_imposed_session_expiry_creates_dead_letters() {
 #[test]
 fn a_changed_mount_point_keeps_the_backlog_away_from_the_new_tenant() {
     let port = free_port();
-    let site = with_backlog(&format!("[listeners.tenant]\naddress = '127.0.0.1:{port}'\nmount_point = 'a/'\n"), 5);
-    reader().try_open(port, crate::TIMEOUT).unwrap().subscribe("#", 1);
+    let site =
+        start_with_backlog(&format!("[listeners.tenant]\naddress = '127.0.0.1:{port}'\nmount_point = 'a/'\n"), 5);
+    reader_connect().try_open(port, crate::TIMEOUT).unwrap().subscribe("#", 1);
     site.wait_for_dead_letters("session_replaced", 5);
     assert_eq!(site.ctl("dead-letters replay --all")["kept"], json!({"not_subscribed": 5}));
-    site.subscribe(&reader());
+    site.subscribe(&reader_connect());
     assert_eq!(site.ctl("dead-letters replay --all")["replayed"], 5);
-    expect_numbers(&mut site.connect(&reader()), 0..5);
+    expect_numbers(&mut site.connect(&reader_connect()), 0..5);
 }
 
 #[test]
 fn dead_letters_survive_a_backup_and_an_export_and_can_go_to_another_destination() {
-    let mut site = with_backlog("", 5);
+    let mut site = start_with_backlog("", 5);
     site.ctl("sessions delete reader");
     let arrived = site.ctl("dead-letters show")[0]["arrived_at"].take();
     assert!(arrived.is_string());
@@ -97,13 +98,13 @@ fn dead_letters_survive_a_backup_and_an_export_and_can_go_to_another_destination
 
 #[test]
 fn lowered_limits_stop_growth_and_trim_nothing() {
-    let mut site = with_backlog("[session]\nqueue_messages = 100\n", 90);
+    let mut site = start_with_backlog("[session]\nqueue_messages = 100\n", 90);
     site.wait_alert("queue_filling", true);
-    site.reload("[session]\nqueue_messages = 2\n", ALLOW);
+    site.reload("[session]\nqueue_messages = 2\n", ALLOW_ALL_RULES);
     site.publish("t/n", 90..93);
     site.crash();
     assert_eq!(site.ctl("queue reader")["discarded"], json!({"queue_full": 3}));
-    expect_numbers(&mut site.connect(&reader()), 0..90);
+    expect_numbers(&mut site.connect(&reader_connect()), 0..90);
 }
 
 #[test]
@@ -113,8 +114,8 @@ fn dead_letters_are_evicted_by_budget_and_by_age_but_not_by_a_wrong_watermark() 
         ("dead_letter_age = '1s'", 0..1),
         ("dead_letter_bytes = '20KiB'\ndisk_low_watermark = '1000TiB'", 1..100),
     ] {
-        let mut site = with_backlog("", 200);
-        site.reload(&format!("[limits]\n{limit}\n"), ALLOW);
+        let mut site = start_with_backlog("", 200);
+        site.reload(&format!("[limits]\n{limit}\n"), ALLOW_ALL_RULES);
         site.cluster.ctl(0, &["sessions", "delete", "reader"]);
         site.wait("dead-letters list", |queues| dead_letter_count(queues).is_some_and(|count| range.contains(&count)));
     }
@@ -141,11 +142,11 @@ fn kills_during_dead_lettering_and_replay_neither_lose_nor_duplicate() {
     const COUNT: u64 = 5_000;
     let kills = std::env::var("NIGHTJAR_DEAD_LETTER_KILLS").map_or(6, |kills| kills.parse().unwrap());
     let mut random = Random(seed());
-    let mut site = with_backlog("", COUNT);
+    let mut site = start_with_backlog("", COUNT);
     for round in 0..kills {
         let is_replay = round % 2 == 1;
-        site.reload("", if is_replay { ALLOW } else { DENY });
-        let _client = (!is_replay).then(|| site.connect(&reader()));
+        site.reload("", if is_replay { ALLOW_ALL_RULES } else { DENY_READER_RULES });
+        let _client = (!is_replay).then(|| site.connect(&reader_connect()));
         let mut command = site.cluster[0].ctl_command(&["dead-letters", "replay", "--all"]);
         let replay = is_replay.then(|| command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
         std::thread::sleep(ms(random.below(120)));
@@ -158,9 +159,9 @@ fn kills_during_dead_lettering_and_replay_neither_lose_nor_duplicate() {
         println!("round {round}: {dead} dead letters");
         assert_eq!(site.ctl("queue reader")["queued"], COUNT - dead);
     }
-    site.reload("", ALLOW);
+    site.reload("", ALLOW_ALL_RULES);
     site.ctl("dead-letters replay --all");
-    let mut client = site.connect(&reader());
+    let mut client = site.connect(&reader_connect());
     let mut numbers: Vec<u64> = (0..COUNT).map(|_| client.expect_publish().text().parse().unwrap()).collect();
     numbers.sort_unstable();
     assert!(numbers.into_iter().eq(0..COUNT));

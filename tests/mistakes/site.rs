@@ -6,20 +6,20 @@ use crate::support::{Client, Connect, Publish, burst, ms, wait_until};
 use serde_json::Value;
 use std::ops::Range;
 
-pub(crate) const ALLOW: &str = "allow everyone to all on #\n";
-pub(crate) const DENY: &str = "deny client reader to receive on t/#\nallow everyone to all on #\n";
+pub(crate) const ALLOW_ALL_RULES: &str = "allow everyone to all on #\n";
+pub(crate) const DENY_READER_RULES: &str = "deny client reader to receive on t/#\nallow everyone to all on #\n";
 
 pub(crate) struct Site {
     pub(crate) cluster: Cluster,
 }
 
 /// The configuration of a bridge `out` for `t/#` that retries quickly.
-pub(crate) fn bridge(address: &str) -> String {
+pub(crate) fn bridge_config(address: &str) -> String {
     format!("[bridges.out]\naddress = '{address}'\ntopics = ['t/# out 1']\nretry_base = '100ms'\nretry_cap = '300ms'\n")
 }
 
 /// The CONNECT of the persistent client `reader`, whose session expiry interval is the broker's default.
-pub(crate) fn reader() -> Connect {
+pub(crate) fn reader_connect() -> Connect {
     Connect::v311("reader").persistent()
 }
 
@@ -41,7 +41,7 @@ impl Site {
         let mut site = Self { cluster: Cluster::prepare_with(tables.len(), &["store.shards=2"]) };
         prepare(&mut site.cluster);
         for (node, tables) in tables.iter().enumerate() {
-            site.write(node, tables, ALLOW);
+            site.write(node, tables, ALLOW_ALL_RULES);
         }
         if tables.len() > 1 {
             return Self { cluster: site.cluster.start_all() };
@@ -78,7 +78,7 @@ impl Site {
     pub(crate) fn crash(&mut self) {
         (0..self.cluster.count()).for_each(|node| self.cluster.kill(node));
         self.cluster.launch_all();
-        self.cluster.wait_all();
+        self.cluster.wait_until_all_serving();
     }
 
     pub(crate) fn connect(&self, connect: &Connect) -> Client {

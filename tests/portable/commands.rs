@@ -1,13 +1,13 @@
 //! Commands that read backups, exports and the process list.
 
 use crate::support::{Broker, need};
-use crate::{shell, start, wait_for_admin_socket};
+use crate::{run_shell, start_with_fallbacks, wait_for_admin_socket};
 use std::fs;
 use std::process::Command;
 
 #[test]
 fn a_backup_is_exported_and_restored_from_a_file_or_standard_input() {
-    let broker = start(Broker::prepare(&[]));
+    let broker = start_with_fallbacks(Broker::prepare(&[]));
     crate::offline_subscriber(&broker, "reader", "a");
     assert_eq!(broker.v5("publisher").retain("a", "kept", 1), 0);
     wait_for_admin_socket(&broker);
@@ -22,7 +22,7 @@ fn a_backup_is_exported_and_restored_from_a_file_or_standard_input() {
         ("$N store restore - --data restored < backup", counts),
     ] {
         // The export changes its working directory, which must not affect relative paths.
-        let output = shell(&broker, &format!("export TMPDIR=temporary; {line}"));
+        let output = run_shell(&broker, &format!("export TMPDIR=temporary; {line}"));
         assert!(output.status.success(), "{line}: {output:?}");
         assert!(String::from_utf8_lossy(&output.stdout).contains(expected), "{line}: {output:?}");
         assert_eq!(fs::read_dir(&temporary).unwrap().count(), 0, "{line}");
@@ -41,7 +41,7 @@ fn an_import_notices_a_running_mosquitto() {
          until grep -qa ^mosquitto /proc/$!/cmdline; do sleep 0.01; done; {import}; kill $!"
     );
     for (line, is_running) in [(import, false), (beside_mosquitto.as_str(), true)] {
-        let report = String::from_utf8(shell(&broker, line).stdout).unwrap();
+        let report = String::from_utf8(run_shell(&broker, line).stdout).unwrap();
         assert_eq!(report.contains("has not saved yet"), is_running, "{report}");
     }
 }

@@ -12,26 +12,26 @@ use support::{Broker, secs, wait_until};
 
 const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/portable/program.sh");
 
-fn start(mut broker: Broker) -> Broker {
+fn start_with_fallbacks(mut broker: Broker) -> Broker {
     broker.set_program(Some(PROGRAM));
     broker.start_again();
     broker
 }
 
 /// Runs a shell command in the broker's scratch directory. `$N` is the program.
-fn shell(broker: &Broker, line: &str) -> Output {
+fn run_shell(broker: &Broker, line: &str) -> Output {
     let mut command = Command::new("bash");
     command.args(["-o", "pipefail", "-c", line]).env("N", PROGRAM).env("DATA", broker.data());
     command.current_dir(broker.scratch()).output().unwrap()
 }
 
 fn wait_for_admin_socket(broker: &Broker) {
-    wait_until("the admin API answers", secs(60), || shell(broker, "$N health --data $DATA").status.success());
+    wait_until("the admin API answers", secs(60), || run_shell(broker, "$N health --data $DATA").status.success());
 }
 
 #[test]
 fn acknowledged_messages_survive_a_kill() {
-    let mut broker = start(Broker::prepare(&[]));
+    let mut broker = start_with_fallbacks(Broker::prepare(&[]));
     let subscriber = offline_subscriber(&broker, "reader", "queued");
     let mut publisher = broker.v5("publisher");
     let payload = |number: usize| format!("{number:05000}");

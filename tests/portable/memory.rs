@@ -1,6 +1,6 @@
 //! The memory watermark with an allocator that does not report its free memory, such as those of musl and macOS.
 
-use crate::start;
+use crate::start_with_fallbacks;
 use crate::support::{Broker, Client, Connect, Publish, V5, secs, wait_until};
 
 const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
@@ -9,8 +9,8 @@ const FILTER_BYTES: usize = 30_000;
 
 /// Starts a broker whose watermark is 64 MiB above its initial memory use, and subscribes until it refuses. Also
 /// returns the watermark in KiB.
-fn nearly_full() -> (Broker, Client, u64) {
-    let broker = start(Broker::prepare_with_config(CONFIG, &["mqtt.max_packet_size=64MiB"]));
+fn start_near_memory_limit() -> (Broker, Client, u64) {
+    let broker = start_with_fallbacks(Broker::prepare_with_config(CONFIG, &["mqtt.max_packet_size=64MiB"]));
     let watermark = broker.resident_kib() + (64 << 10);
     set_watermark(&broker, watermark);
     let mut subscriber = Connect::v5("subscriber").keep_alive(0).open(&broker);
@@ -32,7 +32,7 @@ fn accepts_a_client(broker: &Broker) -> bool {
 
 #[test]
 fn overload_ends_when_memory_is_released() {
-    let (broker, _subscriber, watermark) = nearly_full();
+    let (broker, _subscriber, watermark) = start_near_memory_limit();
     // Subscriptions are refused at seven eighths of the watermark, so an incomplete packet must fill the rest.
     let packet = Publish::new("t", vec![1; watermark as usize * 1024 / 6]).encode(V5);
     let mut sender = broker.v5("sender");
@@ -47,7 +47,7 @@ fn overload_ends_when_memory_is_released() {
 
 #[test]
 fn a_client_that_left_is_replaced_although_resident_memory_stays_high() {
-    let (broker, mut subscriber, _) = nearly_full();
+    let (broker, mut subscriber, _) = start_near_memory_limit();
     let leaving = broker.v5("leaving");
     // The broker measures its memory and counts its clients after each mebibyte of requested allocations.
     for _ in 0..=(1 << 20) / FILTER_BYTES {

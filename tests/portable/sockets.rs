@@ -2,18 +2,18 @@
 
 use crate::support::Broker;
 use crate::support::broker::free_port;
-use crate::{shell, start};
+use crate::{run_shell, start_with_fallbacks};
 use std::collections::BTreeSet;
 use std::fs;
 
 /// The number of sockets that listen on the broker's port.
-fn listening_sockets(broker: &Broker) -> usize {
+fn count_listening_sockets(broker: &Broker) -> usize {
     let listening = format!("0100007F:{:04X} 00000000:0000 0A", broker.port());
     fs::read_to_string("/proc/net/tcp").unwrap().matches(&listening).count()
 }
 
 /// The descriptors that each of the broker's event loops waits for.
-fn event_loops(broker: &Broker) -> BTreeSet<BTreeSet<u32>> {
+fn event_loop_descriptors(broker: &Broker) -> BTreeSet<BTreeSet<u32>> {
     let descriptors = fs::read_dir(format!("/proc/{}/fdinfo", broker.pid())).unwrap().flatten();
     let watched = |line: &str| line.strip_prefix("tfd:")?.split_whitespace().next()?.parse().ok();
     let details = descriptors.filter_map(|entry| fs::read_to_string(entry.path()).ok());
@@ -23,11 +23,11 @@ fn event_loops(broker: &Broker) -> BTreeSet<BTreeSet<u32>> {
 #[test]
 fn several_workers_accept_from_one_socket() {
     const BUSY_LOOP_DESCRIPTORS: usize = 20;
-    let broker = start(Broker::prepare(&["node.workers=4"]));
-    assert_eq!(listening_sockets(&broker), 1);
+    let broker = start_with_fallbacks(Broker::prepare(&["node.workers=4"]));
+    assert_eq!(count_listening_sockets(&broker), 1);
     let mut clients = Vec::new();
-    while event_loops(&broker).iter().filter(|watched| watched.len() >= BUSY_LOOP_DESCRIPTORS).count() < 2 {
-        assert!(clients.len() < 800, "one worker accepts all connections: {:?}", event_loops(&broker));
+    while event_loop_descriptors(&broker).iter().filter(|watched| watched.len() >= BUSY_LOOP_DESCRIPTORS).count() < 2 {
+        assert!(clients.len() < 800, "one worker accepts all connections: {:?}", event_loop_descriptors(&broker));
         for _ in 0..20 {
             let mut client = broker.v5(&format!("client-{}", clients.len()));
             client.subscribe("all", 0);
@@ -42,12 +42,12 @@ fn several_workers_accept_from_one_socket() {
 
 #[test]
 fn a_second_process_is_refused_the_port_and_the_directory() {
-    let broker = start(Broker::prepare(&["node.workers=2"]));
+    let broker = start_with_fallbacks(Broker::prepare(&["node.workers=2"]));
     for (arguments, code, expected) in [
         (format!("--data other --listen 127.0.0.1:{}", broker.port()), 1, "already in use".to_owned()),
         (format!("--data $DATA --listen 127.0.0.1:{}", free_port()), 4, broker.pid().to_string()),
     ] {
-        let output = shell(&broker, &format!("timeout 60 $N serve {arguments} --set admin.address=off"));
+        let output = run_shell(&broker, &format!("timeout 60 $N serve {arguments} --set admin.address=off"));
         assert_eq!(output.status.code(), Some(code), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(&expected), "{output:?}");
     }
@@ -58,7 +58,8 @@ fn a_second_process_is_refused_the_port_and_the_directory() {
 fn a_socket_path_that_is_too_long_is_explained() {
     let (broker, path) = (Broker::prepare(&[]), "s".repeat(104));
     let listen = format!("--listen 127.0.0.1:{} --set admin.address=off", broker.port());
-    let output = shell(&broker, &format!("timeout 60 $N serve --data $DATA {listen} --set admin.socket=$PWD/{path}"));
+    let output =
+        run_shell(&broker, &format!("timeout 60 $N serve --data $DATA {listen} --set admin.socket=$PWD/{path}"));
     let message = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{message}");
     assert!(message.contains("allows 103: choose a shorter path") && message.contains("admin.socket"), "{message}");

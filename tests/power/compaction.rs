@@ -3,7 +3,7 @@
 use crate::load::Load;
 use crate::support::burst::{offline_subscriber, publish_all};
 use crate::support::{Broker, Disk, Publish, Random, missing, ms, secs, wait_until};
-use crate::{from_env, random};
+use crate::{number_from_env, seeded_random};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -69,7 +69,7 @@ fn a_backup_that_spans_a_compaction_is_complete() {
     let broker = Broker::start();
     let reader = offline_subscriber(&broker, "reader", "backlog");
     // Random payloads, so that the backup cannot be compressed into the buffers of the pipe.
-    let mut random = random("backup and compaction");
+    let mut random = seeded_random("backup and compaction");
     let payloads: Vec<Vec<u8>> =
         (0..3_000).map(|_| (0..1_250).flat_map(|_| random.next().to_le_bytes()).collect()).collect();
     publish_all(&mut broker.v5("p"), payloads.iter().map(|payload| Publish::new("backlog", payload).qos(1)));
@@ -111,7 +111,7 @@ enum Phase {
     Idle,
 }
 
-fn phase(broker: &Broker) -> Phase {
+fn current_phase(broker: &Broker) -> Phase {
     match ["sled.compacting", "sled.replaced"].map(|name| broker.data().join(name).exists()) {
         [true, false] => Phase::Copying,
         [true, true] => Phase::BetweenRenames,
@@ -123,7 +123,7 @@ fn phase(broker: &Broker) -> Phase {
 /// Polls faster than `wait_until`, because some phases last for one sync.
 fn wait_for_phase(broker: &Broker, mut is_reached: impl FnMut(Phase) -> bool) {
     let deadline = Instant::now() + secs(120);
-    while !is_reached(phase(broker)) {
+    while !is_reached(current_phase(broker)) {
         assert!(Instant::now() < deadline, "the compaction does not advance:\n{}", broker.log());
         std::thread::sleep(Duration::from_micros(100));
     }
@@ -136,9 +136,10 @@ const INTERRUPTION_POINTS: [(Phase, u64); 4] =
 fn run_interrupted_compactions(test: &str, cuts_power: bool) {
     // The queue of the load's slow subscriber keeps growing, so a long run uses several data directories.
     const ROUNDS_PER_DIRECTORY: usize = 10;
-    let rounds = from_env("NIGHTJAR_CRASH_COMPACTIONS").map_or(INTERRUPTION_POINTS.len(), |rounds| rounds as usize);
+    let rounds =
+        number_from_env("NIGHTJAR_CRASH_COMPACTIONS").map_or(INTERRUPTION_POINTS.len(), |rounds| rounds as usize);
     let (targets, mut random): (Vec<_>, _) =
-        (INTERRUPTION_POINTS.into_iter().cycle().take(rounds).collect(), random(test));
+        (INTERRUPTION_POINTS.into_iter().cycle().take(rounds).collect(), seeded_random(test));
     for targets in targets.chunks(ROUNDS_PER_DIRECTORY) {
         interrupt_at(targets, test, cuts_power, &mut random);
     }
@@ -169,7 +170,7 @@ fn interrupt_at(targets: &[(Phase, u64)], test: &str, cuts_power: bool, random: 
         broker.kill();
         ctl.wait().unwrap();
         disk.iter().for_each(Disk::power_on);
-        *hits.entry(phase(&broker)).or_insert(0) += 1;
+        *hits.entry(current_phase(&broker)).or_insert(0) += 1;
         broker.start_again();
         load.read_retained();
     }

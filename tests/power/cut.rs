@@ -5,7 +5,7 @@
 
 use crate::load::Load;
 use crate::support::{Broker, Disk, Packet, Read, missing, ms, secs};
-use crate::{from_env, random};
+use crate::{number_from_env, seeded_random};
 use std::time::Instant;
 
 /// Settings for continual small checkpoints.
@@ -95,13 +95,13 @@ fn power_cut_test_detects_missing_syncs() {
 
 /// Cuts the power repeatedly under load. The configured number of cuts is divided among the three tests.
 fn run_power_cuts(test: &str, settings: &[&str], options: &str) {
-    let mut random = random(test);
+    let mut random = seeded_random(test);
     let mut broker = Broker::prepare(settings);
     let disk = match Disk::ext4(&broker.data(), broker.scratch().join("image"), 256, options) {
         Ok(disk) => disk,
         Err(reason) => missing(&reason),
     };
-    let configured_cuts = from_env("NIGHTJAR_CRASH_POWER_CUTS");
+    let configured_cuts = number_from_env("NIGHTJAR_CRASH_POWER_CUTS");
     let rounds = configured_cuts.map_or(2, |cuts| cuts.div_ceil(3));
     let cut = |broker: &mut Broker| {
         disk.cut();

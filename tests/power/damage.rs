@@ -36,7 +36,7 @@ fn damaged_file_is_reported_or_repaired_after_sigkill() {
 
 fn damage_each_file(test: &str, end: fn(&mut Broker)) {
     let mut broker = Broker::with(SETTINGS);
-    fill(&broker);
+    fill_store(&broker);
     end(&mut broker);
     let intact = broker.scratch().join("whole");
     copy_directory(&broker.data(), &intact);
@@ -68,7 +68,7 @@ fn damage_each_file(test: &str, end: fn(&mut Broker)) {
 }
 
 /// Stores queued and retained messages, and keeps writing until the journal is trimmed.
-fn fill(broker: &Broker) {
+fn fill_store(broker: &Broker) {
     let mut s = Connect::v311("kept").persistent().open(broker);
     s.subscribe("q", 1);
     s.disconnect();

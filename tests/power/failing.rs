@@ -8,7 +8,7 @@ use crate::load::Load;
 use crate::support::burst::{offline_subscriber, publish_all};
 use crate::support::service::BadReads;
 use crate::support::{Broker, Connect, Disk, Publish, copy_directory, missing, ms, secs, wait_until};
-use crate::{from_env, random};
+use crate::{number_from_env, seeded_random};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -23,9 +23,9 @@ const SETTINGS: &[&str] = &[
 #[test]
 fn failing_disk_followed_by_a_power_cut_loses_nothing() {
     let test = "failing disk";
-    let mut random = random(test);
+    let mut random = seeded_random(test);
     let mut broker = Broker::prepare(SETTINGS);
-    let rounds = from_env("NIGHTJAR_CRASH_FAILING_DISKS").unwrap_or(4);
+    let rounds = number_from_env("NIGHTJAR_CRASH_FAILING_DISKS").unwrap_or(4);
     // Offline clients consume less than is published, so the disk size grows with the number of rounds.
     let disk = match Disk::ext4(&broker.data(), broker.scratch().join("image"), 512 + 16 * rounds, "data=ordered") {
         Ok(disk) => disk,
@@ -109,7 +109,7 @@ fn a_failed_read_during_startup_loses_nothing() {
     let reads = BadReads::new(&mut broker);
     let mut stopped_unchanged = 0;
     // The first reads belong to sled's recovery, and later ones load pages.
-    for number in (1..=from_env("NIGHTJAR_CRASH_FAILING_READS").unwrap_or(20) as u32).chain([100]) {
+    for number in (1..=number_from_env("NIGHTJAR_CRASH_FAILING_READS").unwrap_or(20) as u32).chain([100]) {
         reads.fail(number);
         let started = try_start(&mut broker);
         broker.kill();

@@ -5,7 +5,7 @@ use crate::checker::{Delivery, History, Reader, Stream};
 use crate::load::check_history;
 use crate::support::persist::{Progress, Publisher, Subscriber};
 use crate::support::{Broker, Client, Connect, Disk, Packet, Publish, Read, missing, ms, secs, wait_until};
-use crate::{from_env, random};
+use crate::{number_from_env, seeded_random};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -21,20 +21,20 @@ const RECOVERY_TIMEOUT: Duration = secs(15);
 
 #[test]
 fn full_disk_pauses_acknowledgements_and_loses_nothing_on_tmpfs() {
-    run("full disk, tmpfs", |broker, size| Disk::tmpfs(&broker.data(), size));
+    run_full_disk_rounds("full disk, tmpfs", |broker, size| Disk::tmpfs(&broker.data(), size));
 }
 
 #[test]
 fn full_disk_pauses_acknowledgements_and_loses_nothing_on_ext4() {
-    run("full disk, ext4", |broker, size| {
+    run_full_disk_rounds("full disk, ext4", |broker, size| {
         Disk::ext4(&broker.data(), broker.scratch().join("image"), size, "data=ordered")
     });
 }
 
-fn run(test: &str, disk: impl Fn(&Broker, u64) -> Result<Disk, String>) {
-    let mut random = random(test);
+fn run_full_disk_rounds(test: &str, disk: impl Fn(&Broker, u64) -> Result<Disk, String>) {
+    let mut random = seeded_random(test);
     let mut broker = Broker::prepare(SETTINGS);
-    let rounds = from_env("NIGHTJAR_CRASH_FULL_ROUNDS").unwrap_or(2);
+    let rounds = number_from_env("NIGHTJAR_CRASH_FULL_ROUNDS").unwrap_or(2);
     // The sessions keep the messages of each round, so every round needs more free space.
     let disk = match disk(&broker, 64 + 32 * rounds) {
         Ok(disk) => disk,
@@ -55,12 +55,12 @@ fn run(test: &str, disk: impl Fn(&Broker, u64) -> Result<Disk, String>) {
         durable.wait_for_more(200, "before the disk is full");
         fill_until_acks_stop(&disk, &durable);
         let (before, flowed) = (durable.acknowledged(), live.count());
-        live.reset_gap();
+        live.reset_longest_gap();
         std::thread::sleep(OBSERVATION_TIME);
         assert_eq!(durable.acknowledged(), before, "{test}: acknowledged on a full disk");
         assert!(broker.is_running(), "{test}: the process must live");
         assert!(live.count() > flowed + 50, "{test}: QoS 0 stopped: {} in {OBSERVATION_TIME:?}", live.count() - flowed);
-        worst_gap = worst_gap.max(live.gap());
+        worst_gap = worst_gap.max(live.longest_gap());
         if round % 2 == 1 || random.below(3) == 0 {
             kill_while_full(test, &mut broker, &disk);
         }
@@ -195,18 +195,19 @@ struct Qos0Traffic {
     stop: Arc<AtomicBool>,
     count: Arc<AtomicU64>,
     /// The longest time between two messages, in milliseconds.
-    gap: Arc<AtomicU64>,
+    longest_gap: Arc<AtomicU64>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Qos0Traffic {
     fn start(broker: &Broker) -> Self {
-        let live = Self { stop: Arc::default(), count: Arc::default(), gap: Arc::default(), thread: None };
-        let (stop, count, gap, port) = (live.stop.clone(), live.count.clone(), live.gap.clone(), broker.port());
+        let live = Self { stop: Arc::default(), count: Arc::default(), longest_gap: Arc::default(), thread: None };
+        let (stop, count, longest_gap, port) =
+            (live.stop.clone(), live.count.clone(), live.longest_gap.clone(), broker.port());
         let thread = std::thread::spawn(move || {
             while !stop.load(Ordering::SeqCst) {
-                if let Some((publisher, subscriber)) = open_pair(port) {
-                    ping_pong(publisher, subscriber, &stop, &count, &gap);
+                if let Some((publisher, subscriber)) = connect_publisher_and_subscriber(port) {
+                    ping_pong(publisher, subscriber, &stop, &count, &longest_gap);
                 }
                 std::thread::sleep(ms(20));
             }
@@ -218,12 +219,12 @@ impl Qos0Traffic {
         self.count.load(Ordering::SeqCst)
     }
 
-    fn gap(&self) -> Duration {
-        ms(self.gap.load(Ordering::SeqCst))
+    fn longest_gap(&self) -> Duration {
+        ms(self.longest_gap.load(Ordering::SeqCst))
     }
 
-    fn reset_gap(&self) {
-        self.gap.store(0, Ordering::SeqCst);
+    fn reset_longest_gap(&self) {
+        self.longest_gap.store(0, Ordering::SeqCst);
     }
 
     fn finish(mut self) {
@@ -232,7 +233,7 @@ impl Qos0Traffic {
     }
 }
 
-fn open_pair(port: u16) -> Option<(Client, Client)> {
+fn connect_publisher_and_subscriber(port: u16) -> Option<(Client, Client)> {
     let mut subscriber = Connect::v5("live-subscriber").try_open(port, secs(2))?;
     subscriber.send_subscribe(&[("live", 0)], &[]);
     match subscriber.read_packet(secs(2)) {
@@ -243,7 +244,13 @@ fn open_pair(port: u16) -> Option<(Client, Client)> {
 }
 
 /// Sends one message at a time and waits for it, until a connection ends.
-fn ping_pong(mut publisher: Client, mut subscriber: Client, stop: &AtomicBool, count: &AtomicU64, gap: &AtomicU64) {
+fn ping_pong(
+    mut publisher: Client,
+    mut subscriber: Client,
+    stop: &AtomicBool,
+    count: &AtomicU64,
+    longest_gap: &AtomicU64,
+) {
     let bytes = Publish::new("live", "x").encode(publisher.version());
     let mut last = Instant::now();
     while !stop.load(Ordering::SeqCst) && publisher.try_send(&bytes) {
@@ -253,7 +260,7 @@ fn ping_pong(mut publisher: Client, mut subscriber: Client, stop: &AtomicBool, c
             Read::Closed | Read::Timeout => return,
         }
         count.fetch_add(1, Ordering::SeqCst);
-        gap.fetch_max(last.elapsed().as_millis() as u64, Ordering::SeqCst);
+        longest_gap.fetch_max(last.elapsed().as_millis() as u64, Ordering::SeqCst);
         last = Instant::now();
         std::thread::sleep(ms(5));
     }

@@ -43,7 +43,7 @@ impl RecordingSubscriber {
     }
 
     /// Prints the connections and positions at which a QoS 2 message arrived twice.
-    fn explain(&self, test: &str) {
+    fn explain_duplicates(&self, test: &str) {
         let mut seen = BTreeMap::new();
         let name = &self.subscriber.name;
         let place = |at: usize| {
@@ -76,14 +76,14 @@ impl Load {
             retained: Vec::new(),
             history: History::default(),
         };
-        for (max_offline_ms, mut subscriber) in subscribers() {
+        for (max_offline_ms, mut subscriber) in create_subscribers() {
             let client = subscriber.open(port, secs(10)).expect("first connect");
             // Give the broker time to finish the (empty) retained replay.
             std::thread::sleep(ms(100));
             client.disconnect();
             load.spawn_subscriber(max_offline_ms, subscriber, Random(random.next()));
         }
-        for publisher in publishers() {
+        for publisher in create_publishers() {
             load.spawn_publisher(publisher, Random(random.next()));
         }
         load
@@ -129,12 +129,12 @@ impl Load {
         for (name, progress) in &self.retained {
             let acked_before = progress.acked.load(Ordering::SeqCst);
             let mut client = Connect::v311("retained-reader").try_open(self.port, secs(10)).expect("the broker is up");
-            client.subscribe(&topic(name), 0);
+            client.subscribe(&publisher_topic(name), 0);
             // Live messages may come first; only the copy made for the subscription has RETAIN = 1.
             let limit = if acked_before > 0 { secs(10) } else { ms(300) };
             let value = loop {
                 match client.read_packet(limit) {
-                    Read::Packet(Packet::Publish(m)) if m.retain => break Some(sequence(&m.text())),
+                    Read::Packet(Packet::Publish(m)) if m.retain => break Some(sequence_number(&m.text())),
                     Read::Packet(_) => {}
                     Read::Timeout | Read::Closed => break None,
                 }
@@ -171,7 +171,7 @@ impl Load {
         let draining: Vec<_> = std::mem::take(&mut self.readers).into_iter().map(drain).collect();
         for thread in draining {
             let reader = thread.join().unwrap();
-            reader.explain(test);
+            reader.explain_duplicates(test);
             let RecordingSubscriber { subscriber: s, delivered, .. } = reader;
             self.history.sessions.insert(s.name.clone(), (s.connects, s.session_losses));
             self.history.readers.insert(s.name, Reader { qos: s.qos, is_group: false, delivered });
@@ -206,18 +206,18 @@ fn sleep_unless_stopped(stop: &AtomicBool, millis: u64) {
     }
 }
 
-fn topic(name: &str) -> String {
+fn publisher_topic(name: &str) -> String {
     format!("p/{}", short_name(name))
 }
 
-fn sequence(text: &str) -> u64 {
+fn sequence_number(text: &str) -> u64 {
     text.rsplit(':').next().unwrap().parse().unwrap_or(0)
 }
 
-fn publishers() -> Vec<Publisher> {
+fn create_publishers() -> Vec<Publisher> {
     let build = |name: &str, width: usize, connect: fn(&str) -> Connect, qos: u8| {
         let wide = if width == 0 { name.to_owned() } else { format!("{name}.{}", "w".repeat(width)) };
-        let mut p = Publisher::new(connect(name).persistent(), &wide, &topic(name), qos);
+        let mut p = Publisher::new(connect(name).persistent(), &wide, &publisher_topic(name), qos);
         p.window = 10;
         p.pause = ms(40);
         p
@@ -241,7 +241,7 @@ fn publishers() -> Vec<Publisher> {
 }
 
 /// Returns subscribers to all topics, each with its maximum offline time in milliseconds.
-fn subscribers() -> Vec<(u64, Subscriber)> {
+fn create_subscribers() -> Vec<(u64, Subscriber)> {
     let build = |name: &str, connect: Connect, qos: u8| Subscriber::new(connect.persistent(), name, &["p/#"], qos);
     // In a long run, this client may miss the broker for minutes, and its session must not expire.
     let absent = Connect::v5("absent-2").persistent().expiry(86_400);

@@ -38,13 +38,13 @@ use nightjar_test_support as support;
 use support::Random;
 
 /// Reads a number from an environment variable that configures a long run.
-fn from_env(name: &str) -> Option<u64> {
+fn number_from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|v| v.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
 /// Prints the seed of this run and returns a generator for one test.
-fn random(test: &str) -> Random {
-    let seed = from_env("NIGHTJAR_CRASH_SEED").unwrap_or_else(crate::support::seed);
+fn seeded_random(test: &str) -> Random {
+    let seed = number_from_env("NIGHTJAR_CRASH_SEED").unwrap_or_else(crate::support::seed);
     println!("{test}: seed {seed}");
     Random(test.bytes().fold(seed, |sum, byte| sum.wrapping_mul(31).wrapping_add(u64::from(byte))))
 }

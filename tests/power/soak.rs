@@ -3,7 +3,7 @@
 //!
 //! The first half of the run has no restarts, so that a leak adds up. The second half restarts after every cycle.
 
-use crate::from_env;
+use crate::number_from_env;
 use crate::support::burst::{offline_subscriber, publish_all};
 use crate::support::{Broker, Client, Connect, Publish, processor_time, secs};
 use std::ops::Range;
@@ -70,7 +70,7 @@ fn run_cycle(broker: &Broker, at_hub: &mut Client, cycle: usize) -> usize {
 }
 
 /// The means of the second and of the last quarter of the samples. The first quarter is the warm-up.
-fn early_and_late(samples: &[u64]) -> (u64, u64) {
+fn early_and_late_means(samples: &[u64]) -> (u64, u64) {
     let quarter = samples.len() / 4;
     assert!(quarter >= 4, "{} cycles are too few for a trend", samples.len());
     let mean = |part: &[u64]| part.iter().sum::<u64>() / quarter as u64;
@@ -78,7 +78,7 @@ fn early_and_late(samples: &[u64]) -> (u64, u64) {
 }
 
 fn trends_upward(samples: &[u64]) -> bool {
-    let (early, late) = early_and_late(samples);
+    let (early, late) = early_and_late_means(samples);
     late > early + early / 4
 }
 
@@ -91,7 +91,7 @@ fn a_leak_is_a_trend_and_a_sawtooth_is_not() {
 #[test]
 #[ignore = "a long run: tests/long.sh soak"]
 fn nothing_trends_upward() {
-    let half = secs(from_env("NIGHTJAR_SOAK_SECONDS").unwrap_or(600) / 2);
+    let half = secs(number_from_env("NIGHTJAR_SOAK_SECONDS").unwrap_or(600) / 2);
     let hub = Broker::start();
     let mut at_hub = Connect::v5("hub-reader").keep_alive(0).open(&hub);
     at_hub.subscribe("up/#", 1);
@@ -118,7 +118,7 @@ fn nothing_trends_upward() {
         }
         let series = [("disk MiB", disk), ("memory MiB", memory), ("bytes/message", written), ("start CPU ms", start)];
         for (name, samples) in series.into_iter().filter(|(_, samples)| !samples.is_empty()) {
-            println!("soak, restarts {restarts}, {name}: {:?} of {samples:?}", early_and_late(&samples));
+            println!("soak, restarts {restarts}, {name}: {:?} of {samples:?}", early_and_late_means(&samples));
             rising.extend(trends_upward(&samples).then_some(name));
         }
     }

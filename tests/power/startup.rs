@@ -2,18 +2,18 @@
 
 use crate::load::Load;
 use crate::support::{Broker, ms, wait_until};
-use crate::{from_env, random};
+use crate::{number_from_env, seeded_random};
 use std::time::Instant;
 
 #[test]
 fn repeated_kills_during_startup_lose_nothing() {
     let test = "startup killed";
-    let mut random = random(test);
+    let mut random = seeded_random(test);
     // A long journal, which takes time to read, with frequent checkpoints.
     let mut broker = Broker::with(&["store.segment_size=1MiB", "store.checkpoint_interval=50ms", "store.shards=8"]);
     let mut load = Load::start(broker.port(), &mut random);
     std::thread::sleep(ms(1000));
-    let kill_target = from_env("NIGHTJAR_CRASH_STARTUP_KILLS").unwrap_or(30);
+    let kill_target = number_from_env("NIGHTJAR_CRASH_STARTUP_KILLS").unwrap_or(30);
     let (mut kills, mut opened) = (0, 0);
     let mut typical = ms(100);
     while kills < kill_target {

@@ -23,25 +23,25 @@ fn queued_message(n: usize) -> (String, String) {
 
 #[test]
 fn data_directories_of_all_releases_can_be_opened() {
-    RELEASES.into_iter().for_each(|release| check_content(&start(release)));
+    RELEASES.into_iter().for_each(|release| check_content(&start_on_release_data(release)));
 }
 
 #[test]
 fn data_directories_of_all_releases_can_be_backed_up_and_restored() {
     for release in RELEASES {
-        let mut broker = start(release);
+        let mut broker = start_on_release_data(release);
         let file = broker.scratch().join("backup");
         wait_until("the admin API is open", secs(10), || broker.data().join("admin.sock").exists());
-        nightjar(&["ctl", "--data", broker.data().to_str().unwrap(), "backup", file.to_str().unwrap()]);
+        run_nightjar(&["ctl", "--data", broker.data().to_str().unwrap(), "backup", file.to_str().unwrap()]);
         broker.kill();
         let mut restored = Broker::prepare(&["session.expiry_v3=unlimited"]);
-        nightjar(&["store", "restore", file.to_str().unwrap(), "--data", restored.data().to_str().unwrap()]);
+        run_nightjar(&["store", "restore", file.to_str().unwrap(), "--data", restored.data().to_str().unwrap()]);
         restored.start_again();
         check_content(&restored);
     }
 }
 
-fn start(release: &str) -> Broker {
+fn start_on_release_data(release: &str) -> Broker {
     let mut broker = Broker::prepare(&["session.expiry_v3=unlimited"]);
     let unpacked = Command::new("tar")
         .args(["-xzf", &release_file(release, "tar.gz"), "-C"])
@@ -94,7 +94,7 @@ fn check_content(broker: &Broker) {
     assert_eq!(kept, expected);
 }
 
-fn nightjar(arguments: &[&str]) -> String {
+fn run_nightjar(arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_nightjar")).args(arguments).output().unwrap();
     assert!(output.status.success(), "nightjar {arguments:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -102,15 +102,15 @@ fn nightjar(arguments: &[&str]) -> String {
 
 #[test]
 fn interfaces_of_all_releases_still_exist() {
-    let settings = nightjar(&["config-docs"]);
-    let metrics = nightjar(&["config-docs", "--metrics"]);
+    let settings = run_nightjar(&["config-docs"]);
+    let metrics = run_nightjar(&["config-docs", "--metrics"]);
     let document = nightjar::admin::document();
     let mut helps = HashMap::new();
     let mut has_command = |name: &str| {
         let (command, last) = name.rsplit_once(' ').unwrap_or(("", name));
         let help = helps.entry(command.to_owned()).or_insert_with(|| {
             let words: Vec<&str> = command.split(' ').filter(|word| !word.is_empty()).chain(["--help"]).collect();
-            nightjar(&words)
+            run_nightjar(&words)
         });
         help.split(|c: char| !(c.is_ascii_alphanumeric() || c == '-')).any(|word| word == last)
     };

@@ -59,7 +59,7 @@ fn relay(client: &TcpStream, server: &TcpStream, state: &State) {
         scope.spawn(|| {
             // A response can arrive in several pieces. Signal only once, or the next `inject` would return early.
             let mut is_first = true;
-            pump(server, client, |_| {
+            forward_chunks(server, client, |_| {
                 let Some(fault) = *applied.lock().unwrap() else { return true };
                 if fault != Fault::WithholdCommit && std::mem::take(&mut is_first) {
                     state.fault_triggered.store(true, SeqCst);
@@ -72,7 +72,7 @@ fn relay(client: &TcpStream, server: &TcpStream, state: &State) {
             let _ = client.shutdown(Shutdown::Both);
         });
         let mut has_copied = false;
-        pump(client, server, |bytes| {
+        forward_chunks(client, server, |bytes| {
             let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
             has_copied |= contains(b"PGCOPY");
             let mut applied = applied.lock().unwrap();
@@ -87,7 +87,7 @@ fn relay(client: &TcpStream, server: &TcpStream, state: &State) {
 }
 
 /// Forwards the chunks for which `passes` returns true, until either side closes its connection.
-fn pump(mut from: &TcpStream, mut to: &TcpStream, mut passes: impl FnMut(&[u8]) -> bool) {
+fn forward_chunks(mut from: &TcpStream, mut to: &TcpStream, mut passes: impl FnMut(&[u8]) -> bool) {
     let (mut buffer, _) = (vec![0; 1 << 16], to.set_nodelay(true));
     while let Ok(count @ 1..) = from.read(&mut buffer) {
         if passes(&buffer[..count]) && to.write_all(&buffer[..count]).is_err() {

@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Instant;
 
 /// A pseudo-status that makes the endpoint send no response.
-pub(crate) const HANG: u16 = 0;
+pub(crate) const NO_RESPONSE: u16 = 0;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
@@ -90,7 +90,7 @@ impl Endpoint {
     }
 
     #[track_caller]
-    pub(crate) fn wait_requests(&self, count: usize) -> Vec<Request> {
+    pub(crate) fn wait_for_requests(&self, count: usize) -> Vec<Request> {
         wait_until("requests arrive", TIMEOUT, || self.state.lock().unwrap().requests.len() >= count);
         self.requests()
     }
@@ -114,11 +114,11 @@ fn serve(socket: &mut BufReader<TcpStream>, connection: usize, state: &Mutex<Sta
     socket.read_exact(&mut body).ok()?;
     // Like some real servers, the endpoint repeats the request's credentials in its response.
     let echo = format!("{target} {:?}", headers.get("authorization"));
-    let request = Request { target, headers, body, at: Instant::now(), connection, status: HANG };
+    let request = Request { target, headers, body, at: Instant::now(), connection, status: NO_RESPONSE };
     let mut state = state.lock().unwrap();
     let (status, lines) = (state.script)(&request);
     state.requests.push(Request { status, ..request });
     let (lines, echo) = if lines.starts_with('{') { (String::new(), lines) } else { (lines, echo) };
     let response = format!("HTTP/1.1 {status} X\r\n{lines}Content-Length: {}\r\n\r\n{echo}", echo.len());
-    if status == HANG { Some(()) } else { socket.get_mut().write_all(response.as_bytes()).ok() }
+    if status == NO_RESPONSE { Some(()) } else { socket.get_mut().write_all(response.as_bytes()).ok() }
 }

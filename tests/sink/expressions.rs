@@ -3,18 +3,21 @@
 use crate::cluster::Cluster;
 use crate::commit_proxy::{CommitProxy, Fault};
 use crate::endpoint::Endpoint;
-use crate::exactly_once::{database, owner};
+use crate::exactly_once::{start_database, wait_for_sink_owner};
 use crate::servers::TimeSeries;
 use crate::support::broker::program;
 use crate::support::{Broker, Publish, prop, wait_until};
-use crate::{TIMEOUT, account, assert_test, bridge, config, ctl, publish, start, status, wait_state, wait_status};
+use crate::{
+    TIMEOUT, assert_bridge_test, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers,
+    start_with_sink, wait_for_bridge_state, wait_for_bridge_status, wait_for_outcome_counts,
+};
 use serde_json::{Value, json};
 use std::process::Command;
 
 #[test]
 fn a_typo_in_a_mapping_is_recoverable_after_a_restore() {
     let endpoint = Endpoint::start(200);
-    let mut broker = start(&endpoint.url, "exclude = ['t/log/#']\nfilter = 'payload.v > 80'");
+    let mut broker = start_with_sink(&endpoint.url, "exclude = ['t/log/#']\nfilter = 'payload.v > 80'");
     ctl(&broker, &["bridge", "set", "out", "body={'v': payload.w}"]);
     let mut client = broker.v5("publisher");
     for (topic, payload) in [("t/log", r#"{"v":99}"#), ("t/a", r#"{"v":80}"#), ("t/a", "{}"), ("t/a", r#"{"v":81}"#)] {
@@ -22,7 +25,10 @@ fn a_typo_in_a_mapping_is_recoverable_after_a_restore() {
     }
     let expected =
         json!({"accepted": 4, "delivered": 0, "queued": 0, "dead": {"expression": 1}, "discarded": {"filtered": 3}});
-    assert_eq!((account(&broker), status(&broker)["filtered"].take()), (expected.clone(), json!(3)));
+    assert_eq!(
+        (wait_for_outcome_counts(&broker), bridge_status(&broker)["filtered"].take()),
+        (expected.clone(), json!(3))
+    );
     let backup = broker.scratch().join("backup");
     ctl(&broker, &["backup", backup.to_str().unwrap()]);
     broker.kill();
@@ -31,9 +37,9 @@ fn a_typo_in_a_mapping_is_recoverable_after_a_restore() {
         Command::new(program()).args(["store", "restore"]).arg(backup).arg("--data").arg(broker.data()).output();
     assert!(restored.unwrap().status.success());
     broker.start_again();
-    assert_eq!(account(&broker), expected);
+    assert_eq!(wait_for_outcome_counts(&broker), expected);
     let letters: Value = serde_json::from_str(&ctl(&broker, &["--json", "dead-letters", "show"])).unwrap();
-    assert_test(
+    assert_bridge_test(
         &broker,
         &["--dead-letter", letters[0]["id"].as_str().unwrap()],
         false,
@@ -41,32 +47,32 @@ fn a_typo_in_a_mapping_is_recoverable_after_a_restore() {
     );
     ctl(&broker, &["bridge", "set", "out", "body={'v': payload.v ~ properties.user.unit}"]);
     ctl(&broker, &["dead-letters", "replay", "--bridge", "out"]);
-    assert_eq!(endpoint.wait_requests(1)[0].text(), r#"{"v":"81K"}"#);
+    assert_eq!(endpoint.wait_for_requests(1)[0].text(), r#"{"v":"81K"}"#);
 }
 
 #[test]
 fn a_misspelled_filter_is_reported_before_it_discards_a_backlog() {
     let (endpoint, cluster) = (Endpoint::start(200), Cluster::prepare_with(3, &[]));
-    (0..3).for_each(|node| cluster.append_config(node, &bridge(&endpoint.url, "")));
+    (0..3).for_each(|node| cluster.append_config(node, &bridge_config(&endpoint.url, "")));
     let cluster = cluster.start_all();
-    let node = owner(&cluster, &[0, 1, 2]);
-    let (running, other) = (&cluster[node], &cluster[cluster.others(node)[0]]);
+    let node = wait_for_sink_owner(&cluster, &[0, 1, 2]);
+    let (running, other) = (&cluster[node], &cluster[cluster.other_nodes(node)[0]]);
     ctl(other, &["bridge", "pause", "out"]);
-    wait_state(running, "paused");
+    wait_for_bridge_state(running, "paused");
     let mut client = other.v5("publisher");
     for _ in 0..30 {
         client.publish("t/a", r#"{"temperature":91}"#, 1);
     }
-    wait_status(running, "the backlog is replicated", |status| status["queue"]["messages"] == 30);
+    wait_for_bridge_status(running, "the backlog is replicated", |status| status["queue"]["messages"] == 30);
     let output = other.ctl_command(&["bridge", "set", "out", "filter=payload.temprature > 80"]).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stderr).contains("lack payload.temprature"), "{output:?}");
     assert!(ctl(other, &["bridge", "show", "out"]).contains("lack payload.temprature"));
-    assert_test(running, &["--queued"], true, "(no payload.temprature)\ntopic: t/a\npayload: {");
+    assert_bridge_test(running, &["--queued"], true, "(no payload.temprature)\ntopic: t/a\npayload: {");
     wait_until("an alert names the field", TIMEOUT, || alerts(other).contains("lack payload.temprature"));
 
     ctl(running, &["bridge", "set", "out", "filter=payload.temperature > 80", "mode=running"]);
     assert_eq!(
-        (account(running)["delivered"].take(), status(running)["filter_warning"].take()),
+        (wait_for_outcome_counts(running)["delivered"].take(), bridge_status(running)["filter_warning"].take()),
         (json!(30), json!(null))
     );
 }
@@ -74,14 +80,14 @@ fn a_misspelled_filter_is_reported_before_it_discards_a_backlog() {
 #[test]
 fn a_misspelled_filter_raises_an_alert_until_a_message_has_the_field() {
     let endpoint = Endpoint::start(200);
-    let broker = start(&endpoint.url, "filter = 'payload.v is number and payload.v > 80'");
-    publish(&broker, 0..20);
+    let broker = start_with_sink(&endpoint.url, "filter = 'payload.v is number and payload.v > 80'");
+    publish_numbers(&broker, 0..20);
     wait_until("an alert names the field", TIMEOUT, || alerts(&broker).contains("lack payload.v"));
     ctl(&broker, &["reload"]);
-    assert!(status(&broker)["filter_warning"].is_string());
+    assert!(bridge_status(&broker)["filter_warning"].is_string());
     broker.v5("publisher").publish("t/a", r#"{"v":1}"#, 1);
     wait_until("the alert clears", TIMEOUT, || !alerts(&broker).contains("lack payload.v"));
-    assert_test(
+    assert_bridge_test(
         &broker,
         &["--topic", "t/a", "--message", "{\"v\":nan}", "filter=none", "body=payload.v"],
         false,
@@ -96,23 +102,23 @@ fn alerts(broker: &Broker) -> String {
 #[test]
 fn an_oversized_result_fails_only_its_message() {
     let endpoint = Endpoint::start(200);
-    let broker = start(&endpoint.url, "format = 'raw'\nbody = '[[topic] * payload] * payload'");
-    publish(&broker, [10_000, 90_000_000, 1]);
-    assert_eq!(account(&broker)["dead"], json!({"expression": 2}));
+    let broker = start_with_sink(&endpoint.url, "format = 'raw'\nbody = '[[topic] * payload] * payload'");
+    publish_numbers(&broker, [10_000, 90_000_000, 1]);
+    assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({"expression": 2}));
     let request = &endpoint.requests()[0];
     assert_eq!((request.text(), &*request.headers["content-type"]), (r#"[["t/n"]]"#, "application/json"));
 }
 
 #[test]
 fn the_rows_of_a_list_are_stored_once_despite_a_crash() {
-    let database = database();
+    let database = start_database();
     let proxy = CommitProxy::to(database.port);
     let lines = "table = 'mqtt'\nack_timeout = '1h'\nfilter = 'payload is even'\neach = '[payload, none, payload + 1]'\n\
                  time = '1700000000 + item'";
-    let mut broker = start(&proxy.url, lines);
-    proxy.inject(Fault::WithholdResponse, || publish(&broker, 0..100));
+    let mut broker = start_with_sink(&proxy.url, lines);
+    proxy.inject(Fault::WithholdResponse, || publish_numbers(&broker, 0..100));
     broker.crash();
-    account(&broker);
+    wait_for_outcome_counts(&broker);
     database.assert_numbers(0..100);
     assert_eq!(database.query("select bool_and(time = to_timestamp(1700000000 + json::int)) from mqtt"), "t");
 }
@@ -122,7 +128,7 @@ fn points_have_the_selected_parts() {
     let influx = TimeSeries::influxdb();
     let lines = "format = 'influx'\nusername = 'admin'\npassword = 'secret'\neach = 'payload.all'\ntime = 'item.at'\n\
                  measurement = 'levels[1]'\ntags = \"{'room': payload.room, 'topic': none}\"\nfields = \"item | pick('v', 'w')\"";
-    let broker = start(&format!("{}/write?db=plant", influx.origin), lines);
+    let broker = start_with_sink(&format!("{}/write?db=plant", influx.origin), lines);
     let mut client = broker.v5("publisher");
     for all in [
         json!([{"at": 1_700_000_000, "v": 1, "x": 5}, {"at": "2023-11-14T23:13:21+01:00", "v": 2}]),
@@ -134,7 +140,7 @@ fn points_have_the_selected_parts() {
         client.publish("t/air", json!({"room": "a v=9\nb,c", "all": all}).to_string(), 1);
     }
     client.publish("t/air", "", 1);
-    let account = account(&broker);
+    let account = wait_for_outcome_counts(&broker);
     assert_eq!((&account["dead"], &account["discarded"]), (&json!({"expression": 2}), &json!({"no_values": 3})));
     let expected =
         json!([[1_700_000_000_000_000_000_u64, "a v=9_b,c", 1], [1_700_000_001_000_000_000_u64, "a v=9_b,c", 2]]);
@@ -145,9 +151,9 @@ fn points_have_the_selected_parts() {
 fn points_of_one_message_survive_equal_times_and_mixed_types() {
     let influx = TimeSeries::influxdb();
     let lines = "format = 'influx'\neach = 'payload'\ntime = '1'\ntags = \"{'topic': none}\"";
-    let broker = start(&format!("{}/write?db=plant&u=admin&p=secret", influx.origin), lines);
+    let broker = start_with_sink(&format!("{}/write?db=plant&u=admin&p=secret", influx.origin), lines);
     broker.v5("publisher").publish("t/a", r#"[{"v":1},{"w":2},{"v":"calm"},{"v":3}]"#, 1);
-    assert_eq!(account(&broker)["dead"], json!({}));
+    assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({}));
     let expected =
         json!([[1_000_000_000, 1, null, 2], [1_000_000_001, null, "calm", null], [1_000_000_002, 3, null, null]]);
     assert_eq!(influx.influxql("select v, v_string, w from mqtt"), expected);
@@ -156,8 +162,8 @@ fn points_of_one_message_survive_equal_times_and_mixed_types() {
 #[test]
 fn retained_deletions_pass_a_filter_and_withheld_values_follow_its_removal() {
     let remote = Broker::start();
-    let broker = start(&format!("mqtt://127.0.0.1:{}", remote.port()), "filter = 'payload > 80'");
-    wait_state(&broker, "connected");
+    let broker = start_with_sink(&format!("mqtt://127.0.0.1:{}", remote.port()), "filter = 'payload > 80'");
+    wait_for_bridge_state(&broker, "connected");
     let (mut publisher, mut reader) = (broker.v5("publisher"), remote.v5("reader"));
     reader.subscribe("t/#", 1);
     publisher.retain("t/low", "1", 1);
@@ -165,7 +171,7 @@ fn retained_deletions_pass_a_filter_and_withheld_values_follow_its_removal() {
         publisher.retain("t/high", payload, 1);
         reader.expect_payload(payload);
     }
-    account(&broker);
+    wait_for_outcome_counts(&broker);
     ctl(&broker, &["bridge", "set", "out", "filter=none"]);
     reader.expect_payload("1");
 }
@@ -174,8 +180,8 @@ fn retained_deletions_pass_a_filter_and_withheld_values_follow_its_removal() {
 fn an_mqtt_bridge_filters_in_both_directions() {
     let remote = Broker::start();
     let lines = "topics = ['# both 2 t/ us/']\nexclude = ['t/private/#']\nfilter = 'payload > 80'";
-    let mut broker = start(&format!("mqtt://127.0.0.1:{}", remote.port()), lines);
-    wait_state(&broker, "connected");
+    let mut broker = start_with_sink(&format!("mqtt://127.0.0.1:{}", remote.port()), lines);
+    wait_for_bridge_state(&broker, "connected");
     broker.wait_log(&["also discards incoming messages"]);
     for (from, prefix, to) in [(&broker, "t", &remote), (&remote, "us", &broker)] {
         let (mut publisher, mut reader) = (from.v5("publisher"), to.v5("reader"));
@@ -193,8 +199,8 @@ fn an_mqtt_bridge_filters_in_both_directions() {
         let letters = ctl(&broker, &["--json", "dead-letters", "show"]);
         letters.contains("cannot compare string") && letters.contains("us/b/us")
     });
-    assert_eq!(status(&broker)["filtered"], 12);
-    assert_eq!(account(&broker)["delivered"], 2);
+    assert_eq!(bridge_status(&broker)["filtered"], 12);
+    assert_eq!(wait_for_outcome_counts(&broker)["delivered"], 2);
     broker.crash();
     let (mut here, mut there) = (broker.v5("reader"), remote.v5("reader"));
     here.subscribe("t/+/us", 1);
@@ -208,17 +214,17 @@ fn an_mqtt_bridge_filters_in_both_directions() {
 #[test]
 fn a_filter_sees_the_mounted_topic_and_affects_no_other_subscriber() {
     let endpoint = Endpoint::start(200);
-    let sink = bridge(&endpoint.url, "local_user = 'sink'\nfilter = \"levels[0] == 't' and payload > 1\"");
+    let sink = bridge_config(&endpoint.url, "local_user = 'sink'\nfilter = \"levels[0] == 't' and payload > 1\"");
     let rules = "deny user sink to receive on t/secret\nallow everyone to all on #\n";
     let tables = format!("mount_point = 't/'\n[access]\nrules = '{{folder}}/rules'\n{sink}");
-    let broker = Broker::configured(&config(&tables), &[("rules", rules)]);
+    let broker = Broker::configured(&config_with_listener(&tables), &[("rules", rules)]);
     let (mut publisher, mut member) = (broker.v5("publisher"), broker.v5("member"));
     member.subscribe("$share/group/#", 1);
     for (topic, payload) in [("a", "1"), ("secret", "2"), ("a", "3")] {
         publisher.publish(topic, payload, 1);
         member.expect_payload(payload);
     }
-    account(&broker);
+    wait_for_outcome_counts(&broker);
     assert_eq!(endpoint.numbers(), [3]);
 }
 
@@ -226,24 +232,24 @@ fn a_filter_sees_the_mounted_topic_and_affects_no_other_subscriber() {
 fn a_different_filter_on_one_node_is_reported_and_a_run_time_filter_survives_failover() {
     let (endpoint, cluster) = (Endpoint::start(200), Cluster::prepare_with(3, &["cluster.grace_period=5s"]));
     for (node, lines) in ["", "", "filter = 'payload < 5'"].into_iter().enumerate() {
-        cluster.append_config(node, &bridge(&endpoint.url, lines));
+        cluster.append_config(node, &bridge_config(&endpoint.url, lines));
     }
     let mut cluster = cluster.start_all();
     let diff = cluster[0].ctl_command(&["config", "diff"]).output().unwrap();
     assert!(String::from_utf8_lossy(&diff.stdout).contains("bridges.out.filter"), "{diff:?}");
     ctl(&cluster[0], &["bridge", "set", "out", "filter=payload is odd"]);
-    let first = owner(&cluster, &[0, 1, 2]);
+    let first = wait_for_sink_owner(&cluster, &[0, 1, 2]);
     endpoint.respond(503);
-    publish(&cluster[first], [1]);
-    let other = &cluster[cluster.others(first)[0]];
-    wait_status(other, "the message is replicated", |status| status["account"]["queued"] == 1);
-    assert_test(other, &["--queued"], true, r#""payload":1"#);
+    publish_numbers(&cluster[first], [1]);
+    let other = &cluster[cluster.other_nodes(first)[0]];
+    wait_for_bridge_status(other, "the message is replicated", |status| status["account"]["queued"] == 1);
+    assert_bridge_test(other, &["--queued"], true, r#""payload":1"#);
     cluster.kill(first);
     endpoint.respond(200);
-    let second = &cluster[owner(&cluster, &cluster.others(first))];
-    publish(second, 2..6);
-    wait_status(second, "two are filtered", |status| status["account"]["discarded"]["filtered"] == 2);
-    account(second);
+    let second = &cluster[wait_for_sink_owner(&cluster, &cluster.other_nodes(first))];
+    publish_numbers(second, 2..6);
+    wait_for_bridge_status(second, "two are filtered", |status| status["account"]["discarded"]["filtered"] == 2);
+    wait_for_outcome_counts(second);
     let mut numbers = endpoint.numbers();
     numbers.dedup();
     assert_eq!(numbers, [1, 3, 5]);

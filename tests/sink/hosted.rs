@@ -1,17 +1,20 @@
 //! PostgreSQL as hosting providers configure it.
 
 use crate::commit_proxy::{CommitProxy, Fault};
-use crate::exactly_once::database;
+use crate::exactly_once::start_database;
 use crate::servers::Postgres;
 use crate::support::Broker;
 use crate::support::broker::free_port;
 use crate::support::secrets::Authority;
-use crate::{account, assert_test, bridge, config, ctl, publish, start, wait_error, wait_state};
+use crate::{
+    assert_bridge_test, bridge_config, config_with_listener, ctl, publish_numbers, start_with_sink,
+    wait_for_bridge_error, wait_for_bridge_state, wait_for_outcome_counts,
+};
 use serde_json::json;
 
-const WRITER: &str = "create user writer password 's3cret/'; revoke create on schema public from public";
+const CREATE_WRITER_SQL: &str = "create user writer password 's3cret/'; revoke create on schema public from public";
 
-fn as_writer(database: &Postgres) -> String {
+fn writer_url(database: &Postgres) -> String {
     database.url().replace("postgres@", "writer:s3cret%2F@")
 }
 
@@ -19,35 +22,43 @@ fn as_writer(database: &Postgres) -> String {
 fn a_url_with_a_password_options_and_channel_binding_works() {
     let authority = Authority::new();
     let database = Postgres::start_with_tls(&authority.sign("localhost", 1));
-    database.query(&format!("{WRITER}; create schema iot authorization writer"));
+    database.query(&format!("{CREATE_WRITER_SQL}; create schema iot authorization writer"));
     let query = "sslmode=require&channel_binding=require&options=-csearch_path%3Diot";
     let address = format!("postgresql://writer:s3cret%2F@localhost:{}/postgres?{query}", database.port);
-    let broker = Broker::configured(&config(&bridge(&address, "table = 'mqtt'")), &[("ca", &authority.certificate())]);
-    publish(&broker, [1]);
-    assert!(!wait_error(&broker, "set `ca`").to_string().contains("s3cret"));
+    let broker = Broker::configured(
+        &config_with_listener(&bridge_config(&address, "table = 'mqtt'")),
+        &[("ca", &authority.certificate())],
+    );
+    publish_numbers(&broker, [1]);
+    assert!(!wait_for_bridge_error(&broker, "set `ca`").to_string().contains("s3cret"));
     ctl(&broker, &["bridge", "set", "out", &format!("ca={}/ca", broker.scratch().display())]);
-    account(&broker);
+    wait_for_outcome_counts(&broker);
     assert_eq!(database.query("select json from iot.mqtt"), "1");
     // The user postgres is trusted without SCRAM, so its connection cannot be bound.
-    assert_test(&broker, &[&format!("address={}", address.replace("writer", "postgres"))], false, "channel binding");
+    assert_bridge_test(
+        &broker,
+        &[&format!("address={}", address.replace("writer", "postgres"))],
+        false,
+        "channel binding",
+    );
     assert!(!broker.log().contains("s3cret"));
 }
 
 #[test]
 fn the_writable_one_of_several_hosts_is_used() {
-    let (standby, mut primary) = (database(), database());
+    let (standby, mut primary) = (start_database(), start_database());
     standby.query("alter database postgres set default_transaction_read_only = on");
     let hosts = [free_port(), standby.port, primary.port].map(|port| format!("127.0.0.1:{port}")).join(",");
     let address = format!("postgres://postgres@{hosts}/postgres?sslmode=disable&target_session_attrs=read-write");
-    let broker = start(&address, "table = 'mqtt'");
-    publish(&broker, 0..5);
-    account(&broker);
+    let broker = start_with_sink(&address, "table = 'mqtt'");
+    publish_numbers(&broker, 0..5);
+    wait_for_outcome_counts(&broker);
     primary.assert_numbers(0..5);
     primary.crash();
-    publish(&broker, 5..10);
-    wait_error(&broker, "read-only");
+    publish_numbers(&broker, 5..10);
+    wait_for_bridge_error(&broker, "read-only");
     standby.query("set transaction read write; alter database postgres reset all");
-    account(&broker);
+    wait_for_outcome_counts(&broker);
     standby.assert_numbers(5..10);
 }
 
@@ -55,16 +66,16 @@ fn the_writable_one_of_several_hosts_is_used() {
 fn tables_are_created_in_the_users_schema_without_default_grants() {
     let database = Postgres::start();
     database.query(&format!(
-        r#"{WRITER}; create schema "I.oT" authorization writer; create schema iot authorization writer; create role "An on";
+        r#"{CREATE_WRITER_SQL}; create schema "I.oT" authorization writer; create schema iot authorization writer; create role "An on";
         create table public.nightjar_progress ();
         alter default privileges for role writer grant all on tables to "An on", public"#
     ));
-    let broker = start(&as_writer(&database), "table = 'iot.mqtt'");
-    publish(&broker, [1]);
-    account(&broker);
+    let broker = start_with_sink(&writer_url(&database), "table = 'iot.mqtt'");
+    publish_numbers(&broker, [1]);
+    wait_for_outcome_counts(&broker);
     ctl(&broker, &["bridge", "set", "out", "table=none", "statement=insert into iot.mqtt values ($1, $2, $3, $4)"]);
-    publish(&broker, [2]);
-    account(&broker);
+    publish_numbers(&broker, [2]);
+    wait_for_outcome_counts(&broker);
     assert_eq!(database.query("select upto from iot.nightjar_progress"), "2");
     for table in ["iot.mqtt", "iot.nightjar_progress"] {
         assert_eq!(database.query(&format!("select has_table_privilege('An on', '{table}', 'select,update')")), "f");
@@ -73,37 +84,37 @@ fn tables_are_created_in_the_users_schema_without_default_grants() {
 
 #[test]
 fn an_existing_progress_row_is_preferred_to_the_tables_schema() {
-    let database = database();
+    let database = start_database();
     let proxy = CommitProxy::to(database.port);
-    let mut broker = start(&proxy.url, "table = 'mqtt'\nack_timeout = '1h'");
-    proxy.inject(Fault::WithholdResponse, || publish(&broker, 0..10));
+    let mut broker = start_with_sink(&proxy.url, "table = 'mqtt'\nack_timeout = '1h'");
+    proxy.inject(Fault::WithholdResponse, || publish_numbers(&broker, 0..10));
     broker.kill();
     database.query(
         "create schema iot; alter table mqtt set schema iot; create view mqtt as table iot.mqtt;
         create table iot.nightjar_progress (like nightjar_progress including all)",
     );
-    broker.configure(&config(&bridge(&database.url(), "table = 'iot.mqtt'")));
+    broker.configure(&config_with_listener(&bridge_config(&database.url(), "table = 'iot.mqtt'")));
     broker.start_again();
-    account(&broker);
+    wait_for_outcome_counts(&broker);
     database.assert_numbers(0..10);
 }
 
 #[test]
 fn row_level_security_can_be_enabled_while_the_sink_runs() {
-    let database = database();
-    database.query(&format!("{WRITER}; create schema own authorization writer; grant insert on mqtt to writer; grant usage on mqtt_n_seq to writer"));
-    let broker = start(&as_writer(&database), "table = 'mqtt'");
-    wait_state(&broker, "connected");
+    let database = start_database();
+    database.query(&format!("{CREATE_WRITER_SQL}; create schema own authorization writer; grant insert on mqtt to writer; grant usage on mqtt_n_seq to writer"));
+    let broker = start_with_sink(&writer_url(&database), "table = 'mqtt'");
+    wait_for_bridge_state(&broker, "connected");
     database.query("alter table mqtt enable row level security");
-    publish(&broker, 0..10);
-    wait_error(&broker, "violates row-level security");
+    publish_numbers(&broker, 0..10);
+    wait_for_bridge_error(&broker, "violates row-level security");
     // Pause the sink. Otherwise it would treat a message as bad if that is rejected just before the policy accepts the
     // next one.
     ctl(&broker, &["bridge", "pause", "out"]);
-    wait_state(&broker, "paused");
+    wait_for_bridge_state(&broker, "paused");
     database.query("create policy small on mqtt for insert to writer with check (json <> '5')");
     ctl(&broker, &["bridge", "resume", "out"]);
-    assert_eq!(account(&broker)["dead"], json!({"rejected": 1}));
+    assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({"rejected": 1}));
     database.assert_numbers((0..10).filter(|number| *number != 5));
 }
 
@@ -113,13 +124,13 @@ fn every_message_is_stored_in_any_encoding() {
     for (encoding, expected) in [("sql_ascii", "t/é|°C\nt/€|😀\nt/a|€"), ("latin1", "t/é|°C\nt/%E2%82%AC|\nt/a|")]
     {
         database.query(&format!("create database {encoding} encoding '{encoding}' template template0"));
-        let broker = start(&database.url().replace("/postgres?", &format!("/{encoding}?")), "table = 'mqtt'");
+        let broker = start_with_sink(&database.url().replace("/postgres?", &format!("/{encoding}?")), "table = 'mqtt'");
         for (topic, payload) in
             [("t/é", r#"["\u00b0C","\u0001"]"#), ("t/€", r#"["\ud83d\ude00"]"#), ("t/a", r#"["€"]"#)]
         {
             broker.v5("publisher").publish(topic, payload, 1);
         }
-        assert_eq!(account(&broker)["delivered"], 3);
+        assert_eq!(wait_for_outcome_counts(&broker)["delivered"], 3);
         assert_eq!(database.query_in(encoding, "select topic, json->>0 from mqtt order by time").unwrap(), expected);
     }
 }

@@ -1,13 +1,14 @@
 //! The HTTP sink against a scripted endpoint.
 
-use crate::endpoint::{Endpoint, HANG, Request};
+use crate::endpoint::{Endpoint, NO_RESPONSE, Request};
 use crate::support::burst::publish_all;
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::Authority;
 use crate::support::service::run_before_start;
 use crate::support::{Broker, Publish, prop, secs, wait_until};
 use crate::{
-    TIMEOUT, bridge, config, ctl, publish, publish_qos0, start, status, wait_empty, wait_error, wait_state, wait_status,
+    TIMEOUT, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers, publish_numbers_at_qos0,
+    start_with_sink, wait_for_bridge_error, wait_for_bridge_state, wait_for_bridge_status, wait_for_empty_queue,
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -16,7 +17,7 @@ use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::time::Instant;
 
-fn reject(endpoint: &Endpoint, status: u16, is_bad: fn(u64) -> bool) {
+fn reject_messages(endpoint: &Endpoint, status: u16, is_bad: fn(u64) -> bool) {
     endpoint
         .script(move |request| (if request.numbers().into_iter().any(is_bad) { status } else { 200 }, String::new()));
 }
@@ -29,12 +30,12 @@ fn check_10_retry_after_is_obeyed_and_one_rejected_message_becomes_a_dead_letter
             true => (503, "Retry-After: 3\r\n".to_owned()),
             false => (if request.numbers().contains(&7) { 400 } else { 200 }, String::new()),
         });
-        let broker = start(&endpoint.url, &format!("dead_letter = 'dead/'\nbatch_messages = {batch}"));
+        let broker = start_with_sink(&endpoint.url, &format!("dead_letter = 'dead/'\nbatch_messages = {batch}"));
         let mut letters = broker.v5("letters");
         letters.subscribe("dead/#", 1);
-        publish(&broker, 0..40);
+        publish_numbers(&broker, 0..40);
         assert_eq!(letters.expect_payload("7").topic, "dead/t/n");
-        assert_eq!(wait_empty(&broker)["set_aside"]["refused"], 1);
+        assert_eq!(wait_for_empty_queue(&broker)["set_aside"]["refused"], 1);
         let requests = endpoint.requests();
         assert!(requests[1].at - requests[0].at >= secs(3));
         assert_eq!(endpoint.numbers(), Vec::from_iter((0..40).filter(|number| *number != 7)));
@@ -48,9 +49,10 @@ fn a_request_has_the_message_its_credentials_and_a_valid_signature() {
                  signing_secret_file = '{folder}/secret'\nheaders = ['X-Site: 7']";
     let secret = format!("whsec_{}\r\n", STANDARD.encode(key));
     let files = [("token", "\u{feff}abc\r\n"), ("secret", &secret)];
-    let broker = Broker::configured(&config(&bridge(&format!("{}?a=1,2", endpoint.url), lines)), &files);
+    let broker =
+        Broker::configured(&config_with_listener(&bridge_config(&format!("{}?a=1,2", endpoint.url), lines)), &files);
     broker.v5("publisher").publish_as(Publish::new("t/\"1", r#"{"v":1.10}"#).qos(2).prop(prop::user("unit", "K")));
-    let request = &endpoint.wait_requests(1)[0];
+    let request = &endpoint.wait_for_requests(1)[0];
     let (header, message) = (|name: &str| request.headers[name].as_str(), &request.messages()[0]);
     let expected = json!({
         "id": header("webhook-id"), "time": message["time"], "topic": "site/t/\"1", "retain": false,
@@ -66,13 +68,13 @@ fn a_request_has_the_message_its_credentials_and_a_valid_signature() {
 #[test]
 fn the_raw_format_sends_the_payload_and_no_proxy_is_used() {
     let (endpoint, proxy) = (Endpoint::start(200), Endpoint::start(200));
-    let tables = bridge(&endpoint.url, "format = 'raw'\nusername = 'ann'\npassword = 'pw'");
-    let mut broker = Broker::prepare_with_config(&config(&tables), &[]);
+    let tables = bridge_config(&endpoint.url, "format = 'raw'\nusername = 'ann'\npassword = 'pw'");
+    let mut broker = Broker::prepare_with_config(&config_with_listener(&tables), &[]);
     run_before_start(&mut broker, &format!("export http_proxy={0} HTTP_PROXY={0} ALL_PROXY={0}", proxy.url));
     broker.start_again();
     let message = Publish::new("t/é 1%", b"\0\xff").qos(1).prop(prop::content_type("image/png"));
     broker.v5("publisher").publish_as(message);
-    let request = &endpoint.wait_requests(1)[0];
+    let request = &endpoint.wait_for_requests(1)[0];
     assert_eq!((&request.body[..], proxy.requests().len()), (&b"\0\xff"[..], 0));
     let headers = ["mqtt-topic", "content-type", "authorization"].map(|name| request.headers[name].as_str());
     assert_eq!(headers, ["t/%C3%A9%201%25", "image/png", "Basic YW5uOnB3"]);
@@ -81,13 +83,13 @@ fn the_raw_format_sends_the_payload_and_no_proxy_is_used() {
 #[test]
 fn endpoint_errors_lose_nothing_reveal_no_secret_and_end_by_themselves() {
     let (endpoint, other) = (Endpoint::start(401), Endpoint::start(200));
-    let tables = bridge(&format!("{}?key=hidden1", endpoint.url), "token_file = '{folder}/token'");
-    let broker = Broker::configured(&config(&tables), &[("token", "hidden2")]);
-    publish(&broker, 0..5);
+    let tables = bridge_config(&format!("{}?key=hidden1", endpoint.url), "token_file = '{folder}/token'");
+    let broker = Broker::configured(&config_with_listener(&tables), &[("token", "hidden2")]);
+    publish_numbers(&broker, 0..5);
     for code in [401, 403, 404, 405, 408, 429, 500, 301, 307, 400, 422] {
         let location = format!("Location: {}\r\n", other.url);
         endpoint.script(move |_| (code, location.clone()));
-        let found = wait_error(&broker, &format!("HTTP {code}"));
+        let found = wait_for_bridge_error(&broker, &format!("HTTP {code}"));
         assert_eq!((&found["queue"]["messages"], &found["set_aside"]["refused"]), (&json!(5), &json!(0)));
         assert!(found["state"] != "connected" && !found.to_string().contains("hidden"), "{found}");
     }
@@ -99,7 +101,7 @@ fn endpoint_errors_lose_nothing_reveal_no_secret_and_end_by_themselves() {
         ("/moved", _) => (401, String::new()),
         _ => (308, "Location: /moved\r\n".to_owned()),
     });
-    wait_empty(&broker);
+    wait_for_empty_queue(&broker);
     assert_eq!((endpoint.numbers(), other.requests().len()), (vec![0, 1, 2, 3, 4], 0));
     assert!(broker.log().contains("cannot write to the sink") && !broker.log().contains("hidden"));
 }
@@ -107,21 +109,21 @@ fn endpoint_errors_lose_nothing_reveal_no_secret_and_end_by_themselves() {
 #[test]
 fn rejected_messages_do_not_block_the_queue() {
     let endpoint = Endpoint::start(200);
-    reject(&endpoint, 422, |number| number >= 100);
-    let broker = start(&endpoint.url, "batch_messages = 8");
-    publish(&broker, [100]);
-    assert_eq!(wait_empty(&broker)["set_aside"]["refused"], 1);
-    publish(&broker, 101..120);
-    wait_error(&broker, "rejects every message");
-    publish(&broker, [1]);
-    assert_eq!(wait_empty(&broker)["set_aside"]["refused"], 20);
-    reject(&endpoint, 413, |number| number >= 100);
-    publish(&broker, 100..103);
-    assert_eq!(wait_empty(&broker)["set_aside"]["too_large"], 3);
-    reject(&endpoint, 400, |number| number >= 100);
+    reject_messages(&endpoint, 422, |number| number >= 100);
+    let broker = start_with_sink(&endpoint.url, "batch_messages = 8");
+    publish_numbers(&broker, [100]);
+    assert_eq!(wait_for_empty_queue(&broker)["set_aside"]["refused"], 1);
+    publish_numbers(&broker, 101..120);
+    wait_for_bridge_error(&broker, "rejects every message");
+    publish_numbers(&broker, [1]);
+    assert_eq!(wait_for_empty_queue(&broker)["set_aside"]["refused"], 20);
+    reject_messages(&endpoint, 413, |number| number >= 100);
+    publish_numbers(&broker, 100..103);
+    assert_eq!(wait_for_empty_queue(&broker)["set_aside"]["too_large"], 3);
+    reject_messages(&endpoint, 400, |number| number >= 100);
     ctl(&broker, &["bridge", "set", "out", "hold_rejected=false"]);
-    publish(&broker, 100..105);
-    assert_eq!((&wait_empty(&broker)["set_aside"]["refused"], endpoint.numbers()), (&json!(25), vec![1]));
+    publish_numbers(&broker, 100..105);
+    assert_eq!((&wait_for_empty_queue(&broker)["set_aside"]["refused"], endpoint.numbers()), (&json!(25), vec![1]));
 }
 
 #[test]
@@ -132,10 +134,10 @@ fn topics_keep_their_order_on_reused_connections_despite_failures() {
         (if count % 700 == 0 { 503 } else { 200 }, String::new())
     });
     // A rule without a QoS is as reliable as any other.
-    let broker = start(&endpoint.url, "topics = ['t/#']");
+    let broker = start_with_sink(&endpoint.url, "topics = ['t/#']");
     let messages = (0..2_000).map(|number| Publish::new(&format!("t/{}", number % 20), number.to_string()));
     publish_all(&mut broker.v5("publisher"), messages);
-    wait_empty(&broker);
+    wait_for_empty_queue(&broker);
     for topic in 0..20 {
         let numbers: Vec<u64> = endpoint.numbers().into_iter().filter(|number| number % 20 == topic).collect();
         assert_eq!(numbers, Vec::from_iter((topic..2_000).step_by(20)));
@@ -146,25 +148,25 @@ fn topics_keep_their_order_on_reused_connections_despite_failures() {
 
 #[test]
 fn ids_survive_a_crash_and_differ_between_messages() {
-    let endpoint = Endpoint::start(HANG);
-    let mut broker = start(&endpoint.url, "");
+    let endpoint = Endpoint::start(NO_RESPONSE);
+    let mut broker = start_with_sink(&endpoint.url, "");
     let mut client = broker.v5("publisher");
     for payload in ["1", "1", "", "1"] {
         client.retain("t/a", payload, 1);
     }
-    let first = endpoint.wait_requests(1).remove(0);
+    let first = endpoint.wait_for_requests(1).remove(0);
     endpoint.respond(200);
     broker.crash();
-    wait_empty(&broker);
+    wait_for_empty_queue(&broker);
     // Neither new rules nor a drain repeat the retained message.
     ctl(&broker, &["bridge", "set", "out", r#"topics=["t/+ out 1", "+/a out 1"]"#]);
     ctl(&broker, &["bridge", "drain", "out"]);
-    wait_state(&broker, "drained");
+    wait_for_bridge_state(&broker, "drained");
     ctl(&broker, &["bridge", "resume", "out"]);
-    wait_state(&broker, "connected");
+    wait_for_bridge_state(&broker, "connected");
     broker.v5("publisher").publish("t/a", "last", 1);
-    endpoint.wait_requests(6);
-    wait_empty(&broker);
+    endpoint.wait_for_requests(6);
+    wait_for_empty_queue(&broker);
     let accepted = endpoint.accepted();
     assert_eq!(accepted[0].text(), first.text());
     let ids: HashSet<&String> = accepted.iter().map(|request| &request.headers["webhook-id"]).collect();
@@ -174,70 +176,71 @@ fn ids_survive_a_crash_and_differ_between_messages() {
 
 #[test]
 fn a_hanging_request_times_out_and_does_not_delay_commands() {
-    let endpoint = Endpoint::start(HANG);
-    let broker = start(&endpoint.url, "ack_timeout = '1h'");
-    publish(&broker, 0..3);
-    endpoint.wait_requests(1);
+    let endpoint = Endpoint::start(NO_RESPONSE);
+    let broker = start_with_sink(&endpoint.url, "ack_timeout = '1h'");
+    publish_numbers(&broker, 0..3);
+    endpoint.wait_for_requests(1);
     ctl(&broker, &["bridge", "pause", "out"]);
-    wait_state(&broker, "paused");
+    wait_for_bridge_state(&broker, "paused");
     ctl(&broker, &["bridge", "set", "out", "ack_timeout=1s", "mode=draining"]);
-    wait_error(&broker, "ack_timeout");
+    wait_for_bridge_error(&broker, "ack_timeout");
     endpoint.respond(200);
-    wait_state(&broker, "drained");
+    wait_for_bridge_state(&broker, "drained");
     assert_eq!(endpoint.numbers(), [0, 1, 2]);
 }
 
 #[test]
 fn a_lazy_sink_waits_for_its_threshold_and_obeys_its_rate() {
     let endpoint = Endpoint::start(200);
-    let broker = start(&endpoint.url, "start = 'lazy'\nlazy_threshold = 40\nidle_timeout = '1s'\npublish_rate = 20");
-    publish(&broker, 0..39);
-    wait_state(&broker, "idle");
+    let broker =
+        start_with_sink(&endpoint.url, "start = 'lazy'\nlazy_threshold = 40\nidle_timeout = '1s'\npublish_rate = 20");
+    publish_numbers(&broker, 0..39);
+    wait_for_bridge_state(&broker, "idle");
     let begin = Instant::now();
     assert!(endpoint.requests().is_empty());
-    publish(&broker, [39]);
-    assert!((endpoint.wait_requests(40)[39].at - begin).as_millis() > 1_700);
-    wait_state(&broker, "idle");
+    publish_numbers(&broker, [39]);
+    assert!((endpoint.wait_for_requests(40)[39].at - begin).as_millis() > 1_700);
+    wait_for_bridge_state(&broker, "idle");
 }
 
 #[test]
 fn qos0_messages_stay_queued_until_the_endpoint_accepts_them() {
     let endpoint = Endpoint::start(503);
-    let mut broker = start(&endpoint.url, "");
-    wait_state(&broker, "connected");
-    publish_qos0(&broker, 0..10);
-    endpoint.wait_requests(3);
+    let mut broker = start_with_sink(&endpoint.url, "");
+    wait_for_bridge_state(&broker, "connected");
+    publish_numbers_at_qos0(&broker, 0..10);
+    endpoint.wait_for_requests(3);
     ctl(&broker, &["bridge", "pause", "out"]);
-    wait_state(&broker, "paused");
-    publish_qos0(&broker, 10..20);
+    wait_for_bridge_state(&broker, "paused");
+    publish_numbers_at_qos0(&broker, 10..20);
     ctl(&broker, &["bridge", "resume", "out"]);
     broker.restart();
-    publish_qos0(&broker, 20..30);
-    wait_status(&broker, "all are queued", |status| status["queue"]["messages"] == 30);
+    publish_numbers_at_qos0(&broker, 20..30);
+    wait_for_bridge_status(&broker, "all are queued", |status| status["queue"]["messages"] == 30);
     broker.crash();
     ctl(&broker, &["bridge", "drain", "out"]);
-    assert_ne!(wait_error(&broker, "503")["state"], "drained");
+    assert_ne!(wait_for_bridge_error(&broker, "503")["state"], "drained");
     endpoint.respond(200);
-    wait_state(&broker, "drained");
+    wait_for_bridge_state(&broker, "drained");
     assert_eq!(endpoint.numbers(), Vec::from_iter(0..30));
 }
 
 #[test]
 fn without_queue_qos0_only_a_connected_sink_gets_qos0_messages() {
     let endpoint = Endpoint::start(200);
-    let broker = start(&endpoint.url, "mode = 'paused'\nqueue_qos0 = false");
-    publish_qos0(&broker, 0..10);
+    let broker = start_with_sink(&endpoint.url, "mode = 'paused'\nqueue_qos0 = false");
+    publish_numbers_at_qos0(&broker, 0..10);
     ctl(&broker, &["bridge", "resume", "out"]);
-    wait_state(&broker, "connected");
-    publish_qos0(&broker, 10..20);
+    wait_for_bridge_state(&broker, "connected");
+    publish_numbers_at_qos0(&broker, 10..20);
     wait_until("the later ones arrive", TIMEOUT, || endpoint.numbers() == Vec::from_iter(10..20));
 }
 
 #[test]
 fn removing_a_sink_with_a_backlog_logs_a_warning() {
     let endpoint = Endpoint::start(503);
-    let broker = start(&endpoint.url, "");
-    publish(&broker, 0..7);
+    let broker = start_with_sink(&endpoint.url, "");
+    publish_numbers(&broker, 0..7);
     ctl(&broker, &["bridge", "remove", "out", "--yes"]);
     broker.wait_log(&["WARN", "bridge removed", "queued=7"]);
 }
@@ -246,15 +249,15 @@ fn removing_a_sink_with_a_backlog_logs_a_warning() {
 fn a_bridge_changes_between_mqtt_and_a_sink_with_its_queue() {
     let (endpoint, remote) = (Endpoint::start(200), Broker::start());
     let mqtt = format!("mqtt://127.0.0.1:{}", remote.port());
-    let broker = start(&mqtt, "topics = ['t/# out 2']\nmode = 'paused'");
+    let broker = start_with_sink(&mqtt, "topics = ['t/# out 2']\nmode = 'paused'");
     let (mut client, mut subscriber) = (broker.v5("publisher"), remote.v5("subscriber"));
     subscriber.subscribe("t/#", 1);
     client.publish("t/n", "1", 2);
     ctl(&broker, &["bridge", "set", "out", &format!("address={}?a=1,2", endpoint.url), "mode=running"]);
-    assert_eq!(wait_empty(&broker)["addresses"], json!([format!("{}?***", endpoint.url)]));
+    assert_eq!(wait_for_empty_queue(&broker)["addresses"], json!([format!("{}?***", endpoint.url)]));
     endpoint.respond(503);
     client.publish("t/n", "2", 2);
-    wait_error(&broker, "503");
+    wait_for_bridge_error(&broker, "503");
     ctl(&broker, &["bridge", "set", "out", &format!("address={mqtt}")]);
     subscriber.expect_payload("2");
     ctl(&broker, &["bridge", "remove", "out", "--yes"]);
@@ -269,8 +272,9 @@ fn a_bridge_changes_between_mqtt_and_a_sink_with_its_queue() {
 #[test]
 fn client_events_and_sys_topics_reach_a_sink() {
     let endpoint = Endpoint::start(200);
-    let tables = bridge(&endpoint.url, "topics = ['$events/# out 1', '$SYS/broker/uptime out 1']");
-    let broker = Broker::configured_with(&config(&tables), &[], &["mqtt.client_events=all", "sys.interval=1s"]);
+    let tables = bridge_config(&endpoint.url, "topics = ['$events/# out 1', '$SYS/broker/uptime out 1']");
+    let broker =
+        Broker::configured_with(&config_with_listener(&tables), &[], &["mqtt.client_events=all", "sys.interval=1s"]);
     broker.v5("sensor").disconnect();
     let on_topic = |topic: &str| -> Vec<Value> {
         endpoint.accepted().iter().flat_map(Request::messages).filter(|message| message["topic"] == topic).collect()
@@ -287,24 +291,24 @@ fn https_verifies_the_certificate() {
     let (authority, other) = (Authority::new(), Authority::new());
     let server = HttpServer::start(Some(&authority.sign("localhost", 1)));
     server.respond("/hook", 200, "");
-    let tables = bridge(&format!("{}/hook", server.origin), "ca = '{folder}/ca'\nformat = 'raw'");
-    let broker = Broker::configured(&config(&tables), &[("ca", &other.certificate())]);
+    let tables = bridge_config(&format!("{}/hook", server.origin), "ca = '{folder}/ca'\nformat = 'raw'");
+    let broker = Broker::configured(&config_with_listener(&tables), &[("ca", &other.certificate())]);
     let large = "x".repeat(900_000);
     broker.v5("publisher").publish("t/n", &large, 1);
-    publish(&broker, [1]);
-    wait_error(&broker, "TLS");
+    publish_numbers(&broker, [1]);
+    wait_for_bridge_error(&broker, "TLS");
     broker.write("ca", &authority.certificate());
-    wait_empty(&broker);
+    wait_for_empty_queue(&broker);
     assert!(server.requests().iter().map(|request| request.body.as_str()).eq([&large, "1"]));
-    assert_eq!(status(&broker)["acknowledged"], 2);
+    assert_eq!(bridge_status(&broker)["acknowledged"], 2);
 }
 
 #[test]
 fn a_self_signed_certificate_is_reported_with_the_settings_that_accept_it() {
     let server = HttpServer::start(Some(&Authority::new().self_signed()));
-    let tables = bridge(&format!("{}/hook", server.origin), "ca = '{folder}/ca'");
-    let broker = Broker::configured(&config(&tables), &[("ca", &Authority::new().certificate())]);
-    publish(&broker, [1]);
-    wait_error(&broker, "self-signed: add it to `ca`, or set `fingerprint = ");
+    let tables = bridge_config(&format!("{}/hook", server.origin), "ca = '{folder}/ca'");
+    let broker = Broker::configured(&config_with_listener(&tables), &[("ca", &Authority::new().certificate())]);
+    publish_numbers(&broker, [1]);
+    wait_for_bridge_error(&broker, "self-signed: add it to `ca`, or set `fingerprint = ");
     assert!(server.requests().is_empty());
 }

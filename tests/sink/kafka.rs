@@ -1,42 +1,45 @@
 //! The Kafka sink, against Apache Kafka.
 
-use crate::kafka_server::{Kafka, numbers};
+use crate::kafka_server::{Kafka, values_with_key};
 use crate::support::burst::publish_all;
 use crate::support::{Broker, Publish, prop};
-use crate::{account, assert_test, bridge, config, ctl, publish, start, wait_error};
+use crate::{
+    assert_bridge_test, bridge_config, config_with_listener, ctl, publish_numbers, start_with_sink,
+    wait_for_bridge_error, wait_for_outcome_counts,
+};
 use serde_json::json;
 
 #[test]
 #[ignore = "needs Java: make test-kafka"]
 fn records_keep_their_order_and_properties_through_outages() {
     let mut kafka = Kafka::start(1, "auto.create.topics.enable=false\nmessage.max.bytes=20000");
-    let mut broker = start(&kafka.url("plant"), "");
+    let mut broker = start_with_sink(&kafka.url("plant"), "");
     let key = |number: usize| format!("t/é{}", "x".repeat(number % 30));
     let mut messages: Vec<_> = (0..3_000).map(|number| Publish::new(&key(number), number.to_string())).collect();
     messages.insert(1_500, Publish::new(&key(0), "x".repeat(30_000)));
     publish_all(&mut broker.v5("publisher"), messages);
-    wait_error(&broker, "create the topic");
+    wait_for_bridge_error(&broker, "create the topic");
     broker.crash();
-    kafka.tool("create plant 7 1");
-    assert_eq!(account(&broker)["dead"], json!({"too_large": 1}));
+    kafka.run_tool("create plant 7 1");
+    assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({"too_large": 1}));
 
     kafka.kill(0);
     let properties = [prop::user("a", "1"), prop::user("a", "2"), prop::user("mqtt-id", "x")];
     broker.v5("publisher").publish_as(properties.into_iter().fold(Publish::new("t/p", "").qos(1), Publish::prop));
-    wait_error(&broker, "refused");
+    wait_for_bridge_error(&broker, "refused");
     kafka.start_again(0);
-    assert_eq!(account(&broker)["delivered"], 3_001);
+    assert_eq!(wait_for_outcome_counts(&broker)["delivered"], 3_001);
 
     ctl(&broker, &["bridge", "set", "out", "kafka_key=payload.id", "each=payload.all", "time=item.t", "body=item.v"]);
     for time in [4_000_000_000_u64, 1_700_000_000] {
         let payload = json!({"id": 7, "all": [{"t": time, "v": 1}, {"t": time - 60, "v": 2}]});
         broker.v5("publisher").publish("t/a", payload.to_string(), 1);
     }
-    assert_eq!(account(&broker)["dead"], json!({"too_large": 1, "rejected": 1}));
+    assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({"too_large": 1, "rejected": 1}));
 
-    let records = kafka.tool("read plant");
+    let records = kafka.run_tool("read plant");
     for first in 0..30 {
-        assert_eq!(numbers(&records, &key(first)), Vec::from_iter((first..3_000).step_by(30)));
+        assert_eq!(values_with_key(&records, &key(first)), Vec::from_iter((first..3_000).step_by(30)));
     }
     let headers = records.iter().find(|record| record["key"] == "t/p").unwrap()["headers"].as_array().unwrap();
     assert!(headers[0].as_str().unwrap().starts_with("mqtt-id=msg_"));
@@ -44,7 +47,7 @@ fn records_keep_their_order_and_properties_through_outages() {
     let times: Vec<_> =
         records.iter().filter(|record| record["key"] == "7").map(|record| record["time"].clone()).collect();
     assert_eq!(times, [1_700_000_000_000_u64, 1_699_999_940_000]);
-    assert_eq!(numbers(&records, "7"), [1, 2]);
+    assert_eq!(values_with_key(&records, "7"), [1, 2]);
 }
 
 #[test]
@@ -53,29 +56,34 @@ fn tls_sasl_compression_and_quotas_work() {
     let kafka = Kafka::start(1, "quota.window.num=2");
     let lines =
         "ca = '{folder}/ca'\nusername = 'plant'\npassword = 's3cret'\nsasl_mechanism = 'PLAIN'\nmode = 'paused'";
-    let tables = bridge(&kafka.secure_url("plant"), lines);
-    let broker = Broker::configured(&config(&tables), &[("ca", &kafka.authority.certificate())]);
-    assert_test(&broker, &[], false, "create the topic");
-    assert_test(&broker, &["ca=system"], false, "`ca`");
-    assert_test(&broker, &["username=none", "password=none", "sasl_mechanism=none"], false, "set sasl_mechanism");
+    let tables = bridge_config(&kafka.secure_url("plant"), lines);
+    let broker = Broker::configured(&config_with_listener(&tables), &[("ca", &kafka.authority.certificate())]);
+    assert_bridge_test(&broker, &[], false, "create the topic");
+    assert_bridge_test(&broker, &["ca=system"], false, "`ca`");
+    assert_bridge_test(
+        &broker,
+        &["username=none", "password=none", "sasl_mechanism=none"],
+        false,
+        "set sasl_mechanism",
+    );
     let without_tls = format!("address={}", kafka.secure_url("plant").replace("kafkas", "kafka"));
-    assert_test(&broker, &[&without_tls, "ca=system"], false, "kafkas://");
+    assert_bridge_test(&broker, &[&without_tls, "ca=system"], false, "kafkas://");
     for (round, (sasl, compression)) in
         (0..).zip([("PLAIN", "gzip"), ("SCRAM-SHA-256", "lz4"), ("SCRAM-SHA-512", "snappy")])
     {
         let settings = [format!("sasl_mechanism={sasl}"), format!("compression={compression}")];
         ctl(&broker, &["bridge", "set", "out", "mode=running", &settings[0], &settings[1]]);
-        assert_test(&broker, &["password=wrong"], false, "check username, the password");
-        publish(&broker, round * 100..round * 100 + 100);
-        account(&broker);
-        assert_test(&broker, &["--topic", "t/n", "--message", "0"], true, "key: t/n\n");
+        assert_bridge_test(&broker, &["password=wrong"], false, "check username, the password");
+        publish_numbers(&broker, round * 100..round * 100 + 100);
+        wait_for_outcome_counts(&broker);
+        assert_bridge_test(&broker, &["--topic", "t/n", "--message", "0"], true, "key: t/n\n");
     }
-    assert_test(&broker, &["--topic", "t/n", "--message", "300", "--send"], true, "accepted the message");
+    assert_bridge_test(&broker, &["--topic", "t/n", "--message", "300", "--send"], true, "accepted the message");
     // Each batch exceeds the quota, so Kafka throttles every response.
-    kafka.tool("quota nightjar-out 30000");
+    kafka.run_tool("quota nightjar-out 30000");
     ctl(&broker, &["bridge", "set", "out", "compression=none", "mode=paused"]);
-    publish(&broker, 301..2_301);
+    publish_numbers(&broker, 301..2_301);
     ctl(&broker, &["bridge", "resume", "out"]);
-    account(&broker);
-    assert_eq!(numbers(&kafka.tool("read plant"), "t/n"), Vec::from_iter(0..2_301));
+    wait_for_outcome_counts(&broker);
+    assert_eq!(values_with_key(&kafka.run_tool("read plant"), "t/n"), Vec::from_iter(0..2_301));
 }

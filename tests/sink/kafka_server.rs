@@ -1,7 +1,7 @@
 //! Apache Kafka in KRaft mode, as child processes on loopback.
 
 use crate::TIMEOUT;
-use crate::servers::java;
+use crate::servers::java_command;
 use crate::support::broker::free_port;
 use crate::support::secrets::Authority;
 use crate::support::{ms, wait_until};
@@ -46,13 +46,13 @@ impl Kafka {
             child: None,
         };
         let mut kafka = Self { nodes: (0..count).map(node).collect(), authority: Authority::new() };
-        (0..count).for_each(|id| kafka.format(id, properties));
+        (0..count).for_each(|id| kafka.format_storage(id, properties));
         (0..count).for_each(|id| kafka.launch(id));
         (0..count).for_each(|id| kafka.wait_started(id));
         kafka
     }
 
-    fn format(&self, id: usize, properties: &str) {
+    fn format_storage(&self, id: usize, properties: &str) {
         let Node { directory, plain_port, secure_port, controller_port, .. } = &self.nodes[id];
         let voters: Vec<_> =
             (0..).zip(&self.nodes).map(|(id, node)| format!("{id}@127.0.0.1:{}", node.controller_port)).collect();
@@ -80,7 +80,7 @@ impl Kafka {
         );
         fs::write(directory.path().join("config"), config).unwrap();
         let users = [256, 512].map(|bits| format!("--add-scram=SCRAM-SHA-{bits}=[name=plant,password=s3cret]"));
-        run(java("kafka.tools.StorageTool")
+        run(java_command("kafka.tools.StorageTool")
             .args(["format", "-c", "config", "-t", CLUSTER_ID])
             .args(users)
             .current_dir(directory));
@@ -89,7 +89,8 @@ impl Kafka {
     fn launch(&mut self, id: usize) {
         let node = &mut self.nodes[id];
         let log = File::create(node.directory.path().join("log")).unwrap();
-        node.child = Some(java("kafka.Kafka").arg("config").current_dir(&node.directory).stderr(log).spawn().unwrap());
+        node.child =
+            Some(java_command("kafka.Kafka").arg("config").current_dir(&node.directory).stderr(log).spawn().unwrap());
     }
 
     fn wait_started(&mut self, id: usize) {
@@ -128,8 +129,8 @@ impl Kafka {
 
     /// Runs a command of `java/KafkaTool.java`, and returns its lines.
     #[track_caller]
-    pub(crate) fn tool(&self, command: &str) -> Vec<Value> {
-        let output = run(java("KafkaTool").arg(self.hosts()).args(command.split(' ')));
+    pub(crate) fn run_tool(&self, command: &str) -> Vec<Value> {
+        let output = run(java_command("KafkaTool").arg(self.hosts()).args(command.split(' ')));
         output.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 }
@@ -141,7 +142,7 @@ impl Drop for Kafka {
 }
 
 /// The values of the records with this key, in their order.
-pub(crate) fn numbers(records: &[Value], key: &str) -> Vec<usize> {
+pub(crate) fn values_with_key(records: &[Value], key: &str) -> Vec<usize> {
     let values = records.iter().filter(|record| record["key"] == key).map(|record| record["value"].as_str().unwrap());
     values.map(|value| value.parse().unwrap()).collect()
 }

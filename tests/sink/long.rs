@@ -1,11 +1,11 @@
 //! Long runs of the PostgreSQL sink, for `tests/long.sh`.
 
-use crate::exactly_once::{database, owner, start_cluster};
+use crate::exactly_once::{start_cluster, start_database, wait_for_sink_owner};
 use crate::retrying_publisher::RetryingPublisher;
 use crate::servers::Postgres;
 use crate::support::burst::publish_all;
 use crate::support::{Broker, Publish, Random, ms, seed};
-use crate::{bridge, config, ctl, start, wait_empty, wait_state};
+use crate::{bridge_config, config_with_listener, ctl, start_with_sink, wait_for_bridge_state, wait_for_empty_queue};
 use bytes::Bytes;
 use futures_util::SinkExt as _;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -16,14 +16,14 @@ use tokio_postgres::{Client, NoTls};
 const PUBLISHERS: usize = 4;
 const BATCH: usize = 1_000;
 
-pub(crate) fn setting(variable: &str, default: usize) -> usize {
+pub(crate) fn number_from_env(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |value| value.parse().expect(variable))
 }
 
 /// Sets its flag when it is dropped, so that a panic also stops the publishers.
-struct Stop<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, SeqCst);
     }
@@ -40,8 +40,8 @@ pub(crate) fn publish_during(ports: &[u16], mut fail: impl FnMut(&mut Random)) -
             numbers.map(|number: u32| publisher.publish(&name, &number.to_string(), 2)).fold(0, |count, _| count + 1)
         };
         let threads: Vec<_> = (0..PUBLISHERS).map(|index| scope.spawn(move || publish(format!("t/{index}")))).collect();
-        let stop = Stop(is_over);
-        for _ in 0..setting("NIGHTJAR_SINK_ROUNDS", 10) {
+        let stop = StopOnDrop(is_over);
+        for _ in 0..number_from_env("NIGHTJAR_SINK_ROUNDS", 10) {
             sleep(ms(100 + random.below(400)));
             fail(&mut random);
         }
@@ -62,8 +62,8 @@ fn assert_stored_once(database: &Postgres, counts: &[usize]) {
 #[test]
 #[ignore = "tests/long.sh kill_sinks"]
 fn kills_of_the_broker_or_the_database_leave_each_message_once() {
-    let mut database = database();
-    let mut broker = start(&database.url(), "table = 'mqtt'");
+    let mut database = start_database();
+    let mut broker = start_with_sink(&database.url(), "table = 'mqtt'");
     let counts = publish_during(&[broker.port()], |random| {
         if random.below(2) == 0 {
             broker.crash();
@@ -71,35 +71,35 @@ fn kills_of_the_broker_or_the_database_leave_each_message_once() {
             database.crash();
             database.start_again();
         }
-        wait_state(&broker, "connected");
+        wait_for_bridge_state(&broker, "connected");
     });
-    wait_empty(&broker);
+    wait_for_empty_queue(&broker);
     assert_stored_once(&database, &counts);
 }
 
 #[test]
 #[ignore = "tests/long.sh kill_sinks"]
 fn kills_of_the_owning_node_or_the_database_leave_each_message_once() {
-    let mut database = database();
+    let mut database = start_database();
     let mut cluster = start_cluster(&database.url());
     let counts = publish_during(&cluster.ports(), |random| {
-        let node = owner(&cluster, &[0, 1, 2]);
+        let node = wait_for_sink_owner(&cluster, &[0, 1, 2]);
         if random.below(3) == 0 {
             database.crash();
             database.start_again();
         } else {
             cluster.kill(node);
             if random.below(2) == 0 {
-                owner(&cluster, &cluster.others(node));
+                wait_for_sink_owner(&cluster, &cluster.other_nodes(node));
             }
             cluster.start_again(node);
         }
     });
-    wait_empty(&cluster[owner(&cluster, &[0, 1, 2])]);
+    wait_for_empty_queue(&cluster[wait_for_sink_owner(&cluster, &[0, 1, 2])]);
     assert_stored_once(&database, &counts);
 }
 
-pub(crate) fn reading(number: usize) -> (String, String) {
+pub(crate) fn sensor_reading(number: usize) -> (String, String) {
     (format!("t/line{}/temp", number % 100), format!(r#"{{"n":{number},"value":21.5,"unit":"C"}}"#))
 }
 
@@ -107,7 +107,7 @@ pub(crate) fn reading(number: usize) -> (String, String) {
 fn copy_data(numbers: std::ops::Range<usize>) -> Bytes {
     let mut data = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0".to_vec();
     for number in numbers {
-        let (topic, payload) = reading(number);
+        let (topic, payload) = sensor_reading(number);
         data.extend(4_i16.to_be_bytes());
         let json = format!("\u{1}{payload}");
         for value in [&(number as u64).to_be_bytes(), topic.as_bytes(), payload.as_bytes(), json.as_bytes()] {
@@ -121,7 +121,7 @@ fn copy_data(numbers: std::ops::Range<usize>) -> Bytes {
 
 /// Measures the time of plain COPY statements. The data is encoded beforehand, and each batch is one statement that
 /// commits itself.
-async fn plain_copy(client: &Client, count: usize) -> Duration {
+async fn time_plain_copy(client: &Client, count: usize) -> Duration {
     let batches: Vec<Bytes> =
         (0..count).step_by(BATCH).map(|first| copy_data(first..count.min(first + BATCH))).collect();
     client.batch_execute("truncate mqtt").await.unwrap();
@@ -137,7 +137,7 @@ async fn plain_copy(client: &Client, count: usize) -> Duration {
 }
 
 /// Drains the backlog. Returns the time, and samples of the broker's resident memory in MiB.
-async fn drain(broker: &Broker, client: &Client, count: usize) -> (Duration, Vec<u64>) {
+async fn measure_drain(broker: &Broker, client: &Client, count: usize) -> (Duration, Vec<u64>) {
     client.batch_execute("checkpoint").await.unwrap();
     let progress = client.prepare("select upto from nightjar_progress").await.unwrap();
     let mut resident = vec![broker.resident_kib() >> 10];
@@ -153,13 +153,13 @@ async fn drain(broker: &Broker, client: &Client, count: usize) -> (Duration, Vec
 #[test]
 #[ignore = "tests/long.sh drain_a_sink"]
 fn a_backlog_drains_almost_as_fast_as_plain_copy() {
-    let (count, database) = (setting("NIGHTJAR_SINK_BACKLOG", 1_000_000), Postgres::start());
-    let tables = bridge(&database.url(), "table = 'mqtt'\nqueue_messages = 'unlimited'");
-    let mut broker = Broker::configured_with(&config(&tables), &[], &["store.segment_size=64MiB"]);
-    wait_state(&broker, "connected");
+    let (count, database) = (number_from_env("NIGHTJAR_SINK_BACKLOG", 1_000_000), Postgres::start());
+    let tables = bridge_config(&database.url(), "table = 'mqtt'\nqueue_messages = 'unlimited'");
+    let mut broker = Broker::configured_with(&config_with_listener(&tables), &[], &["store.segment_size=64MiB"]);
+    wait_for_bridge_state(&broker, "connected");
     ctl(&broker, &["bridge", "pause", "out"]);
-    wait_state(&broker, "paused");
-    let messages = (0..count).map(reading).map(|(topic, payload)| Publish::new(&topic, payload));
+    wait_for_bridge_state(&broker, "paused");
+    let messages = (0..count).map(sensor_reading).map(|(topic, payload)| Publish::new(&topic, payload));
     assert_eq!(publish_all(&mut broker.v5("publisher"), messages), 0);
     // After a restart the backlog is on disk, and the memory that publishing needed is free.
     broker.restart();
@@ -169,9 +169,9 @@ fn a_backlog_drains_almost_as_fast_as_plain_copy() {
         let settings: tokio_postgres::Config = database.url().parse().unwrap();
         let (client, connection) = settings.connect_raw(stream, NoTls).await.unwrap();
         tokio::spawn(connection);
-        let (sink, resident) = drain(&broker, &client, count).await;
+        let (sink, resident) = measure_drain(&broker, &client, count).await;
         assert_eq!(database.query("select count(*), count(distinct payload) from mqtt"), format!("{count}|{count}"));
-        let copy = plain_copy(&client, count).await;
+        let copy = time_plain_copy(&client, count).await;
         let [sink, copy] = [sink, copy].map(|time| count as f64 / time.as_secs_f64());
         println!("{count} messages: sink {sink:.0} rows/s, plain COPY {copy:.0} rows/s, ratio {:.2}", sink / copy);
         let samples: Vec<_> = resident.iter().step_by(resident.len().div_ceil(10)).collect();

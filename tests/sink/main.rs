@@ -41,20 +41,20 @@ use support::{Broker, Publish, secs, wait_until};
 const TIMEOUT: Duration = secs(60);
 
 /// The configuration of a bridge `out` for `t/#` that retries quickly, with additional lines.
-fn bridge(address: &str, lines: &str) -> String {
+fn bridge_config(address: &str, lines: &str) -> String {
     let topics = if lines.contains("topics =") { "" } else { "topics = ['t/# out 1']" };
     format!("[bridges.out]\naddress = '{address}'\n{topics}\nretry_base = '100ms'\nretry_cap = '300ms'\n{lines}\n")
 }
 
 /// A configuration file with one listener and these tables.
-fn config(tables: &str) -> String {
+fn config_with_listener(tables: &str) -> String {
     format!("[listeners.main]\naddress = '127.0.0.1:{{port}}'\n{tables}")
 }
 
-/// Starts a broker with the bridge of [`bridge`].
+/// Starts a broker with the bridge of [`bridge_config`].
 #[track_caller]
-fn start(address: &str, lines: &str) -> Broker {
-    Broker::configured(&config(&bridge(address, lines)), &[])
+fn start_with_sink(address: &str, lines: &str) -> Broker {
+    Broker::configured(&config_with_listener(&bridge_config(address, lines)), &[])
 }
 
 /// Runs `nightjar ctl`, which must succeed, and returns its output.
@@ -66,40 +66,42 @@ fn ctl(broker: &Broker, arguments: &[&str]) -> String {
 }
 
 #[track_caller]
-fn status(broker: &Broker) -> Value {
+fn bridge_status(broker: &Broker) -> Value {
     serde_json::from_str(&ctl(broker, &["--json", "bridge", "show", "out"])).unwrap()
 }
 
 #[track_caller]
-fn wait_status(broker: &Broker, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
+fn wait_for_bridge_status(broker: &Broker, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
     let mut found = Value::Null;
     wait_until(what, TIMEOUT, || {
         std::thread::sleep(support::ms(40));
-        found = status(broker);
+        found = bridge_status(broker);
         condition(&found)
     });
     found
 }
 
 #[track_caller]
-fn wait_state(broker: &Broker, state: &str) {
-    wait_status(broker, state, |status| status["state"] == state);
+fn wait_for_bridge_state(broker: &Broker, state: &str) {
+    wait_for_bridge_status(broker, state, |status| status["state"] == state);
 }
 
 #[track_caller]
-fn wait_empty(broker: &Broker) -> Value {
-    wait_status(broker, "the queue is empty", |status| status["queue"]["messages"] == 0)
+fn wait_for_empty_queue(broker: &Broker) -> Value {
+    wait_for_bridge_status(broker, "the queue is empty", |status| status["queue"]["messages"] == 0)
 }
 
 #[track_caller]
-fn wait_error(broker: &Broker, part: &str) -> Value {
-    wait_status(broker, part, |status| status["last_error"].as_str().is_some_and(|error| error.contains(part)))
+fn wait_for_bridge_error(broker: &Broker, part: &str) -> Value {
+    wait_for_bridge_status(broker, part, |status| {
+        status["last_error"].as_str().is_some_and(|error| error.contains(part))
+    })
 }
 
 /// Waits until the queue is empty, and returns the bridge's message counts by outcome.
 #[track_caller]
-fn account(broker: &Broker) -> Value {
-    wait_status(broker, "the queue is empty", |status| status["account"]["queued"] == 0)["account"].take()
+fn wait_for_outcome_counts(broker: &Broker) -> Value {
+    wait_for_bridge_status(broker, "the queue is empty", |status| status["account"]["queued"] == 0)["account"].take()
 }
 
 /// Runs `ctl bridge test out`. Returns whether it has succeeded, and all output.
@@ -109,21 +111,21 @@ fn test_bridge(broker: &Broker, arguments: &[&str]) -> (bool, String) {
 }
 
 #[track_caller]
-fn assert_test(broker: &Broker, arguments: &[&str], succeeds: bool, expected: &str) {
+fn assert_bridge_test(broker: &Broker, arguments: &[&str], succeeds: bool, expected: &str) {
     let (has_succeeded, output) = test_bridge(broker, arguments);
     assert!(has_succeeded == succeeds && output.contains(expected) && !output.contains("s3cret"), "{output}");
 }
 
 /// Publishes each number on `t/n` with QoS 1, and waits for the acknowledgements.
 #[track_caller]
-fn publish(broker: &Broker, numbers: impl IntoIterator<Item = u32>) {
+fn publish_numbers(broker: &Broker, numbers: impl IntoIterator<Item = u32>) {
     let messages = numbers.into_iter().map(|number| Publish::new("t/n", number.to_string()));
     assert_eq!(support::burst::publish_all(&mut broker.v5("publisher"), messages), 0);
 }
 
 /// Publishes each number on `t/n` with QoS 0, and waits until the broker has routed them.
 #[track_caller]
-fn publish_qos0(broker: &Broker, numbers: impl IntoIterator<Item = u32>) {
+fn publish_numbers_at_qos0(broker: &Broker, numbers: impl IntoIterator<Item = u32>) {
     let mut client = broker.v5("sensor");
     for number in numbers {
         client.publish("t/n", number.to_string(), 0);

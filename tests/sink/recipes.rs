@@ -3,34 +3,36 @@
 use crate::endpoint::Endpoint;
 use crate::servers::TimeSeries;
 use crate::support::Broker;
-use crate::{account, config};
+use crate::{config_with_listener, wait_for_outcome_counts};
 use serde_json::{Value, json};
 
 /// Runs a recipe with another address and without its token, and publishes the messages.
-fn run(name: &str, address: &str, messages: &[(&str, &str)]) {
+fn run_recipe(name: &str, address: &str, messages: &[(&str, &str)]) {
     let page = std::fs::read_to_string("docs/expressions.md").unwrap();
     let block = page.split_once(&format!("[bridges.{name}]")).unwrap().1.split_once("```").unwrap().0;
     let lines: Vec<_> =
         block.lines().filter(|line| !line.starts_with("address") && !line.starts_with("token")).collect();
-    let broker =
-        Broker::configured(&config(&format!("[bridges.out]\naddress = '{address}'\n{}", lines.join("\n"))), &[]);
+    let broker = Broker::configured(
+        &config_with_listener(&format!("[bridges.out]\naddress = '{address}'\n{}", lines.join("\n"))),
+        &[],
+    );
     let mut client = broker.v5("device");
     for (topic, payload) in messages {
         client.publish(topic, *payload, 1);
     }
-    assert_eq!(account(&broker)["dead"], json!({}));
+    assert_eq!(wait_for_outcome_counts(&broker)["dead"], json!({}));
 }
 
 /// Runs a recipe against InfluxDB, and returns the stored points.
-fn points(name: &str, messages: &[(&str, &str)]) -> Vec<Vec<Value>> {
+fn run_influx_recipe(name: &str, messages: &[(&str, &str)]) -> Vec<Vec<Value>> {
     let influx = TimeSeries::influxdb();
-    run(name, &format!("{}/write?db=plant&u=admin&p=secret", influx.origin), messages);
+    run_recipe(name, &format!("{}/write?db=plant&u=admin&p=secret", influx.origin), messages);
     serde_json::from_value(influx.influxql(&format!("select * from {name}"))).unwrap()
 }
 
 #[test]
 fn zigbee2mqtt_recipe_stores_only_device_readings() {
-    let found = points(
+    let found = run_influx_recipe(
         "zigbee",
         &[
             ("zigbee2mqtt/bridge/state", r#"{"state":"online"}"#),
@@ -48,14 +50,16 @@ fn zigbee2mqtt_recipe_stores_only_device_readings() {
 #[test]
 fn tasmota_recipe_stores_sensor_values() {
     let sensor = r#"{"Time":"2024-01-01T12:00:00","DS18B20-1":{"Temperature":21.5},"ENERGY":{"Power":[7,8]}}"#;
-    let found =
-        points("tasmota", &[("tele/plug/LWT", "Online"), ("tele/plug/SENSOR", sensor), ("tele/plug/SENSOR", "")]);
+    let found = run_influx_recipe(
+        "tasmota",
+        &[("tele/plug/LWT", "Online"), ("tele/plug/SENSOR", sensor), ("tele/plug/SENSOR", "")],
+    );
     assert_eq!((found.len(), json!(found[0][1..])), (1, json!([21.5, 7, 8, "plug"])));
 }
 
 #[test]
 fn weather_recipe_stores_one_point_per_reading() {
-    let found = points(
+    let found = run_influx_recipe(
         "weather",
         &[("weather/roof", r#"{"readings":[{"ts":1700000000,"wind":3},{"ts":1700000900,"wind":4}]}"#)],
     );
@@ -70,7 +74,7 @@ fn chat_recipe_posts_only_escaped_alarms() {
     let endpoint = Endpoint::start(200);
     let topic = r#"plant/","channel":"<!everyone>"#;
     let payloads = [r#"{"temperature":80}"#, r#"{"temperature":"unavailable"}"#, "on", r#"{"temperature":80.5}"#];
-    run("chat", &endpoint.url, &payloads.map(|payload| (topic, payload)));
+    run_recipe("chat", &endpoint.url, &payloads.map(|payload| (topic, payload)));
     let bodies: Vec<_> = endpoint.requests().iter().flat_map(|request| request.messages()).collect();
     assert_eq!(bodies, [json!({"text": r#"plant/","channel":"&lt;!everyone> is at 80.5 °C"#})]);
 }

@@ -3,7 +3,7 @@
 use crate::servers::Postgres;
 use crate::support::burst::publish_all;
 use crate::support::{Broker, Publish};
-use crate::{bridge, config, ctl, wait_empty};
+use crate::{bridge_config, config_with_listener, ctl, wait_for_empty_queue};
 use serde_json::Value;
 
 /// Together with the messages on the other topic, a period stays below 1,000 messages. With more in one millisecond,
@@ -25,9 +25,9 @@ fn message(period: usize, number: usize) -> Publish {
 /// Writes three periods, deletes the second, and replays it. Returns all rows before the deletion and after the replay.
 fn delete_and_replay(shards: u16) -> [Vec<String>; 2] {
     let database = Postgres::start();
-    let sink = bridge(&database.url(), "table = 'mqtt'");
+    let sink = bridge_config(&database.url(), "table = 'mqtt'");
     // With three shards, this name puts the stream in another shard than the sink's queue.
-    let config = config(&format!("{sink}[streams.recent]\ntopics = ['t/#', 'other']\n"));
+    let config = config_with_listener(&format!("{sink}[streams.recent]\ntopics = ['t/#', 'other']\n"));
     let broker = Broker::configured_with(&config, &[], &[&format!("store.shards={shards}")]);
     for period in 0..3 {
         // The stream's offsets must differ from the positions in the sink's queue.
@@ -35,7 +35,7 @@ fn delete_and_replay(shards: u16) -> [Vec<String>; 2] {
         let messages = (0..MESSAGES_PER_PERIOD).flat_map(with_other);
         assert_eq!(publish_all(&mut broker.v5("publisher"), messages), 0);
         // This also takes long enough for the periods not to share a millisecond.
-        wait_empty(&broker);
+        wait_for_empty_queue(&broker);
     }
     // Each row begins with its time, which always has six decimals.
     let query = "select to_char(time, 'YYYY-MM-DD HH24:MI:SS.US'), to_jsonb(mqtt) - 'time' from mqtt order by 1, 2";
@@ -52,7 +52,7 @@ fn delete_and_replay(shards: u16) -> [Vec<String>; 2] {
     let output = ctl(&broker, &["--json", "replay", "start", "out", "t/#", "--from", &from, "--to", &to, "--yes"]);
     let replay: Value = serde_json::from_str(&output).unwrap();
     assert!(replay["state"] == "finished" && replay["queued"] == MESSAGES_PER_PERIOD, "{replay}");
-    wait_empty(&broker);
+    wait_for_empty_queue(&broker);
     [original, rows()]
 }
 

@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 /// The user `nobody`. PostgreSQL refuses to run as root.
-const UNPRIVILEGED: u32 = 65_534;
+const UNPRIVILEGED_UID: u32 = 65_534;
 
 /// A PostgreSQL server. The user `postgres` needs no password, and all others use SCRAM.
 pub(crate) struct Postgres {
@@ -58,7 +58,7 @@ impl Postgres {
         let mut command = Command::new(postgres_program(program));
         command.current_dir(self.directory.path()).arg("-D").arg(self.directory.path().join("data"));
         if geteuid().is_root() {
-            command.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
+            command.uid(UNPRIVILEGED_UID).gid(UNPRIVILEGED_UID);
         }
         command
     }
@@ -136,7 +136,7 @@ pub(crate) fn url(port: u16) -> String {
 
 fn chown_to_unprivileged(path: &Path) {
     if geteuid().is_root() {
-        chown(path, Some(UNPRIVILEGED), Some(UNPRIVILEGED)).unwrap();
+        chown(path, Some(UNPRIVILEGED_UID), Some(UNPRIVILEGED_UID)).unwrap();
     }
 }
 
@@ -150,7 +150,7 @@ fn postgres_program(name: &str) -> PathBuf {
 }
 
 /// The command that runs a Java class of the servers that `make test-kafka` installs.
-pub(crate) fn java(class: &str) -> Command {
+pub(crate) fn java_command(class: &str) -> Command {
     let directory = fs::canonicalize("target/sink-servers").unwrap_or_else(|_| missing("make test-kafka"));
     let mut command = Command::new("java");
     // Without the optimising compiler, a server starts sooner. The benchmark needs it.
@@ -194,7 +194,7 @@ impl TimeSeries {
     }
 
     pub(crate) fn questdb() -> Self {
-        let (mut command, port) = (java("io.questdb.ServerMain"), free_port());
+        let (mut command, port) = (java_command("io.questdb.ServerMain"), free_port());
         let disabled = ["HTTP_MIN", "PG", "LINE_TCP", "TELEMETRY"].map(|part| (format!("QDB_{part}_ENABLED"), "false"));
         command.args(["-d", "."]).envs(disabled).env("QDB_HTTP_NET_BIND_TO", format!("127.0.0.1:{port}"));
         Self::start(&mut command, tempfile::tempdir().unwrap(), port)

@@ -3,12 +3,12 @@
 use crate::endpoint::Endpoint;
 use crate::support::Broker;
 use crate::support::broker::program;
-use crate::{bridge, config, publish, start};
+use crate::{bridge_config, config_with_listener, publish_numbers, start_with_sink};
 use std::process::Command;
 
 /// Runs `check-config --effective`. Returns whether the settings are valid, and all output.
-fn check(address: &str, lines: &str) -> (bool, String) {
-    let broker = Broker::prepare_with_config(&config(&bridge(address, lines)), &[]);
+fn check_sink_config(address: &str, lines: &str) -> (bool, String) {
+    let broker = Broker::prepare_with_config(&config_with_listener(&bridge_config(address, lines)), &[]);
     broker.write("secret", "s3cret");
     let output =
         Command::new(program()).args(["check-config", "--effective", "--config"]).arg(broker.config_path()).output();
@@ -54,14 +54,14 @@ fn invalid_settings_are_reported_with_their_fix() {
         (postgres, "table = 'a'\nformat = 'raw'", "format: does not apply to a PostgreSQL sink"),
         ("mqtt://localhost", "format = 'raw'", "format: does not apply to an MQTT bridge"),
     ] {
-        let (is_valid, output) = check(address, lines);
+        let (is_valid, output) = check_sink_config(address, lines);
         assert!(!is_valid && output.contains(expected) && !output.contains("s3cret"), "{address} {lines}: {output}");
     }
 }
 
 #[test]
 fn the_effective_configuration_has_only_applicable_settings_and_no_secrets() {
-    let (is_valid, output) = check("http://localhost/hook?key=s3cret", "headers = ['X-Key: s3cret']");
+    let (is_valid, output) = check_sink_config("http://localhost/hook?key=s3cret", "headers = ['X-Key: s3cret']");
     let table = output.split("[bridges.out]").nth(1).and_then(|rest| rest.split("\n\n").next()).expect(&output);
     assert!(is_valid && !output.contains("s3cret") && !table.contains("keep_alive"), "{output}");
     assert!(
@@ -73,16 +73,16 @@ fn the_effective_configuration_has_only_applicable_settings_and_no_secrets() {
 #[test]
 fn a_reload_applies_a_changed_url_query() {
     let endpoint = Endpoint::start(200);
-    let broker = start(&format!("{}?key=1", endpoint.url), "");
-    broker.configure(&config(&bridge(&format!("{}?key=2", endpoint.url), "")));
+    let broker = start_with_sink(&format!("{}?key=1", endpoint.url), "");
+    broker.configure(&config_with_listener(&bridge_config(&format!("{}?key=2", endpoint.url), "")));
     assert!(broker.reload().contains("bridges.out.address"));
-    publish(&broker, [1]);
-    assert_eq!(endpoint.wait_requests(1)[0].target, "/hook?key=2");
+    publish_numbers(&broker, [1]);
+    assert_eq!(endpoint.wait_for_requests(1)[0].target, "/hook?key=2");
 }
 
 #[test]
 fn adding_a_sink_at_run_time_reports_no_other_changes() {
-    let (endpoint, broker) = (Endpoint::start(200), crate::support::Broker::configured(&config(""), &[]));
+    let (endpoint, broker) = (Endpoint::start(200), crate::support::Broker::configured(&config_with_listener(""), &[]));
     crate::ctl(&broker, &["bridge", "add", "out", "--address", &endpoint.url, "--topic", "t/# out 1"]);
     broker.wait_log(&["sink connected"]);
     assert!(!broker.log().contains("other changes"), "{}", broker.log());

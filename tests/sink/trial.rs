@@ -5,77 +5,94 @@ use crate::endpoint::Endpoint;
 use crate::servers::{Postgres, TimeSeries};
 use crate::support::secrets::password_line;
 use crate::support::{Broker, Connect, wait_until};
-use crate::{TIMEOUT, account, assert_test, bridge, config, ctl, publish, start, status, test_bridge, wait_state};
+use crate::{
+    TIMEOUT, assert_bridge_test, bridge_config, bridge_status, config_with_listener, ctl, publish_numbers,
+    start_with_sink, test_bridge, wait_for_bridge_state, wait_for_outcome_counts,
+};
 use std::process::Command;
 
-const SEND: [&str; 5] = ["--topic", "t/a", "--message", "7", "--send"];
+const SEND_ARGUMENTS: [&str; 5] = ["--topic", "t/a", "--message", "7", "--send"];
 
 #[test]
 fn a_preview_equals_the_request_and_changes_nothing() {
     let endpoint = Endpoint::start(401);
-    let broker =
-        start(&format!("{}/s3cret", endpoint.url), "mode = 'paused'\ntoken = 's3cret'\nheaders = ['X-Key: s3cret']");
-    assert_test(&broker, &[], true, "only --send checks");
-    assert_test(&broker, &["--queued"], false, "no such queued message");
-    assert_test(&broker, &["--topic", "other"], false, "no outgoing rule");
-    assert_test(&broker, &["--topic", "t/a", "--message", "\u{1b}[2J", "format=raw"], true, r"\u{1b}[2J");
-    publish(&broker, [1]);
-    assert_test(&broker, &["--queued", "--send", "filter=payload > 1"], true, "not written (filtered)");
-    assert_test(&broker, &["filter=payload >"], false, "filter: syntax error");
+    let broker = start_with_sink(
+        &format!("{}/s3cret", endpoint.url),
+        "mode = 'paused'\ntoken = 's3cret'\nheaders = ['X-Key: s3cret']",
+    );
+    assert_bridge_test(&broker, &[], true, "only --send checks");
+    assert_bridge_test(&broker, &["--queued"], false, "no such queued message");
+    assert_bridge_test(&broker, &["--topic", "other"], false, "no outgoing rule");
+    assert_bridge_test(&broker, &["--topic", "t/a", "--message", "\u{1b}[2J", "format=raw"], true, r"\u{1b}[2J");
+    publish_numbers(&broker, [1]);
+    assert_bridge_test(&broker, &["--queued", "--send", "filter=payload > 1"], true, "not written (filtered)");
+    assert_bridge_test(&broker, &["filter=payload >"], false, "filter: syntax error");
     assert!(endpoint.requests().is_empty());
-    assert_test(&broker, &["--queued", "--send"], false, "HTTP 401");
+    assert_bridge_test(&broker, &["--queued", "--send"], false, "HTTP 401");
     let (_, preview) = test_bridge(&broker, &["--queued"]);
     endpoint.respond(200);
     ctl(&broker, &["bridge", "resume", "out"]);
-    assert_eq!(account(&broker)["delivered"], 1);
+    assert_eq!(wait_for_outcome_counts(&broker)["delivered"], 1);
     assert!(preview.contains(endpoint.accepted()[0].text()), "{preview}");
 }
 
 #[test]
 fn databases_are_checked_without_a_write() {
-    let (database, influx, broker) = (Postgres::start(), TimeSeries::influxdb(), Broker::configured(&config(""), &[]));
+    let (database, influx, broker) =
+        (Postgres::start(), TimeSeries::influxdb(), Broker::configured(&config_with_listener(""), &[]));
     let address = format!("address={}", database.url());
     let settings = [&address, "topics=t/# out 1", "table=mqtt"];
-    assert_test(&broker, &[&settings, &SEND[..4]].concat(), true, "topic: t/a\npayload: 7\njson: 7");
+    assert_bridge_test(&broker, &[&settings, &SEND_ARGUMENTS[..4]].concat(), true, "topic: t/a\npayload: 7\njson: 7");
     assert_eq!(database.query("select count(*) from pg_tables where schemaname = 'public'"), "0");
-    assert_test(&broker, &[&settings, &SEND[..]].concat(), true, "accepted the message");
+    assert_bridge_test(&broker, &[&settings, &SEND_ARGUMENTS[..]].concat(), true, "accepted the message");
     assert_eq!(database.query("select json from mqtt"), "7");
     database.query("create user reader password 's3cret'; grant create on schema public to reader");
-    assert_test(&broker, &[&address.replace("postgres@", "reader:s3cret@"), settings[1], settings[2]], false, "42501");
+    assert_bridge_test(
+        &broker,
+        &[&address.replace("postgres@", "reader:s3cret@"), settings[1], settings[2]],
+        false,
+        "42501",
+    );
     let address = format!("address={}/write?db=plant", influx.origin);
     for (password, succeeds, expected) in
         [("password=s3cret", false, "HTTP 401"), ("password=secret", true, "accepted")]
     {
-        assert_test(&broker, &[&address, settings[1], "format=influx", "username=admin", password], succeeds, expected);
+        assert_bridge_test(
+            &broker,
+            &[&address, settings[1], "format=influx", "username=admin", password],
+            succeeds,
+            expected,
+        );
     }
     let without_database =
         [&address.replace("?db=plant", ""), settings[1], "format=influx", "username=admin", "password=secret"];
-    assert_test(&broker, &without_database, false, "database is required");
+    assert_bridge_test(&broker, &without_database, false, "database is required");
     assert_eq!(ctl(&broker, &["--json", "bridge", "list"]).trim(), "[]");
 }
 
 #[test]
 fn an_mqtt_test_leaves_the_running_bridge_and_no_session() {
     let remote = Broker::configured(
-        &config("anonymous = true\n[auth]\npassword_file = '{folder}/users'"),
+        &config_with_listener("anonymous = true\n[auth]\npassword_file = '{folder}/users'"),
         &[("users", &password_line("site", "s3cret"))],
     );
-    let broker = start(&format!("mqtt://127.0.0.1:{}", remote.port()), "username = 'site'\npassword = 's3cret'");
-    wait_state(&broker, "connected");
+    let broker =
+        start_with_sink(&format!("mqtt://127.0.0.1:{}", remote.port()), "username = 'site'\npassword = 's3cret'");
+    wait_for_bridge_state(&broker, "connected");
     let mut reader = Connect::v5("reader").open(&remote);
     reader.subscribe("t/#", 1);
     for version in ["version=auto", "version=3.1.1"] {
-        assert_test(&broker, &[version, "password=wrong"], false, "refused");
-        assert_test(&broker, &[&[version], &SEND[..]].concat(), true, "accepted the message");
+        assert_bridge_test(&broker, &[version, "password=wrong"], false, "refused");
+        assert_bridge_test(&broker, &[&[version], &SEND_ARGUMENTS[..]].concat(), true, "accepted the message");
         reader.expect_payload("7");
     }
     wait_until("the sessions end", TIMEOUT, || !ctl(&remote, &["sessions", "list"]).contains("nightjar-test-"));
-    assert_eq!(status(&broker)["connects"], 1);
+    assert_eq!(bridge_status(&broker)["connects"], 1);
 }
 
 #[test]
 fn the_error_for_an_invalid_address_quotes_no_secret() {
-    let broker = Broker::configured(&config(""), &[]);
+    let broker = Broker::configured(&config_with_listener(""), &[]);
     for address in [
         "host=db password=s3cret",
         "hooks.example/s3cret",
@@ -93,12 +110,12 @@ fn only_an_administrator_sees_the_path_of_a_webhook() {
     let (endpoint, cluster) = (Endpoint::start(404), Cluster::prepare_with(3, &[]));
     let token = "a-token-that-only-reads-things";
     for node in 0..3 {
-        cluster.append_config(node, &bridge(&format!("{}/s3cret{node}", endpoint.url), ""));
+        cluster.append_config(node, &bridge_config(&format!("{}/s3cret{node}", endpoint.url), ""));
     }
     cluster.append_config(0, &format!("[admin]\nread_token = '{token}'\n"));
     let cluster = cluster.start_all();
-    publish(&cluster[0], [1]);
-    endpoint.wait_requests(2);
+    publish_numbers(&cluster[0], [1]);
+    endpoint.wait_for_requests(2);
     let get = |path: &str| {
         let mut curl = Command::new("curl");
         curl.arg("--unix-socket").arg(cluster[0].data().join("admin.sock"));

@@ -7,11 +7,11 @@ use nightjar_router::Router;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-type Key = (String, Option<String>, u64);
+type SubscriptionKey = (String, Option<String>, u64);
 type RecipientFields = (u64, u64, QoS, bool, Vec<u32>);
 
 #[derive(Default)]
-struct Model(BTreeMap<Key, (u64, SubscriptionOptions)>);
+struct Model(BTreeMap<SubscriptionKey, (u64, SubscriptionOptions)>);
 
 fn matches(filter: &str, topic: &str) -> bool {
     fn levels(filter: &[&str], topic: &[&str]) -> bool {
@@ -57,7 +57,7 @@ impl Model {
     }
 }
 
-fn fields(receivers: &[nightjar_router::Recipient<u64>]) -> Vec<RecipientFields> {
+fn recipient_fields(receivers: &[nightjar_router::Recipient<u64>]) -> Vec<RecipientFields> {
     receivers
         .iter()
         .map(|r| (r.id, r.handle, r.qos, r.retain_as_published, r.identifiers.as_slice().to_vec()))
@@ -87,8 +87,13 @@ impl RouterAndModel {
 
     fn plan(&self, topic: &str, publisher: u64) {
         let plan = self.router.plan(topic, publisher);
-        assert_eq!(fields(&plan.receivers), self.list.receivers(topic, publisher), "plan {topic} of {publisher}");
-        let mut groups: Vec<_> = plan.groups.iter().map(|g| (g.share.to_string(), fields(&g.members))).collect();
+        assert_eq!(
+            recipient_fields(&plan.receivers),
+            self.list.receivers(topic, publisher),
+            "plan {topic} of {publisher}"
+        );
+        let mut groups: Vec<_> =
+            plan.groups.iter().map(|g| (g.share.to_string(), recipient_fields(&g.members))).collect();
         groups.sort();
         let expected = self.list.groups(topic);
         assert_eq!(groups, expected, "groups of {topic}");
@@ -125,16 +130,16 @@ impl Rng {
         (self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 33) % bound
     }
 
-    fn one<'a>(&mut self, choices: &[&'a str]) -> &'a str {
+    fn pick<'a>(&mut self, choices: &[&'a str]) -> &'a str {
         choices[usize::try_from(self.below(choices.len() as u64)).unwrap()]
     }
 
     fn topic(&mut self, choices: &[&str]) -> String {
         let levels = 1 + self.below(4);
-        let mut topic = self.one(choices).to_owned();
+        let mut topic = self.pick(choices).to_owned();
         for _ in 1..levels {
             topic.push('/');
-            topic.push_str(self.one(choices));
+            topic.push_str(self.pick(choices));
         }
         topic
     }
@@ -161,7 +166,7 @@ impl Rng {
 
 /// Runs `steps` random steps with `ids` different subscribers, in phases that grow and shrink the router. `texts` are
 /// the possible topic levels.
-fn run(seed: u64, steps: u64, texts: &[&str], ids: u64) {
+fn run_random_steps(seed: u64, steps: u64, texts: &[&str], ids: u64) {
     let mut rng = Rng(seed);
     let mut pair = RouterAndModel::default();
     let wild: Vec<&str> = texts.iter().copied().chain(["+", "+"]).collect();
@@ -198,26 +203,26 @@ fn run(seed: u64, steps: u64, texts: &[&str], ids: u64) {
 
 #[test]
 fn many_filters_with_few_subscribers_each() {
-    run(1, 400_000, &["a", "b", "c", "", "$d", "longer than a level usually is"], 8);
+    run_random_steps(1, 400_000, &["a", "b", "c", "", "$d", "longer than a level usually is"], 8);
 }
 
 #[test]
 fn few_filters_with_many_subscribers_each() {
-    run(2, 400_000, &["a", "$b"], 90);
+    run_random_steps(2, 400_000, &["a", "$b"], 90);
 }
 
 #[test]
 fn hardly_any_subscriptions() {
-    run(3, 400_000, &["a", "b"], 2);
+    run_random_steps(3, 400_000, &["a", "b"], 2);
 }
 
-fn level(wild: bool) -> impl Strategy<Value = String> {
+fn level_strategy(wild: bool) -> impl Strategy<Value = String> {
     let wildcards = if wild { 3 } else { 0 };
     prop_oneof![4 => "[ab]", 1 => "", 1 => "\\$[a]", 1 => "[^/+#\0]{0,3}", wildcards => Just("+".to_owned())]
 }
 
-fn path(wild: bool) -> impl Strategy<Value = String> {
-    (prop::collection::vec(level(wild), 1..6), any::<u8>()).prop_map(move |(mut levels, dice)| {
+fn topic_or_filter_strategy(wild: bool) -> impl Strategy<Value = String> {
+    (prop::collection::vec(level_strategy(wild), 1..6), any::<u8>()).prop_map(move |(mut levels, dice)| {
         if wild && dice < 60 {
             levels.push("#".to_owned());
         }
@@ -228,8 +233,8 @@ fn path(wild: bool) -> impl Strategy<Value = String> {
 proptest! {
     #[test]
     fn plans_match_the_model_for_arbitrary_subscriptions(
-        steps in prop::collection::vec((path(true), prop::option::of("[gh]"), 0..4_u64, 1..u64::MAX), 1..40),
-        topics in prop::collection::vec(path(false), 1..20),
+        steps in prop::collection::vec((topic_or_filter_strategy(true), prop::option::of("[gh]"), 0..4_u64, 1..u64::MAX), 1..40),
+        topics in prop::collection::vec(topic_or_filter_strategy(false), 1..20),
     ) {
         let mut pair = RouterAndModel::default();
         for (n, (filter, share, id, seed)) in steps.iter().enumerate() {

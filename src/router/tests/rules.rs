@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 const NO_PUBLISHER: u64 = u64::MAX;
 
-fn router(filters: &[&str]) -> Router<u64> {
+fn router_with_filters(filters: &[&str]) -> Router<u64> {
     let mut router = Router::new();
     for (id, filter) in (1..).zip(filters) {
         assert!(router.subscribe(filter, None, id, &id, SubscriptionOptions::default()));
@@ -15,18 +15,18 @@ fn router(filters: &[&str]) -> Router<u64> {
     router
 }
 
-fn ids<H>(plan: &Recipients<H>) -> Vec<u64> {
+fn recipient_ids<H>(plan: &Recipients<H>) -> Vec<u64> {
     plan.receivers.iter().map(|receiver| receiver.id).collect()
 }
 
 fn matches(filter: &str, topic: &str) -> bool {
-    let router = router(&[filter]);
-    let matched = ids(&router.plan(topic, NO_PUBLISHER)) == [1];
+    let router = router_with_filters(&[filter]);
+    let matched = recipient_ids(&router.plan(topic, NO_PUBLISHER)) == [1];
     assert_eq!(matched, router.has_match(topic), "{filter} {topic}");
     matched
 }
 
-fn options(qos: QoS, identifier: Option<u32>) -> SubscriptionOptions {
+fn subscription_options(qos: QoS, identifier: Option<u32>) -> SubscriptionOptions {
     SubscriptionOptions { qos, identifier, ..SubscriptionOptions::default() }
 }
 
@@ -85,14 +85,14 @@ fn leading_wildcards_do_not_match_dollar_topics() {
 #[test]
 fn overlapping_filters_give_one_copy_with_the_highest_qos_and_all_identifiers() {
     let mut router = Router::new();
-    router.subscribe("a/#", None, 7, &(), options(QoS::AtLeastOnce, Some(30)));
-    router.subscribe("a/+", None, 7, &(), options(QoS::ExactlyOnce, Some(10)));
-    router.subscribe("+/b", None, 7, &(), options(QoS::AtMostOnce, None));
-    router.subscribe("a/b", None, 7, &(), options(QoS::AtMostOnce, Some(20)));
-    router.subscribe("#", None, 7, &(), options(QoS::AtMostOnce, Some(30)));
-    router.subscribe("a/b", None, 3, &(), options(QoS::AtMostOnce, None));
+    router.subscribe("a/#", None, 7, &(), subscription_options(QoS::AtLeastOnce, Some(30)));
+    router.subscribe("a/+", None, 7, &(), subscription_options(QoS::ExactlyOnce, Some(10)));
+    router.subscribe("+/b", None, 7, &(), subscription_options(QoS::AtMostOnce, None));
+    router.subscribe("a/b", None, 7, &(), subscription_options(QoS::AtMostOnce, Some(20)));
+    router.subscribe("#", None, 7, &(), subscription_options(QoS::AtMostOnce, Some(30)));
+    router.subscribe("a/b", None, 3, &(), subscription_options(QoS::AtMostOnce, None));
     let plan = router.plan("a/b", NO_PUBLISHER);
-    assert_eq!(ids(&plan), [3, 7]);
+    assert_eq!(recipient_ids(&plan), [3, 7]);
     assert_eq!(plan.receivers[1].qos, QoS::ExactlyOnce);
     assert_eq!(plan.receivers[1].identifiers.as_slice(), [10, 20, 30]);
     assert!(plan.receivers[0].identifiers.is_empty());
@@ -113,14 +113,14 @@ fn retain_as_published_holds_if_any_subscription_has_it() {
 #[test]
 fn no_local_leaves_out_the_publisher_but_only_that_subscription() {
     let mut router = Router::new();
-    let no_local = SubscriptionOptions { no_local: true, ..options(QoS::ExactlyOnce, Some(1)) };
+    let no_local = SubscriptionOptions { no_local: true, ..subscription_options(QoS::ExactlyOnce, Some(1)) };
     router.subscribe("a", None, 1, &(), no_local);
     router.subscribe("a", None, 2, &(), no_local);
-    assert_eq!(ids(&router.plan("a", 1)), [2]);
-    assert_eq!(ids(&router.plan("a", NO_PUBLISHER)), [1, 2]);
-    router.subscribe("+", None, 1, &(), options(QoS::AtMostOnce, Some(2)));
+    assert_eq!(recipient_ids(&router.plan("a", 1)), [2]);
+    assert_eq!(recipient_ids(&router.plan("a", NO_PUBLISHER)), [1, 2]);
+    router.subscribe("+", None, 1, &(), subscription_options(QoS::AtMostOnce, Some(2)));
     let plan = router.plan("a", 1);
-    assert_eq!(ids(&plan), [1, 2]);
+    assert_eq!(recipient_ids(&plan), [1, 2]);
     assert_eq!(plan.receivers[0].qos, QoS::AtMostOnce);
     assert_eq!(plan.receivers[0].identifiers.as_slice(), [2]);
 }
@@ -128,8 +128,8 @@ fn no_local_leaves_out_the_publisher_but_only_that_subscription() {
 #[test]
 fn subscribing_again_replaces_options_and_handle() {
     let mut router = Router::new();
-    assert!(router.subscribe("a", None, 1, &"old", options(QoS::AtMostOnce, Some(1))));
-    assert!(!router.subscribe("a", None, 1, &"new", options(QoS::AtLeastOnce, None)));
+    assert!(router.subscribe("a", None, 1, &"old", subscription_options(QoS::AtMostOnce, Some(1))));
+    assert!(!router.subscribe("a", None, 1, &"new", subscription_options(QoS::AtLeastOnce, None)));
     let plan = router.plan("a", NO_PUBLISHER);
     assert_eq!(plan.receivers.len(), 1);
     assert_eq!((plan.receivers[0].handle, plan.receivers[0].qos), ("new", QoS::AtLeastOnce));
@@ -139,14 +139,14 @@ fn subscribing_again_replaces_options_and_handle() {
 
 #[test]
 fn unsubscribe_removes_only_the_named_subscription() {
-    let mut router = router(&["a/b", "a/b", "a/+", "a/#"]);
+    let mut router = router_with_filters(&["a/b", "a/b", "a/+", "a/#"]);
     assert!(!router.unsubscribe("a/b", None, 3));
     assert!(!router.unsubscribe("a", None, 1));
     assert!(!router.unsubscribe("x/y/z", None, 1));
     assert!(!router.unsubscribe("a/b", Some("g"), 1));
     assert!(router.unsubscribe("a/b", None, 1));
     assert!(!router.unsubscribe("a/b", None, 1));
-    assert_eq!(ids(&router.plan("a/b", NO_PUBLISHER)), [2, 3, 4]);
+    assert_eq!(recipient_ids(&router.plan("a/b", NO_PUBLISHER)), [2, 3, 4]);
     assert_eq!(router.len(), 3);
 }
 
@@ -165,7 +165,7 @@ fn each_filter_of_a_share_name_is_its_own_group() {
         .map(|group| (&*group.share, group.members.iter().map(|member| member.id).collect()))
         .collect();
     assert_eq!(groups, [("$share/g/+", vec![1]), ("$share/g/a", vec![1, 2]), ("$share/h/a", vec![3])]);
-    assert_eq!(ids(&plan), [1], "a plain subscription is independent of a shared one");
+    assert_eq!(recipient_ids(&plan), [1], "a plain subscription is independent of a shared one");
     assert_eq!((router.len(), router.shared_len()), (5, 4));
     assert!(router.plan("$a", NO_PUBLISHER).groups.is_empty());
 }
@@ -174,12 +174,12 @@ fn each_filter_of_a_share_name_is_its_own_group() {
 fn plans_share_a_groups_members_and_round_robin_counter() {
     let mut router = Router::new();
     for id in 0..100 {
-        router.subscribe("a", Some("g"), id, &id, options(QoS::AtLeastOnce, Some(5)));
+        router.subscribe("a", Some("g"), id, &id, subscription_options(QoS::AtLeastOnce, Some(5)));
     }
     let (one, two) = (router.plan("a", NO_PUBLISHER), router.plan("a", NO_PUBLISHER));
     assert!(Arc::ptr_eq(&one.groups[0].members, &two.groups[0].members));
     one.groups[0].next_member.fetch_add(3, Ordering::Relaxed);
-    assert!(!router.subscribe("a", Some("g"), 5, &5, options(QoS::ExactlyOnce, None)));
+    assert!(!router.subscribe("a", Some("g"), 5, &5, subscription_options(QoS::ExactlyOnce, None)));
     assert!(router.unsubscribe("a", Some("g"), 0));
     assert!(!router.unsubscribe("a", Some("g"), 0));
     let three = router.plan("a", NO_PUBLISHER);
@@ -212,7 +212,7 @@ fn receivers_are_ordered_by_id_however_many_there_are() {
         }
     }
     expected.sort_unstable();
-    assert_eq!(ids(&router.plan("a/b", NO_PUBLISHER)), expected);
+    assert_eq!(recipient_ids(&router.plan("a/b", NO_PUBLISHER)), expected);
 }
 
 #[test]

@@ -4,7 +4,7 @@
 #[path = "rules/fixture.rs"]
 mod fixture;
 
-use fixture::{Attach, Fixture, enqueue_to};
+use fixture::{Attach, Fixture, enqueue_op};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_shard::Shard;
 
@@ -21,7 +21,7 @@ fn loading_a_million_broadcast_entries_needs_a_few_bytes_each() {
     let attach = |number| fixture.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() }).0;
     let sessions: Vec<SessionId> = (0..500).map(attach).collect();
     for number in 1..=2_000 {
-        fixture.apply(enqueue_to(&sessions, &[7; 200]));
+        fixture.apply(enqueue_op(&sessions, &[7; 200]));
         if number % 40 == 0 {
             fixture.checkpoint();
         }

@@ -40,7 +40,7 @@ fn shard_with_session() -> Shard {
     shard
 }
 
-fn enqueue(number: u64) -> Op {
+fn enqueue_op(number: u64) -> Op {
     let message = Arc::new(Message::new("a/topic", &[], &number.to_be_bytes()));
     let qos = QoS::AtLeastOnce;
     let target = Target { session: SESSION, qos, retain: false, identifiers: Vec::new(), share: None };
@@ -52,7 +52,7 @@ fn a_million_entries_leave_memory_and_come_back_in_order() {
     const COUNT: u64 = 1_000_000;
     let (mut shard, mut tables, mut effects) = (shard_with_session(), Rows::new(), Vec::new());
     for number in 1..=COUNT {
-        shard.apply_op(number + 1, enqueue(number), &mut effects);
+        shard.apply_op(number + 1, enqueue_op(number), &mut effects);
         effects.clear();
         if number.is_multiple_of(300_000) {
             checkpoint(&mut shard, &mut tables);
@@ -92,7 +92,7 @@ fn a_queue_that_was_consumed_between_two_freezes_costs_only_its_counters() {
     let (mut shard, mut tables, mut effects) = (shard_with_session(), Rows::new(), Vec::new());
     checkpoint(&mut shard, &mut tables);
     for number in 1..=1000 {
-        shard.apply_op(number + 1, enqueue(number), &mut effects);
+        shard.apply_op(number + 1, enqueue_op(number), &mut effects);
         shard.apply_op(number + 1, Op::RemoveEntries { session: SESSION, sequences: vec![number] }, &mut effects);
     }
     assert_eq!(checkpoint(&mut shard, &mut tables), 2, "the shard's row and the session's counters");

@@ -10,7 +10,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
-fn run(subcommand: &str, config: &Path) -> Output {
+fn run_with_config(subcommand: &str, config: &Path) -> Output {
     Command::new(env!("CARGO_BIN_EXE_nightjar")).args([subcommand, "--config"]).arg(config).output().unwrap()
 }
 
@@ -18,7 +18,7 @@ fn run(subcommand: &str, config: &Path) -> Output {
 fn assert_rejected(config: &Path, parts: &[&str]) {
     let mut texts = Vec::new();
     for subcommand in ["serve", "check-config"] {
-        let output = run(subcommand, config);
+        let output = run_with_config(subcommand, config);
         let text = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
         assert_eq!(output.status.code(), Some(2), "{subcommand}: {text}");
         for part in parts {

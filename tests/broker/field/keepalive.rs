@@ -16,7 +16,7 @@ fn expect_kept_alive_by(client: &mut Client, interval: Duration, times: usize, m
     }
 }
 
-fn pingreq(client: &mut Client) {
+fn send_pingreq(client: &mut Client) {
     client.send(&[0xc0, 0]);
 }
 
@@ -26,12 +26,12 @@ fn f38_server_keep_alive_applies_only_to_v5_clients() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut old = Connect::v311("old").keep_alive(10).open(&broker);
-            expect_kept_alive_by(&mut old, secs(9), 2, pingreq);
+            expect_kept_alive_by(&mut old, secs(9), 2, send_pingreq);
         });
         scope.spawn(|| {
             let mut new = Connect::v5("new").keep_alive(10).open(&broker);
             assert_eq!(wire::number(&new.connack, prop::SERVER_KEEP_ALIVE), Some(3));
-            expect_kept_alive_by(&mut new, ms(2200), 3, pingreq);
+            expect_kept_alive_by(&mut new, ms(2200), 3, send_pingreq);
             let start = Instant::now();
             new.expect_closed_by_broker(&[0x8d]);
             let after = start.elapsed() + ms(300);
@@ -48,7 +48,7 @@ fn f39_no_client_is_disconnected_before_one_and_a_half_keep_alives() {
         for version in [V311, V5] {
             scope.spawn(move || {
                 let mut pings = Connect::of(version, &format!("pings{version}")).keep_alive(4).open(broker);
-                expect_kept_alive_by(&mut pings, ms(5200), 3, pingreq);
+                expect_kept_alive_by(&mut pings, ms(5200), 3, send_pingreq);
             });
             scope.spawn(move || {
                 let mut publishes = Connect::of(version, &format!("publishes{version}")).keep_alive(4).open(broker);

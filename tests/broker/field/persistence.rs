@@ -234,9 +234,9 @@ fn f43_both_subscriptions_work_after_every_restart() {
         for _ in 0..3 {
             let mut s = Connect::v311("s").persistent().open(&broker);
             assert!(s.session_present);
-            expect_round(&mut s);
+            expect_four_messages(&mut s);
             publish(&broker);
-            expect_round(&mut s);
+            expect_four_messages(&mut s);
             assert_eq!(s.read_packet(ms(50)), Read::Timeout);
             s.disconnect();
             publish(&broker);
@@ -248,7 +248,7 @@ fn f43_both_subscriptions_work_after_every_restart() {
 
 /// Expects each of the four messages once: topic `a` at the published QoS, and `b` at QoS 1. Order is only guaranteed
 /// within a topic and a QoS.
-fn expect_round(s: &mut crate::support::Client) {
+fn expect_four_messages(s: &mut crate::support::Client) {
     let mut seen = BTreeSet::new();
     for _ in 0..4 {
         let Packet::Publish(m) = s.recv() else { panic!("expected PUBLISH") };

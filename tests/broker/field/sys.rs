@@ -22,7 +22,7 @@ fn f66_client_counts_are_never_negative_and_add_up() {
         let next = broker.v311("turn");
         reconnecting.expect_closed();
         reconnecting = next;
-        read_values(&mut reader, &mut values, ms(90));
+        read_client_counts(&mut reader, &mut values, ms(90));
         // The first interval may still have the values from before these clients connected.
         let total = values.get("total").copied().filter(|_| start.elapsed() > secs(2)).unwrap_or(9);
         assert!((8..=10).contains(&total), "with one id taken over again and again: {values:?}");
@@ -56,7 +56,7 @@ fn f66_rejected_connections_are_not_counted_as_clients() {
         assert_eq!(code, 0x86);
         held.push(refused);
         held.push(broker.socket());
-        read_values(&mut reader, &mut values, ms(20));
+        read_client_counts(&mut reader, &mut values, ms(20));
     }
     wait_for_counts(&mut reader, &mut values, [("connected", 1), ("disconnected", 3), ("total", 4)]);
     held.clear();
@@ -65,7 +65,7 @@ fn f66_rejected_connections_are_not_counted_as_clients() {
     wait_for_counts(&mut reader, &mut values, [("connected", 2), ("disconnected", 2), ("total", 4)]);
 }
 
-fn read_values(reader: &mut Client, values: &mut BTreeMap<String, i64>, wait: std::time::Duration) {
+fn read_client_counts(reader: &mut Client, values: &mut BTreeMap<String, i64>, wait: std::time::Duration) {
     while let Read::Packet(Packet::Publish(m)) = reader.read_packet(wait) {
         let name = m.topic.rsplit('/').next().unwrap().to_owned();
         let value: i64 = m.text().parse().unwrap_or_else(|_| panic!("{} is {:?}", m.topic, m.text()));
@@ -76,7 +76,7 @@ fn read_values(reader: &mut Client, values: &mut BTreeMap<String, i64>, wait: st
 
 fn wait_for_counts(reader: &mut Client, values: &mut BTreeMap<String, i64>, expected: [(&str, i64); 3]) {
     wait_until(&format!("{expected:?}"), secs(8), || {
-        read_values(reader, values, ms(100));
+        read_client_counts(reader, values, ms(100));
         expected.iter().all(|(name, value)| values.get(*name) == Some(value))
     });
 }

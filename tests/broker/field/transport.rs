@@ -6,7 +6,7 @@ use crate::support::{Broker, Client, Connect, Packet, Publish, Read, Stream, V5,
 
 /// Connects a client over WebSocket.
 #[track_caller]
-fn websocket(broker: &Broker, version: u8) -> Client {
+fn connect_over_websocket(broker: &Broker, version: u8) -> Client {
     Connect::of(version, "ws").open_over(Stream::tcp(broker.port()).websocket())
 }
 
@@ -16,7 +16,7 @@ fn f57_empty_and_control_frames_do_not_affect_the_stream() {
     let mut watcher = broker.v5("watcher");
     watcher.subscribe("a", 0);
     for version in [V5, V311] {
-        let mut client = websocket(&broker, version);
+        let mut client = connect_over_websocket(&broker, version);
         let frames = client.stream().frames();
         frames.send_raw(&frame(0x82, b""));
         frames.send_raw(&frame(0x82, &[0xc0, 0]));
@@ -82,7 +82,7 @@ fn f58_packets_may_span_frames() {
     }
 }
 
-const PROXY_TCP: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\nproxy_protocol = true\ntrusted_proxies = [\"127.0.0.0/8\"]\n";
+const PROXY_LISTENER_CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\nproxy_protocol = true\ntrusted_proxies = [\"127.0.0.0/8\"]\n";
 
 /// Builds a PROXY protocol v2 header. `rest` holds the addresses and TLVs.
 fn proxy_v2_header(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
@@ -96,8 +96,8 @@ fn f59_the_address_comes_from_the_proxy_header() {
     let server = authority.sign("localhost", 1);
     let tls = "certificate = \"{folder}/server.crt\"\nkey = \"{folder}/server.key\"\n";
     let files = [("server.crt", server.certificate.as_str()), ("server.key", server.key.as_str())];
-    let plain = Broker::configured(PROXY_TCP, &files);
-    let secure = Broker::configured(&format!("{PROXY_TCP}{tls}"), &files);
+    let plain = Broker::configured(PROXY_LISTENER_CONFIG, &files);
+    let secure = Broker::configured(&format!("{PROXY_LISTENER_CONFIG}{tls}"), &files);
     let ca = authority.certificate();
     let ipv4_addresses = [192, 0, 2, 7, 127, 0, 0, 1, 0x30, 0x39, 7, 91];
     let tlv = [&ipv4_addresses[..], &[0xee, 0, 3, 1, 2, 3]].concat();

@@ -3,7 +3,7 @@
 use crate::support::{Broker, Client, Connect, Packet, Read, V311, VERSIONS, Will, ms, secs};
 use std::time::Instant;
 
-fn watcher(broker: &Broker) -> Client {
+fn connect_will_subscriber(broker: &Broker) -> Client {
     let mut w = broker.v311("watcher");
     w.subscribe("w", 1);
     w
@@ -14,7 +14,7 @@ fn f22_a_takeover_publishes_only_the_old_will() {
     let broker = Broker::start();
     for (old, new) in VERSIONS.into_iter().flat_map(|old| VERSIONS.map(|new| (old, new))) {
         for clean in [true, false] {
-            let mut w = watcher(&broker);
+            let mut w = connect_will_subscriber(&broker);
             let _a1 = Connect::of(old, "x").clean(clean).will(Will::new("w", "one")).open(&broker);
             let a2 = Connect::of(new, "x").clean(clean).will(Will::new("w", "two")).open(&broker);
             w.expect_payload("one");
@@ -28,7 +28,7 @@ fn f22_a_takeover_publishes_only_the_old_will() {
 #[test]
 fn f23_the_will_delay_is_honoured() {
     let broker = Broker::start();
-    let mut w = watcher(&broker);
+    let mut w = connect_will_subscriber(&broker);
     let connect = Connect::v5("x").clean(false).expiry(60).will(Will::new("w", "late").delay(3));
     let start = Instant::now();
     connect.open(&broker).rst();
@@ -106,7 +106,7 @@ fn f23_wills_of_connected_clients_are_published_after_a_broker_crash() {
 #[test]
 fn f24_every_close_except_a_normal_disconnect_publishes_the_will() {
     let broker = Broker::start();
-    let mut w = watcher(&broker);
+    let mut w = connect_will_subscriber(&broker);
     for version in VERSIONS {
         let open =
             |keep_alive| Connect::of(version, "x").keep_alive(keep_alive).will(Will::new("w", "will")).open(&broker);

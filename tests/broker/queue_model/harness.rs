@@ -1,8 +1,8 @@
 //! The test harness: the broker, its clients, and helpers that wait for expected deliveries.
 
 use super::Behaviour;
-use super::members::WIDE_WINDOW;
-use super::model::{DENIABLE_TOPICS, Model, Rule, Session, WORKERS};
+use super::members::MQTT_3_WINDOW;
+use super::model::{DENIABLE_TOPICS, Guarantee, Model, Session, WORKERS};
 use crate::support::wire::{PUBCOMP, PUBREL, Packet};
 use crate::support::{Broker, Client, Random, Read, WAIT_TIMEOUT, ms};
 use std::collections::BTreeMap;
@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 pub(super) const DISK_CAPACITY: usize = 20;
 pub(super) const MEMORY_CAPACITY: usize = 30;
 /// The number of jobs in a large backlog, which is more than the broker scans in one pass.
-pub(super) const BACKLOG: usize = 5_000;
-pub(super) const GROUP: &str = "$share/g/jobs/#";
+pub(super) const BACKLOG_JOBS: usize = 5_000;
+pub(super) const GROUP_FILTER: &str = "$share/g/jobs/#";
 
 const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
                       max_inflight = 1000\n[access]\nrules = \"{folder}/rules\"\n[limits]\ntakeovers_per_minute = 1000000\n";
@@ -36,13 +36,13 @@ pub(super) struct Harness {
 }
 
 /// Returns the contents of the access rules file.
-pub(super) fn rules(is_denied: [bool; 2]) -> String {
+pub(super) fn rules_file_text(is_denied: [bool; 2]) -> String {
     let deny = |index: usize| format!("deny client w{index} to receive on {}\n", DENIABLE_TOPICS[index]);
     (0..2).filter(|&index| is_denied[index]).map(deny).collect::<String>() + "allow everyone to all on #\n"
 }
 
 /// Reads the next packet without blocking.
-pub(super) fn poll(client: &mut Client) -> Read {
+pub(super) fn poll_packet(client: &mut Client) -> Read {
     client.stream().socket().set_nonblocking(true).unwrap();
     let read = client.read_packet(Duration::from_micros(20));
     client.stream().socket().set_nonblocking(false).unwrap();
@@ -58,11 +58,11 @@ impl Harness {
         let settings = [
             format!(
                 "session.queue_messages={}",
-                if behaviours.contains(&Behaviour::Backlog) { 2 * BACKLOG } else { disk_capacity }
+                if behaviours.contains(&Behaviour::Backlog) { 2 * BACKLOG_JOBS } else { disk_capacity }
             ),
             format!(
                 "session.max_inflight={}",
-                if behaviours.contains(&Behaviour::ListenerWindow) { 1 } else { WIDE_WINDOW }
+                if behaviours.contains(&Behaviour::ListenerWindow) { 1 } else { MQTT_3_WINDOW }
             ),
             format!("session.transient_queue_messages={MEMORY_CAPACITY}"),
             format!("session.queue_qos0={}", behaviours.contains(&Behaviour::QueuedQos0)),
@@ -70,7 +70,7 @@ impl Harness {
         let mut broker = Broker::prepare_with_config(CONFIG, &settings.each_ref().map(String::as_str));
         let mut model = Model::default();
         model.is_denied = [behaviours.contains(&Behaviour::AccessChanges); 2];
-        broker.write("rules", &rules(model.is_denied));
+        broker.write("rules", &rules_file_text(model.is_denied));
         broker.set_program(program);
         broker.start_again();
         let mut publisher = broker.v5("p");
@@ -82,7 +82,7 @@ impl Harness {
         Self { broker, random, behaviours, disk_capacity, publisher, clients, model, event_log }
     }
 
-    pub(super) fn has(&self, behaviour: Behaviour) -> bool {
+    pub(super) fn has_behaviour(&self, behaviour: Behaviour) -> bool {
         self.behaviours.contains(&behaviour)
     }
 
@@ -95,7 +95,7 @@ impl Harness {
     }
 
     /// Runs all steps, or stops early when `should_stop` returns true for the violations so far.
-    pub(super) fn run(&mut self, should_stop: impl Fn(&BTreeMap<Rule, String>) -> bool) {
+    pub(super) fn run(&mut self, should_stop: impl Fn(&BTreeMap<Guarantee, String>) -> bool) {
         let run = catch_unwind(AssertUnwindSafe(|| {
             self.connect(0);
             for step in 1..=PHASES * STEPS_PER_PHASE {
@@ -107,22 +107,22 @@ impl Harness {
                     return;
                 }
             }
-            if self.has(Behaviour::IdWraparound) {
+            if self.has_behaviour(Behaviour::IdWraparound) {
                 self.wrap_packet_ids();
                 self.drain();
             }
-            if self.has(Behaviour::Backlog) {
+            if self.has_behaviour(Behaviour::Backlog) {
                 self.run_backlog();
                 self.drain();
             }
         }));
         if let Err(panic) = run {
             let description = panic.downcast_ref::<String>().cloned().unwrap_or_default();
-            self.model.record_violation(Rule::StaysResponsive, format!("{description}\n{}", self.broker.log()));
+            self.model.record_violation(Guarantee::StaysResponsive, format!("{description}\n{}", self.broker.log()));
         }
     }
 
-    pub(super) fn handle(&mut self, index: usize, packet: &Packet) {
+    pub(super) fn handle_packet(&mut self, index: usize, packet: &Packet) {
         match packet {
             Packet::Publish(message) => self.model.on_publish(index, message),
             Packet::Ack { kind: PUBREL, id, .. } if !self.model.on_pubrel(index, *id) => {
@@ -133,11 +133,11 @@ impl Harness {
     }
 
     /// Handles all packets that have arrived for the workers.
-    pub(super) fn read(&mut self) {
+    pub(super) fn read_worker_packets(&mut self) {
         for index in 0..WORKERS {
             while let Some(client) = &mut self.clients[index] {
-                match poll(client) {
-                    Read::Packet(packet) => self.handle(index, &packet),
+                match poll_packet(client) {
+                    Read::Packet(packet) => self.handle_packet(index, &packet),
                     Read::Timeout => break,
                     Read::Closed => panic!("the broker has closed the connection of w{index}"),
                 }
@@ -149,7 +149,7 @@ impl Harness {
     pub(super) fn sync_with_broker(&mut self, index: usize) {
         if let Some(client) = &mut self.clients[index] {
             client.ping();
-            self.read();
+            self.read_worker_packets();
             self.model.sync_with_broker(index);
         }
     }
@@ -173,11 +173,11 @@ impl Harness {
 
     /// Reads packets until `missing` returns an empty list, or returns its last result after a timeout. The timeout is
     /// short if `rule` has already been violated.
-    fn wait(&mut self, rule: Rule, mut missing: impl FnMut(&mut Self) -> Vec<String>) -> Vec<String> {
+    fn wait(&mut self, rule: Guarantee, mut missing: impl FnMut(&mut Self) -> Vec<String>) -> Vec<String> {
         let (started, timeout) =
             (Instant::now(), if self.model.violations.contains_key(&rule) { ms(100) } else { WAIT_TIMEOUT });
         loop {
-            self.read();
+            self.read_worker_packets();
             let missing = missing(self);
             if missing.is_empty() || started.elapsed() > timeout {
                 return missing;
@@ -187,26 +187,26 @@ impl Harness {
     }
 
     /// Waits until `missing` returns nothing, and records a violation of `rule` on timeout.
-    pub(super) fn expect(&mut self, rule: Rule, missing: impl FnMut(&mut Self) -> Vec<String>) {
+    pub(super) fn expect(&mut self, rule: Guarantee, missing: impl FnMut(&mut Self) -> Vec<String>) {
         let missing = self.wait(rule, missing);
         if !missing.is_empty() {
             self.model.record_violation(rule, format!("{missing:?} did not arrive"));
         }
     }
 
-    pub(super) fn expect_releases(&mut self) {
+    pub(super) fn expect_pubrels(&mut self) {
         let waiting = |harness: &mut Self| {
             (0..WORKERS).filter(|&index| harness.model.workers[index].awaits_release()).collect::<Vec<_>>()
         };
-        self.expect(Rule::PubrelBypassesWindow, |harness| {
+        self.expect(Guarantee::PubrelBypassesWindow, |harness| {
             waiting(harness).iter().map(|index| format!("PUBREL for w{index}")).collect()
         });
     }
 
     /// Expects each worker to receive the messages that fit in its window.
     pub(super) fn expect_progress(&mut self) {
-        self.expect_releases();
-        self.expect(Rule::Progress, |harness| harness.model.overdue());
+        self.expect_pubrels();
+        self.expect(Guarantee::Progress, |harness| harness.model.overdue_messages());
     }
 
     /// Reconnects all persistent sessions, adds a member that accepts every job, and completes all messages.
@@ -220,10 +220,10 @@ impl Harness {
             }
         }
         self.join(WORKERS - 1);
-        let missing = self.wait(Rule::NoLoss, |harness| {
+        let missing = self.wait(Guarantee::NoLoss, |harness| {
             harness.acknowledge_all();
             let Model { jobs, workers, allowed_losses, .. } = &harness.model;
-            let jobs = jobs.iter().filter(|(_, job)| !job.is_excused).skip(*allowed_losses);
+            let jobs = jobs.iter().filter(|(_, job)| !job.may_be_dropped).skip(*allowed_losses);
             let jobs = jobs.map(|(number, job)| format!("{} {number}", if job.is_large { "large job" } else { "job" }));
             let own = workers
                 .iter()
@@ -232,9 +232,9 @@ impl Harness {
         });
         for text in &missing {
             let rule = match text.split(' ').next() {
-                Some("large") => Rule::Eligibility,
-                Some("anew") => Rule::ReusedIdentifier,
-                _ => Rule::NoLoss,
+                Some("large") => Guarantee::Eligibility,
+                Some("anew") => Guarantee::ReusedIdentifier,
+                _ => Guarantee::NoLoss,
             };
             self.model.record_violation(rule, format!("{text} never arrived, among {missing:?}"));
         }

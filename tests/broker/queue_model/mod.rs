@@ -11,7 +11,7 @@ mod steps;
 
 use crate::support::Random;
 use harness::Harness;
-use model::Rule;
+use model::Guarantee;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -91,23 +91,27 @@ const BEHAVIOURS: [Behaviour; 23] = [
 ];
 
 /// The known bugs of commit 5e8adba, each with the behaviours that trigger it and the rule that it violates.
-const OLD_FAULTS: [(&str, &[Behaviour], Rule); 16] = [
-    ("queued jobs are lost when a member leaves", &[SessionEnds, Overflow], Rule::NoLoss),
-    ("jobs are dropped when the last persistent member leaves", &[Transient, OnePersistent, SessionEnds], Rule::NoLoss),
-    ("an unacknowledged message stops delivery", &[IdWraparound], Rule::NoHeadOfLineBlocking),
-    ("an unacknowledged job stops delivery", &[IdWraparound, SlowJobs], Rule::NoHeadOfLineBlocking),
-    ("QoS 0 waits for the window", &[Qos0, QueuedQos0], Rule::Qos0BypassesWindow),
-    ("retained copies of QoS 0 wait for the window", &[Retained], Rule::RetainedBypassesWindow),
-    ("PUBREL waits for the window", &[Reconnects], Rule::PubrelBypassesWindow),
-    ("an old connection's unreleased messages count against the new quota", &[Unreleased], Rule::Quota),
-    ("retransmissions exceed the new window", &[Reconnects], Rule::Window),
-    ("after a crash the window is guessed", &[Crashes, ListenerWindow], Rule::Identifier),
-    ("an acknowledgement before the retransmission is ignored", &[Reconnects, EarlyAcks], Rule::NoRedelivery),
-    ("QoS 2 is delivered twice", &[Reconnects, EarlyAcks, ExactlyOnce], Rule::NoQos2Duplicate),
-    ("another message under a known identifier is lost", &[IdentifierReuse], Rule::ReusedIdentifier),
-    ("jobs overtake each other", &[Load], Rule::Order),
-    ("jobs for an offline member block other jobs", &[Backlog], Rule::Progress),
-    ("a job too large for one member is lost", &[SizeLimit], Rule::Eligibility),
+const KNOWN_OLD_BUGS: [(&str, &[Behaviour], Guarantee); 16] = [
+    ("queued jobs are lost when a member leaves", &[SessionEnds, Overflow], Guarantee::NoLoss),
+    (
+        "jobs are dropped when the last persistent member leaves",
+        &[Transient, OnePersistent, SessionEnds],
+        Guarantee::NoLoss,
+    ),
+    ("an unacknowledged message stops delivery", &[IdWraparound], Guarantee::NoHeadOfLineBlocking),
+    ("an unacknowledged job stops delivery", &[IdWraparound, SlowJobs], Guarantee::NoHeadOfLineBlocking),
+    ("QoS 0 waits for the window", &[Qos0, QueuedQos0], Guarantee::Qos0BypassesWindow),
+    ("retained copies of QoS 0 wait for the window", &[Retained], Guarantee::RetainedBypassesWindow),
+    ("PUBREL waits for the window", &[Reconnects], Guarantee::PubrelBypassesWindow),
+    ("an old connection's unreleased messages count against the new quota", &[Unreleased], Guarantee::Quota),
+    ("retransmissions exceed the new window", &[Reconnects], Guarantee::Window),
+    ("after a crash the window is guessed", &[Crashes, ListenerWindow], Guarantee::Identifier),
+    ("an acknowledgement before the retransmission is ignored", &[Reconnects, EarlyAcks], Guarantee::NoRedelivery),
+    ("QoS 2 is delivered twice", &[Reconnects, EarlyAcks, ExactlyOnce], Guarantee::NoQos2Duplicate),
+    ("another message under a known identifier is lost", &[IdentifierReuse], Guarantee::ReusedIdentifier),
+    ("jobs overtake each other", &[Load], Guarantee::Order),
+    ("jobs for an offline member block other jobs", &[Backlog], Guarantee::Progress),
+    ("a job too large for one member is lost", &[SizeLimit], Guarantee::Eligibility),
 ];
 
 /// Seed 1 enables all compatible behaviours. Other seeds enable a random subset, so that each behaviour also runs
@@ -145,7 +149,12 @@ fn whatever_clients_do_the_delivery_guarantees_hold() {
 }
 
 /// Runs `program` (by default, this build) until it violates `rule` or the run ends. Returns all violations.
-fn find_violations(program: Option<&str>, seed: u64, behaviours: &[Behaviour], rule: Rule) -> BTreeMap<Rule, String> {
+fn find_violations(
+    program: Option<&str>,
+    seed: u64,
+    behaviours: &[Behaviour],
+    rule: Guarantee,
+) -> BTreeMap<Guarantee, String> {
     let mut harness = Harness::new(seed, behaviours, program);
     harness.run(|violations| violations.contains_key(&rule));
     std::mem::take(&mut harness.model.violations)
@@ -156,7 +165,7 @@ fn find_violations(program: Option<&str>, seed: u64, behaviours: &[Behaviour], r
 fn each_old_fault_is_found() {
     let program = std::env::var("NIGHTJAR_OLD_BIN").expect("NIGHTJAR_OLD_BIN names the program");
     let mut missed = Vec::new();
-    for (fault, behaviours, rule) in OLD_FAULTS {
+    for (fault, behaviours, rule) in KNOWN_OLD_BUGS {
         let find = |seed| Some((seed, find_violations(Some(&program), seed, behaviours, rule).remove(&rule)?));
         let Some((seed, description)) = (1..=30).find_map(find) else {
             missed.push(fault);

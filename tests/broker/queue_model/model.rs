@@ -14,7 +14,7 @@ pub(super) const DENIABLE_TOPICS: [&str; 2] = ["jobs/a", "jobs/b"];
 
 /// A guarantee of the broker that the model checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rule {
+pub(super) enum Guarantee {
     /// Accepted messages are delivered, whichever members join or leave. Publishing to a full queue loses one job.
     NoLoss,
     /// A worker with room in its window receives its queued messages, regardless of other workers.
@@ -83,24 +83,24 @@ pub(super) struct Worker {
     pub(super) window: usize,
     pub(super) is_member: bool,
     pub(super) group_qos: u8,
-    pub(super) has_retained: bool,
+    pub(super) has_retained_subscription: bool,
     pub(super) in_flight: BTreeMap<u16, InFlight>,
     /// PUBACKs that the broker may not have read yet.
     acknowledged: BTreeMap<u16, String>,
     /// Messages accepted for the worker's own subscriptions that have not arrived yet.
     pub(super) expected: BTreeSet<String>,
-    last_job: usize,
+    highest_job_number: usize,
     /// Jobs up to this number may arrive out of order.
     pub(super) unordered_up_to: usize,
 }
 
 impl Worker {
-    fn used_window(&self) -> usize {
+    fn used_window_slots(&self) -> usize {
         self.in_flight.values().filter(|entry| entry.counts_against_window).count()
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.used_window() < self.window
+        self.used_window_slots() < self.window
     }
 
     /// Whether the worker is connected and waiting for a PUBREL.
@@ -112,7 +112,7 @@ impl Worker {
     }
 
     /// Records that the worker's connection has closed.
-    pub(super) fn disconnected(&mut self) {
+    pub(super) fn record_disconnect(&mut self) {
         self.window = 0;
         self.acknowledged.clear();
         for entry in self.in_flight.values_mut() {
@@ -130,7 +130,7 @@ pub(super) struct Job {
     /// Whether the group had a persistent member when the job was published.
     pub(super) is_durable: bool,
     /// Whether the broker may have dropped the job.
-    pub(super) is_excused: bool,
+    pub(super) may_be_dropped: bool,
 }
 
 #[derive(Default)]
@@ -143,12 +143,12 @@ pub(super) struct Model {
     pub(super) allowed_losses: usize,
     pub(super) is_denied: [bool; 2],
     /// Jobs up to this number were published before the latest change of the access rules.
-    pub(super) last_access_change: usize,
+    pub(super) last_job_before_access_change: usize,
     /// The payloads that any worker has received.
     received: BTreeSet<String>,
     received_at_qos2: BTreeSet<String>,
     completed: BTreeSet<String>,
-    pub(super) violations: BTreeMap<Rule, String>,
+    pub(super) violations: BTreeMap<Guarantee, String>,
 }
 
 fn job_number(text: &str) -> Option<usize> {
@@ -156,7 +156,7 @@ fn job_number(text: &str) -> Option<usize> {
 }
 
 impl Model {
-    pub(super) fn record_violation(&mut self, rule: Rule, description: String) {
+    pub(super) fn record_violation(&mut self, rule: Guarantee, description: String) {
         self.violations.entry(rule).or_insert(description);
     }
 
@@ -165,12 +165,12 @@ impl Model {
         !(is_denied || job.is_large && index == SMALL_WORKER)
     }
 
-    pub(super) fn persistent_members(&self) -> usize {
+    pub(super) fn persistent_member_count(&self) -> usize {
         self.workers.iter().filter(|worker| worker.is_member && worker.session == Session::Persistent).count()
     }
 
     /// Returns the jobs that are not in flight to any worker.
-    pub(super) fn waiting(&self) -> impl Iterator<Item = (&usize, &Job)> {
+    pub(super) fn waiting_jobs(&self) -> impl Iterator<Item = (&usize, &Job)> {
         let in_flight = self
             .workers
             .iter()
@@ -181,12 +181,12 @@ impl Model {
     }
 
     /// Returns the messages that are undelivered although a worker has room for them.
-    pub(super) fn overdue(&self) -> Vec<String> {
+    pub(super) fn overdue_messages(&self) -> Vec<String> {
         let free = || self.workers.iter().enumerate().filter(|(_, worker)| worker.has_room());
         let is_due = |job: &Job| {
-            !job.is_excused && free().any(|(index, worker)| worker.is_member && self.may_receive(index, job))
+            !job.may_be_dropped && free().any(|(index, worker)| worker.is_member && self.may_receive(index, job))
         };
-        let jobs = self.waiting().filter(|(_, job)| is_due(job)).map(|(number, _)| format!("job {number}"));
+        let jobs = self.waiting_jobs().filter(|(_, job)| is_due(job)).map(|(number, _)| format!("job {number}"));
         let left = free()
             .flat_map(|(_, worker)| worker.in_flight.values())
             .filter(|entry| !entry.is_on_current_connection)
@@ -198,10 +198,11 @@ impl Model {
     }
 
     /// Marks the jobs that the broker may drop, after a change of members or access rules.
-    pub(super) fn excuse_droppable_jobs(&mut self) {
+    pub(super) fn mark_droppable_jobs(&mut self) {
         let members: Vec<usize> = (0..WORKERS).filter(|&index| self.workers[index].is_member).collect();
         for job in self.jobs.values_mut() {
-            job.is_excused |= (members.is_empty() && !job.is_durable) || (job.is_large && members == [SMALL_WORKER]);
+            job.may_be_dropped |=
+                (members.is_empty() && !job.is_durable) || (job.is_large && members == [SMALL_WORKER]);
         }
     }
 
@@ -244,12 +245,12 @@ impl Model {
             message.id,
             InFlight { text, qos: message.qos, stage, is_on_current_connection: true, counts_against_window: true },
         );
-        let exceeds_window = worker.used_window() > worker.window;
+        let exceeds_window = worker.used_window_slots() > worker.window;
         let rules = [
-            (Rule::Identifier, has_wrong_id),
-            (Rule::NoQos2Duplicate, is_qos2_duplicate),
-            (Rule::NoRedelivery, is_redelivery),
-            (Rule::Window, exceeds_window),
+            (Guarantee::Identifier, has_wrong_id),
+            (Guarantee::NoQos2Duplicate, is_qos2_duplicate),
+            (Guarantee::NoRedelivery, is_redelivery),
+            (Guarantee::Window, exceeds_window),
         ];
         rules
             .into_iter()
@@ -258,16 +259,17 @@ impl Model {
     }
 
     fn check_job_delivery(&mut self, index: usize, number: usize, message: &Publish, is_first: bool) {
-        let is_unfit =
-            |job: &Job| !self.may_receive(index, job) && (number > self.last_access_change || index == SMALL_WORKER);
+        let is_unfit = |job: &Job| {
+            !self.may_receive(index, job) && (number > self.last_job_before_access_change || index == SMALL_WORKER)
+        };
         if self.jobs.get(&number).is_some_and(is_unfit) {
-            self.record_violation(Rule::Eligibility, format!("job {number} is not for w{index}"));
+            self.record_violation(Guarantee::Eligibility, format!("job {number} is not for w{index}"));
         }
-        let Worker { last_job, unordered_up_to, .. } = self.workers[index];
-        if is_first && number < last_job && number > unordered_up_to {
-            self.record_violation(Rule::Order, format!("w{index} gets job {number} behind {last_job}"));
+        let Worker { highest_job_number, unordered_up_to, .. } = self.workers[index];
+        if is_first && number < highest_job_number && number > unordered_up_to {
+            self.record_violation(Guarantee::Order, format!("w{index} gets job {number} behind {highest_job_number}"));
         }
-        self.workers[index].last_job = last_job.max(number);
+        self.workers[index].highest_job_number = highest_job_number.max(number);
         if message.qos == 2 {
             // A QoS 2 job is never reassigned to another member [MQTT-4.8.2-5].
             self.jobs.remove(&number);

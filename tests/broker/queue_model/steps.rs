@@ -1,9 +1,9 @@
 //! Random step selection, and the steps that publish and acknowledge messages.
 
 use super::Behaviour::*;
-use super::harness::{BACKLOG, DISK_CAPACITY, Harness, MEMORY_CAPACITY};
-use super::members::WIDE_WINDOW;
-use super::model::{DENIABLE_TOPICS, Job, Rule, SMALL_PACKET_SIZE, Session, WORKERS};
+use super::harness::{BACKLOG_JOBS, DISK_CAPACITY, Harness, MEMORY_CAPACITY};
+use super::members::MQTT_3_WINDOW;
+use super::model::{DENIABLE_TOPICS, Guarantee, Job, SMALL_PACKET_SIZE, Session, WORKERS};
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, Packet};
 use crate::support::{Connect, Publish, Read, WAIT_TIMEOUT};
 
@@ -22,11 +22,11 @@ impl Harness {
         let (is_member, takes_own) =
             (worker.is_member, worker.session != Session::None && worker.expected.len() < MAX_PENDING_OWN_MESSAGES);
         // Without `Transient`, worker 0 stays, so that the group always has a persistent member.
-        let may_leave = index > 0 || self.has(Transient);
+        let may_leave = index > 0 || self.has_behaviour(Transient);
         match self.random.below(100) {
             0..15 => self.publish_jobs(1),
             15..20 => self.publish_jobs(usize::MAX),
-            20..22 if self.has(Overflow) && self.free_queue_slots() == 0 => {
+            20..22 if self.has_behaviour(Overflow) && self.free_queue_slots() == 0 => {
                 self.model.allowed_losses += 1;
                 self.publish_job();
             }
@@ -34,33 +34,35 @@ impl Harness {
                 let (text, qos) = (self.new_expected_payload(index, "own"), 1 + self.random.below(2) as u8);
                 self.publisher.publish(&format!("own/{index}"), text, qos);
             }
-            34..38 if is_connected && self.has(Qos0) => {
+            34..38 if is_connected && self.has_behaviour(Qos0) => {
                 let text = self.new_expected_payload(index, "quick");
                 self.publisher.publish(&format!("own/{index}"), &text, 0);
-                self.expect_without_acks(index, Rule::Qos0BypassesWindow, &[&text]);
+                self.expect_without_acks(index, Guarantee::Qos0BypassesWindow, &[&text]);
             }
-            38..40 if takes_own && self.has(IdentifierReuse) => self.publish_with_reused_id(index),
-            40..42 if self.has(Retained) => self.fetch_retained(index),
+            38..40 if takes_own && self.has_behaviour(IdentifierReuse) => self.publish_with_reused_id(index),
+            40..42 if self.has_behaviour(Retained) => self.fetch_retained(index),
             42..64 => self.acknowledge_one(index),
             64..67 => self.sync_with_broker(index),
             67..70 => self.expect_progress(),
             70..82 if !is_connected => self.connect(index),
             70..74 => self.join(index),
-            82..89 if is_connected && is_persistent && self.has(Reconnects) => self.leave(index),
-            89..94 if may_leave && self.has(SessionEnds) => self.end_session(index),
-            94..96 if may_leave && is_member && self.has(Unsubscribing) => self.unsubscribe(index),
-            96 if self.has(AccessChanges) => self.randomize_access(),
-            97 if self.has(Crashes) && self.model.allowed_losses == 0 => self.crash(),
-            98 if self.has(Load) => self.run_load(index),
-            99 if self.has(Unreleased) => self.publish_unreleased(),
+            82..89 if is_connected && is_persistent && self.has_behaviour(Reconnects) => {
+                self.disconnect_or_take_over(index)
+            }
+            89..94 if may_leave && self.has_behaviour(SessionEnds) => self.end_session(index),
+            94..96 if may_leave && is_member && self.has_behaviour(Unsubscribing) => self.unsubscribe(index),
+            96 if self.has_behaviour(AccessChanges) => self.randomize_access(),
+            97 if self.has_behaviour(Crashes) && self.model.allowed_losses == 0 => self.crash(),
+            98 if self.has_behaviour(Load) => self.run_load(index),
+            99 if self.has_behaviour(Unreleased) => self.publish_unreleased(),
             _ => {}
         }
-        self.read();
+        self.read_worker_packets();
     }
 
     /// Acknowledges one in-flight message. It prefers the newest, so that some messages stay unacknowledged for long.
     pub(super) fn acknowledge_one(&mut self, index: usize) {
-        let is_early = self.has(EarlyAcks);
+        let is_early = self.has_behaviour(EarlyAcks);
         let in_flight = self.model.workers[index]
             .in_flight
             .iter()
@@ -82,7 +84,7 @@ impl Harness {
     }
 
     /// Expects these messages to arrive without any acknowledgement from the worker. Otherwise `rule` is violated.
-    pub(super) fn expect_without_acks(&mut self, index: usize, rule: Rule, texts: &[&str]) {
+    pub(super) fn expect_without_acks(&mut self, index: usize, rule: Guarantee, texts: &[&str]) {
         self.model.workers[index].expected.extend(texts.iter().map(|text| (*text).to_owned()));
         let is_missing = |harness: &Self, text: &str| harness.model.workers[index].expected.contains(text);
         self.expect(rule, |harness| {
@@ -93,9 +95,9 @@ impl Harness {
 
     /// Returns how many more jobs are certain to fit in the group's queue.
     fn free_queue_slots(&self) -> usize {
-        let members = self.model.persistent_members();
+        let members = self.model.persistent_member_count();
         (if members == 0 { MEMORY_CAPACITY } else { members * self.disk_capacity })
-            .saturating_sub(self.model.waiting().count())
+            .saturating_sub(self.model.waiting_jobs().count())
     }
 
     fn publish_jobs(&mut self, max: usize) {
@@ -104,22 +106,22 @@ impl Harness {
 
     fn new_job(&mut self, topic: &'static str, is_large: bool) -> Publish {
         self.model.last_message_number += 1;
-        let is_durable = self.model.persistent_members() > 0;
-        let mut job = Job { topic, is_large, is_durable, is_excused: false };
+        let is_durable = self.model.persistent_member_count() > 0;
+        let mut job = Job { topic, is_large, is_durable, may_be_dropped: false };
         let is_wanted =
             (0..WORKERS).any(|index| self.model.workers[index].is_member && self.model.may_receive(index, &job));
-        job.is_excused = is_large && !is_wanted;
+        job.may_be_dropped = is_large && !is_wanted;
         self.model.jobs.insert(self.model.last_message_number, job);
         let (padding, qos) = (
             if is_large { SMALL_PACKET_SIZE } else { 0 },
-            if self.has(ExactlyOnce) && !self.one_in(4) { 2 } else { 1 },
+            if self.has_behaviour(ExactlyOnce) && !self.one_in(4) { 2 } else { 1 },
         );
         Publish::new(topic, format!("job {}{:padding$}", self.model.last_message_number, "")).qos(qos)
     }
 
     fn publish_job(&mut self) {
         let topic = ["jobs/a", "jobs/b", "jobs/c", "jobs/c"][self.random.below(4) as usize];
-        let is_large = self.has(SizeLimit) && self.one_in(6);
+        let is_large = self.has_behaviour(SizeLimit) && self.one_in(6);
         let job = self.new_job(topic, is_large);
         match self.publisher.publish_as(job) {
             0 => {}
@@ -132,7 +134,7 @@ impl Harness {
     /// was allowed to drop.
     pub(super) fn flush_queue(&mut self) {
         let (mut flushing, mut rounds) = (Vec::new(), 0..);
-        self.expect(Rule::Progress, |harness| {
+        self.expect(Guarantee::Progress, |harness| {
             harness.acknowledge_all();
             if flushing.iter().any(|number| !harness.model.jobs.contains_key(number)) {
                 return Vec::new();
@@ -173,7 +175,7 @@ impl Harness {
                 other => Some(other),
             });
             if let Some(response) = refusal {
-                self.model.record_violation(Rule::Quota, format!("{response:?} after {left} messages were left"));
+                self.model.record_violation(Guarantee::Quota, format!("{response:?} after {left} messages were left"));
             }
             publisher.rst();
         }
@@ -186,7 +188,7 @@ impl Harness {
         let (absent, present) = (0, 1);
         if self.model.workers[absent].session != Session::Persistent {
             self.end_session(absent);
-            self.connect_as(absent, WIDE_WINDOW, false);
+            self.connect_with_session_kind(absent, MQTT_3_WINDOW, false);
         }
         if self.clients[present].is_none() {
             self.connect(present);
@@ -195,27 +197,27 @@ impl Harness {
         self.set_access([false, true]);
         self.close(absent, None);
         for (topic, count) in
-            [(DENIABLE_TOPICS[present], BATCH_SIZE); BACKLOG / BATCH_SIZE].into_iter().chain([("jobs/c", 1)])
+            [(DENIABLE_TOPICS[present], BATCH_SIZE); BACKLOG_JOBS / BATCH_SIZE].into_iter().chain([("jobs/c", 1)])
         {
             let jobs: Vec<Publish> = (0..count).map(|_| self.new_job(topic, false).qos(1)).collect();
             let ids: Vec<u16> = jobs.into_iter().map(|job| self.publisher.send_publish(job)).collect();
             ids.into_iter().for_each(|id| assert_eq!(self.publisher.wait_ack(PUBACK, id), 0));
         }
         self.expect_progress();
-        self.connect_with(absent, WIDE_WINDOW);
+        self.connect_with_window(absent, MQTT_3_WINDOW);
     }
 
     /// Publishes without waiting for acknowledgements, as fast as the workers complete jobs.
     fn run_load(&mut self, index: usize) {
         self.drain();
         let worker = &self.model.workers[index];
-        let flaps = self.has(Flapping) && worker.is_member && worker.session == Session::Persistent;
+        let flaps = self.has_behaviour(Flapping) && worker.is_member && worker.session == Session::Persistent;
         self.log_event(format_args!("load"));
         if flaps {
             self.model.allow_reordering_for_others(index, usize::MAX);
         }
         let (end, mut sent) = (self.model.last_message_number + 300, Vec::new());
-        self.expect(Rule::Progress, |harness| {
+        self.expect(Guarantee::Progress, |harness| {
             harness.acknowledge_all();
             while harness.model.last_message_number < end
                 && harness.model.jobs.len() < DISK_CAPACITY
@@ -224,7 +226,7 @@ impl Harness {
                 let job = harness.new_job("jobs/c", false);
                 sent.push((job.qos, harness.publisher.send_publish(job)));
                 if flaps && harness.one_in(20) {
-                    harness.flap(index);
+                    harness.reconnect_abruptly(index);
                 }
             }
             (harness.model.last_message_number < end)
@@ -249,15 +251,15 @@ impl Harness {
         const BATCH_SIZE: usize = 400;
         let index = WORKERS - 1;
         if self.model.workers[index].session == Session::Persistent {
-            self.take_over(index, WIDE_WINDOW);
+            self.take_over(index, MQTT_3_WINDOW);
         } else {
             self.end_session(index);
-            self.connect_with(index, WIDE_WINDOW);
+            self.connect_with_window(index, MQTT_3_WINDOW);
             self.join(index);
         }
         let (topic, long) = (format!("own/{index}"), self.new_expected_payload(index, "own"));
         self.publisher.publish(&topic, long, 1);
-        if self.has(SlowJobs) {
+        if self.has_behaviour(SlowJobs) {
             self.publish_jobs(usize::MAX);
         }
         self.expect_progress();
@@ -270,7 +272,7 @@ impl Harness {
             ids.clone().for_each(|id| assert_eq!(self.publisher.expect_ack(PUBACK, id), 0));
             if let Err(error) = self.receive_batch(index, BATCH_SIZE) {
                 return self.model.record_violation(
-                    Rule::NoHeadOfLineBlocking,
+                    Guarantee::NoHeadOfLineBlocking,
                     format!("after {} messages: {error}", round * BATCH_SIZE),
                 );
             }
@@ -288,7 +290,7 @@ impl Harness {
                     client.ack(PUBACK, message.id);
                     count -= 1;
                 }
-                Read::Packet(packet) => self.handle(index, &packet),
+                Read::Packet(packet) => self.handle_packet(index, &packet),
                 other => return Err(format!("{other:?}")),
             }
         }

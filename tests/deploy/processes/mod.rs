@@ -5,9 +5,9 @@ mod recipes;
 mod secrets;
 mod stack;
 
-use crate::deployment::{NODES, Running};
+use crate::deployment::{KillOnDrop, NODES};
 use crate::engine::run;
-use crate::manual::{block, commands, recipe};
+use crate::manual::{block_commands, find_block, recipe_commands};
 use crate::support::{ms, secs, wait_until};
 use crate::traffic::{Brokers as _, create_session, expect_numbers, no_message_is_lost, publish_numbers};
 use serde_json::Value;
@@ -29,8 +29,8 @@ fn a_fresh_clone_survives_the_loss_of_a_node() {
     let stack = started_stack();
     let config = stack.run("docker compose exec node1 nightjar check-config --effective");
     assert!(config.contains("\"/run/secrets/cluster_secret\""), "{config}");
-    assert!(!stack.accepts("haproxy", "client", "wrong") && !stack.accepts("mosquitto", "client", "wrong"));
-    assert_eq!(stack.run("sh deploy/compose/show.sh"), block("text published at").text.trim_end());
+    assert!(!stack.accepts_login("haproxy", "client", "wrong") && !stack.accepts_login("mosquitto", "client", "wrong"));
+    assert_eq!(stack.run("sh deploy/compose/show.sh"), find_block("text published at").text.trim_end());
 
     let lost = NODES.into_iter().find(|node| stack.runs_the_bridge(node)).unwrap();
     no_message_is_lost(&stack, "kill", || stack.kill(lost));
@@ -56,8 +56,8 @@ fn wait_on_all_nodes(what: &str, condition: impl Fn(&str) -> bool) {
 
 /// Runs the manual's command, with the password on standard input instead of a terminal.
 fn add_a_user(stack: &Stack) {
-    stack.run(&format!("echo secret | {} --stdin", recipe("passwd add ann")));
-    wait_on_all_nodes("ann is accepted", |node| stack.accepts(node, "ann", "secret"));
+    stack.run(&format!("echo secret | {} --stdin", recipe_commands("passwd add ann")));
+    wait_on_all_nodes("ann is accepted", |node| stack.accepts_login(node, "ann", "secret"));
 }
 
 #[test]
@@ -65,19 +65,19 @@ fn users_and_bridges_can_be_added_while_the_cluster_runs() {
     let stack = started_stack();
     add_a_user(&stack);
     stack.run("docker compose run secrets passwd remove ann && docker compose exec node1 nightjar ctl reload --all");
-    assert!(!NODES.iter().any(|node| stack.accepts(node, "ann", "secret")));
+    assert!(!NODES.iter().any(|node| stack.accepts_login(node, "ann", "secret")));
 
     // The operator's own mosquitto runs on the host.
     let hub = "listener 1883\nuser root\npassword_file hub.passwords\n";
     fs::write(stack.path("hub.conf"), hub).unwrap();
     stack.run("mosquitto_passwd -c -b hub.passwords plant7 PASSWORD");
-    let _hub = Running(stack.program("mosquitto").args(["-c", "hub.conf"]).spawn().unwrap());
-    wait_until("the hub listens", secs(30), || stack.accepts("localhost", "plant7", "PASSWORD"));
+    let _hub = KillOnDrop(stack.program("mosquitto").args(["-c", "hub.conf"]).spawn().unwrap());
+    wait_until("the hub listens", secs(30), || stack.accepts_login("localhost", "plant7", "PASSWORD"));
     let at_hub = || stack.client("mosquitto_sub", "localhost", "plant7", "PASSWORD");
     create_session(at_hub(), "reader", "sensors/#");
 
-    stack.run(&recipe("hub_password"));
-    let config = block("toml [bridges.hub]").text.replace("hub.example", "172.16.83.1");
+    stack.run(&recipe_commands("hub_password"));
+    let config = find_block("toml [bridges.hub]").text.replace("hub.example", "172.16.83.1");
     fs::write(stack.path("deploy/compose/hub.local.toml"), config).unwrap();
     wait_until("the bridge connects", secs(60), || {
         NODES.iter().any(|node| stack.ctl(node, "bridge show hub").is_some_and(|hub| hub["state"] == "connected"))
@@ -87,11 +87,11 @@ fn users_and_bridges_can_be_added_while_the_cluster_runs() {
 
     let password = stack.credential("nightjar_client_password");
     stack.run("docker compose run secrets passwd remove client");
-    wait_on_all_nodes("the last user is rejected", |node| !stack.accepts(node, "client", &password));
+    wait_on_all_nodes("the last user is rejected", |node| !stack.accepts_login(node, "client", &password));
 }
 
 fn select_five_nodes(stack: &Stack) {
-    stack.run(&commands("sh echo COMPOSE_FILE")[..2].join("\n"));
+    stack.run(&block_commands("sh echo COMPOSE_FILE")[..2].join("\n"));
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn grow_to_five_nodes(stack: &Stack) {
 fn five_nodes_survive_the_loss_of_two() {
     let stack = started_stack();
     grow_to_five_nodes(&stack);
-    stack.run(commands("sh echo COMPOSE_FILE").last().unwrap());
+    stack.run(block_commands("sh echo COMPOSE_FILE").last().unwrap());
     wait_until("every group has five voters", secs(120), || {
         let status = stack.ctl("node1", "cluster status").unwrap();
         let votes = |node: &Value| node["votes"] == status["shards"] && node["control"] != "follower";
@@ -139,14 +139,14 @@ fn upgrade_from(commit: &str) -> Stack {
     stack.run("sh deploy/compose/secrets.sh");
     stack.run("echo old | nightjar passwd add --stdin deploy/compose/secrets/nightjar_passwords bob");
     let on_host = |name: &str| stack.run(&format!("cat deploy/compose/secrets/{name}"));
-    stack.use_passwords(on_host);
+    stack.cached_passwords(on_host);
     let token = on_host("nightjar_admin_token");
     stack.create(&SERVICES);
     SERVICES.iter().for_each(|service| stack.start(service));
     stack.wait_for_nodes(&NODES);
 
     no_message_is_lost(&stack, "upgrade", || {
-        stack.pull();
+        stack.update_clone();
         // A container of the old definition may restart before its turn, and then reads the new nightjar.toml.
         stack.start("node3");
         stack.wait_for_nodes(&NODES);
@@ -160,7 +160,7 @@ fn upgrade_from(commit: &str) -> Stack {
     stack.up(&["mosquitto", "haproxy"]);
     stack.wait_for_nodes(&NODES);
     run(stack.mosquitto_client("mosquitto_pub").args(["-q", "1", "-t", "login", "-n"]));
-    assert!(NODES.iter().all(|node| stack.accepts(node, "bob", "old")));
+    assert!(NODES.iter().all(|node| stack.accepts_login(node, "bob", "old")));
     stack.run(&format!("curl -f -H 'Authorization: Bearer {token}' http://node1:9883/api/v1/clients"));
     assert_eq!(stack.credential("grafana_password"), on_host("grafana_password"));
     assert_eq!(stack.run("docker compose exec node1 ls -A /etc/nightjar/secrets"), "");
@@ -178,7 +178,7 @@ fn a_deployment_with_single_file_mounts_upgrades_and_grows() {
 #[test]
 fn a_deployment_with_directory_mounts_upgrades_and_switches_to_a_shared_secret() {
     let stack = upgrade_from("ae1fd67");
-    commands("sh openssl rand").iter().for_each(|command| drop(stack.run(command)));
+    block_commands("sh openssl rand").iter().for_each(|command| drop(stack.run(command)));
     for node in NODES {
         stack.start(node);
         stack.wait_for_nodes(&NODES);
@@ -196,9 +196,9 @@ fn a_deployment_with_secrets_in_volumes_upgrades_and_keeps_its_network() {
     let (before, credentials) = (stack.project(), secrets::GENERATED_SECRETS.map(|name| stack.credential(name)));
 
     no_message_is_lost(&stack, "upgrade", || {
-        stack.pull();
+        stack.update_clone();
         stack.start("node3");
-        stack.operate(&commands("sh docker compose build")[1]).unwrap();
+        stack.run_with_container_control(&block_commands("sh docker compose build")[1]).unwrap();
         stack.wait_for_nodes(&NODES);
     });
     let after = stack.project();
@@ -206,7 +206,7 @@ fn a_deployment_with_secrets_in_volumes_upgrades_and_keeps_its_network() {
     assert_eq!(secrets::GENERATED_SECRETS.map(|name| stack.credential(name)), credentials);
     add_a_user(&stack);
     for node in NODES {
-        assert!(stack.accepts(node, "bob", "old"));
+        assert!(stack.accepts_login(node, "bob", "old"));
         let token = &credentials[0];
         let alerts = stack.run(&format!("curl -f -H 'Authorization: Bearer {token}' http://{node}:9883/api/v1/alerts"));
         for alert in ["config_drift", "config_not_applied", "reload_failed", "restart_pending", "credentials_stale"] {

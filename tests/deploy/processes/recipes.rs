@@ -3,10 +3,10 @@
 use super::secrets::{GENERATED_SECRETS, SETUP};
 use super::stack::Stack;
 use super::{add_a_user, started_stack, wait_on_all_nodes};
-use crate::deployment::{NODES, Running};
-use crate::engine::{run, works};
-use crate::manual::{block, recipe};
-use crate::read;
+use crate::deployment::{KillOnDrop, NODES};
+use crate::engine::{run, succeeds};
+use crate::manual::{find_block, recipe_commands};
+use crate::read_source_file;
 use crate::support::{secs, wait_until};
 use crate::traffic::{Brokers as _, create_session, expect_numbers, no_message_is_lost, publish_numbers};
 use std::fs::{self, File};
@@ -24,13 +24,13 @@ socketserver.ThreadingTCPServer(('172.16.83.1', 8080), Handler).serve_forever()
 
 /// Appends a line that the manual quotes to a file in the clone.
 fn append_quoted(stack: &Stack, line: &str, file: &str) {
-    assert!(read("docs/deployment.md").contains(&format!("`{line}`")), "{line}");
+    assert!(read_source_file("docs/deployment.md").contains(&format!("`{line}`")), "{line}");
     stack.run(&format!("echo '{line}' >> {file}"));
 }
 
 fn restrict_topics(stack: &Stack) {
     append_quoted(stack, "allow authenticated to all on site/%u/#", "deploy/compose/access.local.rules");
-    fs::write(stack.path("deploy/compose/access.local.toml"), block("toml [access]").text).unwrap();
+    fs::write(stack.path("deploy/compose/access.local.toml"), find_block("toml [access]").text).unwrap();
 }
 
 fn ann_may_publish(stack: &Stack, node: &str, topic: &str) -> bool {
@@ -48,7 +48,7 @@ fn issue_certificate(stack: &Stack, directory: &str) {
 fn wait_for_tls(stack: &Stack, ca: &str) {
     // HAProxy uses round-robin, so one attempt per node reaches all of them.
     wait_on_all_nodes("TLS works", |_| {
-        works(stack.nightjar_client("mosquitto_pub").args([
+        succeeds(stack.nightjar_client("mosquitto_pub").args([
             "-p",
             "8883",
             "--cafile",
@@ -65,7 +65,7 @@ fn wait_for_tls(stack: &Stack, ca: &str) {
 fn enable_tls(stack: &Stack) {
     issue_certificate(stack, "first");
     append_quoted(stack, "MQTTS_PORT=8883", ".env");
-    stack.operate(&recipe("mqtts.crt")).unwrap();
+    stack.run_with_container_control(&recipe_commands("mqtts.crt")).unwrap();
     wait_for_tls(stack, "first/ca.crt");
 }
 
@@ -74,9 +74,9 @@ fn access_rules_and_a_sink_take_effect_without_a_reload() {
     let stack = started_stack();
     let mut server = stack.program("python3");
     server.args(["-c", WEBHOOK]).stdout(File::create(stack.path("requests")).unwrap());
-    let _server = Running(server.spawn().unwrap());
-    stack.run(&recipe("webhook_token"));
-    let sink = block("toml [bridges.webhook]").text.replace("https://hooks.example", "http://172.16.83.1:8080");
+    let _server = KillOnDrop(server.spawn().unwrap());
+    stack.run(&recipe_commands("webhook_token"));
+    let sink = find_block("toml [bridges.webhook]").text.replace("https://hooks.example", "http://172.16.83.1:8080");
     fs::write(stack.path("deploy/compose/webhook.local.toml"), sink).unwrap();
     add_a_user(&stack);
 
@@ -99,8 +99,12 @@ fn tls_can_be_enabled_and_renewed() {
 
     let shared = "deploy/compose/secrets/mount-shared";
     issue_certificate(&stack, "second");
-    assert!(stack.fails(&format!("cp mqtts.crt {shared} && {SETUP}")).contains("cannot use mqtts.crt and mqtts.key"));
-    assert!(stack.fails(&format!("rm {shared}/mqtts.* && {SETUP}")).contains("TLS needs mqtts.crt and mqtts.key"));
+    assert!(
+        stack.run_failing(&format!("cp mqtts.crt {shared} && {SETUP}")).contains("cannot use mqtts.crt and mqtts.key")
+    );
+    assert!(
+        stack.run_failing(&format!("rm {shared}/mqtts.* && {SETUP}")).contains("TLS needs mqtts.crt and mqtts.key")
+    );
     stack.run("docker compose exec node1 cat /run/secrets/mqtts.crt | cmp - first/server.crt");
     stack.run(&format!("cp mqtts.* {shared} && {SETUP}"));
     wait_for_tls(&stack, "second/ca.crt");
@@ -109,7 +113,7 @@ fn tls_can_be_enabled_and_renewed() {
 #[test]
 fn a_backup_restores_data_secrets_and_configuration_on_another_host() {
     let (old, new) = (started_stack(), Stack::new());
-    let (backup, restore) = (recipe("manage.sh backup"), recipe("manage.sh restore"));
+    let (backup, restore) = (recipe_commands("manage.sh backup"), recipe_commands("manage.sh restore"));
     old.run(&format!("echo secret | {SETUP} passwd add --stdin ann"));
     restrict_topics(&old);
     enable_tls(&old);
@@ -117,18 +121,18 @@ fn a_backup_restores_data_secrets_and_configuration_on_another_host() {
     publish_numbers(|| old.nightjar_client("mosquitto_pub"), "site/client/1", &[0, 1, 2], || ());
     let credentials = GENERATED_SECRETS.map(|name| old.credential(name));
     old.run(&format!("rm -r {}/*", old.volume("secrets").display()));
-    old.operate(&backup).unwrap();
+    old.run_with_container_control(&backup).unwrap();
     assert_eq!(old.run("stat -c %a ../nightjar-backup"), "700");
-    assert!(old.operate(&backup).unwrap_err().contains("exists"));
-    assert!(old.operate(&restore).unwrap_err().contains("has containers"));
+    assert!(old.run_with_container_control(&backup).unwrap_err().contains("exists"));
+    assert!(old.run_with_container_control(&restore).unwrap_err().contains("has containers"));
     super::SERVICES.iter().for_each(|service| old.kill(service));
-    assert!(old.operate(&restore).unwrap_err().contains("cannot restore the backup on node1"));
+    assert!(old.run_with_container_control(&restore).unwrap_err().contains("cannot restore the backup on node1"));
     old.run(&format!("cp -a ../nightjar-backup first {}", new.path("..").display()));
 
     new.run(SETUP);
-    assert!(new.operate(&restore).unwrap_err().contains("this deployment has a different"));
+    assert!(new.run_with_container_control(&restore).unwrap_err().contains("this deployment has a different"));
     new.run(&format!("find {} -mindepth 2 -delete && rm -r .env deploy/compose/secrets", new.volume("").display()));
-    new.operate(&restore).unwrap();
+    new.run_with_container_control(&restore).unwrap();
     new.wait_for_nodes(&NODES);
     assert_eq!(GENERATED_SECRETS.map(|name| new.credential(name)), credentials);
     expect_numbers(new.nightjar_client("mosquitto_sub"), "offline", "site/client/1", 3);
@@ -138,11 +142,11 @@ fn a_backup_restores_data_secrets_and_configuration_on_another_host() {
 
 #[test]
 fn a_volume_is_replaced_only_while_the_other_nodes_are_a_majority() {
-    let (stack, replace) = (started_stack(), recipe("manage.sh replace"));
+    let (stack, replace) = (started_stack(), recipe_commands("manage.sh replace"));
     let marker = stack.volume("node2-data/marker");
     no_message_is_lost(&stack, "replace", || {
         fs::write(&marker, "").unwrap();
-        stack.operate(&replace).unwrap();
+        stack.run_with_container_control(&replace).unwrap();
         assert!(!marker.exists());
         stack.wait_for_nodes(&NODES);
 
@@ -150,29 +154,31 @@ fn a_volume_is_replaced_only_while_the_other_nodes_are_a_majority() {
         stack.kill("node2");
         fs::remove_dir_all(stack.volume("node2-data")).unwrap();
         stack.up(&["node2"]);
-        stack.operate(&replace).unwrap();
+        stack.run_with_container_control(&replace).unwrap();
         stack.wait_for_nodes(&NODES);
     });
     fs::write(&marker, "").unwrap();
     stack.kill("node3");
-    assert!(stack.operate(&replace).unwrap_err().contains("not a majority"));
-    assert!(stack.operate(&replace.replace("node2", "haproxy")).unwrap_err().contains("no node named"));
+    assert!(stack.run_with_container_control(&replace).unwrap_err().contains("not a majority"));
+    assert!(
+        stack.run_with_container_control(&replace.replace("node2", "haproxy")).unwrap_err().contains("no node named")
+    );
     assert!(marker.exists());
 }
 
 #[test]
 fn the_cluster_secret_is_rotated_while_clients_stay_connected() {
-    let (stack, rotate) = (started_stack(), recipe("manage.sh rotate-secret"));
+    let (stack, rotate) = (started_stack(), recipe_commands("manage.sh rotate-secret"));
     let mut client = stack.nightjar_client("mosquitto_sub");
     client.args(["-d", "-q", "1", "-t", "done", "-C", "1"]).stdout(File::create(stack.path("client")).unwrap());
-    let mut client = Running(client.spawn().unwrap());
+    let mut client = KillOnDrop(client.spawn().unwrap());
     let first = stack.credential("cluster_secret");
-    no_message_is_lost(&stack, "rotate", || drop(stack.operate(&rotate).unwrap()));
+    no_message_is_lost(&stack, "rotate", || drop(stack.run_with_container_control(&rotate).unwrap()));
     let second = stack.credential("cluster_secret");
 
     // The secret is now on the host, and an earlier rotation was interrupted.
     stack.run(&format!("sh deploy/compose/secrets.sh && {SETUP} rotate add"));
-    stack.operate(&rotate).unwrap();
+    stack.run_with_container_control(&rotate).unwrap();
     let third = stack.run("cat deploy/compose/secrets/cluster_secret");
     assert!(first != second && second != third && third.len() == first.len());
     run(stack.nightjar_client("mosquitto_pub").args(["-q", "1", "-t", "done", "-n"]));
@@ -180,7 +186,12 @@ fn the_cluster_secret_is_rotated_while_clients_stay_connected() {
     assert_eq!(stack.run("grep -c 'sending CONNECT' client"), "1");
 
     stack.kill("node3");
-    assert!(stack.operate(&rotate).unwrap_err().contains("timed out waiting until all nodes have reloaded"));
+    assert!(
+        stack
+            .run_with_container_control(&rotate)
+            .unwrap_err()
+            .contains("timed out waiting until all nodes have reloaded")
+    );
     assert_eq!(stack.run("docker compose exec node1 cat /run/secrets/cluster_secret"), third);
     stack.start("node3");
     stack.wait_for_nodes(&NODES);

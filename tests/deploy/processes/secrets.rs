@@ -1,8 +1,8 @@
 //! `setup.sh`, `credentials.sh` and `secrets.sh`, with no broker running.
 
 use super::stack::Stack;
-use crate::engine::works;
-use crate::manual::commands;
+use crate::engine::succeeds;
+use crate::manual::block_commands;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -18,7 +18,7 @@ pub(super) const GENERATED_SECRETS: [&str; 6] = [
 pub(super) const SETUP: &str = "docker compose run --rm secrets";
 
 /// The regular files in a service's volume.
-fn delivered(stack: &Stack, service: &str) -> BTreeMap<String, String> {
+fn delivered_secrets(stack: &Stack, service: &str) -> BTreeMap<String, String> {
     let entries = fs::read_dir(stack.volume(&format!("{service}-secrets"))).unwrap().map(Result::unwrap);
     let files = entries.filter(|entry| entry.file_type().unwrap().is_file());
     let read = |entry: fs::DirEntry| {
@@ -28,21 +28,21 @@ fn delivered(stack: &Stack, service: &str) -> BTreeMap<String, String> {
     files.map(read).collect()
 }
 
-fn names(stack: &Stack, service: &str) -> String {
-    delivered(stack, service).into_keys().collect::<Vec<_>>().join(" ")
+fn delivered_secret_names(stack: &Stack, service: &str) -> String {
+    delivered_secrets(stack, service).into_keys().collect::<Vec<_>>().join(" ")
 }
 
 fn all_delivered_secrets(stack: &Stack) -> [BTreeMap<String, String>; 5] {
-    ["node1", "node2", "node3", "mosquitto", "grafana"].map(|service| delivered(stack, service))
+    ["node1", "node2", "node3", "mosquitto", "grafana"].map(|service| delivered_secrets(stack, service))
 }
 
 #[track_caller]
-fn assert_complete(stack: &Stack) {
+fn assert_secrets_complete(stack: &Stack) {
     let of_node =
         "cluster.toml cluster_secret compose.toml mosquitto_bridge_password nightjar_admin_token nightjar_passwords";
-    assert_eq!(names(stack, "node1"), of_node);
-    assert_eq!(names(stack, "mosquitto"), "mosquitto_bridge_password mosquitto_passwords");
-    assert_eq!(names(stack, "grafana"), "grafana_password");
+    assert_eq!(delivered_secret_names(stack, "node1"), of_node);
+    assert_eq!(delivered_secret_names(stack, "mosquitto"), "mosquitto_bridge_password mosquitto_passwords");
+    assert_eq!(delivered_secret_names(stack, "grafana"), "grafana_password");
     let [node1, node2, node3, ..] = all_delivered_secrets(stack);
     assert!(node1 == node2 && node2 == node3);
     for (service, user, secret) in [
@@ -60,22 +60,22 @@ fn assert_complete(stack: &Stack) {
 }
 
 /// Creates a clone of the first release, runs its `secrets.sh`, and updates it to the current files.
-fn with_certificates() -> Stack {
+fn upgraded_stack_with_certificates() -> Stack {
     let stack = Stack::of_commit("05fe04b");
     stack.run("sh deploy/compose/secrets.sh");
-    stack.pull();
+    stack.update_clone();
     stack
 }
 
 #[test]
 fn secrets_are_random_stable_and_delivered_only_where_needed() {
     let (stack, other) = (Stack::new(), Stack::new());
-    assert!(stack.fails("docker compose run --rm credentials").contains("docker compose up"));
+    assert!(stack.run_failing("docker compose run --rm credentials").contains("docker compose up"));
     stack.run(SETUP);
     // Concurrent runs must agree.
     other.run(&format!("{SETUP} & first=$!; {SETUP}; wait $first"));
-    assert_complete(&stack);
-    assert_complete(&other);
+    assert_secrets_complete(&stack);
+    assert_secrets_complete(&other);
     let values: BTreeSet<_> =
         GENERATED_SECRETS.iter().flat_map(|name| [stack.credential(name), other.credential(name)]).collect();
     assert!(values.len() == 2 * GENERATED_SECRETS.len() && values.iter().all(|value| value.len() >= 48), "{values:?}");
@@ -84,7 +84,7 @@ fn secrets_are_random_stable_and_delivered_only_where_needed() {
     let first = all_delivered_secrets(&stack);
     stack.run(SETUP);
     assert_eq!(all_delivered_secrets(&stack), first);
-    let printed = stack.run(commands("sh docker compose up -d").last().unwrap());
+    let printed = stack.run(block_commands("sh docker compose up -d").last().unwrap());
     assert!(printed.contains(&stack.credential("nightjar_client_password")), "{printed}");
     assert!(printed.contains(&stack.credential("nightjar_admin_token")), "{printed}");
     stack.run(&format!("echo new | {SETUP} passwd change --stdin client"));
@@ -98,9 +98,9 @@ fn interrupted_generation_is_completed_by_the_next_run() {
     stack.replace_program("nightjar", "echo cluster.secret_file");
     // Each run puts one file in place, and then stops with a truncated temporary file.
     stack.replace_program("mv", r#"[ ! -e /tmp/moved ] || { : >"$2"; exit 1; }; : >/tmp/moved; exec /bin/mv "$@""#);
-    let runs = (1..60).find(|_| works(&mut stack.shell(SETUP))).expect("the runs make no progress");
+    let runs = (1..60).find(|_| succeeds(&mut stack.shell(SETUP))).expect("the runs make no progress");
     assert!(runs > 20, "{runs}");
-    assert_complete(&stack);
+    assert_secrets_complete(&stack);
 }
 
 /// The secret files are readable by all users, so only their directory protects them.
@@ -119,7 +119,7 @@ fn secrets_sh_copies_the_secrets_in_use() {
             all_delivered_secrets(&stack)
         });
         stack.run(&format!("sh deploy/compose/secrets.sh && sh deploy/compose/secrets.sh && {SETUP}"));
-        assert_complete(&stack);
+        assert_secrets_complete(&stack);
         assert_directory_is_private(&stack);
         assert!(before.is_none_or(|before| before == all_delivered_secrets(&stack)));
         for name in GENERATED_SECRETS {
@@ -130,13 +130,13 @@ fn secrets_sh_copies_the_secrets_in_use() {
 
 #[test]
 fn secrets_sh_renews_certificates_and_fills_other_directories() {
-    let stack = with_certificates();
+    let stack = upgraded_stack_with_certificates();
     stack.run(SETUP);
     let of_node = "cluster_ca compose.toml mosquitto_bridge_password nightjar_admin_token nightjar_passwords";
-    assert_eq!(names(&stack, "node2"), format!("{of_node} node2_certificate node2_key"));
-    let old = delivered(&stack, "node2");
-    commands("sh rm deploy/compose").iter().for_each(|command| drop(stack.run(command)));
-    let new = delivered(&stack, "node2");
+    assert_eq!(delivered_secret_names(&stack, "node2"), format!("{of_node} node2_certificate node2_key"));
+    let old = delivered_secrets(&stack, "node2");
+    block_commands("sh rm deploy/compose").iter().for_each(|command| drop(stack.run(command)));
+    let new = delivered_secrets(&stack, "node2");
     let changed: Vec<_> = new.keys().filter(|name| old.get(*name) != new.get(*name)).collect();
     assert_eq!(changed, ["cluster_ca", "node2_certificate", "node2_key"]);
 
@@ -156,35 +156,35 @@ fn the_operators_files_reach_the_nodes_and_can_be_removed() {
     stack.create(&["node1", "node2"]);
     assert_eq!(stack.run("docker compose exec node1 cat /run/secrets/shared/tls/server.key"), "all");
     assert_eq!(stack.run("docker compose exec node2 cat /run/secrets/node/own"), "one");
-    stack.fails("docker compose exec node1 cat /run/secrets/own");
+    stack.run_failing("docker compose exec node1 cat /run/secrets/own");
     stack.run(&format!("rm deploy/compose/secrets/mount-node2/own && {SETUP}"));
-    assert_complete(&stack);
+    assert_secrets_complete(&stack);
 }
 
 #[test]
 fn unusable_secrets_give_an_error_that_names_the_fix() {
-    let stack = with_certificates();
+    let stack = upgraded_stack_with_certificates();
     let token = "deploy/compose/secrets/nightjar_admin_token";
     for damage in ["touch", "mkdir", "ln -s /elsewhere"] {
-        let error = stack.fails(&format!("rm -rf {token} && {damage} {token} && {SETUP}"));
+        let error = stack.run_failing(&format!("rm -rf {token} && {damage} {token} && {SETUP}"));
         assert!(error.contains(token) && error.contains("replace it with a file"), "{error}");
     }
     stack.run(&format!("rm {token} deploy/compose/secrets/{{node3_*,cluster_ca_key}}"));
-    let error = stack.fails(SETUP);
+    let error = stack.run_failing(SETUP);
     assert!(error.contains("node3 has no certificate; put cluster_ca_key"), "{error}");
-    assert!(stack.fails(&format!("{SETUP} password")).contains("passwd add"));
+    assert!(stack.run_failing(&format!("{SETUP} password")).contains("passwd add"));
 
     let stack = Stack::new();
     stack.replace_program("nightjar", "echo auth.jwt_secret_file");
-    assert!(stack.fails(SETUP).contains("docker compose build"));
+    assert!(stack.run_failing(SETUP).contains("docker compose build"));
 }
 
 /// Runs a command in the directory that contains the volumes.
-fn in_volumes(stack: &Stack, line: &str) {
+fn run_in_volumes_directory(stack: &Stack, line: &str) {
     stack.run(&format!("cd {}; shopt -s dotglob; {line}", stack.volume("").display()));
 }
 
-fn with_a_user() -> Stack {
+fn stack_with_user() -> Stack {
     let stack = Stack::new();
     stack.run(&format!("echo secret | {SETUP} passwd add --stdin ann"));
     stack
@@ -192,7 +192,7 @@ fn with_a_user() -> Stack {
 
 #[test]
 fn lost_volumes_and_files_are_refilled_from_the_other_copies() {
-    for stack in [with_a_user(), with_certificates()] {
+    for stack in [stack_with_user(), upgraded_stack_with_certificates()] {
         // The list of users returns to a value that it had before.
         stack.run(&format!("echo secret | {SETUP} passwd add --stdin bob && {SETUP} passwd remove bob"));
         let state = || (all_delivered_secrets(&stack), stack.run("docker compose run credentials"));
@@ -206,7 +206,7 @@ fn lost_volumes_and_files_are_refilled_from_the_other_copies() {
             "rm secrets/*/nightjar_* node[12]-secrets/nightjar_*",
             "truncate -s 0 node1-secrets/nightjar_*; rm -r secrets/*",
         ] {
-            in_volumes(&stack, loss);
+            run_in_volumes_directory(&stack, loss);
             stack.run(SETUP);
             assert_eq!(state(), before, "{loss}");
         }
@@ -215,8 +215,8 @@ fn lost_volumes_and_files_are_refilled_from_the_other_copies() {
 
 #[test]
 fn copies_that_differ_stop_the_setup_until_one_is_chosen() {
-    let stack = with_a_user();
-    in_volumes(&stack, "cp -a secrets snapshot");
+    let stack = stack_with_user();
+    run_in_volumes_directory(&stack, "cp -a secrets snapshot");
     stack.run(&format!("echo secret | {SETUP} passwd add --stdin bob"));
     let intact = all_delivered_secrets(&stack);
     for (damage, name, source) in [
@@ -225,10 +225,10 @@ fn copies_that_differ_stop_the_setup_until_one_is_chosen() {
         ("rm -r secrets/*; echo other > node1-secrets/nightjar_admin_token", "nightjar_admin_token", "node3"),
         ("echo other > grafana-secrets/grafana_password", "grafana_password", "store"),
     ] {
-        in_volumes(&stack, damage);
+        run_in_volumes_directory(&stack, damage);
         let damaged = all_delivered_secrets(&stack);
         for arguments in ["", "regenerate", "adopt mosquitto"] {
-            let error = stack.fails(&format!("{SETUP} {arguments}"));
+            let error = stack.run_failing(&format!("{SETUP} {arguments}"));
             assert!(error.contains(&format!("copies of {name} differ")) && error.contains(source), "{error}");
             assert_eq!(all_delivered_secrets(&stack), damaged, "{damage}");
         }
@@ -239,23 +239,23 @@ fn copies_that_differ_stop_the_setup_until_one_is_chosen() {
 
 #[test]
 fn an_interrupted_change_is_not_a_conflict() {
-    let stack = with_a_user();
+    let stack = stack_with_user();
     stack.replace_program("mv", r#"case $3 in /secrets/node2/*) exit 1 ;; esac; exec /bin/mv "$@""#);
-    stack.fails(&format!("{SETUP} passwd remove ann"));
-    assert_ne!(delivered(&stack, "node1"), delivered(&stack, "node2"));
+    stack.run_failing(&format!("{SETUP} passwd remove ann"));
+    assert_ne!(delivered_secrets(&stack, "node1"), delivered_secrets(&stack, "node2"));
     stack.replace_program("mv", r#"exec /bin/mv "$@""#);
     assert_eq!(stack.run(&format!("{SETUP} passwd list")).lines().filter(|line| line.starts_with("ann")).count(), 0);
-    assert_complete(&stack);
+    assert_secrets_complete(&stack);
 }
 
 #[test]
 fn a_secret_without_any_copy_is_regenerated_only_on_request() {
-    let stack = with_a_user();
+    let stack = stack_with_user();
     for name in ["nightjar_passwords", "cluster_secret", "mosquitto_bridge_password"] {
-        in_volumes(&stack, &format!("find . -name {name} -delete"));
-        assert!(stack.fails(SETUP).contains(&format!("no copy is left of: {name};")));
+        run_in_volumes_directory(&stack, &format!("find . -name {name} -delete"));
+        assert!(stack.run_failing(SETUP).contains(&format!("no copy is left of: {name};")));
         stack.run(&format!("{SETUP} regenerate"));
-        assert_complete(&stack);
+        assert_secrets_complete(&stack);
     }
 }
 
@@ -264,8 +264,8 @@ fn a_volume_that_was_pruned_before_the_upgrade_loses_no_user() {
     let stack = Stack::of_commit("d1a37bf");
     stack.up(&[]);
     let before = all_delivered_secrets(&stack);
-    in_volumes(&stack, "rm -r secrets/*");
-    stack.pull();
+    run_in_volumes_directory(&stack, "rm -r secrets/*");
+    stack.update_clone();
     stack.run(SETUP);
     let mut after = all_delivered_secrets(&stack);
     after.iter_mut().for_each(|files| drop(files.remove("compose.toml")));
@@ -275,7 +275,7 @@ fn a_volume_that_was_pruned_before_the_upgrade_loses_no_user() {
 
 #[test]
 fn a_lost_host_directory_is_recovered_from_the_nodes() {
-    let stack = with_a_user();
+    let stack = stack_with_user();
     stack.run(
         "sh deploy/compose/secrets.sh && cd deploy/compose/secrets && mkdir mount-node2 && \
         echo all >'mount-shared/a token' && echo one >mount-node2/own",

@@ -1,12 +1,12 @@
 //! Runs the services of a Compose file as processes in private namespaces.
 
-use crate::deployment::{Running, balanced_nodes, is_serving};
-use crate::engine::{run, success, works};
+use crate::deployment::{KillOnDrop, is_serving, nodes_up_in_haproxy};
+use crate::engine::{expect_success, run, succeeds};
 use crate::project::{Project, check_out};
 use crate::support::broker::program;
 use crate::support::{ms, need, secs, wait_until};
 use crate::traffic::Brokers;
-use crate::{at, keys, strings};
+use crate::{source_path, yaml_keys, yaml_strings};
 use serde_json::Value;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -24,9 +24,9 @@ const HOSTS: [&str; 7] = ["node1", "node2", "node3", "node4", "node5", "haproxy"
 pub(super) struct Stack {
     /// The resolved definition from which each container was created.
     definitions: RefCell<BTreeMap<String, Yaml>>,
-    running: RefCell<BTreeMap<String, Running>>,
+    running: RefCell<BTreeMap<String, KillOnDrop>>,
     /// The process that keeps the network and user namespaces alive.
-    network: Running,
+    network: KillOnDrop,
     directory: TempDir,
     /// The passwords of the user `client` at Nightjar and at mosquitto, cached at their first use.
     passwords: OnceCell<[String; 2]>,
@@ -40,14 +40,14 @@ impl Stack {
     /// A fresh clone, with no volumes.
     pub(super) fn new() -> Self {
         let stack = Self::without_files("172.16.83");
-        stack.pull();
+        stack.update_clone();
         stack
     }
 
     /// A clone of an earlier commit.
     pub(super) fn of_commit(commit: &str) -> Self {
         let stack = Self::without_files("172.31.83");
-        let archive = at(&format!("tests/deploy/layouts/{commit}.tar.gz"));
+        let archive = source_path(&format!("tests/deploy/layouts/{commit}.tar.gz"));
         run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(stack.path("")));
         stack.adapt_haproxy();
         stack.write_service_files("plain", "0:0", &["/tmp\ttmpfs\trw".to_owned()], &[]);
@@ -55,7 +55,7 @@ impl Stack {
     }
 
     fn without_files(network_prefix: &str) -> Self {
-        let shell = |line: &str| works(Command::new("sh").args(["-c", line]).env("PATH", search_path()));
+        let shell = |line: &str| succeeds(Command::new("sh").args(["-c", line]).env("PATH", search_path()));
         for tool in
             ["ip", "nsenter", "pkill", "python3", "curl", "haproxy", "mosquitto", "mosquitto_passwd", "mosquitto_sub"]
         {
@@ -70,11 +70,16 @@ impl Stack {
             fs::create_dir(path(name)).unwrap();
         }
         symlink(fs::canonicalize(program()).unwrap(), path("bin/nightjar")).unwrap();
-        symlink(fs::canonicalize(at("tests/deploy/processes/docker")).unwrap(), path("bin/docker")).unwrap();
+        symlink(fs::canonicalize(source_path("tests/deploy/processes/docker")).unwrap(), path("bin/docker")).unwrap();
         let mut command = Command::new("unshare");
-        command.args(NAMESPACES).arg("sh").arg(at("tests/deploy/processes/network.sh")).arg(network_prefix).args(HOSTS);
+        command
+            .args(NAMESPACES)
+            .arg("sh")
+            .arg(source_path("tests/deploy/processes/network.sh"))
+            .arg(network_prefix)
+            .args(HOSTS);
         command.env("PATH", search_path()).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut network = Running(command.spawn().unwrap());
+        let mut network = KillOnDrop(command.spawn().unwrap());
         let mut line = String::new();
         BufReader::new(network.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
         assert_eq!(line, "ready\n", "network.sh failed");
@@ -107,7 +112,7 @@ impl Stack {
     }
 
     /// Updates the clone to the current files. Containers of long-running services keep their definitions.
-    pub(super) fn pull(&self) {
+    pub(super) fn update_clone(&self) {
         check_out(&self.directory.path().join("clone"));
         self.adapt_haproxy();
         self.create(&["secrets", "credentials"]);
@@ -123,19 +128,19 @@ impl Stack {
 
     /// Defines the containers of these services from the current Compose files.
     pub(super) fn create(&self, services: &[&str]) {
-        self.define(&self.project(), services);
+        self.define_containers(&self.project(), services);
     }
 
     pub(super) fn project(&self) -> Project {
         Project::resolve(&self.path(""))
     }
 
-    fn define(&self, project: &Project, services: &[&str]) {
+    fn define_containers(&self, project: &Project, services: &[&str]) {
         for name in services {
             let service = project.service(name);
             self.definitions.borrow_mut().insert((*name).to_owned(), service.clone());
             let mut mounts: Vec<_> =
-                strings(&service["tmpfs"]).iter().map(|path| format!("{path}\ttmpfs\trw")).collect();
+                yaml_strings(&service["tmpfs"]).iter().map(|path| format!("{path}\ttmpfs\trw")).collect();
             for mount in project.mounts(name) {
                 let is_volume = !Path::new(&mount.source).is_absolute();
                 let source = self.volume(&mount.source);
@@ -148,8 +153,9 @@ impl Stack {
                 mounts.push(format!("{}\t{}\t{mode}", mount.target, source.display()));
             }
             let variable = |key: &str| format!("{key}={}", service["environment"][key].as_str().unwrap());
-            let mut environment: Vec<_> = keys(&service["environment"]).into_iter().map(variable).collect();
-            let (mut entrypoint, mut command) = (strings(&service["entrypoint"]), strings(&service["command"]));
+            let mut environment: Vec<_> = yaml_keys(&service["environment"]).into_iter().map(variable).collect();
+            let (mut entrypoint, mut command) =
+                (yaml_strings(&service["entrypoint"]), yaml_strings(&service["command"]));
             // The defaults of the Dockerfile.
             if name.starts_with("node") {
                 environment.push("NIGHTJAR_CONFIG=/etc/nightjar/nightjar.toml".to_owned());
@@ -195,21 +201,21 @@ impl Stack {
 
     /// Runs a command that must fail, and returns its error output.
     #[track_caller]
-    pub(super) fn fails(&self, line: &str) -> String {
+    pub(super) fn run_failing(&self, line: &str) -> String {
         let output = self.shell(line).output().unwrap();
         assert!(!output.status.success(), "{line} succeeded");
         String::from_utf8(output.stderr).unwrap()
     }
 
     /// Runs commands that may start and stop containers. Returns their output, as an error if they fail.
-    pub(super) fn operate(&self, lines: &str) -> Result<String, String> {
+    pub(super) fn run_with_container_control(&self, lines: &str) -> Result<String, String> {
         let requests = tempfile::tempdir().unwrap();
         let path = |name: &str| requests.path().join(name);
         run(Command::new("mkfifo").arg(path("response")));
         let output = File::create(path("output")).unwrap();
         let mut shell = self.shell(lines);
         shell.env("REQUESTS", requests.path()).stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
-        let mut shell = Running(shell.spawn().unwrap());
+        let mut shell = KillOnDrop(shell.spawn().unwrap());
         wait_until(&format!("`{lines}` ends"), secs(240), || {
             if let Ok(request) = fs::read_to_string(path("request")) {
                 fs::remove_file(path("request")).unwrap();
@@ -229,7 +235,7 @@ impl Stack {
                 // `docker compose run` may follow, which uses the current definitions.
                 let project = self.project();
                 let stopped = project.nodes().into_iter().filter(|name| !is_running(name));
-                self.define(&project, &stopped.chain(["secrets"]).collect::<Vec<_>>());
+                self.define_containers(&project, &stopped.chain(["secrets"]).collect::<Vec<_>>());
                 return project.services().join("\n");
             }
             ["stop", service] => self.stop(service),
@@ -269,7 +275,7 @@ impl Stack {
     /// Starts or restarts a container with its existing definition.
     pub(super) fn start(&self, service: &str) {
         self.kill(service);
-        self.running.borrow_mut().insert(service.to_owned(), Running(self.container(service).spawn().unwrap()));
+        self.running.borrow_mut().insert(service.to_owned(), KillOnDrop(self.container(service).spawn().unwrap()));
     }
 
     /// Sends SIGTERM, and waits until the service has exited.
@@ -293,7 +299,7 @@ impl Stack {
     /// `docker compose up -d SERVICE...`, which recreates the containers after the `secrets` service has finished.
     pub(super) fn up(&self, services: &[&str]) {
         self.create(&[&["secrets"], services].concat());
-        success("the secrets service", &self.container("secrets").output().unwrap());
+        expect_success("the secrets service", &self.container("secrets").output().unwrap());
         services.iter().for_each(|service| self.start(service));
     }
 
@@ -320,7 +326,7 @@ impl Stack {
             });
         }
         wait_until(&format!("HAProxy uses {nodes:?}"), secs(60), || {
-            balanced_nodes(&String::from_utf8_lossy(&get("http://haproxy:8404/metrics").stdout)) == nodes
+            nodes_up_in_haproxy(&String::from_utf8_lossy(&get("http://haproxy:8404/metrics").stdout)) == nodes
         });
         wait_until("a node runs the bridge", secs(90), || nodes.iter().any(|node| self.runs_the_bridge(node)));
     }
@@ -330,7 +336,7 @@ impl Stack {
     }
 
     /// Returns the clients' passwords. The first call reads them with `read`, and later calls reuse them.
-    pub(super) fn use_passwords(&self, read: impl Fn(&str) -> String) -> &[String; 2] {
+    pub(super) fn cached_passwords(&self, read: impl Fn(&str) -> String) -> &[String; 2] {
         self.passwords.get_or_init(|| ["nightjar_client_password", "mosquitto_client_password"].map(read))
     }
 
@@ -340,18 +346,18 @@ impl Stack {
         command
     }
 
-    pub(super) fn accepts(&self, host: &str, user: &str, password: &str) -> bool {
-        works(self.client("mosquitto_pub", host, user, password).args(["-q", "1", "-t", "login", "-n"]))
+    pub(super) fn accepts_login(&self, host: &str, user: &str, password: &str) -> bool {
+        succeeds(self.client("mosquitto_pub", host, user, password).args(["-q", "1", "-t", "login", "-n"]))
     }
 }
 
 impl Brokers for Stack {
     fn nightjar_client(&self, program: &str) -> Command {
-        self.client(program, "haproxy", "client", &self.use_passwords(|name| self.credential(name))[0])
+        self.client(program, "haproxy", "client", &self.cached_passwords(|name| self.credential(name))[0])
     }
 
     fn mosquitto_client(&self, program: &str) -> Command {
-        self.client(program, "mosquitto", "client", &self.use_passwords(|name| self.credential(name))[1])
+        self.client(program, "mosquitto", "client", &self.cached_passwords(|name| self.credential(name))[1])
     }
 }
 

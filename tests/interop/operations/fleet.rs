@@ -6,7 +6,7 @@
 use super::TIMEOUT;
 use super::process::{Log, Process};
 use crate::support::{Broker, wait_until};
-use crate::{interop_directory, need_mosquitto_clients, need_mqttjs, python_with_paho};
+use crate::{interop_directory, python_with_paho, require_mosquitto_clients, require_mqttjs};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
@@ -26,8 +26,8 @@ struct Received {
 
 impl Fleet {
     pub(super) fn start(port: u16) -> Self {
-        need_mqttjs();
-        need_mosquitto_clients();
+        require_mqttjs();
+        require_mosquitto_clients();
         let (port, log) = (port.to_string(), Log::new());
         let ids = |kind: &str, count: usize| (0..count).map(|number| format!("{kind}-{number}")).collect::<Vec<_>>();
         let (mqttjs, paho, mosquitto) = (ids("mqttjs", 30), ids("paho", 6), ids("mosquitto", 6));
@@ -60,12 +60,16 @@ impl Fleet {
         self.expected.extend(payloads);
         wait_until("every client receives every acknowledged message", TIMEOUT, || {
             let is_complete = self.has_all_payloads();
-            assert!(self.reconnected().is_empty(), "clients were disconnected: {:?}", self.reconnected());
+            assert!(
+                self.reconnected_clients().is_empty(),
+                "clients were disconnected: {:?}",
+                self.reconnected_clients()
+            );
             is_complete
         });
     }
 
-    pub(super) fn reconnected(&self) -> Vec<&str> {
+    pub(super) fn reconnected_clients(&self) -> Vec<&str> {
         self.clients.iter().filter(|(_, client)| client.connacks.len() > 1).map(|(id, _)| id.as_str()).collect()
     }
 

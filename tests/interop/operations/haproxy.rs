@@ -3,9 +3,9 @@
 use super::TIMEOUT;
 use super::cluster::{Cluster, is_ready};
 use super::process::Process;
+use crate::succeeds;
 use crate::support::broker::free_port;
 use crate::support::{missing, wait_until};
-use crate::works;
 use std::fs;
 use std::process::Command;
 use tempfile::TempDir;
@@ -24,7 +24,7 @@ impl Haproxy {
 
     /// Forwards connections to the given port of each node.
     pub(super) fn with_backends(cluster: &Cluster, backends: [u16; 3]) -> Self {
-        let program = ["haproxy", "/usr/sbin/haproxy"].into_iter().find(|name| works(Command::new(name).arg("-v")));
+        let program = ["haproxy", "/usr/sbin/haproxy"].into_iter().find(|name| succeeds(Command::new(name).arg("-v")));
         let program = program.unwrap_or_else(|| missing("haproxy"));
         let (port, monitor_port, directory) = (free_port(), free_port(), TempDir::new().unwrap());
         let path = directory.path().join("haproxy.cfg");

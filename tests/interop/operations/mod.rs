@@ -7,7 +7,7 @@ mod libraries;
 mod process;
 mod traffic;
 
-use crate::success;
+use crate::expect_success;
 use crate::support::{Client, Connect, Packet, Publish, Read, ms, secs, wait_until};
 use cluster::Cluster;
 use fleet::Fleet;
@@ -36,9 +36,9 @@ fn all_clients_reconnect_after_a_drain() {
     let (cluster, _haproxy, mut fleet) = deploy();
     let (drained, other) = cluster.leader_and_follower();
     let mut drain = other.broker.ctl_command(&["cluster", "drain", &drained.name, "--wait"]);
-    success("cluster drain", drain.output().unwrap());
+    expect_success("cluster drain", drain.output().unwrap());
     fleet.expect_reachable(&other.broker, "drained");
-    assert!(!fleet.reconnected().is_empty(), "the drain moved no client");
+    assert!(!fleet.reconnected_clients().is_empty(), "the drain moved no client");
 }
 
 #[test]

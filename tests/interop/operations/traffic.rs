@@ -11,17 +11,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// Only clean sessions subscribe to this topic, so its messages are forwarded between nodes.
-const LIVE: &str = "fleet/live";
+const FORWARDED_TOPIC: &str = "fleet/live";
 /// A persistent session also subscribes to this topic, so its messages are replicated.
-const STORED: &str = "fleet/stored";
-const INTERVAL: Duration = ms(250);
+const REPLICATED_TOPIC: &str = "fleet/stored";
+const PUBLISH_INTERVAL: Duration = ms(250);
 
 /// Runs `operation` under traffic. Fails if a will is published, a client is disconnected or a message is lost.
 pub(super) fn expect_undisturbed(cluster: &Cluster, fleet: &mut Fleet, operation: impl FnOnce()) {
     // This session is offline during the operation, so it collects the wills whichever node is affected.
     let (observer, broker) = (Connect::v5("observer").persistent(), &cluster.nodes[0].broker);
     let mut client = observer.open(broker);
-    assert_eq!(client.subscribe_many(&[("wills", 1), (STORED, 1), ("end", 1)], &[]), [1; 3]);
+    assert_eq!(client.subscribe_many(&[("wills", 1), (REPLICATED_TOPIC, 1), ("end", 1)], &[]), [1; 3]);
     client.disconnect();
 
     let publishers = publish_during(cluster, || {
@@ -37,10 +37,10 @@ pub(super) fn expect_undisturbed(cluster: &Cluster, fleet: &mut Fleet, operation
     let queued = |topic| queue.iter().filter(|m| m.topic == topic).map(Publish::text).collect::<BTreeSet<_>>();
     assert!(queued("wills").is_empty(), "wills were published: {:?}", queued("wills"));
 
-    let stored = queued(STORED);
+    let stored = queued(REPLICATED_TOPIC);
     for publisher in &publishers {
         assert!(publisher.failure.is_none(), "{} expected PUBACK, got {:?}", publisher.id, publisher.failure);
-        if publisher.topic == STORED {
+        if publisher.topic == REPLICATED_TOPIC {
             let lost: Vec<_> = publisher.acknowledged.difference(&stored).collect();
             assert!(lost.is_empty(), "the persistent session lost {lost:?}");
         }
@@ -52,7 +52,7 @@ pub(super) fn expect_undisturbed(cluster: &Cluster, fleet: &mut Fleet, operation
 fn publish_during(cluster: &Cluster, operation: impl FnOnce()) -> Vec<Publisher> {
     let mut publishers = Vec::new();
     for node in &cluster.nodes {
-        for topic in [LIVE, STORED] {
+        for topic in [FORWARDED_TOPIC, REPLICATED_TOPIC] {
             let id = format!("{}-{}", node.name, topic.replace('/', "-"));
             let (client, acknowledged) = (node.broker.v5(&id), BTreeSet::new());
             publishers.push(Publisher { id, topic, client, acknowledged, longest_wait: Duration::ZERO, failure: None });
@@ -85,7 +85,7 @@ impl Publisher {
     fn run(&mut self, stop: &AtomicBool) -> Result<(), Read> {
         while !stop.load(Ordering::Relaxed) {
             self.publish()?;
-            thread::sleep(INTERVAL);
+            thread::sleep(PUBLISH_INTERVAL);
         }
         // A client that receives this message is still connected after the operation.
         self.publish()

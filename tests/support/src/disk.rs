@@ -28,7 +28,8 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Mounts an ext4 file system in a new image of this size at `mount_point`. Returns the reason if that is not possible.
+    /// Mounts an ext4 file system in a new image of this size at `mount_point`. Returns the reason if that is not
+    /// possible.
     pub fn ext4(mount_point: &Path, image: PathBuf, mebibytes: u64, options: &str) -> Result<Self, String> {
         let created = File::create(&image).and_then(|file| file.set_len(mebibytes << 20));
         created.map_err(|error| error.to_string())?;
@@ -119,7 +120,7 @@ impl Disk {
 
     /// Fills all free space with a ballast file, including space that was freed since the last call.
     pub fn fill(&self) {
-        let mut ballast = File::options().create(true).append(true).open(self.ballast()).expect("ballast file");
+        let mut ballast = File::options().create(true).append(true).open(self.ballast_path()).expect("ballast file");
         for size in [1 << 20, 64 << 10, 4 << 10, 512] {
             let block = vec![0xbb; size];
             while ballast.write_all(&block).is_ok() && ballast.sync_data().is_ok() {}
@@ -128,10 +129,10 @@ impl Disk {
 
     /// Removes the file with which [`Self::fill`] has filled the disk.
     pub fn release(&self) {
-        fs::remove_file(self.ballast()).expect("remove the ballast");
+        fs::remove_file(self.ballast_path()).expect("remove the ballast");
     }
 
-    fn ballast(&self) -> PathBuf {
+    fn ballast_path(&self) -> PathBuf {
         self.mount_point.join("ballast")
     }
 }

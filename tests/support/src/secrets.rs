@@ -21,8 +21,8 @@ pub fn password_line(user: &str, password: &str) -> String {
 /// A password file line with SCRAM keys.
 pub fn scram_line(user: &str, password: &str) -> String {
     let salted_password = salted_password(password, b"salty");
-    let stored = digest::digest(&digest::SHA256, &mac(&salted_password, b"Client Key"));
-    let server = STANDARD.encode(mac(&salted_password, b"Server Key"));
+    let stored = digest::digest(&digest::SHA256, &hmac_sha256(&salted_password, b"Client Key"));
+    let server = STANDARD.encode(hmac_sha256(&salted_password, b"Server Key"));
     let (salt, stored) = (STANDARD.encode("salty"), STANDARD.encode(stored));
     format!("{user}:$scram-sha-256$i={ITERATIONS}${salt}${stored}${server}\n")
 }
@@ -33,7 +33,7 @@ fn salted_password(password: &str, salt: &[u8]) -> [u8; 32] {
     salted_password
 }
 
-fn mac(key: &[u8], message: &[u8]) -> Vec<u8> {
+fn hmac_sha256(key: &[u8], message: &[u8]) -> Vec<u8> {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message).as_ref().to_vec()
 }
 
@@ -52,11 +52,11 @@ pub fn scram_last(user: &str, password: &str, challenge: &str) -> (String, Strin
     pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, &salt, password.as_bytes(), &mut salted_password);
     let without_proof = format!("c=biws,r={nonce}");
     let transcript = format!("n={user},r=clientnonce,{challenge},{without_proof}");
-    let client_key = mac(&salted_password, b"Client Key");
+    let client_key = hmac_sha256(&salted_password, b"Client Key");
     let stored = digest::digest(&digest::SHA256, &client_key);
-    let signature = mac(stored.as_ref(), transcript.as_bytes());
+    let signature = hmac_sha256(stored.as_ref(), transcript.as_bytes());
     let proof: Vec<u8> = client_key.iter().zip(signature).map(|(one, other)| one ^ other).collect();
-    let answer = mac(&mac(&salted_password, b"Server Key"), transcript.as_bytes());
+    let answer = hmac_sha256(&hmac_sha256(&salted_password, b"Server Key"), transcript.as_bytes());
     (format!("{without_proof},p={}", STANDARD.encode(proof)), format!("v={}", STANDARD.encode(answer)))
 }
 
@@ -64,7 +64,7 @@ pub fn scram_last(user: &str, password: &str, challenge: &str) -> (String, Strin
 pub fn token(secret: &str, claims: &str) -> String {
     let signed =
         format!("{}.{}", URL_SAFE_NO_PAD.encode(r#"{"alg":"HS256","typ":"JWT"}"#), URL_SAFE_NO_PAD.encode(claims));
-    let signature = mac(secret.as_bytes(), signed.as_bytes());
+    let signature = hmac_sha256(secret.as_bytes(), signed.as_bytes());
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
 }
 

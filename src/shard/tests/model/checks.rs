@@ -1,9 +1,9 @@
 //! Assertions that compare a replica with the model.
 
-use super::naive::Naive;
+use super::naive::NaiveShard;
 use super::random::{FILTERS, Rng};
 use super::replica::Replica;
-use super::session::{NaiveEntry, NaiveSession, weight};
+use super::session::{NaiveEntry, NaiveSession, entry_size_bytes};
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_shard::{Due, Entry, RetainedMessage};
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 impl Replica {
-    pub fn check_all(&self, model: &Naive, rng: &mut Rng) {
+    pub fn check_all(&self, model: &NaiveShard, rng: &mut Rng) {
         let (groups, sessions): (Vec<_>, Vec<_>) =
             model.sessions.iter().partition(|(_, session)| session.group.is_some());
         assert_eq!(self.shard.session_count(), sessions.len());
@@ -28,8 +28,8 @@ impl Replica {
         let bytes: u64 = all.map(nightjar_shard::Session::queued_bytes).sum();
         assert_eq!(self.shard.queued_bytes(), bytes);
         self.check_retained(model, rng);
-        assert_eq!(self.shard.proposer_count(), model.proposed.len());
-        for (&incarnation, &last) in &model.proposed {
+        assert_eq!(self.shard.proposer_count(), model.last_batch_sequences.len());
+        for (&incarnation, &last) in &model.last_batch_sequences {
             assert_eq!(self.shard.proposed(incarnation), last);
         }
         assert_eq!(self.shard.publication_count(), model.publications.len());
@@ -37,7 +37,7 @@ impl Replica {
         assert!(self.shard.publishers().eq(publishers));
     }
 
-    pub fn check_one(&self, model: &Naive, rng: &mut Rng) {
+    pub fn check_random_session_and_retained(&self, model: &NaiveShard, rng: &mut Rng) {
         let at = rng.below(model.sessions.len() as u64 + 1) as usize;
         if let Some(&id) = model.sessions.keys().nth(at) {
             self.check_session(id, &model.sessions[&id], rng);
@@ -64,9 +64,9 @@ impl Replica {
             }
             None => assert_eq!(self.shard.session_id_by_client(&model.client_id), Some(SessionId(id))),
         }
-        let waiting = model.waiting();
+        let waiting = model.waiting_sequences();
         assert_eq!(session.waiting().0, waiting.len() as u64);
-        let waiting_bytes: u64 = waiting.iter().map(|at| weight(&model.queue[at])).sum();
+        let waiting_bytes: u64 = waiting.iter().map(|at| entry_size_bytes(&model.queue[at])).sum();
         assert!(session.waiting().1 >= waiting_bytes && session.waiting().1 <= waiting_bytes + waiting_bytes / 1000);
         assert_eq!(session.oldest_waiting(), waiting.first().copied());
         assert_eq!(session.client_id(), &model.client_id);
@@ -74,12 +74,12 @@ impl Replica {
         assert_eq!((session.attached(), session.incarnation()), (model.attached, model.incarnation));
         assert_eq!(session.expiry(), model.expiry);
         assert_eq!(session.expires(), model.expires);
-        assert_eq!(session.first_unsent(), model.sent);
-        assert_eq!(session.certainly_sent(), if model.is_sent_exact { model.sent } else { 0 });
+        assert_eq!(session.first_unsent(), model.first_unsent);
+        assert_eq!(session.certainly_sent(), if model.is_sent_exact { model.first_unsent } else { 0 });
         assert_eq!(session.will(), model.will.as_ref());
         assert_eq!(session.will_due(), model.will_due);
         assert_eq!(session.limits(), &model.limits);
-        assert_eq!(session.next_sequence(), model.next);
+        assert_eq!(session.next_sequence(), model.next_sequence);
         assert_eq!(session.received().collect::<Vec<_>>(), model.received.iter().copied().collect::<Vec<_>>());
         assert_eq!(session.inbound(), model.inbound.keys().copied().collect::<Vec<_>>());
         assert_eq!(session.inbound_digests(), model.inbound.values().copied().collect::<Vec<_>>());
@@ -88,7 +88,7 @@ impl Replica {
             assert_eq!(session.in_flight().collect::<BTreeSet<_>>(), model.in_flight);
         }
         assert_eq!(session.queued(), model.queue.len() as u64);
-        let bytes: u64 = model.queue.values().map(weight).sum();
+        let bytes: u64 = model.queue.values().map(entry_size_bytes).sum();
         assert!(session.queued_bytes() >= bytes && session.queued_bytes() <= bytes + bytes / 1000);
         let replays: BTreeMap<_, _> = session
             .subscriptions()
@@ -106,12 +106,15 @@ impl Replica {
         let mut wanted: BTreeMap<u64, Option<&NaiveEntry>> =
             model.queue.iter().map(|(&at, one)| (at, Some(one))).collect();
         wanted.extend(model.received.iter().map(|&sequence| (sequence, None)));
-        assert_eq!(session.first_unfinished(), wanted.keys().next().copied().unwrap_or(model.next).min(model.next));
-        let mut from = if rng.one_in(2) { 0 } else { rng.below(model.next + 1) };
+        assert_eq!(
+            session.first_unfinished(),
+            wanted.keys().next().copied().unwrap_or(model.next_sequence).min(model.next_sequence)
+        );
+        let mut from = if rng.one_in(2) { 0 } else { rng.below(model.next_sequence + 1) };
         let wanted: Vec<_> = wanted.split_off(&from).into_iter().collect();
         let (max_entries, max_bytes) = (1 + rng.below(30) as usize, 1 + rng.below(40_000) as usize);
         let mut got = Vec::new();
-        while from < model.next {
+        while from < model.next_sequence {
             let mut out = Vec::new();
             let memory = self.shard.read_queue_from_memory(SessionId(id), from, max_entries, max_bytes, &mut out);
             let mut same = Vec::new();
@@ -131,7 +134,7 @@ impl Replica {
         }
     }
 
-    fn check_retained(&self, model: &Naive, rng: &mut Rng) {
+    fn check_retained(&self, model: &NaiveShard, rng: &mut Rng) {
         assert_eq!(self.shard.retained_count(), model.retained.len());
         let sizes: u64 = model.retained.values().map(|(message, _)| message.size() as u64).sum();
         assert_eq!(self.shard.retained_bytes(), sizes);
@@ -161,7 +164,7 @@ impl Replica {
     }
 
     /// Drains all deadlines from the shard and compares them with the model's.
-    pub fn check_due(&mut self, model: &Naive) {
+    pub fn drain_and_check_deadlines(&mut self, model: &NaiveShard) {
         let mut wanted = Vec::new();
         for (id, session) in &model.sessions {
             if let Some(at) = session.will_due {

@@ -8,19 +8,19 @@ mod random;
 mod replica;
 mod session;
 
-use naive::{Batch, Naive};
+use naive::{Batch, NaiveShard};
 use nightjar_base::{SessionId, Wall};
 use nightjar_shard::internal::Op;
 use nightjar_shard::{BatchOutcome, STANDALONE};
 use proptest::prelude::*;
 use random::Rng;
-use replica::{ID, Replica};
+use replica::{Replica, SHARD_ID};
 
 /// The model, and two replicas of a shard that apply the same log entries but take checkpoints at different times.
 struct Fixture {
     rng: Rng,
     replicas: [Replica; 2],
-    model: Naive,
+    model: NaiveShard,
     index: u64,
     now: u64,
 }
@@ -28,7 +28,7 @@ struct Fixture {
 impl Fixture {
     fn new(seed: u64) -> Self {
         let replicas = [Replica::new(), Replica::new()];
-        Self { rng: Rng(seed | 1), replicas, model: Naive::default(), index: 0, now: 1_000 }
+        Self { rng: Rng(seed | 1), replicas, model: NaiveShard::default(), index: 0, now: 1_000 }
     }
 
     fn step(&mut self) {
@@ -38,10 +38,10 @@ impl Fixture {
             0 | 1 => replica.freeze(),
             2 | 3 => replica.write(),
             4 if self.rng.one_in(3) => replica.crash(&self.model, &mut self.rng),
-            5 => replica.check_one(&self.model, &mut self.rng),
-            6..=12 => replica.freeze_some(1 + self.rng.below(40) as usize),
+            5 => replica.check_random_session_and_retained(&self.model, &mut self.rng),
+            6..=12 => replica.run_freeze_step(1 + self.rng.below(40) as usize),
             _ => {
-                let batch = random::batch(&mut self.rng, &self.model, Wall(self.now));
+                let batch = random::random_batch(&mut self.rng, &self.model, Wall(self.now));
                 self.index += 1;
                 let outcome = self.model.apply_batch(self.index, &batch);
                 assert_eq!(self.apply(&batch), outcome);
@@ -93,7 +93,7 @@ proptest! {
             fixture.index += 1;
             let (incarnation, applied, made) = &mut proposers[fixture.rng.below(3) as usize];
             if made.len() < *applied + 3 {
-                let mut ops = random::batch(&mut fixture.rng, &fixture.model, Wall(fixture.now)).ops;
+                let mut ops = random::random_batch(&mut fixture.rng, &fixture.model, Wall(fixture.now)).ops;
                 ops.retain(|op| !matches!(op, Op::DetachIncarnation { .. }));
                 made.push(ops);
             }
@@ -104,7 +104,7 @@ proptest! {
             if next {
                 *applied += 1;
                 made[at].iter().for_each(|op| fixture.model.apply(fixture.index, op));
-                fixture.model.proposed.insert(*incarnation, batch.sequence);
+                fixture.model.last_batch_sequences.insert(*incarnation, batch.sequence);
             }
             prop_assert_eq!(fixture.apply(&batch) == BatchOutcome::Applied, next);
             let replica = &mut fixture.replicas[fixture.rng.below(2) as usize];
@@ -112,7 +112,7 @@ proptest! {
                 0 => replica.freeze(),
                 1 => replica.write(),
                 2 => replica.crash(&fixture.model, &mut fixture.rng),
-                3..=6 => replica.freeze_some(1 + fixture.rng.below(40) as usize),
+                3..=6 => replica.run_freeze_step(1 + fixture.rng.below(40) as usize),
                 _ => {}
             }
         }
@@ -149,15 +149,19 @@ fn removing_all_state_leaves_only_meta_and_fencing_rows() {
     let publishers = fixture.model.publications.keys().map(|(id, _)| id.session);
     ops.extend(publishers.map(|session| Op::ForgetPublications { session, numbers: vec![] }));
     ops.extend(
-        fixture.model.proposed.keys().map(|&incarnation| Op::DetachIncarnation { incarnation, now: Wall(fixture.now) }),
+        fixture
+            .model
+            .last_batch_sequences
+            .keys()
+            .map(|&incarnation| Op::DetachIncarnation { incarnation, now: Wall(fixture.now) }),
     );
-    let incarnations = fixture.model.fenced.len() + fixture.model.proposed.len();
+    let incarnations = fixture.model.fenced.len() + fixture.model.last_batch_sequences.len();
     fixture.index += 1;
     let _ = fixture.apply(&Batch { incarnation: STANDALONE, sequence: 0, ops });
     for replica in &mut fixture.replicas {
         replica.freeze();
         replica.write();
-        let left = replica.tables.keys().filter(|key| key.starts_with(&ID.0.to_be_bytes())).count();
+        let left = replica.tables.keys().filter(|key| key.starts_with(&SHARD_ID.0.to_be_bytes())).count();
         assert_eq!(left, 1 + incarnations.min(1000));
         let shard = &replica.shard;
         assert_eq!((shard.queued_messages(), shard.queued_bytes()), (0, 0));

@@ -1,6 +1,6 @@
 //! A reference model of the shard. It uses only plain collections, so it is slow but easy to verify.
 
-use super::session::{NaiveEntry, NaiveSession, weight};
+use super::session::{NaiveEntry, NaiveSession, entry_size_bytes};
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::internal::Op;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The parameters of an `Attach` operation, which connects a client to its session.
-struct Attachment {
+struct AttachParameters {
     incarnation: u64,
     client_id: Arc<str>,
     clean_start: bool,
@@ -23,12 +23,12 @@ struct Attachment {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Naive {
+pub struct NaiveShard {
     pub sessions: BTreeMap<u64, NaiveSession>,
     pub retained: BTreeMap<String, (Arc<Message>, u64)>,
-    pub last_session: u64,
+    pub last_session_id: u64,
     /// The sequence number of the last applied batch of each proposing process (incarnation).
-    pub proposed: BTreeMap<u64, u64>,
+    pub last_batch_sequences: BTreeMap<u64, u64>,
     /// The fenced broker processes, each as the log index at which it was fenced and its incarnation.
     pub fenced: BTreeSet<(u64, u64)>,
     /// The message digests that detect repeated publications, by publication ID and kind of operation.
@@ -43,7 +43,7 @@ pub struct Batch {
     pub ops: Vec<Op>,
 }
 
-impl Naive {
+impl NaiveShard {
     pub fn find_by_client(&self, client: &str) -> Option<u64> {
         self.sessions.iter().find(|(_, session)| &*session.client_id == client).map(|(&id, _)| id)
     }
@@ -54,15 +54,15 @@ impl Naive {
         let session = self.sessions.get_mut(&id.0)?;
         let limits = session.limits;
         let is_preadmitted = limits.policy == Overflow::Refuse;
-        let never_fits = limits.messages == 0 || weight(&entry) > limits.bytes;
-        let waiting = session.waiting();
+        let never_fits = limits.messages == 0 || entry_size_bytes(&entry) > limits.bytes;
+        let waiting = session.waiting_sequences();
         let is_beyond = waiting.len() as u64 > limits.messages
-            || waiting.iter().map(|at| weight(&session.queue[at])).sum::<u64>() > limits.bytes;
+            || waiting.iter().map(|at| entry_size_bytes(&session.queue[at])).sum::<u64>() > limits.bytes;
         let replaces = limits.policy == Overflow::ReplaceOldest && !is_beyond;
-        while !session.has_window() {
-            let waiting: Vec<u64> = session.waiting();
-            let bytes: u64 = waiting.iter().map(|at| weight(&session.queue[at])).sum();
-            let fits = (waiting.len() as u64) < limits.messages && bytes + weight(&entry) <= limits.bytes;
+        while !session.can_send_immediately() {
+            let waiting: Vec<u64> = session.waiting_sequences();
+            let bytes: u64 = waiting.iter().map(|at| entry_size_bytes(&session.queue[at])).sum();
+            let fits = (waiting.len() as u64) < limits.messages && bytes + entry_size_bytes(&entry) <= limits.bytes;
             if fits || is_preadmitted && !never_fits {
                 break;
             }
@@ -71,10 +71,10 @@ impl Naive {
             }
             session.queue.remove(&waiting[0]);
         }
-        session.queue.insert(session.next, entry);
-        session.next += 1;
+        session.queue.insert(session.next_sequence, entry);
+        session.next_sequence += 1;
         session.fill_window();
-        Some(session.next - 1)
+        Some(session.next_sequence - 1)
     }
 
     fn enqueue(&mut self, message: &Arc<Message>, targets: Vec<Target>) {
@@ -86,10 +86,10 @@ impl Naive {
     fn enqueue_for_group(&mut self, message: &Arc<Message>, target: GroupTarget) {
         let client_id: Arc<str> = format!("\0{}", target.share).into();
         let id = self.find_by_client(&client_id).unwrap_or_else(|| {
-            self.last_session += 1;
+            self.last_session_id += 1;
             let group = NaiveSession { group: Some(BTreeMap::new()), ..NaiveSession::new(client_id, target.limits) };
-            self.sessions.insert(self.last_session, group);
-            self.last_session
+            self.sessions.insert(self.last_session_id, group);
+            self.last_session_id
         });
         self.sessions.get_mut(&id).unwrap().limits = target.limits;
         let (message, qos, retain) = (message.clone(), target.qos, message.retain);
@@ -99,13 +99,13 @@ impl Naive {
             return;
         };
         let group = self.sessions.get_mut(&id).unwrap();
-        group.queue.insert(group.next, entry);
-        group.group.as_mut().unwrap().insert(group.next, holder);
-        group.next += 1;
+        group.queue.insert(group.next_sequence, entry);
+        group.group.as_mut().unwrap().insert(group.next_sequence, holder);
+        group.next_sequence += 1;
     }
 
-    fn attach(&mut self, attachment: Attachment, now: Wall) {
-        let Attachment { incarnation, client_id, clean_start, expiry, epoch, will, limits } = attachment;
+    fn attach(&mut self, attachment: AttachParameters, now: Wall) {
+        let AttachParameters { incarnation, client_id, clean_start, expiry, epoch, will, limits } = attachment;
         if let Some(id) = self.find_by_client(&client_id) {
             let old = self.sessions.get_mut(&id).unwrap();
             if incarnation != STANDALONE && old.attached && old.incarnation != incarnation {
@@ -119,7 +119,7 @@ impl Naive {
             }
             if resumes {
                 if old.attached && old.incarnation != incarnation {
-                    (old.sent, old.is_sent_exact) = (old.sent.max(old.next), false);
+                    (old.first_unsent, old.is_sent_exact) = (old.first_unsent.max(old.next_sequence), false);
                 }
                 (old.incarnation, old.epoch, old.expiry, old.will, old.limits) =
                     (incarnation, epoch, expiry, will, limits);
@@ -128,10 +128,10 @@ impl Naive {
             }
             self.sessions.remove(&id);
         }
-        self.last_session += 1;
+        self.last_session_id += 1;
         let session =
             NaiveSession { epoch, attached: true, incarnation, expiry, will, ..NaiveSession::new(client_id, limits) };
-        self.sessions.insert(self.last_session, session);
+        self.sessions.insert(self.last_session_id, session);
     }
 
     fn detach(&mut self, id: u64, epoch: u64, sent: u64, now: Wall, apply_disconnect: impl FnOnce(&mut NaiveSession)) {
@@ -142,11 +142,11 @@ impl Naive {
         (session.attached, session.incarnation) = (false, STANDALONE);
         if sent != 0 {
             let (end, is_sent_exact) = (sent % FIRST_UNSENT_IS_EXACT, sent >= FIRST_UNSENT_IS_EXACT);
-            session.is_sent_exact = is_sent_exact && end >= session.sent;
-            session.sent = session.sent.max(end);
+            session.is_sent_exact = is_sent_exact && end >= session.first_unsent;
+            session.first_unsent = session.first_unsent.max(end);
         }
         session.window = 0;
-        let sent = session.sent;
+        let sent = session.first_unsent;
         session.in_flight.retain(|at| *at < sent);
         apply_disconnect(session);
         if session.expiry == 0 && session.will.is_none() {
@@ -167,14 +167,14 @@ impl Naive {
             return BatchOutcome::Gone;
         }
         if incarnation != STANDALONE {
-            let expected = self.proposed.get(&incarnation).copied().unwrap_or(0) + 1;
+            let expected = self.last_batch_sequences.get(&incarnation).copied().unwrap_or(0) + 1;
             if sequence > expected {
                 return BatchOutcome::Gap { expected };
             }
             if sequence < expected {
                 return BatchOutcome::Repeated;
             }
-            self.proposed.insert(incarnation, sequence);
+            self.last_batch_sequences.insert(incarnation, sequence);
         }
         ops.iter().for_each(|op| self.apply(index, op));
         BatchOutcome::Applied
@@ -189,12 +189,12 @@ impl Naive {
         match op.clone() {
             Op::Attach { client_id, user: _, clean_start, expiry, epoch, will, limits, now } => {
                 let attachment =
-                    Attachment { incarnation: STANDALONE, client_id, clean_start, expiry, epoch, will, limits };
+                    AttachParameters { incarnation: STANDALONE, client_id, clean_start, expiry, epoch, will, limits };
                 self.attach(attachment, now);
             }
             Op::AttachFrom { incarnation, client_id, user: _, clean_start, expiry, epoch, will, limits, now } => {
                 let will = will.map(|will| *will);
-                self.attach(Attachment { incarnation, client_id, clean_start, expiry, epoch, will, limits }, now);
+                self.attach(AttachParameters { incarnation, client_id, clean_start, expiry, epoch, will, limits }, now);
             }
             Op::Detach { session, epoch, expiry, discard_will, first_unsent, now } => {
                 self.detach(session.0, epoch, first_unsent, now, |session| {
@@ -208,7 +208,7 @@ impl Naive {
                 for id in self.sessions.keys().copied().collect::<Vec<_>>() {
                     let session = &self.sessions[&id];
                     if session.attached && session.incarnation == incarnation {
-                        self.detach(id, session.epoch, session.next, now, |_| ());
+                        self.detach(id, session.epoch, session.next_sequence, now, |_| ());
                     }
                 }
                 for group in self.sessions.values_mut() {
@@ -226,7 +226,7 @@ impl Naive {
                     left.for_each(|entry| entry.connection = 0);
                 }
                 if incarnation != STANDALONE && !self.fenced.iter().any(|&(_, fenced)| fenced == incarnation) {
-                    self.proposed.remove(&incarnation);
+                    self.last_batch_sequences.remove(&incarnation);
                     self.fenced.insert((index, incarnation));
                     if self.fenced.len() > 1000 {
                         self.fenced.pop_first();
@@ -331,7 +331,7 @@ impl Naive {
             }
             Op::EndGroup { queue, next } => {
                 let is_over = |state: &NaiveSession| {
-                    state.next == next && state.group.as_ref().is_some_and(|held| held.is_empty())
+                    state.next_sequence == next && state.group.as_ref().is_some_and(|held| held.is_empty())
                 };
                 if self.sessions.get(&queue.0).is_some_and(is_over) {
                     self.sessions.remove(&queue.0);
@@ -345,7 +345,7 @@ impl Naive {
                 session.fill_window();
                 if !session.attached {
                     session.window = 0;
-                    let sent = session.sent;
+                    let sent = session.first_unsent;
                     session.in_flight.retain(|at| *at < sent);
                 }
             }
@@ -383,7 +383,7 @@ impl Naive {
             Op::AttachOwn { .. } => unreachable!("the model knows no owners: see rules/users.rs"),
             Op::DropExpired { session, now } => {
                 let Some(session) = self.sessions.get_mut(&session.0) else { return };
-                for at in session.waiting() {
+                for at in session.waiting_sequences() {
                     if session.queue[&at].message.is_expired(now) {
                         session.queue.remove(&at);
                     }
@@ -404,7 +404,7 @@ impl Naive {
                 let Some(session) = self.sessions.get_mut(&session.0) else { return };
                 for sequence in sequences {
                     session.queue.remove(&sequence);
-                    if sequence < session.next {
+                    if sequence < session.next_sequence {
                         session.received.insert(sequence);
                     }
                 }

@@ -1,6 +1,6 @@
 //! One node's copy of a shard, which takes checkpoints and crashes independently of the other replica.
 
-use super::naive::{Batch, Naive};
+use super::naive::{Batch, NaiveShard};
 use super::random::Rng;
 use nightjar_base::ShardId;
 use nightjar_shard::internal::Effect;
@@ -8,7 +8,7 @@ use nightjar_shard::{BatchOutcome, Change, Shard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub const ID: ShardId = ShardId(3);
+pub const SHARD_ID: ShardId = ShardId(3);
 
 pub type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -17,12 +17,13 @@ pub struct Replica {
     pub shard: Shard,
     pub tables: Rows,
     /// Changes that are durable (in a checkpoint record) but not in the tables yet.
-    unwritten: Arc<Vec<Change>>,
-    /// Whether `unwritten` combines the changes of several checkpoints, and so may delete a row that was never written.
-    union: bool,
+    unwritten_changes: Arc<Vec<Change>>,
+    /// Whether `unwritten_changes` combines the changes of several checkpoints, and so may delete a row that was never
+    /// written.
+    has_merged_changes: bool,
     journal: Vec<(u64, Batch)>,
     /// The last applied log index that the checkpoint in progress includes.
-    freezing: Option<u64>,
+    freezing_index: Option<u64>,
 }
 
 impl Replica {
@@ -31,8 +32,15 @@ impl Replica {
         // Rows of the neighbouring shards, which this shard must never read.
         tables.insert(vec![0, 2, 1, 0, 0], vec![99]);
         tables.insert(vec![0, 4], vec![99]);
-        let unwritten = Arc::default();
-        Self { shard: Shard::new(ID), tables, unwritten, union: false, journal: Vec::new(), freezing: None }
+        let unwritten_changes = Arc::default();
+        Self {
+            shard: Shard::new(SHARD_ID),
+            tables,
+            unwritten_changes,
+            has_merged_changes: false,
+            journal: Vec::new(),
+            freezing_index: None,
+        }
     }
 
     pub fn apply(&mut self, index: u64, batch: &Batch) -> (BatchOutcome, Vec<Effect>) {
@@ -41,31 +49,31 @@ impl Replica {
     }
 
     pub fn freeze(&mut self) {
-        if self.freezing.is_some() {
-            self.freeze_some(usize::MAX);
+        if self.freezing_index.is_some() {
+            self.run_freeze_step(usize::MAX);
         }
-        self.freeze_some(usize::MAX);
+        self.run_freeze_step(usize::MAX);
     }
 
     /// Runs one step of collecting the changes for a checkpoint (a freeze). Batches may be applied between steps.
-    pub fn freeze_some(&mut self, work: usize) {
-        if self.freezing.is_none() {
+    pub fn run_freeze_step(&mut self, work: usize) {
+        if self.freezing_index.is_none() {
             while !self.shard.prepare_freeze(work) {}
             self.shard.begin_freeze();
         }
-        let frozen_index = *self.freezing.get_or_insert(self.shard.applied());
+        let frozen_index = *self.freezing_index.get_or_insert(self.shard.applied());
         if let Some(rows) = self.shard.continue_freeze(&self.tables, work).unwrap() {
-            self.union = !self.unwritten.is_empty();
-            self.unwritten = Arc::new(rows.to_changes());
+            self.has_merged_changes = !self.unwritten_changes.is_empty();
+            self.unwritten_changes = Arc::new(rows.to_changes());
             self.journal.retain(|&(index, _)| index > frozen_index);
-            self.freezing = None;
+            self.freezing_index = None;
         }
     }
 
     /// Completes a checkpoint by writing the frozen changes to the tables.
     pub fn write(&mut self) {
-        for change in self.unwritten.iter() {
-            assert!(change.key.starts_with(&ID.0.to_be_bytes()));
+        for change in self.unwritten_changes.iter() {
+            assert!(change.key.starts_with(&SHARD_ID.0.to_be_bytes()));
             match &change.value {
                 Some(value) => {
                     assert!(value.len() <= 16 * 1024);
@@ -73,27 +81,27 @@ impl Replica {
                 }
                 None => {
                     let there = self.tables.remove(&change.key).is_some();
-                    assert!(there || self.union, "only rows that are there are removed");
+                    assert!(there || self.has_merged_changes, "only rows that are there are removed");
                 }
             }
         }
-        self.unwritten = Arc::default();
+        self.unwritten_changes = Arc::default();
         self.shard.thaw();
     }
 
     /// Simulates a crash. Recovery completes a checkpoint whose record was synced.
-    pub fn crash(&mut self, model: &Naive, rng: &mut Rng) {
+    pub fn crash(&mut self, model: &NaiveShard, rng: &mut Rng) {
         self.write();
         self.reload();
         self.check_all(model, rng);
-        self.check_due(model);
-        // Reload to restore the deadlines that `check_due` drained.
+        self.drain_and_check_deadlines(model);
+        // Reload to restore the deadlines that `drain_and_check_deadlines` drained.
         self.reload();
     }
 
     fn reload(&mut self) {
-        self.shard = Shard::load(ID, &self.tables).unwrap();
-        self.freezing = None;
+        self.shard = Shard::load(SHARD_ID, &self.tables).unwrap();
+        self.freezing_index = None;
         for (index, batch) in &self.journal {
             assert!(*index > self.shard.applied());
             let _ = apply(&mut self.shard, *index, batch);

@@ -25,13 +25,13 @@ pub struct NaiveSession {
     pub expires: Option<Wall>,
     pub will: Option<Will>,
     pub will_due: Option<Wall>,
-    pub sent: u64,
+    pub first_unsent: u64,
     pub is_sent_exact: bool,
     pub limits: QueueLimits,
     /// The subscribed filters. The value is `Some` while retained messages are being replayed, and holds the replay's
     /// cursor.
     pub subscriptions: BTreeMap<Arc<str>, Option<Option<Arc<str>>>>,
-    pub next: u64,
+    pub next_sequence: u64,
     pub queue: BTreeMap<u64, NaiveEntry>,
     /// The connection's send window, in messages.
     pub window: usize,
@@ -46,7 +46,7 @@ pub struct NaiveSession {
 
 /// The exact size of an entry in bytes. The shard rounds sizes from 2048 bytes on, so the two agree only for small
 /// messages.
-pub fn weight(entry: &NaiveEntry) -> u64 {
+pub fn entry_size_bytes(entry: &NaiveEntry) -> u64 {
     let message = &entry.message;
     (64 + message.topic().len() + message.properties().len() + message.payload().len() + 4 * entry.identifiers.len())
         as u64
@@ -63,11 +63,11 @@ impl NaiveSession {
             expires: None,
             will: None,
             will_due: None,
-            sent: 0,
+            first_unsent: 0,
             is_sent_exact: false,
             limits,
             subscriptions: BTreeMap::new(),
-            next: 1,
+            next_sequence: 1,
             queue: BTreeMap::new(),
             window: 0,
             in_flight: BTreeSet::new(),
@@ -78,24 +78,24 @@ impl NaiveSession {
         }
     }
 
-    pub fn waiting(&self) -> Vec<u64> {
+    pub fn waiting_sequences(&self) -> Vec<u64> {
         let is_held = |at: &u64| self.group.as_ref().is_some_and(|held| held.contains_key(at));
         self.queue.keys().copied().filter(|at| !self.in_flight.contains(at) && !is_held(at)).collect()
     }
 
     /// Forgets the packet identifiers of entries that are complete.
     pub fn prune_packet_ids(&mut self) {
-        let Self { queue, received, next, .. } = self;
-        self.packet_ids.retain(|at, _| at >= next || queue.contains_key(at) || received.contains(at));
+        let Self { queue, received, next_sequence, .. } = self;
+        self.packet_ids.retain(|at, _| at >= next_sequence || queue.contains_key(at) || received.contains(at));
     }
 
-    pub fn has_window(&self) -> bool {
-        self.in_flight.len() + self.received.len() < self.window && self.waiting().is_empty()
+    pub fn can_send_immediately(&self) -> bool {
+        self.in_flight.len() + self.received.len() < self.window && self.waiting_sequences().is_empty()
     }
 
     pub fn fill_window(&mut self) {
         self.in_flight.retain(|at| self.queue.contains_key(at));
         let room = self.window.saturating_sub(self.in_flight.len() + self.received.len());
-        self.in_flight.extend(self.waiting().into_iter().take(room));
+        self.in_flight.extend(self.waiting_sequences().into_iter().take(room));
     }
 }

@@ -1,12 +1,12 @@
 //! Shards that are restored from a backup, or loaded in part.
 
-use crate::fixture::{Attach, Fixture, retain};
+use crate::fixture::{Attach, Fixture, retain_op};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_shard::internal::Op;
 use nightjar_shard::{STANDALONE, Shard};
 
 /// Simulates restoring a backup that was taken at the time `copied`, on a node that starts at the time `now`.
-fn resume(fixture: &mut Fixture, copied: u64, now: u64) {
+fn simulate_restore(fixture: &mut Fixture, copied: u64, now: u64) {
     fixture.reload();
     fixture.shard.resume_copy(Wall(copied), Wall(now));
     fixture.index += 1;
@@ -21,7 +21,7 @@ fn a_restore_marks_queued_messages_as_sent_and_skips_packet_ids() {
         (0..5).for_each(|_| drop(fixture.enqueue(session, b"x")));
         fixture.apply(Op::RemoveEntries { session, sequences: (1..=5 - queued).collect() });
         fixture.detach(session, 1, 10_000);
-        resume(&mut fixture, 20_000, 1_000_000);
+        simulate_restore(&mut fixture, 20_000, 1_000_000);
         let head = fixture.shard.session(session).unwrap();
         assert_eq!((head.first_unsent(), head.next_sequence(), head.queued()), (6, 6 + 32_768, queued));
         assert_eq!(head.expires(), Some(Wall(70_000 + 980_000)), "the time in between does not count");
@@ -37,7 +37,7 @@ fn a_restore_preserves_retained_messages_without_loading_them() {
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach::default());
     fixture.enqueue(session, b"x");
-    (0..300).for_each(|n| drop(fixture.apply(retain(&format!("t/{n}"), &[7; 100], None))));
+    (0..300).for_each(|n| drop(fixture.apply(retain_op(&format!("t/{n}"), &[7; 100], None))));
     fixture.checkpoint();
     let expected = (300, fixture.shard.retained_bytes());
     let (shard, retained) = Shard::load_without_retained(ShardId(0), &fixture.tables).unwrap();
@@ -47,7 +47,7 @@ fn a_restore_preserves_retained_messages_without_loading_them() {
     fixture.index += 1;
     fixture.reload();
     assert_eq!((fixture.shard.retained_count(), fixture.shard.queued_messages()), (300, 1));
-    fixture.apply(retain("t/new", b"x", None));
+    fixture.apply(retain_op("t/new", b"x", None));
     fixture.reload();
     assert_eq!(fixture.shard.retained_count(), 301);
 }
@@ -57,7 +57,7 @@ fn a_restored_long_queue_gets_no_sequence_gap() {
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach::default());
     (0..5_000).for_each(|_| drop(fixture.enqueue(session, b"x")));
-    resume(&mut fixture, 0, 0);
+    simulate_restore(&mut fixture, 0, 0);
     let head = fixture.shard.session(session).unwrap();
     assert_eq!((head.first_unsent(), head.next_sequence()), (5_001, 5_001));
 }
@@ -71,7 +71,7 @@ fn a_restore_records_that_nothing_was_in_flight() {
     fixture.detach(session, 1, 10_000);
     (0..5).for_each(|_| drop(fixture.enqueue(session, b"x")));
     assert_eq!(fixture.shard.session(session).unwrap().in_flight_end(), 0);
-    resume(&mut fixture, 0, 0);
+    simulate_restore(&mut fixture, 0, 0);
     fixture.reload();
     let head = fixture.shard.session(session).unwrap();
     assert_eq!((head.in_flight_end(), head.waiting().0, head.first_unsent()), (1, 5, 6));
@@ -85,7 +85,7 @@ fn a_restore_forgets_all_incarnations() {
     fixture.index += 1;
     let _ = fixture.shard.apply_ops(fixture.index, 9, 1, [], &mut effects);
     assert_eq!(fixture.shard.proposed(9), 1);
-    resume(&mut fixture, 0, 0);
+    simulate_restore(&mut fixture, 0, 0);
     let head = fixture.shard.session(session).unwrap();
     assert_eq!((head.attached(), head.incarnation()), (true, STANDALONE));
     assert_eq!((fixture.shard.proposed(9), fixture.shard.proposer_count()), (0, 0));

@@ -1,85 +1,90 @@
 //! Dead letters, and the arrival times and counters of queued messages.
 
-use crate::fixture::{Attach, Fixture, enqueue_to, subscribe, write};
+use crate::fixture::{Attach, Fixture, enqueue_op, subscribe_op, write_changes};
 use nightjar_base::{SessionId, ShardId, Wall, fnv1a};
 use nightjar_shard::internal::{Op, Reason, StoredEntry};
 use nightjar_shard::{QueueKey, Session, Shard};
 
-fn with_ledger() -> (Fixture, SessionId) {
+fn fixture_with_dead_letters_enabled() -> (Fixture, SessionId) {
     let mut fixture = Fixture::new();
     fixture.apply(Op::EnableLedger);
     let (session, _) = fixture.attach(Attach::default());
     (fixture, session)
 }
 
-fn read(fixture: &Fixture, queue: SessionId) -> Vec<StoredEntry> {
+fn read_stored_entries(fixture: &Fixture, queue: SessionId) -> Vec<StoredEntry> {
     let mut entries = Vec::new();
     fixture.shard.read_stored(&fixture.tables, queue, 0, usize::MAX, usize::MAX, &mut entries).unwrap();
     entries
 }
 
-fn enqueue_at(session: SessionId, payload: &[u8], time: u64) -> Op {
-    let mut op = enqueue_to(&[session], payload);
+fn enqueue_op_at(session: SessionId, payload: &[u8], time: u64) -> Op {
+    let mut op = enqueue_op(&[session], payload);
     if let Op::Enqueue { now, .. } = &mut op {
         *now = Wall(time);
     }
     op
 }
 
-fn retire(session: SessionId) -> Op {
+fn dead_letter_session_op(session: SessionId) -> Op {
     Op::Retire { session, epoch: None, reason: Reason::SessionDeleted, now: Wall(1) }
 }
 
-fn describe(fixture: &Fixture) -> impl PartialEq + std::fmt::Debug + use<> {
+fn queue_state_snapshot(fixture: &Fixture) -> impl PartialEq + std::fmt::Debug + use<> {
     let queues = fixture.shard.sessions().chain(fixture.shard.dead_letter_queues(SessionId(0)));
     let queues: Vec<_> = queues
-        .map(|queue| (queue.id(), queue.dead_letter_info(), queue.account(), read(fixture, queue.id())))
+        .map(|queue| (queue.id(), queue.dead_letter_info(), queue.account(), read_stored_entries(fixture, queue.id())))
         .collect();
     (queues, fixture.shard.dead_letter_totals(), fixture.shard.undelivered(), fixture.shard.queued_bytes())
 }
 
 #[test]
 fn a_whole_queue_becomes_dead_letters_without_a_copy() {
-    let (mut fixture, session) = with_ledger();
+    let (mut fixture, session) = fixture_with_dead_letters_enabled();
     for _ in 0..1_000 {
         fixture.enqueue(session, &[0; 500]);
     }
     fixture.checkpoint();
-    fixture.apply(retire(session));
+    fixture.apply(dead_letter_session_op(session));
     fixture.enqueue(session, b"late");
     assert_eq!(fixture.checkpoint(), 3, "the meta row, the session row and the queue row");
     fixture.reload();
     assert_eq!(
-        (read(&fixture, session).len(), fixture.shard.queued_messages(), fixture.shard.session_count()),
+        (read_stored_entries(&fixture, session).len(), fixture.shard.queued_messages(), fixture.shard.session_count()),
         (1_000, 0, 0)
     );
 }
 
 #[test]
 fn arrival_times_are_distinct_and_follow_a_corrected_clock() {
-    let (mut fixture, session) = with_ledger();
+    let (mut fixture, session) = fixture_with_dead_letters_enabled();
     for time in [9_000, 9_000, 8_999, 9_001, 1_000] {
-        fixture.apply(enqueue_at(session, b"", time));
+        fixture.apply(enqueue_op_at(session, b"", time));
         fixture.reload();
     }
-    let times: Vec<u64> = read(&fixture, session).iter().map(|entry| entry.arrived.unwrap().0.get()).collect();
+    let times: Vec<u64> =
+        read_stored_entries(&fixture, session).iter().map(|entry| entry.arrived.unwrap().0.get()).collect();
     assert_eq!(times, [9_000_000, 9_000_001, 9_000_002, 9_001_000, 1_000_000]);
 }
 
 #[test]
 fn the_state_does_not_depend_on_when_checkpoints_run() {
     for seed in 0..40_u64 {
-        let (mut plain, mut session) = with_ledger();
-        let (mut frozen, _) = with_ledger();
+        let (mut plain, mut session) = fixture_with_dead_letters_enabled();
+        let (mut frozen, _) = fixture_with_dead_letters_enabled();
         let mut at_freeze = None;
         for step in 0..150 {
             let random = fnv1a(format!("{seed} {step} step").as_bytes()) >> 16;
             let dead = plain.shard.dead_letter_queues(SessionId(0)).next().map_or(SessionId(0), Session::id);
             let some = |queue| {
-                read(&plain, queue).into_iter().step_by(2).map(|entry| entry.leaving(queue, "why")).collect::<Vec<_>>()
+                read_stored_entries(&plain, queue)
+                    .into_iter()
+                    .step_by(2)
+                    .map(|entry| entry.leaving(queue, "why"))
+                    .collect::<Vec<_>>()
             };
             let op = match random % 12 {
-                0 => retire(session),
+                0 => dead_letter_session_op(session),
                 1 | 2 => {
                     Op::SetAside { queue: session, reason: Reason::Denied, entries: some(session), now: Wall(step) }
                 }
@@ -89,8 +94,8 @@ fn the_state_does_not_depend_on_when_checkpoints_run() {
                     sequences: some(dead).iter().map(|entry| entry.sequence).collect(),
                     reason: Some(Reason::Erased),
                 },
-                6 => subscribe(session, "t", false),
-                _ => enqueue_at(session, &vec![1; random as usize % 6_000], step),
+                6 => subscribe_op(session, "t", false),
+                _ => enqueue_op_at(session, &vec![1; random as usize % 6_000], step),
             };
             for fixture in [&mut plain, &mut frozen] {
                 fixture.apply(op.clone());
@@ -100,17 +105,17 @@ fn the_state_does_not_depend_on_when_checkpoints_run() {
             }
             let expected = at_freeze.get_or_insert_with(|| {
                 frozen.shard.begin_freeze();
-                describe(&plain)
+                queue_state_snapshot(&plain)
             });
             if let Some(rows) = frozen.shard.continue_freeze(&frozen.tables, 4).unwrap() {
-                write(&mut frozen.tables, &rows.to_changes());
+                write_changes(&mut frozen.tables, &rows.to_changes());
                 frozen.shard.thaw();
                 let running = std::mem::replace(&mut frozen.shard, Shard::load(ShardId(0), &frozen.tables).unwrap());
-                assert!(describe(&frozen) == *expected, "seed {seed}, step {step}: the checkpoint differs");
+                assert!(queue_state_snapshot(&frozen) == *expected, "seed {seed}, step {step}: the checkpoint differs");
                 frozen.shard = running;
                 at_freeze = None;
             }
-            assert!(describe(&frozen) == describe(&plain), "seed {seed}, step {step}");
+            assert!(queue_state_snapshot(&frozen) == queue_state_snapshot(&plain), "seed {seed}, step {step}");
         }
     }
 }

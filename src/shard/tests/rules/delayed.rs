@@ -1,6 +1,6 @@
 //! Delayed messages.
 
-use crate::fixture::{Fixture, write};
+use crate::fixture::{Fixture, write_changes};
 use bincode::Options;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
@@ -8,16 +8,16 @@ use nightjar_shard::internal::Op;
 use nightjar_shard::{DelayedId, DelayedMessage, PublicationId, Shard};
 use std::sync::Arc;
 
-fn delay(due: u64, payload: &str, publication: Option<(PublicationId, u64)>) -> Op {
+fn delay_op(due: u64, payload: &str, publication: Option<(PublicationId, u64)>) -> Op {
     let message = Arc::new(Message::new("t", &[], payload.as_bytes()));
     Op::Delay { delayed: Arc::new(DelayedMessage::new(message, Wall(due), Some("c".into()))), publication }
 }
 
-fn remove(due: u64, number: u64) -> Op {
+fn remove_delayed_op(due: u64, number: u64) -> Op {
     Op::RemoveDelayed { ids: vec![DelayedId::new(Wall(due), number)] }
 }
 
-fn payloads(fixture: &Fixture) -> String {
+fn delayed_payloads(fixture: &Fixture) -> String {
     let read = fixture.shard.read_delayed(&fixture.tables, fixture.shard.delayed_ids(None)).unwrap();
     read.iter().map(|(_, delayed)| String::from_utf8_lossy(delayed.message.payload())).collect()
 }
@@ -27,13 +27,13 @@ fn messages_keep_their_order_and_numbers_through_a_reload() {
     let mut fixture = Fixture::new();
     [(9, "c"), (5, "a"), (1, "-")]
         .into_iter()
-        .for_each(|(due, payload)| drop(fixture.apply(delay(due, payload, None))));
-    fixture.apply(remove(1, 3));
+        .for_each(|(due, payload)| drop(fixture.apply(delay_op(due, payload, None))));
+    fixture.apply(remove_delayed_op(1, 3));
     fixture.reload();
-    fixture.apply(delay(5, "b", None));
-    assert_eq!(payloads(&fixture), "abc");
+    fixture.apply(delay_op(5, "b", None));
+    assert_eq!(delayed_payloads(&fixture), "abc");
     assert!(fixture.shard.has_delayed(DelayedId::new(Wall(5), 4)), "a number is never used again");
-    [(9, 1), (5, 2), (5, 4)].into_iter().for_each(|(due, number)| drop(fixture.apply(remove(due, number))));
+    [(9, 1), (5, 2), (5, 4)].into_iter().for_each(|(due, number)| drop(fixture.apply(remove_delayed_op(due, number))));
     fixture.reload();
     assert_eq!((fixture.shard.delayed_count(), fixture.tables.len()), (0, 1));
 }
@@ -41,37 +41,37 @@ fn messages_keep_their_order_and_numbers_through_a_reload() {
 #[test]
 fn a_freeze_includes_delayed_messages_removed_while_it_runs() {
     let mut fixture = Fixture::new();
-    ["a", "b"].into_iter().for_each(|payload| drop(fixture.apply(delay(1, payload, None))));
+    ["a", "b"].into_iter().for_each(|payload| drop(fixture.apply(delay_op(1, payload, None))));
     fixture.shard.begin_freeze();
-    fixture.apply(remove(1, 1));
-    fixture.apply(delay(1, "c", None));
-    assert_eq!(payloads(&fixture), "bc");
+    fixture.apply(remove_delayed_op(1, 1));
+    fixture.apply(delay_op(1, "c", None));
+    assert_eq!(delayed_payloads(&fixture), "bc");
     let rows = fixture.shard.continue_freeze(&fixture.tables, usize::MAX).unwrap().unwrap();
-    write(&mut fixture.tables, &rows.to_changes());
+    write_changes(&mut fixture.tables, &rows.to_changes());
     fixture.shard.thaw();
     let frozen =
         Fixture { shard: Shard::load(ShardId(0), &fixture.tables).unwrap(), tables: fixture.tables.clone(), index: 0 };
-    assert_eq!(payloads(&frozen), "ab");
+    assert_eq!(delayed_payloads(&frozen), "ab");
     fixture.reload();
-    assert_eq!(payloads(&fixture), "bc");
+    assert_eq!(delayed_payloads(&fixture), "bc");
 }
 
 #[test]
 fn a_repeated_publication_is_stored_once() {
     let (mut fixture, id) = (Fixture::new(), PublicationId { session: (ShardId(0), SessionId(1)), number: 7 });
     for (digest, payload) in [(1, "a"), (1, "a"), (2, "b")] {
-        fixture.apply(delay(1, payload, Some((id, digest))));
+        fixture.apply(delay_op(1, payload, Some((id, digest))));
     }
-    assert_eq!(payloads(&fixture), "ab");
+    assert_eq!(delayed_payloads(&fixture), "ab");
 }
 
 #[test]
 fn a_publisher_is_remembered_while_its_messages_may_be_repeated() {
     let (mut fixture, publisher) = (Fixture::new(), DelayedId::new(Wall(5_999), 1).publisher());
-    fixture.apply(delay(5_999, "a", None));
-    fixture.apply(delay(6_000, "b", None));
+    fixture.apply(delay_op(5_999, "a", None));
+    fixture.apply(delay_op(6_000, "b", None));
     assert!(fixture.shard.may_repeat_delayed(publisher, Wall(9_000)));
-    fixture.apply(remove(5_999, 1));
+    fixture.apply(remove_delayed_op(5_999, 1));
     assert_eq!([5_000, 9_000].map(|since| fixture.shard.may_repeat_delayed(publisher, Wall(since))), [true, false]);
     assert!(!fixture.shard.may_repeat_delayed(SessionId(6), Wall(0)));
 }
@@ -80,9 +80,10 @@ fn a_publisher_is_remembered_while_its_messages_may_be_repeated() {
 fn the_bytes_of_operations_and_rows_never_change() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let options = bincode::DefaultOptions::new().with_fixint_encoding();
-    let mut lines: Vec<_> = [delay(9, "x", None), remove(9, 1)].map(|op| hex(&options.serialize(&op).unwrap())).into();
+    let mut lines: Vec<_> =
+        [delay_op(9, "x", None), remove_delayed_op(9, 1)].map(|op| hex(&options.serialize(&op).unwrap())).into();
     let mut fixture = Fixture::new();
-    fixture.apply(delay(9, "x", None));
+    fixture.apply(delay_op(9, "x", None));
     fixture.checkpoint();
     lines.extend(fixture.tables.iter().map(|(key, value)| format!("{} {}", hex(key), hex(value))));
     assert_eq!(lines.join("\n"), include_str!("v4-delayed.txt").trim_end());

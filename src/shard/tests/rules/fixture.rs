@@ -17,7 +17,7 @@ pub struct Fixture {
 }
 
 /// Applies `changes` to `tables`, as a checkpoint does.
-pub fn write(tables: &mut Rows, changes: &[Change]) {
+pub fn write_changes(tables: &mut Rows, changes: &[Change]) {
     for change in changes {
         match &change.value {
             Some(value) => tables.insert(change.key.clone(), value.clone()),
@@ -40,7 +40,7 @@ impl Fixture {
 
     pub fn checkpoint(&mut self) -> usize {
         let changes = self.shard.freeze(&self.tables).unwrap();
-        write(&mut self.tables, &changes);
+        write_changes(&mut self.tables, &changes);
         self.shard.thaw();
         changes.len()
     }
@@ -76,7 +76,7 @@ impl Fixture {
     }
 
     pub fn enqueue(&mut self, session: SessionId, payload: &[u8]) -> Vec<Effect> {
-        self.apply(enqueue_to(&[session], payload))
+        self.apply(enqueue_op(&[session], payload))
     }
 
     pub fn entries(&self, session: SessionId, from: u64) -> Vec<Entry> {
@@ -123,24 +123,24 @@ impl Default for Attach {
     }
 }
 
-pub fn will(delay: u32) -> Option<Will> {
+pub fn will_with_delay(delay: u32) -> Option<Will> {
     Some(Will { message: Arc::new(Message::new("will", &[], b"gone")), delay })
 }
 
-pub fn enqueue_to(sessions: &[SessionId], payload: &[u8]) -> Op {
+pub fn enqueue_op(sessions: &[SessionId], payload: &[u8]) -> Op {
     let qos = QoS::AtLeastOnce;
     let target = |&session| Target { session, qos, retain: false, identifiers: Vec::new(), share: None };
     let targets = sessions.iter().map(target).collect();
     Op::Enqueue { message: Arc::new(Message::new("a/b", &[], payload)), targets, now: Wall(0) }
 }
 
-pub fn retain(topic: &str, payload: &[u8], expires: Option<u64>) -> Op {
+pub fn retain_op(topic: &str, payload: &[u8], expires: Option<u64>) -> Op {
     let mut message = Message::new(topic, &[], payload);
     message.expires = expires.map(Wall);
     Op::Retain { message: Arc::new(message), now: Wall(0) }
 }
 
-pub fn subscribe(session: SessionId, filter: &str, replay: bool) -> Op {
+pub fn subscribe_op(session: SessionId, filter: &str, replay: bool) -> Op {
     let options = SubscriptionOptions::default();
     Op::Subscribe {
         session,

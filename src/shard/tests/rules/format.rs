@@ -1,20 +1,20 @@
 //! The stored formats of operations and rows, which must never change.
 
-use crate::fixture::{Attach, Fixture, Rows, enqueue_to, retain, subscribe, will};
+use crate::fixture::{Attach, Fixture, Rows, enqueue_op, retain_op, subscribe_op, will_with_delay};
 use bincode::Options;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_shard::internal::Op;
 use nightjar_shard::{NEVER, Overflow, QueueLimits, Shard};
 
 /// Operations that create each kind of row in format version 1, except the row of a large shared message.
-fn ops() -> Vec<Op> {
+fn sample_ops() -> Vec<Op> {
     let attach = |client: &str, epoch, expiry| Op::Attach {
         client_id: client.into(),
         user: Some("user".into()),
         clean_start: false,
         expiry,
         epoch,
-        will: will(7),
+        will: will_with_delay(7),
         limits: QueueLimits { messages: 3, bytes: 4_000, policy: Overflow::DropOldest },
         now: Wall(1),
     };
@@ -22,57 +22,57 @@ fn ops() -> Vec<Op> {
     vec![
         attach("one", 5, NEVER),
         attach("other", 6, 60),
-        subscribe(one, "a/+", true),
-        enqueue_to(&[one, other], b"first"),
-        enqueue_to(&[one], b"second"),
+        subscribe_op(one, "a/+", true),
+        enqueue_op(&[one, other], b"first"),
+        enqueue_op(&[one], b"second"),
         Op::PubrecReceived { session: one, sequences: vec![1] },
         Op::InboundReceived { session: other, packet_id: 9 },
-        retain("kept", b"value", Some(99)),
+        retain_op("kept", b"value", Some(99)),
         Op::Detach { session: other, epoch: 6, expiry: None, discard_will: false, first_unsent: 2, now: Wall(3) },
         Op::Expire { session: other, now: Wall(4) },
     ]
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn unhex(text: &str) -> Vec<u8> {
+fn from_hex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
 }
 
-/// The rows that [`ops`] creates, each as `key value` in hex.
-fn rows() -> Vec<String> {
+/// The rows that [`sample_ops`] creates, each as `key value` in hex.
+fn sample_rows_as_hex() -> Vec<String> {
     let (mut shard, mut effects) = (Shard::new(ShardId(2)), Vec::new());
-    for (index, op) in (1..).zip(ops()) {
+    for (index, op) in (1..).zip(sample_ops()) {
         shard.apply_op(index, op, &mut effects);
     }
     let changes = shard.freeze(&Rows::new()).unwrap();
-    changes.iter().map(|change| format!("{} {}", hex(&change.key), hex(change.value.as_ref().unwrap()))).collect()
+    changes.iter().map(|change| format!("{} {}", to_hex(&change.key), to_hex(change.value.as_ref().unwrap()))).collect()
 }
 
-const ROWS: &str = include_str!("v1-rows.txt");
-const OPS: &str = include_str!("v1-ops.txt");
+const V1_ROWS_HEX: &str = include_str!("v1-rows.txt");
+const V1_OPS_HEX: &str = include_str!("v1-ops.txt");
 
 #[test]
 fn op_encoding_is_stable() {
     let options = || bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes();
-    let bytes: Vec<String> = ops().iter().map(|op| hex(&options().serialize(op).unwrap())).collect();
-    assert_eq!(bytes, OPS.lines().collect::<Vec<_>>());
-    for (bytes, op) in OPS.lines().zip(ops()) {
-        assert_eq!(options().deserialize::<Op>(&unhex(bytes)).unwrap(), op);
+    let bytes: Vec<String> = sample_ops().iter().map(|op| to_hex(&options().serialize(op).unwrap())).collect();
+    assert_eq!(bytes, V1_OPS_HEX.lines().collect::<Vec<_>>());
+    for (bytes, op) in V1_OPS_HEX.lines().zip(sample_ops()) {
+        assert_eq!(options().deserialize::<Op>(&from_hex(bytes)).unwrap(), op);
     }
 }
 
 #[test]
 fn row_encoding_is_stable() {
-    assert_eq!(rows(), ROWS.lines().collect::<Vec<_>>());
+    assert_eq!(sample_rows_as_hex(), V1_ROWS_HEX.lines().collect::<Vec<_>>());
 }
 
 #[test]
 fn rows_of_an_older_release_are_readable() {
-    let rows = ROWS.lines().map(|row| row.split_once(' ').unwrap());
-    let tables: Rows = rows.map(|(key, value)| (unhex(key), unhex(value))).collect();
+    let rows = V1_ROWS_HEX.lines().map(|row| row.split_once(' ').unwrap());
+    let tables: Rows = rows.map(|(key, value)| (from_hex(key), from_hex(value))).collect();
     let shard = Shard::load(ShardId(2), &tables).unwrap();
     let one = shard.session(shard.session_id_by_client("one").unwrap()).unwrap();
     assert_eq!((one.epoch(), one.attached(), one.queued()), (5, true, 1));
@@ -98,11 +98,11 @@ fn protocol_3_op_and_row_encoding_is_stable() {
         "1d0000000100000000000000010000000000000001000000000000000700".to_owned(),
     ];
     for (op, bytes) in ops.into_iter().zip(bytes) {
-        assert_eq!(hex(&options().serialize(&op).unwrap()), bytes);
+        assert_eq!(to_hex(&options().serialize(&op).unwrap()), bytes);
         fixture.apply(op);
     }
     fixture.checkpoint();
-    let row = fixture.tables.iter().find(|(key, _)| key[2] == 2).map(|(_, value)| hex(value)).unwrap();
+    let row = fixture.tables.iter().find(|(key, _)| key[2] == 2).map(|(_, value)| to_hex(value)).unwrap();
     let queue = "0100000000000000 0100000000000000 0000000000000000 0000000000000000 0100000000000000 0900";
     let flight = "0000000000000000 0000 0000000000000000";
     let identifiers = "0100000000000000 0500000000000000 0100000000000000 0100000000000000 0700";
@@ -117,10 +117,10 @@ fn protocol_3_op_and_row_encoding_is_stable() {
 #[test]
 #[allow(deprecated)]
 fn released_and_internal_ops_have_the_same_encoding() {
-    const RELEASED_VARIANTS: u32 = 34;
+    const RELEASED_VARIANT_COUNT: u32 = 34;
     let options = || bincode::DefaultOptions::new().with_fixint_encoding().allow_trailing_bytes();
     let zeroed = |variant: u32| [&variant.to_le_bytes()[..], &[0; 256]].concat();
-    for bytes in (0..RELEASED_VARIANTS).map(zeroed).chain(OPS.lines().map(unhex)) {
+    for bytes in (0..RELEASED_VARIANT_COUNT).map(zeroed).chain(V1_OPS_HEX.lines().map(from_hex)) {
         let released: nightjar_shard::Op = options().deserialize(&bytes).unwrap();
         let internal: Op = options().deserialize(&bytes).unwrap();
         assert_eq!(format!("{released:?}"), format!("{internal:?}"));
@@ -128,5 +128,5 @@ fn released_and_internal_ops_have_the_same_encoding() {
         assert_eq!(released.clone().into_internal(), internal);
         assert_eq!(nightjar_shard::Op::from_internal(internal), Some(released));
     }
-    assert!(options().deserialize::<nightjar_shard::Op>(&zeroed(RELEASED_VARIANTS)).is_err());
+    assert!(options().deserialize::<nightjar_shard::Op>(&zeroed(RELEASED_VARIANT_COUNT)).is_err());
 }

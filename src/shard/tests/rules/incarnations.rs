@@ -1,6 +1,6 @@
 //! Incarnations, which identify the cluster process that has a session's connection.
 
-use crate::fixture::{Attach, Fixture, subscribe, will};
+use crate::fixture::{Attach, Fixture, subscribe_op, will_with_delay};
 use nightjar_base::{SessionId, Wall};
 use nightjar_shard::internal::{Effect, Op};
 use nightjar_shard::{Due, FIRST_UNSENT_IS_EXACT, STANDALONE, Will};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 const NODE_A: u64 = 0xaaaa;
 const NODE_B: u64 = 0xbbbb;
 
-fn not_attached(incarnation: u64, epoch: u64) -> [Effect; 1] {
+fn not_attached_effects(incarnation: u64, epoch: u64) -> [Effect; 1] {
     [Effect::NotAttached { incarnation, epoch }]
 }
 
@@ -42,7 +42,7 @@ fn attach_is_ignored_while_another_incarnation_has_the_session() {
     for clean_start in [false, true] {
         let effects =
             fixture.attach_effects(Attach { incarnation: NODE_B, epoch: 5, clean_start, ..Attach::default() });
-        assert_eq!(effects, not_attached(NODE_B, 5));
+        assert_eq!(effects, not_attached_effects(NODE_B, 5));
     }
     assert_eq!(fixture.shard.session(session).unwrap().epoch(), 4);
     // An incarnation may take over its own connection.
@@ -107,7 +107,7 @@ fn the_sent_position_is_exact_until_a_connection_is_lost() {
 fn all_sessions_of_a_fenced_incarnation_lose_their_connections() {
     let mut fixture = Fixture::new();
     let at = |incarnation, client, expiry, will| Attach { incarnation, client, expiry, will, ..Attach::default() };
-    let (with_will, _) = fixture.attach(at(NODE_A, "willing", 100, will(10)));
+    let (with_will, _) = fixture.attach(at(NODE_A, "willing", 100, will_with_delay(10)));
     let (elsewhere, _) = fixture.attach(at(NODE_B, "elsewhere", 100, None));
     let (ending, _) = fixture.attach(at(NODE_A, "ending", 0, None));
     let (absent, _) = fixture.attach(at(NODE_A, "absent", 100, None));
@@ -138,7 +138,7 @@ fn standalone_sessions_must_be_detached_before_a_cluster_attach() {
     // When the node joins a cluster, the sessions of the `STANDALONE` incarnation must be detached first, like those of
     // any other.
     let effects = fixture.attach_effects(Attach { incarnation: NODE_A, epoch: 4, ..Attach::default() });
-    assert_eq!(effects, not_attached(NODE_A, 4));
+    assert_eq!(effects, not_attached_effects(NODE_A, 4));
     assert!(fixture.apply(Op::DetachIncarnation { incarnation: STANDALONE, now: Wall(0) }).is_empty(), "no effects");
     assert_eq!(fixture.shard.attached_count(), 0);
     assert_eq!(fixture.attach(Attach { incarnation: NODE_A, epoch: 4, ..Attach::default() }), (session, true));
@@ -149,15 +149,15 @@ fn only_a_replicated_shard_emits_subscription_effects() {
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach { incarnation: NODE_A, ..Attach::default() });
     let unsubscribe = || Op::Unsubscribe { session, filters: vec!["never".into(), "a".into()] };
-    assert!(fixture.apply(subscribe(session, "a", true)).is_empty());
+    assert!(fixture.apply(subscribe_op(session, "a", true)).is_empty());
     assert!(fixture.apply(unsubscribe()).is_empty());
     fixture.shard.set_replicated(true);
     let filter: Arc<str> = "a".into();
     let subscribed =
         Effect::Subscribed { session, filter: filter.clone(), options: nightjar_mqtt::SubscriptionOptions::default() };
-    assert_eq!(fixture.apply(subscribe(session, "a", true)), [subscribed]);
+    assert_eq!(fixture.apply(subscribe_op(session, "a", true)), [subscribed]);
     assert_eq!(fixture.apply(unsubscribe()), [Effect::Unsubscribed { session, filter }]);
-    assert!(fixture.apply(subscribe(SessionId(99), "a", false)).is_empty());
+    assert!(fixture.apply(subscribe_op(SessionId(99), "a", false)).is_empty());
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn reload_replaces_the_state_in_place() {
         (None, Some(session))
     );
     assert_eq!((fixture.shard.applied(), fixture.sequences(session)), (2, vec![1]));
-    assert_eq!(fixture.apply(subscribe(session, "a", false)).len(), 1, "still a replica");
+    assert_eq!(fixture.apply(subscribe_op(session, "a", false)).len(), 1, "still a replica");
     fixture.tables.insert(vec![0, 0, 99], vec![]);
     assert!(fixture.shard.reload(&fixture.tables).is_err());
     assert_eq!(fixture.sequences(session), [1], "nothing has changed");
@@ -189,7 +189,7 @@ fn op_and_effect_sizes_do_not_grow() {
 
 #[test]
 fn a_due_will_blocks_a_cluster_attach() {
-    let (owed, later) = (will(0), will(60));
+    let (owed, later) = (will_with_delay(0), will_with_delay(60));
     let attach = |epoch, will: &Option<Will>, now| Attach {
         incarnation: 7,
         epoch,
@@ -200,10 +200,14 @@ fn a_due_will_blocks_a_cluster_attach() {
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(attach(1, &owed, 0));
     let elsewhere = || Attach { incarnation: 8, ..attach(2, &later, 10) };
-    assert_eq!(fixture.attach_effects(elsewhere()), not_attached(8, 2), "the session is still attached elsewhere");
+    assert_eq!(
+        fixture.attach_effects(elsewhere()),
+        not_attached_effects(8, 2),
+        "the session is still attached elsewhere"
+    );
     fixture.detach(session, 1, 20);
     // The clock of the other node may be behind.
-    assert_eq!(fixture.attach_effects(elsewhere()), not_attached(8, 2));
+    assert_eq!(fixture.attach_effects(elsewhere()), not_attached_effects(8, 2));
     assert_eq!(fixture.shard.session(session).unwrap().epoch(), 1);
     fixture.apply(Op::WillDone { session, epoch: 1 });
     assert_eq!(fixture.attach(elsewhere()), (session, true));
@@ -211,8 +215,11 @@ fn a_due_will_blocks_a_cluster_attach() {
     fixture.detach(session, 2, 1_000);
     assert_eq!(fixture.attach(attach(3, &later, 60_999)), (session, true));
     fixture.detach(session, 3, 70_000);
-    assert_eq!(fixture.attach_effects(Attach { clean_start: true, ..attach(4, &None, 70_001) }), not_attached(7, 4));
-    assert_eq!(fixture.attach_effects(attach(5, &None, 130_000)), not_attached(7, 5));
+    assert_eq!(
+        fixture.attach_effects(Attach { clean_start: true, ..attach(4, &None, 70_001) }),
+        not_attached_effects(7, 4)
+    );
+    assert_eq!(fixture.attach_effects(attach(5, &None, 130_000)), not_attached_effects(7, 5));
     fixture.apply(Op::WillDone { session, epoch: 3 });
     assert_eq!(fixture.attach(attach(6, &None, 130_001)), (session, true));
     // A standalone node publishes the will on detach, so the will does not block the next attach.

@@ -1,6 +1,6 @@
 //! Queues: order, acknowledgement, PUBREC, limits, pages.
 
-use crate::fixture::{Attach, Fixture, enqueue_to};
+use crate::fixture::{Attach, Fixture, enqueue_op};
 use nightjar_base::Wall;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::thread_processor_time;
@@ -129,8 +129,8 @@ fn a_full_queue_drops_the_oldest_or_the_newest() {
     let (oldest, _) = fixture.attach(Attach { client: "oldest", limits, ..Attach::default() });
     limits.policy = Overflow::DropNewest;
     let (newest, _) = fixture.attach(Attach { client: "newest", limits, ..Attach::default() });
-    (0..2).for_each(|_| drop(fixture.apply(enqueue_to(&[oldest, newest], b"x"))));
-    let effects = fixture.apply(enqueue_to(&[oldest, newest], b"x"));
+    (0..2).for_each(|_| drop(fixture.apply(enqueue_op(&[oldest, newest], b"x"))));
+    let effects = fixture.apply(enqueue_op(&[oldest, newest], b"x"));
     let reason = DropReason::Messages;
     assert_eq!(effects[0], Effect::Dropped { session: oldest, sequence: Some(1), reason });
     assert!(matches!(&effects[1], Effect::Queued { entry, .. } if entry.sequence == 3));

@@ -1,6 +1,6 @@
 //! Retained messages.
 
-use crate::fixture::{Fixture, retain};
+use crate::fixture::{Fixture, retain_op};
 use nightjar_shard::Due;
 use nightjar_shard::internal::Op;
 use std::sync::Arc;
@@ -13,20 +13,20 @@ fn present_since_index_survives_replacement_but_not_removal() {
         fixture.shard.retained_page(&fixture.tables, "t/#", None, 10, 10, &mut found).unwrap();
         found[0].present_since_index
     };
-    fixture.apply(retain("t/1", b"one", None));
+    fixture.apply(retain_op("t/1", b"one", None));
     let first = since(&fixture);
-    fixture.apply(retain("t/1", b"two", None));
+    fixture.apply(retain_op("t/1", b"two", None));
     assert_eq!(since(&fixture), first);
-    fixture.apply(retain("t/1", b"", None));
-    fixture.apply(retain("t/1", b"three", None));
+    fixture.apply(retain_op("t/1", b"", None));
+    fixture.apply(retain_op("t/1", b"three", None));
     assert!(since(&fixture) > first);
 }
 
 #[test]
 fn retained_messages_are_replaced_and_removed() {
     let mut fixture = Fixture::new();
-    fixture.apply(retain("a", b"1", None));
-    fixture.apply(retain("a", b"2", None));
+    fixture.apply(retain_op("a", b"1", None));
+    fixture.apply(retain_op("a", b"2", None));
     let payload = |fixture: &Fixture| {
         fixture
             .shard
@@ -39,7 +39,7 @@ fn retained_messages_are_replaced_and_removed() {
     assert_eq!(payload(&fixture), Some((b"2".to_vec(), 2)));
     fixture.apply(Op::RemoveRetained { topic: "a".into(), index: 1 });
     assert!(payload(&fixture).is_some(), "another one is stored by now");
-    fixture.apply(retain("a", b"", None));
+    fixture.apply(retain_op("a", b"", None));
     fixture.reload();
     assert_eq!((payload(&fixture), fixture.shard.retained_bytes()), (None, 0));
 }
@@ -47,8 +47,8 @@ fn retained_messages_are_replaced_and_removed() {
 #[test]
 fn a_retained_message_expires() {
     let mut fixture = Fixture::new();
-    fixture.apply(retain("a", b"1", Some(1_000)));
-    fixture.apply(retain("a", b"2", Some(2_000)));
+    fixture.apply(retain_op("a", b"1", Some(1_000)));
+    fixture.apply(retain_op("a", b"2", Some(2_000)));
     fixture.reload();
     assert!(fixture.due(1_999).is_empty());
     assert_eq!(fixture.due(2_000), [Due::Retained { topic: "a".into(), index: 2 }]);
@@ -60,8 +60,8 @@ fn a_retained_message_expires() {
 fn a_wildcard_read_is_a_sequence_of_bounded_pages() {
     let mut fixture = Fixture::new();
     for at in 0..1_000 {
-        fixture.apply(retain(&format!("t/{at:03}/x"), &vec![1; if at % 100 == 0 { 2_000 } else { 10 }], None));
-        fixture.apply(retain(&format!("u/{at:03}"), b"u", None));
+        fixture.apply(retain_op(&format!("t/{at:03}/x"), &vec![1; if at % 100 == 0 { 2_000 } else { 10 }], None));
+        fixture.apply(retain_op(&format!("u/{at:03}"), b"u", None));
     }
     fixture.reload();
     let (mut after, mut found, mut pages): (Option<Arc<str>>, Vec<_>, _) = (None, Vec::new(), 0);
@@ -88,7 +88,7 @@ fn changing_a_retained_message_preserves_the_others_in_its_row() {
             // Some payloads are empty, most are small, and some need their own row.
             let length = [0, 1, 20, 60, 200, 900, 1_500, 20_000][(rng >> 50) as usize % 8];
             let payload = vec![u8::try_from(round).unwrap(); length];
-            fixture.apply(retain(&topic, &payload, None));
+            fixture.apply(retain_op(&topic, &payload, None));
             if payload.is_empty() {
                 wanted.remove(&topic)
             } else {
@@ -114,7 +114,7 @@ fn changing_a_retained_message_preserves_the_others_in_its_row() {
         assert!(got == wanted, "round {round}: {} topics, wanted {}", got.len(), wanted.len());
     }
     let topics: Vec<String> = wanted.into_keys().collect();
-    topics.iter().for_each(|topic| drop(fixture.apply(retain(topic, b"", None))));
+    topics.iter().for_each(|topic| drop(fixture.apply(retain_op(topic, b"", None))));
     fixture.checkpoint();
     assert_eq!((fixture.shard.retained_count(), fixture.shard.retained_bytes()), (0, 0));
     assert!(fixture.tables.len() <= 1, "{} rows are left", fixture.tables.len());

@@ -1,6 +1,6 @@
 //! Sessions: attach, detach, wills, subscriptions, inbound identifiers.
 
-use crate::fixture::{Attach, Fixture, subscribe, will};
+use crate::fixture::{Attach, Fixture, subscribe_op, will_with_delay};
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::internal::{Effect, Op};
@@ -12,7 +12,7 @@ fn a_resumed_session_keeps_its_subscriptions_and_queue() {
     let mut fixture = Fixture::new();
     let (session, present) = fixture.attach(Attach::default());
     assert!(!present);
-    fixture.apply(subscribe(session, "a/#", false));
+    fixture.apply(subscribe_op(session, "a/#", false));
     fixture.enqueue(session, b"one");
     fixture.detach(session, 1, 10);
     fixture.reload();
@@ -26,7 +26,7 @@ fn a_resumed_session_keeps_its_subscriptions_and_queue() {
 fn a_clean_start_ends_the_old_session_and_makes_a_new_one() {
     let mut fixture = Fixture::new();
     let (old, _) = fixture.attach(Attach::default());
-    fixture.apply(subscribe(old, "a/#", false));
+    fixture.apply(subscribe_op(old, "a/#", false));
     let client_id: Arc<str> = "client".into();
     let effects = fixture.apply(Op::Attach {
         client_id: client_id.clone(),
@@ -66,7 +66,7 @@ fn an_expired_session_is_not_resumed() {
 #[test]
 fn a_session_without_expiry_is_not_resumed() {
     let mut fixture = Fixture::new();
-    let (old, _) = fixture.attach(Attach { expiry: 0, will: will(0), ..Attach::default() });
+    let (old, _) = fixture.attach(Attach { expiry: 0, will: will_with_delay(0), ..Attach::default() });
     let (new, present) = fixture.attach(Attach { epoch: 2, ..Attach::default() });
     assert!(!present && new != old);
 }
@@ -82,7 +82,7 @@ fn a_detach_with_another_epoch_does_nothing() {
 #[test]
 fn a_session_without_expiry_and_will_ends_with_its_connection() {
     let mut fixture = Fixture::new();
-    let (session, _) = fixture.attach(Attach { expiry: 100, will: will(0), ..Attach::default() });
+    let (session, _) = fixture.attach(Attach { expiry: 100, will: will_with_delay(0), ..Attach::default() });
     let effects = fixture.apply(Op::Detach {
         session,
         epoch: 1,
@@ -98,7 +98,7 @@ fn a_session_without_expiry_and_will_ends_with_its_connection() {
 #[test]
 fn a_session_without_expiry_is_kept_until_its_will_is_published() {
     let mut fixture = Fixture::new();
-    let (session, _) = fixture.attach(Attach { expiry: 0, will: will(30), ..Attach::default() });
+    let (session, _) = fixture.attach(Attach { expiry: 0, will: will_with_delay(30), ..Attach::default() });
     assert!(fixture.detach(session, 1, 1_000).is_empty());
     fixture.reload();
     let due = fixture.due(1_000);
@@ -110,10 +110,10 @@ fn a_session_without_expiry_is_kept_until_its_will_is_published() {
 #[test]
 fn a_will_is_due_after_its_delay_or_at_session_expiry() {
     let mut fixture = Fixture::new();
-    let (session, _) = fixture.attach(Attach { expiry: 100, will: will(10), ..Attach::default() });
+    let (session, _) = fixture.attach(Attach { expiry: 100, will: will_with_delay(10), ..Attach::default() });
     fixture.detach(session, 1, 0);
     assert_eq!(fixture.shard.next_deadline(), Some(Wall(10_000)));
-    fixture.attach(Attach { expiry: 5, will: will(10), epoch: 2, now: 1, ..Attach::default() });
+    fixture.attach(Attach { expiry: 5, will: will_with_delay(10), epoch: 2, now: 1, ..Attach::default() });
     assert_eq!(fixture.shard.next_deadline(), None, "a resumed session's will is dropped");
     fixture.detach(session, 2, 0);
     let due = fixture.due(5_000);
@@ -124,7 +124,7 @@ fn a_will_is_due_after_its_delay_or_at_session_expiry() {
 #[test]
 fn will_done_with_another_epoch_is_ignored() {
     let mut fixture = Fixture::new();
-    let (session, _) = fixture.attach(Attach { will: will(0), ..Attach::default() });
+    let (session, _) = fixture.attach(Attach { will: will_with_delay(0), ..Attach::default() });
     fixture.apply(Op::WillDone { session, epoch: 9 });
     assert!(fixture.shard.session(session).unwrap().will().is_some());
     fixture.apply(Op::WillDone { session, epoch: 1 });
@@ -160,8 +160,8 @@ fn a_qos_2_publish_is_remembered_until_its_release() {
 fn subscriptions_and_replay_cursors_survive_a_reload() {
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach::default());
-    fixture.apply(subscribe(session, "a/#", true));
-    fixture.apply(subscribe(session, "b", false));
+    fixture.apply(subscribe_op(session, "a/#", true));
+    fixture.apply(subscribe_op(session, "b", false));
     fixture.reload();
     let replayed = |payload: &[u8]| RetainedDelivery {
         message: Arc::new(Message::new("a/b", &[], payload)),
@@ -181,7 +181,7 @@ fn subscriptions_and_replay_cursors_survive_a_reload() {
     fixture.reload();
     assert_eq!(cursor(&fixture), Some(RetainedCursor::After("a/b".into())));
     // Subscribing again without a replay does not cancel the pending replay.
-    fixture.apply(subscribe(session, "a/#", false));
+    fixture.apply(subscribe_op(session, "a/#", false));
     assert_eq!(fixture.apply(replay(None)).len(), 1);
     assert_eq!(cursor(&fixture), None);
     assert!(fixture.apply(replay(None)).is_empty(), "finished");

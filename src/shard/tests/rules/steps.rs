@@ -1,7 +1,7 @@
 //! A checkpoint collects its changes in steps. Each step must be short regardless of the data's size, because it blocks
 //! all durable operations.
 
-use crate::fixture::{Attach, Fixture, Rows, enqueue_to, retain, subscribe, write};
+use crate::fixture::{Attach, Fixture, Rows, enqueue_op, retain_op, subscribe_op, write_changes};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::internal::Op;
@@ -9,13 +9,13 @@ use nightjar_shard::{PublicationId, RetainedDelivery, Shard};
 use std::sync::Arc;
 
 /// The work limit of one checkpoint step, in units of one queue entry or one KiB.
-const WORK: usize = 300;
+const WORK_PER_STEP: usize = 300;
 
 /// Runs a checkpoint in steps, calling `meanwhile` after each. Returns the numbers of preparation steps and freeze
 /// steps.
-fn checkpoint(fixture: &mut Fixture, mut meanwhile: impl FnMut(&mut Fixture)) -> (usize, usize) {
+fn checkpoint_in_steps(fixture: &mut Fixture, mut meanwhile: impl FnMut(&mut Fixture)) -> (usize, usize) {
     let mut steps = (0, 0);
-    while !fixture.shard.prepare_freeze(WORK) {
+    while !fixture.shard.prepare_freeze(WORK_PER_STEP) {
         steps.0 += 1;
         meanwhile(fixture);
     }
@@ -29,18 +29,18 @@ fn checkpoint(fixture: &mut Fixture, mut meanwhile: impl FnMut(&mut Fixture)) ->
 fn finish_freeze(fixture: &mut Fixture, mut meanwhile: impl FnMut(&mut Fixture)) -> (Rows, usize) {
     let mut steps = 0;
     let rows = loop {
-        if let Some(rows) = fixture.shard.continue_freeze(&fixture.tables, WORK).unwrap() {
+        if let Some(rows) = fixture.shard.continue_freeze(&fixture.tables, WORK_PER_STEP).unwrap() {
             break rows;
         }
         steps += 1;
         meanwhile(fixture);
     };
     let mut tables = fixture.tables.clone();
-    write(&mut tables, &rows.to_changes());
+    write_changes(&mut tables, &rows.to_changes());
     (tables, steps)
 }
 
-fn bytes(tables: &Rows) -> usize {
+fn total_value_bytes(tables: &Rows) -> usize {
     tables.values().map(Vec::len).sum()
 }
 
@@ -49,20 +49,24 @@ fn a_very_large_message_is_written_in_steps_and_can_be_read_meanwhile() {
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach::default());
     fixture.enqueue(session, &vec![1; 6 << 20]);
-    fixture.apply(retain("image", &vec![2; 6 << 20], None));
+    fixture.apply(retain_op("image", &vec![2; 6 << 20], None));
     let has_both = |fixture: &mut Fixture| {
         assert!(fixture.entries(session, 0)[0].message.payload() == vec![1; 6 << 20]);
         assert!(fixture.shard.retained(&fixture.tables, "image").unwrap().unwrap().0.payload() == vec![2; 6 << 20]);
     };
-    let (_, steps) = checkpoint(&mut fixture, has_both);
-    assert!(steps > (12 << 10) / WORK / 2, "{steps}");
+    let (_, steps) = checkpoint_in_steps(&mut fixture, has_both);
+    assert!(steps > (12 << 10) / WORK_PER_STEP / 2, "{steps}");
     has_both(&mut fixture);
 
     // Replacing the message with a shorter one deletes the surplus parts.
-    fixture.apply(retain("image", &vec![3; 1 << 20], None));
+    fixture.apply(retain_op("image", &vec![3; 1 << 20], None));
     fixture.apply(Op::RemoveEntries { session, sequences: vec![1] });
-    checkpoint(&mut fixture, |_| {});
-    assert!((1 << 20..(1 << 20) + 1_000).contains(&bytes(&fixture.tables)), "{}", bytes(&fixture.tables));
+    checkpoint_in_steps(&mut fixture, |_| {});
+    assert!(
+        (1 << 20..(1 << 20) + 1_000).contains(&total_value_bytes(&fixture.tables)),
+        "{}",
+        total_value_bytes(&fixture.tables)
+    );
 }
 
 #[test]
@@ -74,7 +78,7 @@ fn a_very_large_message_that_is_acknowledged_while_it_is_written_leaves_no_row()
     fixture.apply(Op::RemoveEntries { session, sequences: vec![1] });
     finish_freeze(&mut fixture, |_| {});
     fixture.reload();
-    assert!(bytes(&fixture.tables) < 1_000, "{}", bytes(&fixture.tables));
+    assert!(total_value_bytes(&fixture.tables) < 1_000, "{}", total_value_bytes(&fixture.tables));
 }
 
 #[test]
@@ -82,12 +86,16 @@ fn a_short_queue_of_large_messages_is_written_and_deleted_in_steps() {
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach::default());
     (0..200).for_each(|_| drop(fixture.enqueue(session, &[1; 60_000])));
-    let (_, steps) = checkpoint(&mut fixture, |_| {});
-    assert!(steps > 12_000 / WORK / 3, "{steps}");
+    let (_, steps) = checkpoint_in_steps(&mut fixture, |_| {});
+    assert!(steps > 12_000 / WORK_PER_STEP / 3, "{steps}");
     assert_eq!(fixture.sequences(session).len(), 200);
     fixture.apply(Op::RemoveEntries { session, sequences: (1..=200).collect() });
-    let (_, steps) = checkpoint(&mut fixture, |_| {});
-    assert!(steps >= 3 && bytes(&fixture.tables) < 1_000, "{steps}, {}", bytes(&fixture.tables));
+    let (_, steps) = checkpoint_in_steps(&mut fixture, |_| {});
+    assert!(
+        steps >= 3 && total_value_bytes(&fixture.tables) < 1_000,
+        "{steps}, {}",
+        total_value_bytes(&fixture.tables)
+    );
 }
 
 #[test]
@@ -97,16 +105,16 @@ fn a_freeze_packs_a_snapshot_of_long_queues_while_reads_see_changes() {
     let sessions = ["gaps", "ends", "drains"].map(|client| fixture.attach(Attach { client, ..Attach::default() }).0);
     let [gaps, ends, drains] = sessions;
     let payload = |sequence: u64| sequence.to_string().repeat(if sequence % 100 == 1 { 1_000 } else { 1 }).into_bytes();
-    (1..=LENGTH).for_each(|sequence| drop(fixture.apply(enqueue_to(&sessions, &payload(sequence)))));
+    (1..=LENGTH).for_each(|sequence| drop(fixture.apply(enqueue_op(&sessions, &payload(sequence)))));
     // Remove most of the early entries, so that the remaining ones are far apart in the queue.
     fixture.apply(Op::RemoveEntries { session: gaps, sequences: (1..3_600).filter(|at| at % 10 != 1).collect() });
     let before = sessions.map(|session| fixture.entries(session, 0));
-    assert!(fixture.shard.prepare_freeze(WORK), "nothing needs writing in advance");
+    assert!(fixture.shard.prepare_freeze(WORK_PER_STEP), "nothing needs writing in advance");
     fixture.shard.begin_freeze();
     let (mut left, mut next) = ([gaps, drains].map(|session| (session, fixture.sequences(session))), LENGTH + 1);
     let (tables, steps) = finish_freeze(&mut fixture, |fixture| {
         fixture.apply(Op::End { session: ends });
-        fixture.apply(enqueue_to(&[gaps, drains], &payload(next)));
+        fixture.apply(enqueue_op(&[gaps, drains], &payload(next)));
         for (session, left) in &mut left {
             left.push(next);
             let mut sequences: Vec<u64> = left.drain(..10).collect();
@@ -124,14 +132,14 @@ fn a_freeze_packs_a_snapshot_of_long_queues_while_reads_see_changes() {
         }
         next += 1;
     });
-    assert!(steps as u64 > LENGTH / WORK as u64, "{steps}");
+    assert!(steps as u64 > LENGTH / WORK_PER_STEP as u64, "{steps}");
     let frozen = Fixture { shard: Shard::load(ShardId(0), &tables).unwrap(), tables, ..Fixture::new() };
     assert!(sessions.map(|session| frozen.entries(session, 0)) == before);
     fixture.reload();
     left.iter().for_each(|(session, left)| assert_eq!(fixture.sequences(*session), *left));
     [gaps, drains].into_iter().for_each(|session| drop(fixture.apply(Op::End { session })));
     fixture.reload();
-    assert!(bytes(&fixture.tables) < 100, "{}", bytes(&fixture.tables));
+    assert!(total_value_bytes(&fixture.tables) < 100, "{}", total_value_bytes(&fixture.tables));
 }
 
 #[test]
@@ -139,15 +147,15 @@ fn many_filters_of_one_session_are_written_ahead_while_they_change() {
     const FILTERS: usize = 10_000;
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach::default());
-    (0..FILTERS).for_each(|number| drop(fixture.apply(subscribe(session, &format!("f/{number}"), false))));
+    (0..FILTERS).for_each(|number| drop(fixture.apply(subscribe_op(session, &format!("f/{number}"), false))));
     // Subscriptions are written last to first, so these changes affect rows that were already written.
     let mut left = FILTERS;
-    let (ahead, _) = checkpoint(&mut fixture, |fixture| {
+    let (ahead, _) = checkpoint_in_steps(&mut fixture, |fixture| {
         left -= 1;
         fixture.apply(Op::Unsubscribe { session, filters: vec![format!("f/{left}").into()] });
-        fixture.apply(subscribe(session, &format!("f/{}", left - 1), true));
+        fixture.apply(subscribe_op(session, &format!("f/{}", left - 1), true));
     });
-    assert!(ahead > FILTERS / WORK / 2, "{ahead}");
+    assert!(ahead > FILTERS / WORK_PER_STEP / 2, "{ahead}");
     let session = fixture.shard.session(session).unwrap();
     assert_eq!(session.subscription_count(), left);
     assert!(session.subscription(&format!("f/{}", left - 1)).unwrap().replay.is_some());
@@ -159,7 +167,7 @@ fn many_sessions_are_prepared_in_steps() {
     for number in 0..3_000 {
         fixture.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() });
     }
-    assert!(checkpoint(&mut fixture, |_| {}).0 >= 3_000 / WORK - 1);
+    assert!(checkpoint_in_steps(&mut fixture, |_| {}).0 >= 3_000 / WORK_PER_STEP - 1);
 }
 
 #[test]
@@ -168,12 +176,12 @@ fn a_broadcast_during_a_freeze_forces_no_writes_and_is_excluded() {
     let attach = |number| fixture.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() }).0;
     let sessions: Vec<SessionId> = (0..3_000).map(attach).collect();
     fixture.apply(Op::SetWindow { client_id: "c0".into(), epoch: 1, window: 5 });
-    fixture.apply(enqueue_to(&sessions, b"before"));
-    while !fixture.shard.prepare_freeze(WORK) {}
+    fixture.apply(enqueue_op(&sessions, b"before"));
+    while !fixture.shard.prepare_freeze(WORK_PER_STEP) {}
     fixture.shard.begin_freeze();
-    (0..2).for_each(|_| drop(fixture.apply(enqueue_to(&sessions, b"meanwhile"))));
+    (0..2).for_each(|_| drop(fixture.apply(enqueue_op(&sessions, b"meanwhile"))));
     let (tables, steps) = finish_freeze(&mut fixture, |_| {});
-    assert!(steps >= 3_000 / WORK, "{steps}");
+    assert!(steps >= 3_000 / WORK_PER_STEP, "{steps}");
     let frozen = Shard::load(ShardId(0), &tables).unwrap();
     assert_eq!((frozen.queued_messages(), frozen.session(sessions[0]).unwrap().in_flight_end()), (3_000, 2));
     fixture.reload();
@@ -208,13 +216,13 @@ fn many_publishers_are_written_in_steps_as_they_were_when_the_freeze_began() {
         Op::RetainOnce { id, digest: 1, message: Arc::new(Message::new("a", &[], b"x")), now: Wall(0) }
     };
     (0..3_000).for_each(|session| drop(fixture.apply(publish(session, 1))));
-    while !fixture.shard.prepare_freeze(WORK) {}
+    while !fixture.shard.prepare_freeze(WORK_PER_STEP) {}
     fixture.shard.begin_freeze();
     fixture.apply(publish(2_998, 2));
     fixture.apply(publish(3_000, 1));
     fixture.apply(Op::ForgetPublications { session: (ShardId(9), SessionId(2_999)), numbers: [].into() });
     let (tables, steps) = finish_freeze(&mut fixture, |_| {});
-    assert!(steps >= 3_000 / WORK, "{steps}");
+    assert!(steps >= 3_000 / WORK_PER_STEP, "{steps}");
     assert_eq!(Shard::load(ShardId(0), &tables).unwrap().publication_count(), 3_000);
     fixture.reload();
     assert_eq!(fixture.shard.publication_count(), 3_001);
@@ -226,7 +234,7 @@ fn a_retained_message_in_several_queues_is_held_and_stored_once() {
     let mut fixture = Fixture::new();
     let mut queue = |client: &'static str, payload: u8| -> (SessionId, Arc<Message>) {
         let (session, _) = fixture.attach(Attach { client, ..Attach::default() });
-        fixture.apply(subscribe(session, "image", true));
+        fixture.apply(subscribe_op(session, "image", true));
         let message = Arc::new(Message::new("image", &[], &[payload; 100_000]));
         let entries = vec![RetainedDelivery { message, qos: QoS::AtLeastOnce, identifiers: Vec::new() }];
         fixture.apply(Op::QueueRetained { session, filter: "image".into(), entries, after: None });
@@ -236,7 +244,7 @@ fn a_retained_message_in_several_queues_is_held_and_stored_once() {
     };
     let [first, second, other] = [("a", 1), ("b", 1), ("c", 2)].map(|(client, payload)| queue(client, payload));
     assert!(Arc::ptr_eq(&first.1, &second.1) && other.1.payload()[0] == 2);
-    assert!((200_000..202_000).contains(&bytes(&fixture.tables)), "{}", bytes(&fixture.tables));
+    assert!((200_000..202_000).contains(&total_value_bytes(&fixture.tables)), "{}", total_value_bytes(&fixture.tables));
     fixture.apply(Op::RemoveEntries { session: first.0, sequences: vec![1] });
     fixture.checkpoint();
     fixture.shard = Shard::load(ShardId(0), &fixture.tables).unwrap();

@@ -1,12 +1,12 @@
 //! Streams, and the positions of their readers.
 
-use crate::fixture::{Attach, Fixture, enqueue_to, subscribe};
+use crate::fixture::{Attach, Fixture, enqueue_op, subscribe_op};
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_shard::internal::{Expected, Op, Record, RecordChange, StoredEntry, StreamPosition, stream_id};
 use std::sync::Arc;
 
-fn read(fixture: &Fixture, queue: SessionId) -> Vec<StoredEntry> {
+fn read_stored_entries(fixture: &Fixture, queue: SessionId) -> Vec<StoredEntry> {
     let mut entries = Vec::new();
     fixture.shard.read_stored(&fixture.tables, queue, 0, usize::MAX, usize::MAX, &mut entries).unwrap();
     entries
@@ -21,13 +21,16 @@ fn the_id_of_a_stream_never_changes() {
 fn a_stream_shares_the_arrival_time_of_queues_and_never_reuses_an_offset() {
     let (mut fixture, stream) = (Fixture::new(), stream_id("s"));
     let (session, _) = fixture.attach(Attach::default());
-    let mut op = enqueue_to(&[session, stream], b"first");
+    let mut op = enqueue_op(&[session, stream], b"first");
     if let Op::Enqueue { now, .. } = &mut op {
         *now = Wall(5);
     }
     fixture.apply(op.clone());
     fixture.reload();
-    assert!(read(&fixture, stream)[0].arrived.is_some() && read(&fixture, stream) == read(&fixture, session));
+    assert!(
+        read_stored_entries(&fixture, stream)[0].arrived.is_some()
+            && read_stored_entries(&fixture, stream) == read_stored_entries(&fixture, session)
+    );
     assert_eq!((fixture.shard.session_count(), fixture.shard.queued_messages()), (1, 1));
     fixture.apply(Op::TrimLog { log: stream, before: u64::MAX });
     fixture.reload();
@@ -49,7 +52,8 @@ fn a_late_qos0_message_keeps_its_time_without_rewinding_the_arrival_clock() {
         });
     }
     fixture.reload();
-    let times: Vec<u64> = read(&fixture, stream).iter().map(|entry| entry.arrived.unwrap().0.get()).collect();
+    let times: Vec<u64> =
+        read_stored_entries(&fixture, stream).iter().map(|entry| entry.arrived.unwrap().0.get()).collect();
     assert_eq!(times, [9_000_000, 8_000_000, 9_000_001]);
     assert!(fixture.due(u64::MAX).is_empty());
 }
@@ -58,18 +62,18 @@ fn a_late_qos0_message_keeps_its_time_without_rewinding_the_arrival_clock() {
 fn a_page_is_queued_once_however_often_it_is_submitted() {
     let (mut fixture, stream) = (Fixture::new(), stream_id("s"));
     let (session, _) = fixture.attach(Attach::default());
-    fixture.apply(enqueue_to(&[stream], b"x"));
-    let (page, [first, second]) = (read(&fixture, stream), [1, 2].map(StreamPosition::Offset));
+    fixture.apply(enqueue_op(&[stream], b"x"));
+    let (page, [first, second]) = (read_stored_entries(&fixture, stream), [1, 2].map(StreamPosition::Offset));
     let step = |from, to, entries| Op::QueueFromStream { session, filter: "$stream/s".into(), from, to, entries };
     let record = Some(Record { value: "1".into(), expires: None });
     let change = Box::new(RecordChange { key: "replay".into(), expected: Expected::Absent, record });
     for _ in 0..2 {
-        fixture.apply(subscribe(session, "$stream/s", false));
+        fixture.apply(subscribe_op(session, "$stream/s", false));
         fixture.apply(step(None, first, Vec::new()));
         fixture.apply(step(Some(first), second, page.clone()));
         fixture.apply(Op::RequeueIf { change: change.clone(), session, entries: page.clone(), now: Wall(0) });
         fixture.reload();
     }
     let subscription = fixture.shard.session(session).unwrap().subscription("$stream/s").unwrap();
-    assert_eq!((subscription.stream_position(), read(&fixture, session).len()), (Some(second), 2));
+    assert_eq!((subscription.stream_position(), read_stored_entries(&fixture, session).len()), (Some(second), 2));
 }

@@ -1,6 +1,6 @@
 //! The rows that a shard writes, and its behaviour when the tables fail.
 
-use crate::fixture::{Attach, Fixture, Rows, enqueue_to, retain, subscribe};
+use crate::fixture::{Attach, Fixture, Rows, enqueue_op, retain_op, subscribe_op};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_shard::internal::Op;
@@ -15,7 +15,7 @@ fn a_large_message_of_several_sessions_is_stored_once_and_removed_with_the_last(
         ["a", "b", "c"].map(|client| fixture.attach(Attach { client, ..Attach::default() }).0).into();
     fixture.checkpoint();
     let before: usize = fixture.tables.values().map(Vec::len).sum();
-    fixture.apply(enqueue_to(&sessions, &[5; 100_000]));
+    fixture.apply(enqueue_op(&sessions, &[5; 100_000]));
     fixture.checkpoint();
     let estimate = fixture.shard.table_bytes();
     fixture.reload();
@@ -38,7 +38,7 @@ fn a_large_message_of_several_sessions_is_stored_once_and_removed_with_the_last(
 fn a_large_message_outlives_its_pages_in_another_queue() {
     let mut fixture = Fixture::new();
     let [long, short] = ["long", "short"].map(|client| fixture.attach(Attach { client, ..Attach::default() }).0);
-    fixture.apply(enqueue_to(&[long, short], &[5; 10_000]));
+    fixture.apply(enqueue_op(&[long, short], &[5; 10_000]));
     (0..1_000).for_each(|_| drop(fixture.enqueue(long, b"small")));
     fixture.checkpoint();
     fixture.apply(Op::RemoveEntries { session: long, sequences: (1..=600).collect() });
@@ -54,7 +54,7 @@ fn reads_see_frozen_changes_before_they_reach_the_tables() {
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach::default());
     fixture.enqueue(session, &[1; 20_000]);
-    fixture.apply(retain("big", &[2; 20_000], None));
+    fixture.apply(retain_op("big", &[2; 20_000], None));
     fixture.shard.freeze(&fixture.tables).unwrap();
     assert!(fixture.tables.is_empty());
     assert_eq!(fixture.entries(session, 0)[0].message.payload(), [1; 20_000]);
@@ -110,8 +110,8 @@ fn a_load_reports_truncated_rows_and_newer_formats() {
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach::default());
     fixture.enqueue(session, &[1; 30_000]);
-    fixture.apply(subscribe(session, "a", false));
-    fixture.apply(retain("r", b"r", None));
+    fixture.apply(subscribe_op(session, "a", false));
+    fixture.apply(retain_op("r", b"r", None));
     // Create the rows that only a cluster writes: a session with an incarnation, a proposer and a publication.
     fixture.attach(Attach { incarnation: 9, client: "far", ..Attach::default() });
     fixture.index += 1;
@@ -155,7 +155,7 @@ impl Tables for UnreadableTables {
 fn a_freeze_resumes_after_a_read_error() {
     let mut fixture = Fixture::new();
     let sessions: Vec<_> = ["a", "b"].map(|client| fixture.attach(Attach { client, ..Attach::default() }).0).into();
-    fixture.apply(enqueue_to(&sessions, &[5; 5_000]));
+    fixture.apply(enqueue_op(&sessions, &[5; 5_000]));
     fixture.checkpoint();
     for &session in &sessions {
         fixture.apply(Op::RemoveEntries { session, sequences: vec![1] });
@@ -185,8 +185,8 @@ fn ops_for_missing_sessions_and_topics_are_ignored() {
         Op::InboundReceived { session, packet_id: 1 },
         Op::InboundReleased { session, packet_id: 1 },
         Op::Unsubscribe { session, filters: vec!["a".into()] },
-        subscribe(session, "a", true),
-        enqueue_to(&[session], b"x"),
+        subscribe_op(session, "a", true),
+        enqueue_op(&[session], b"x"),
         Op::RemoveRetained { topic: "a".into(), index: 1 },
         Op::Expire { session, now: Wall(u64::MAX) },
     ] {

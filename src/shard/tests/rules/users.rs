@@ -12,7 +12,7 @@ use nightjar_shard::{NEVER, QueueLimits, Shard};
 use std::sync::Arc;
 
 /// One command of each kind, ordered so that each has an effect.
-fn commands() -> Vec<Command> {
+fn sample_commands() -> Vec<Command> {
     let list = |name: &str, priority| Some(List { members: vec![(name.into(), priority)], is_malformed: false });
     let acl = Acl { kind: AclKind::PublishClientSend, topic: "a/#".into(), priority: 5, allow: true };
     let spec = AclSpec { kind: AclKind::PublishClientSend, topic: "b".into() };
@@ -73,39 +73,39 @@ fn commands() -> Vec<Command> {
     ]
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn unhex(text: &str) -> Vec<u8> {
+fn from_hex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
 }
 
-const OPS: &str = include_str!("v3-user-ops.txt");
-const ROWS: &str = include_str!("v3-user-rows.txt");
+const V3_OPS_HEX: &str = include_str!("v3-user-ops.txt");
+const V3_ROWS_HEX: &str = include_str!("v3-user-rows.txt");
 
 /// The stored formats must never change, because existing logs and data directories use them.
 #[test]
 fn user_command_and_row_encoding_is_stable() {
     let options = || bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes();
-    let ops = commands().into_iter().map(|command| Op::ChangeUsers { request: 7, commands: vec![command] });
+    let ops = sample_commands().into_iter().map(|command| Op::ChangeUsers { request: 7, commands: vec![command] });
     let (mut fixture, mut bytes) = (Fixture::new(), Vec::new());
     for op in ops {
-        bytes.push(hex(&options().serialize(&op).unwrap()));
-        assert_eq!(options().deserialize::<Op>(&unhex(&bytes[bytes.len() - 1])).unwrap(), op);
+        bytes.push(to_hex(&options().serialize(&op).unwrap()));
+        assert_eq!(options().deserialize::<Op>(&from_hex(&bytes[bytes.len() - 1])).unwrap(), op);
         fixture.apply(op);
     }
-    assert_eq!(bytes, OPS.lines().collect::<Vec<_>>());
+    assert_eq!(bytes, V3_OPS_HEX.lines().collect::<Vec<_>>());
     fixture.checkpoint();
     let rows = fixture.tables.iter().filter(|(key, _)| key[2] == 10);
-    let rows: Vec<String> = rows.map(|(key, value)| format!("{} {}", hex(key), hex(value))).collect();
-    assert_eq!(rows, ROWS.lines().collect::<Vec<_>>());
+    let rows: Vec<String> = rows.map(|(key, value)| format!("{} {}", to_hex(key), to_hex(value))).collect();
+    assert_eq!(rows, V3_ROWS_HEX.lines().collect::<Vec<_>>());
 }
 
 #[test]
 fn a_checkpoint_holds_users_groups_and_roles() {
     let mut fixture = Fixture::new();
-    let effects = fixture.apply(Op::ChangeUsers { request: 7, commands: commands() });
+    let effects = fixture.apply(Op::ChangeUsers { request: 7, commands: sample_commands() });
     let [Effect::UsersChanged(applied)] = &effects[..] else { panic!("{effects:?}") };
     let refused: Vec<usize> =
         (0..).zip(&applied.outcomes).filter(|(_, done)| done.is_err()).map(|(at, _)| at).collect();
@@ -177,7 +177,7 @@ fn attach_own_rejects_another_users_session() {
 #[test]
 fn users_are_kept_until_a_snapshot_replaces_them() {
     let mut fixture = Fixture::new();
-    fixture.apply(Op::ChangeUsers { request: 7, commands: commands() });
+    fixture.apply(Op::ChangeUsers { request: 7, commands: sample_commands() });
     let handle = fixture.shard.directory().clone();
     fixture.shard.swap(&mut Shard::load(ShardId(0), &Rows::new()).unwrap());
     assert_eq!(fixture.shard.applied(), 0);
@@ -188,7 +188,7 @@ fn users_are_kept_until_a_snapshot_replaces_them() {
     assert!(may_publish());
     let mut other = Fixture::new();
     other.apply(Op::ChangeUsers { request: 7, commands: vec![Command::Switch(true)] });
-    other.apply(Op::ChangeUsers { request: 7, commands: commands() });
+    other.apply(Op::ChangeUsers { request: 7, commands: sample_commands() });
     other.apply(Op::ChangeUsers { request: 7, commands: vec![Command::DeleteUser("u".into())] });
     fixture.shard.swap(&mut other.shard);
     assert!(!may_publish());

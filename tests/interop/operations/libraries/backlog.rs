@@ -14,14 +14,14 @@ const TOPIC: &str = "backlog";
 fn arrives_once_on_one_connection() {
     let size = std::env::var("NIGHTJAR_CLIENT_BACKLOG").map_or(10_000, |size| size.parse().unwrap());
     let deployment = Deployment::start();
-    drop(subscribe(&deployment));
-    fill(&deployment.cluster.nodes[0].broker, size);
+    drop(start_subscribers(&deployment));
+    publish_backlog(&deployment.cluster.nodes[0].broker, size);
     let mut drivers = Drivers::start(&deployment.certificates);
     // The subscribers start in groups. All at once can starve the nodes of processor time until they refuse
     // connections, and Paho does not retry a first connection.
     for group in deployment.cases().chunks(4) {
         group.iter().for_each(|case| drivers.connect(&case.subscriber, case.library, &case.url));
-        group.iter().for_each(|case| wait_for_last(&mut drivers, case, size));
+        group.iter().for_each(|case| wait_for_last_message(&mut drivers, case, size));
     }
     expect_delivered(&deployment, &mut drivers, size);
     for Case { subscriber, .. } in deployment.cases() {
@@ -36,17 +36,17 @@ fn arrives_once_on_one_connection() {
 fn survives_a_kill_of_all_nodes_during_delivery() {
     const SIZE: u32 = 3_000;
     let mut deployment = Deployment::start();
-    let mut drivers = subscribe(&deployment);
+    let mut drivers = start_subscribers(&deployment);
     // The pause ensures that each subscriber has a full in-flight window when the nodes are killed.
     drivers.signal(Signal::STOP);
-    fill(&deployment.cluster.nodes[0].broker, SIZE);
+    publish_backlog(&deployment.cluster.nodes[0].broker, SIZE);
     deployment.cluster.nodes.iter_mut().for_each(|node| node.broker.kill());
     deployment.cluster.start_nodes();
     drivers.signal(Signal::CONT);
     expect_delivered(&deployment, &mut drivers, SIZE);
 }
 
-fn subscribe(deployment: &Deployment) -> Drivers {
+fn start_subscribers(deployment: &Deployment) -> Drivers {
     let mut drivers = Drivers::start(&deployment.certificates);
     deployment.cases().iter().for_each(|case| drivers.connect(&case.subscriber, case.library, &case.url));
     deployment.cases().iter().for_each(|case| drivers.subscribe(&case.subscriber, TOPIC, case.qos));
@@ -58,17 +58,17 @@ fn expect_delivered(deployment: &Deployment, drivers: &mut Drivers, size: u32) {
     let queued: Counts = (0..size).map(|number| (number, 1)).collect();
     let mut tally = Tally::default();
     for case in deployment.cases() {
-        wait_for_last(drivers, &case, size);
+        wait_for_last_message(drivers, &case, size);
         tally.add(&case, &acknowledged, &queued, &drivers.history(&case.subscriber).received);
     }
     tally.check();
 }
 
-fn wait_for_last(drivers: &mut Drivers, case: &Case, size: u32) {
+fn wait_for_last_message(drivers: &mut Drivers, case: &Case, size: u32) {
     drivers.wait_for(&case.subscriber, "empties its queue", |client| client.received.contains_key(&(size - 1)));
 }
 
-fn fill(broker: &Broker, size: u32) {
+fn publish_backlog(broker: &Broker, size: u32) {
     let mut client = broker.v5("backlog");
     for batch in (0..size).collect::<Vec<_>>().chunks(500) {
         let send = |&number| client.send_publish(Publish::new(TOPIC, payload(number)).qos(2));

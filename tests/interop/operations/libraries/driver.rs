@@ -9,9 +9,9 @@
 //! | `publish TOPIC QOS PAYLOAD` | `acknowledged PAYLOAD` or `failed PAYLOAD TEXT` |
 
 use super::library::{Language, Library};
+use crate::expect_success;
 use crate::operations::TIMEOUT;
 use crate::operations::process::{Log, Process};
-use crate::success;
 use crate::support::wait_until;
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
@@ -153,11 +153,11 @@ impl Certificates {
     pub(super) fn create() -> Self {
         let files = Self(TempDir::new().unwrap());
         let mut create = Command::new(crate::support::broker::program());
-        success("nightjar cert dev", create.args(["cert", "dev", &files.path("")]).output().unwrap());
+        expect_success("nightjar cert dev", create.args(["cert", "dev", &files.path("")]).output().unwrap());
         let mut import = Command::new("keytool");
         import.args(["-importcert", "-noprompt", "-storetype", "JKS", "-storepass", "unused"]);
         import.args(["-file", &files.path("ca.crt"), "-keystore", &files.path("ca.jks")]);
-        success("keytool", import.output().unwrap());
+        expect_success("keytool", import.output().unwrap());
         files
     }
 

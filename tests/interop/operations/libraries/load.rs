@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-const INTERVAL: Duration = ms(40);
+const PUBLISH_INTERVAL: Duration = ms(40);
 /// The limit on a publisher's pending messages. Paho Java rejects more than 10 by default.
-const WINDOW: usize = 8;
+const MAX_PENDING_MESSAGES: usize = 8;
 /// The number of the message that marks the end of a queue.
-const END: u32 = u32::MAX;
+const END_MARKER_NUMBER: u32 = u32::MAX;
 
 pub(super) struct Load {
     drivers: Drivers,
@@ -23,13 +23,13 @@ pub(super) struct Load {
 
 /// The CONNECT of a session that is offline during the test, so that its queue shows how often the broker accepted each
 /// message.
-fn observer() -> Connect {
+fn observer_connect() -> Connect {
     Connect::v311("observer").persistent()
 }
 
 impl Load {
     pub(super) fn start(deployment: &Deployment) -> Self {
-        let mut observer = observer().open(&deployment.cluster.nodes[0].broker);
+        let mut observer = observer_connect().open(&deployment.cluster.nodes[0].broker);
         assert_eq!(observer.subscribe("load/#", 1), 1);
         observer.disconnect();
         let (mut drivers, cases) = (Drivers::start(&deployment.certificates), deployment.cases());
@@ -47,7 +47,7 @@ impl Load {
     }
 
     /// Publishes during `operation`, and afterwards until all clients have recovered.
-    pub(super) fn during(&mut self, operation: impl FnOnce() + Send) {
+    pub(super) fn publish_during(&mut self, operation: impl FnOnce() + Send) {
         thread::scope(|scope| {
             let operation = scope.spawn(operation);
             wait_until("the operation ends", 3 * TIMEOUT, || {
@@ -60,7 +60,9 @@ impl Load {
 
     /// Publishes until each subscriber has received a message from beyond its publisher's current window.
     fn expect_progress(&mut self) {
-        let target = |case: &Case| self.drivers.history(&case.publisher).published + u32::try_from(WINDOW).unwrap();
+        let target = |case: &Case| {
+            self.drivers.history(&case.publisher).published + u32::try_from(MAX_PENDING_MESSAGES).unwrap()
+        };
         let targets: Vec<_> = self.cases.iter().map(|case| (case.subscriber.clone(), target(case))).collect();
         for (subscriber, target) in targets {
             wait_until(&format!("{subscriber} receives new messages"), TIMEOUT, || {
@@ -75,9 +77,9 @@ impl Load {
         if Instant::now() < self.next_round {
             return;
         }
-        self.next_round = Instant::now() + INTERVAL;
+        self.next_round = Instant::now() + PUBLISH_INTERVAL;
         for case in &self.cases {
-            if self.drivers.history(&case.publisher).pending.len() < WINDOW {
+            if self.drivers.history(&case.publisher).pending.len() < MAX_PENDING_MESSAGES {
                 self.drivers.publish(&case.publisher, &case.topic, case.qos);
             }
         }
@@ -87,11 +89,13 @@ impl Load {
     pub(super) fn finish(mut self, broker: &Broker) {
         for case in &self.cases {
             self.drivers.wait_for(&case.publisher, "has a result for each message", |client| client.pending.is_empty());
-            broker.v311("end").publish(&case.topic, END.to_string(), case.qos);
+            broker.v311("end").publish(&case.topic, END_MARKER_NUMBER.to_string(), case.qos);
         }
         let (queued, mut tally) = (read_observer(broker, self.cases.len()), Tally::default());
         for case in &self.cases {
-            self.drivers.wait_for(&case.subscriber, "empties its queue", |client| client.received.contains_key(&END));
+            self.drivers.wait_for(&case.subscriber, "empties its queue", |client| {
+                client.received.contains_key(&END_MARKER_NUMBER)
+            });
             let [publisher, subscriber] = [&case.publisher, &case.subscriber].map(|id| self.drivers.history(id));
             assert!(publisher.connections > 1 && subscriber.connections > 1, "{} was not interrupted", case.topic);
             tally.add(case, &publisher.acknowledged, &queued[&case.topic], &subscriber.received);
@@ -102,12 +106,12 @@ impl Load {
 
 /// Reads the observer session's queue, and returns the message counts by topic.
 fn read_observer(broker: &Broker, mut open_topics: usize) -> BTreeMap<String, Counts> {
-    let (mut observer, mut queued) = (observer().open(broker), BTreeMap::<String, Counts>::new());
+    let (mut observer, mut queued) = (observer_connect().open(broker), BTreeMap::<String, Counts>::new());
     while open_topics > 0 {
         let message = next_message(&mut observer);
         let number = message.text().parse().unwrap();
         *queued.entry(message.topic).or_default().entry(number).or_default() += 1;
-        open_topics -= usize::from(number == END);
+        open_topics -= usize::from(number == END_MARKER_NUMBER);
     }
     queued
 }

@@ -10,7 +10,7 @@ mod load;
 mod tally;
 
 use super::TIMEOUT;
-use crate::success;
+use crate::expect_success;
 use crate::support::{Broker, Mosquitto, Proxy};
 use deployment::Deployment;
 use driver::{Certificates, Drivers};
@@ -22,8 +22,8 @@ fn kills_lose_no_message() {
     let mut deployment = Deployment::start();
     let (mut load, cluster) = (Load::start(&deployment), &mut deployment.cluster);
     for index in 0..cluster.nodes.len() {
-        load.during(|| cluster.nodes[index].broker.kill());
-        load.during(|| {
+        load.publish_during(|| cluster.nodes[index].broker.kill());
+        load.publish_during(|| {
             cluster.nodes[index].broker.launch();
             cluster.wait_healthy();
         });
@@ -37,9 +37,9 @@ fn drains_lose_no_message() {
     let deployment = Deployment::start();
     let (mut load, cluster) = (Load::start(&deployment), &deployment.cluster);
     for node in &cluster.nodes {
-        let ctl = |arguments: &[&str]| _ = success("ctl", node.broker.ctl_command(arguments).output().unwrap());
-        load.during(|| ctl(&["cluster", "drain", &node.name, "--wait"]));
-        load.during(|| {
+        let ctl = |arguments: &[&str]| _ = expect_success("ctl", node.broker.ctl_command(arguments).output().unwrap());
+        load.publish_during(|| ctl(&["cluster", "drain", &node.name, "--wait"]));
+        load.publish_during(|| {
             ctl(&["cluster", "resume", &node.name]);
             cluster.wait_healthy();
         });
@@ -53,7 +53,7 @@ fn drains_lose_no_message() {
 fn rolling_restart_loses_no_message() {
     let mut deployment = Deployment::start();
     let (mut load, cluster) = (Load::start(&deployment), &mut deployment.cluster);
-    load.during(|| {
+    load.publish_during(|| {
         for index in 0..cluster.nodes.len() {
             let node = &mut cluster.nodes[index];
             node.broker.signal_term();

@@ -34,10 +34,12 @@ impl Tally {
         let Case { library, qos, .. } = *case;
         let row = self.rows.entry((library.name, qos)).or_default();
         row.messages += once.len();
-        row.lost += count("not queued", excess(&once, queued), false);
-        row.lost += count("not delivered", excess(queued, received), false);
-        row.published_twice += count("published twice", excess(queued, &once), qos == 1 || library.publishes_twice);
-        row.delivered_twice += count("delivered twice", excess(received, queued), qos == 1 || library.delivers_twice);
+        row.lost += count("not queued", excess_messages(&once, queued), false);
+        row.lost += count("not delivered", excess_messages(queued, received), false);
+        row.published_twice +=
+            count("published twice", excess_messages(queued, &once), qos == 1 || library.publishes_twice);
+        row.delivered_twice +=
+            count("delivered twice", excess_messages(received, queued), qos == 1 || library.delivers_twice);
     }
 
     /// Prints the counts. Fails for any loss, and for any QoS 2 duplicate that a known defect does not explain.
@@ -52,6 +54,6 @@ impl Tally {
 }
 
 /// The messages that occur more often in `counts` than in `baseline`.
-fn excess(counts: &Counts, baseline: &Counts) -> Vec<u32> {
+fn excess_messages(counts: &Counts, baseline: &Counts) -> Vec<u32> {
     counts.keys().copied().filter(|number| counts.get(number) > baseline.get(number)).collect()
 }
