@@ -44,10 +44,10 @@ fn main() -> ExitCode {
 fn run(options: &Options) -> Result<Report, String> {
     let mut report = Report::new(options);
     if options.list {
-        print!("{}", rows::list());
+        print!("{}", rows::format_benchmark_list());
         return Ok(report);
     }
-    let rows = rows::select(&options.rows)?;
+    let rows = rows::select_benchmarks(&options.rows)?;
     let mut brokers = Broker::select(&options.brokers)?;
     if options.growth {
         if options.brokers.len() > 1 {
@@ -64,7 +64,7 @@ fn run(options: &Options) -> Result<Report, String> {
         // Save after each benchmark, so that the results so far survive an interruption.
         report.save(&options.out).map_err(directory_error)?;
     }
-    print!("{}", report.table());
+    print!("{}", report.markdown_table());
     eprintln!("\nresults.md, cpu.svg and runs.tsv are in {}", options.out.display());
     Ok(report)
 }

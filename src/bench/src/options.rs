@@ -39,7 +39,7 @@ pub(crate) struct Options {
     #[arg(long, default_value = "2", value_parser = parse_seconds)]
     pub(crate) seconds: Duration,
     /// How long CPU and memory still count after messages were stored: a broker may write them to its database later
-    #[arg(long, value_name = "SECONDS", default_value = "12", value_parser = parse_settle)]
+    #[arg(long, value_name = "SECONDS", default_value = "12", value_parser = parse_settle_time)]
     pub(crate) settle: Duration,
     /// Multiply the clients or topics of each benchmark by this factor
     #[arg(long, default_value_t = 1.0, value_parser = parse_scale)]
@@ -60,7 +60,7 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
     parse_number_within(text, 0.1, 300.0).map(Duration::from_secs_f64)
 }
 
-fn parse_settle(text: &str) -> Result<Duration, String> {
+fn parse_settle_time(text: &str) -> Result<Duration, String> {
     parse_number_within(text, 0.0, 300.0).map(Duration::from_secs_f64)
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// The file descriptors that a broker or the load needs in addition to connections. Nightjar reserves up to 512.
 const EXTRA_FILE_DESCRIPTORS: u64 = 600;
 const MIN_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest checkpoint interval to configure. With a longer one, Nightjar also runs checkpoints that omit the
+/// The longest checkpoint interval to configure. With a longer interval, Nightjar also runs checkpoints that omit the
 /// sessions.
 const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -29,7 +29,7 @@ struct Participant<'b> {
 pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> Results {
     let load = row.load.scaled(options.scale);
     eprintln!("{}: {load}", row.name);
-    let participants = participants(load, brokers, options.growth);
+    let participants = list_participants(load, brokers, options.growth);
     let mut series: Vec<Series> =
         participants.iter().map(|participant| participant.check_prerequisites(options)).collect();
 
@@ -43,7 +43,12 @@ pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> R
             let Outcome::Measured(runs) = &mut series.outcome else { continue };
             match participant.run(options) {
                 Ok(parts) => {
-                    eprintln!("  {round}/{} {}: {}", options.rounds, participant.name, crate::report::summary(&parts));
+                    eprintln!(
+                        "  {round}/{} {}: {}",
+                        options.rounds,
+                        participant.name,
+                        crate::report::summarize_run(&parts)
+                    );
                     runs.push(parts);
                 }
                 Err(fault) => {
@@ -57,29 +62,29 @@ pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> R
     let goal = row.goal.filter(|_| brokers[0].name.starts_with("Nightjar") && options.scale == 1.0 && !options.growth);
     let goal = goal.filter(|_| !options.instructions);
     let load = if options.growth { format!("{load};\nten times: {}", participants[0].load) } else { load.to_string() };
-    Results { name: row.name, load, goal, series }
+    Results { name: row.name, load_description: load, goal, series_per_broker: series }
 }
 
-/// Lists the brokers and configurations to measure with a load. The first is compared with the others.
-fn participants(load: Load, brokers: &[Broker], growth: bool) -> Vec<Participant<'_>> {
-    let setup = load.setup();
+/// Lists the brokers and configurations to measure with a load. The first participant is compared with the others.
+fn list_participants(load: Load, brokers: &[Broker], growth: bool) -> Vec<Participant<'_>> {
+    let setup = load.required_setup();
     let first = |name: &str, load| Participant { name: name.to_owned(), broker: &brokers[0], load, setup };
     if growth {
         return vec![first(&format!("{}, ten times", brokers[0].name), load.scaled_tenfold()), first("once", load)];
     }
     let mut all: Vec<_> =
         brokers.iter().map(|broker| Participant { name: broker.name.clone(), broker, load, setup }).collect();
-    if setup == Setup::Cluster && !needs_leader(load) && brokers[0].supports(setup) {
+    if setup == Setup::Cluster && !needs_leader_metric(load) && brokers[0].supports(setup) {
         all.insert(1, Participant { setup: Setup::Plain, ..first(SINGLE_NODE_LABEL, load) });
     }
     all
 }
 
-fn needs_checkpoints(load: Load) -> bool {
+fn needs_checkpoints_metric(load: Load) -> bool {
     matches!(load, Load::Broadcast(_))
 }
 
-fn needs_leader(load: Load) -> bool {
+fn needs_leader_metric(load: Load) -> bool {
     matches!(load, Load::Cluster(Cluster::At(..)))
 }
 
@@ -89,17 +94,17 @@ impl Participant<'_> {
         let (setup, files) = (self.setup, self.load.connection_count() + EXTRA_FILE_DESCRIPTORS);
         let outcome = if !self.broker.supports(setup) {
             Outcome::Skipped(format!("needs a recipe with the setup `{setup}`"))
-        } else if options.instructions && self.load.setup().is_cluster() {
+        } else if options.instructions && self.load.required_setup().is_cluster() {
             Outcome::Skipped("`--instructions` does not support cluster benchmarks".to_owned())
-        } else if options.instructions && !self.broker.has_program() {
+        } else if options.instructions && !self.broker.has_known_executable() {
             Outcome::Skipped("`--instructions` must start the broker from a recipe with a `program`".to_owned())
         } else if options.instructions && !callgrind::is_available() {
             Outcome::Skipped("needs Valgrind, strace (`apt install valgrind strace`) and permission to trace".into())
         } else if matches!(self.load, Load::Storage(Storage::Refill)) && !statvfs(&options.out).is_ok_and(is_small) {
             Outcome::Skipped("fills the disk, so `--out` must be on a volume of at most 1 GiB".to_owned())
-        } else if needs_checkpoints(self.load) && !self.broker.reports_checkpoints() {
+        } else if needs_checkpoints_metric(self.load) && !self.broker.has_checkpoints_metric() {
             Outcome::Skipped("needs a recipe with a `checkpoints-metric`".to_owned())
-        } else if needs_leader(self.load) && !self.broker.reports_leader() {
+        } else if needs_leader_metric(self.load) && !self.broker.has_leader_metric() {
             Outcome::Skipped("needs a recipe with a `leader-metric`".to_owned())
         } else if self.load.needs_slow_disk() && !self.broker.supports_slow_disk() {
             Outcome::Skipped("its recipe does not support delayed syncs".to_owned())
@@ -110,14 +115,14 @@ impl Participant<'_> {
         } else {
             Outcome::Measured(Vec::new())
         };
-        Series { broker: self.name.clone(), outcome }
+        Series { broker_name: self.name.clone(), outcome }
     }
 
     fn run(&self, options: &Options) -> Result<Vec<Measurement>, Fault> {
         let conditions = RunConditions {
             slow_disk: self.load.needs_slow_disk(),
             counts_instructions: options.instructions,
-            checkpoint_interval: needs_checkpoints(self.load)
+            checkpoint_interval: needs_checkpoints_metric(self.load)
                 .then(|| options.settle.clamp(MIN_CHECKPOINT_INTERVAL, MAX_CHECKPOINT_INTERVAL)),
         };
         let mut instance = self.broker.start(self.setup, conditions, &options.out)?;
@@ -127,8 +132,8 @@ impl Participant<'_> {
         if !options.instructions {
             return Ok(parts);
         }
-        // If a measurement ends with a stopped broker, it has neither CPU time nor an instruction count, which is fine.
-        if parts.iter().any(|part| part.cpu_seconds_each.is_some() && part.instructions_each.is_none()) {
+        // A missing instruction count is an error only if CPU time was measured, because a stopped broker has neither.
+        if parts.iter().any(|part| part.cpu_seconds_per_unit.is_some() && part.instructions_per_unit.is_none()) {
             return Err(Fault::NoInstructionCount);
         }
         Ok(parts.into_iter().map(Measurement::instructions_only).collect())

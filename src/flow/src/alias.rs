@@ -26,8 +26,8 @@ impl Aliases {
         self.by_topic.contains_key(topic)
     }
 
-    /// Returns the alias for `topic`, assigning one if possible, and whether the client already knows it. If so, the
-    /// topic may be omitted.
+    /// Returns the alias for `topic`, assigning one if possible. The flag in the result is true if the client already
+    /// knows the alias, in which case the topic may be omitted.
     #[must_use]
     pub fn get(&mut self, topic: &[u8]) -> Option<(u16, bool)> {
         if self.alias_maximum == 0 {

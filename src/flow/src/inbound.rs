@@ -15,7 +15,8 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct Inbound {
     receive_maximum: u32,
-    /// Allocated on first use, because most clients never publish at QoS 2.
+    /// The client's QoS 2 messages that await PUBREL. Allocated on first use, because most clients never publish at QoS
+    /// 2.
     unreleased: Option<Box<UnreleasedMessages>>,
     alias_maximum: u16,
     #[allow(clippy::box_collection, reason = "seldom there")]
@@ -28,7 +29,7 @@ struct UnreleasedMessages {
     by_id: HashMap<u16, UnreleasedMessage, BuildHasherDefault<IdHasher>>,
     /// The number of unreleased QoS 2 messages that arrived on this connection. Only they count towards the receive
     /// quota, which restarts with each connection (v5 section 4.9).
-    quota_used: usize,
+    receive_quota_used: usize,
 }
 
 /// Hashes a packet identifier with one multiplication. No random seed is needed: of the 65,535 identifiers, at most 256
@@ -61,17 +62,17 @@ struct UnreleasedMessage {
 /// stored, so the algorithm must not change.
 #[must_use]
 pub fn digest(parts: &[&[u8]]) -> u64 {
-    const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
-    const MULTIPLIER: u64 = 0xd6e8_feb8_6659_fd93;
+    const DIGEST_SEED: u64 = 0x9e37_79b9_7f4a_7c15;
+    const DIGEST_MULTIPLIER: u64 = 0xd6e8_feb8_6659_fd93;
     let mix = |one: u64, other: u64| {
         let product = u128::from(one) * u128::from(other);
         (product as u64) ^ (product >> 64) as u64
     };
-    let add = |state: u64, chunk: u128| mix(chunk as u64 ^ SEED, (chunk >> 64) as u64 ^ state);
-    let mut state = SEED;
+    let add = |state: u64, chunk: u128| mix(chunk as u64 ^ DIGEST_SEED, (chunk >> 64) as u64 ^ state);
+    let mut state = DIGEST_SEED;
     for part in parts {
         // Mix in the length, so that moving bytes between parts changes the digest.
-        state = mix(state ^ part.len() as u64, MULTIPLIER);
+        state = mix(state ^ part.len() as u64, DIGEST_MULTIPLIER);
         let (chunks, rest) = part.as_chunks::<16>();
         state = chunks.iter().fold(state, |state, chunk| add(state, u128::from_le_bytes(*chunk)));
         if !rest.is_empty() {
@@ -110,7 +111,7 @@ impl Inbound {
     pub fn new(receive_maximum: u32, alias_maximum: u16, unreleased: impl IntoIterator<Item = (u16, u64)>) -> Self {
         let exchange = |(packet_id, digest)| (packet_id, UnreleasedMessage { digest, counts_for_quota: false });
         let by_id: HashMap<u16, UnreleasedMessage, _> = unreleased.into_iter().map(exchange).collect();
-        let unreleased = (!by_id.is_empty()).then(|| Box::new(UnreleasedMessages { by_id, quota_used: 0 }));
+        let unreleased = (!by_id.is_empty()).then(|| Box::new(UnreleasedMessages { by_id, receive_quota_used: 0 }));
         Self { receive_maximum, unreleased, alias_maximum, aliases: None }
     }
 
@@ -118,18 +119,18 @@ impl Inbound {
     pub fn exactly_once(&mut self, packet_id: u16, digest: u64) -> Arrival {
         let unreleased = self.unreleased.get_or_insert_default();
         let before = unreleased.by_id.insert(packet_id, UnreleasedMessage { digest, counts_for_quota: true });
-        unreleased.quota_used += usize::from(!before.is_some_and(|exchange| exchange.counts_for_quota));
+        unreleased.receive_quota_used += usize::from(!before.is_some_and(|exchange| exchange.counts_for_quota));
         match before {
             Some(exchange) if exchange.digest == digest || exchange.digest == 0 => Arrival::Repeat,
             _ => Arrival::New,
         }
     }
 
-    /// Handles a PUBREL by freeing its identifier. Returns whether the identifier was in use.
+    /// Handles a PUBREL by freeing its packet identifier. Returns whether the identifier was in use.
     pub fn release(&mut self, packet_id: u16) -> bool {
         let Some(unreleased) = &mut self.unreleased else { return false };
         let released = unreleased.by_id.remove(&packet_id);
-        unreleased.quota_used -= usize::from(released.is_some_and(|exchange| exchange.counts_for_quota));
+        unreleased.receive_quota_used -= usize::from(released.is_some_and(|exchange| exchange.counts_for_quota));
         released.is_some()
     }
 
@@ -142,7 +143,7 @@ impl Inbound {
     /// The number of QoS 2 messages that arrived on this connection and await PUBREL.
     #[must_use]
     pub fn held(&self) -> usize {
-        self.unreleased.as_ref().map_or(0, |unreleased| unreleased.quota_used)
+        self.unreleased.as_ref().map_or(0, |unreleased| unreleased.receive_quota_used)
     }
 
     /// Checks the receive quota. `at_least_once` is the number of QoS 1 messages that await PUBACK, including the
@@ -179,7 +180,7 @@ impl Inbound {
         if alias == 0 || alias > self.alias_maximum {
             return Err(Violation::AliasInvalid);
         }
-        // The table grows with use: most connections never set an alias.
+        // The alias table grows on demand, because most connections never set an alias.
         let (index, aliases) = (usize::from(alias) - 1, self.aliases.get_or_insert_default());
         if aliases.len() <= index {
             aliases.resize(index + 1, None);

@@ -29,21 +29,21 @@ pub enum Overdue {
     KeepAlive,
     /// The rest of a partly received packet did not arrive.
     Packet,
-    /// The client did not read.
+    /// The client did not read its pending output in time.
     Write,
 }
 
 /// The progress of a read or write for which the broker is waiting on the client.
 #[derive(Clone, Copy, Debug)]
-struct Transfer {
+struct TransferProgress {
     period_start: Tick,
     /// The connection's byte counter at `period_start`.
     bytes_at_start: u32,
 }
 
-impl Transfer {
-    /// Whether a period of `millis` has ended with fewer bytes transferred than `min_rate` requires. Starts the next
-    /// period once one has ended.
+impl TransferProgress {
+    /// Whether a period of `millis` has ended in which the client transferred fewer bytes than `min_rate` requires.
+    /// Starts the next period if the current period has ended.
     fn has_stalled(&mut self, bytes: u32, now: Tick, millis: u64, min_rate: u64) -> bool {
         let elapsed = now.since(self.period_start);
         if elapsed < millis {
@@ -62,14 +62,14 @@ pub struct Liveness {
     /// The keep alive in seconds, or 0 if it is disabled.
     keep_alive_seconds: u16,
     last_packet_at: Tick,
-    /// `None` unless a packet is partly received or output is blocked.
-    transfers: Option<Box<Transfers>>,
+    /// The progress of the unfinished read and write. `None` unless a packet is partly received or output is blocked.
+    transfers: Option<Box<PendingTransfers>>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Transfers {
-    incoming: Option<Transfer>,
-    outgoing: Option<Transfer>,
+struct PendingTransfers {
+    incoming: Option<TransferProgress>,
+    outgoing: Option<TransferProgress>,
 }
 
 impl Liveness {
@@ -85,7 +85,7 @@ impl Liveness {
     pub fn packet(&mut self, now: Tick) {
         self.last_packet_at = now;
         if self.transfers.is_some() {
-            self.set_transfers(None, self.outgoing());
+            self.set_transfers(None, self.outgoing_transfer());
         }
     }
 
@@ -94,7 +94,10 @@ impl Liveness {
     pub fn partial_packet(&mut self, received: u32, now: Tick) -> bool {
         let begins = !self.has_partial_packet();
         if begins {
-            self.set_transfers(Some(Transfer { period_start: now, bytes_at_start: received }), self.outgoing());
+            self.set_transfers(
+                Some(TransferProgress { period_start: now, bytes_at_start: received }),
+                self.outgoing_transfer(),
+            );
         }
         begins
     }
@@ -102,15 +105,16 @@ impl Liveness {
     /// Whether the client has sent only part of a packet.
     #[must_use]
     pub fn has_partial_packet(&self) -> bool {
-        self.incoming().is_some()
+        self.incoming_transfer().is_some()
     }
 
     /// Records whether output is blocked until the client reads. `written` is the connection's wrapping count of
     /// written bytes if output is blocked, and otherwise `None`.
     pub fn waits_for_reader(&mut self, written: Option<u32>, now: Tick) {
-        let outgoing =
-            written.map(|bytes| self.outgoing().unwrap_or(Transfer { period_start: now, bytes_at_start: bytes }));
-        self.set_transfers(self.incoming(), outgoing);
+        let outgoing = written.map(|bytes| {
+            self.outgoing_transfer().unwrap_or(TransferProgress { period_start: now, bytes_at_start: bytes })
+        });
+        self.set_transfers(self.incoming_transfer(), outgoing);
     }
 
     /// Excludes the time before `until` from all timeouts, because the broker was not running.
@@ -132,8 +136,8 @@ impl Liveness {
     /// The earliest time at which a timeout can expire.
     #[must_use]
     pub fn deadline(&self, limits: &TransferLimits) -> Option<Tick> {
-        let incoming = self.incoming().map(|transfer| transfer.period_start.plus_millis(limits.packet_millis));
-        let outgoing = self.outgoing().map(|transfer| transfer.period_start.plus_millis(limits.write_millis));
+        let incoming = self.incoming_transfer().map(|transfer| transfer.period_start.plus_millis(limits.packet_millis));
+        let outgoing = self.outgoing_transfer().map(|transfer| transfer.period_start.plus_millis(limits.write_millis));
         [self.keep_alive_deadline(), incoming, outgoing].into_iter().flatten().min()
     }
 
@@ -143,8 +147,8 @@ impl Liveness {
         if self.keep_alive_deadline().is_some_and(|deadline| deadline <= now) {
             return Some(Overdue::KeepAlive);
         }
-        let Transfers { incoming, outgoing } = self.transfers.as_deref_mut()?;
-        let stalled = |transfer: &mut Option<Transfer>, bytes, millis| {
+        let PendingTransfers { incoming, outgoing } = self.transfers.as_deref_mut()?;
+        let stalled = |transfer: &mut Option<TransferProgress>, bytes, millis| {
             transfer.as_mut().is_some_and(|transfer| transfer.has_stalled(bytes, now, millis, limits.min_rate))
         };
         // A WebSocket frame's header is counted only until the frame is complete, so the counter may decrease slightly.
@@ -162,19 +166,19 @@ impl Liveness {
         counts.then(|| self.last_packet_at.plus_millis(u64::from(self.keep_alive_seconds) * 1_500))
     }
 
-    fn incoming(&self) -> Option<Transfer> {
+    fn incoming_transfer(&self) -> Option<TransferProgress> {
         self.transfers.as_ref().and_then(|transfers| transfers.incoming)
     }
 
-    fn outgoing(&self) -> Option<Transfer> {
+    fn outgoing_transfer(&self) -> Option<TransferProgress> {
         self.transfers.as_ref().and_then(|transfers| transfers.outgoing)
     }
 
-    fn set_transfers(&mut self, incoming: Option<Transfer>, outgoing: Option<Transfer>) {
+    fn set_transfers(&mut self, incoming: Option<TransferProgress>, outgoing: Option<TransferProgress>) {
         if incoming.is_none() && outgoing.is_none() {
             self.transfers = None;
         } else {
-            **self.transfers.get_or_insert_default() = Transfers { incoming, outgoing };
+            **self.transfers.get_or_insert_default() = PendingTransfers { incoming, outgoing };
         }
     }
 }
@@ -242,7 +246,7 @@ mod tests {
         BrokerPauses,
     }
 
-    fn steps() -> impl Strategy<Value = Vec<(Step, u64)>> {
+    fn steps_strategy() -> impl Strategy<Value = Vec<(Step, u64)>> {
         let step =
             prop_oneof![Just(Step::Packet), Just(Step::PartialPacket), Just(Step::Read), Just(Step::BrokerPauses)];
         proptest::collection::vec((step, 1..900_u64), 1..60)
@@ -251,7 +255,7 @@ mod tests {
     proptest! {
         /// The client sends or reads faster than the minimum rate, at least every 900 ms, and then stops.
         #[test]
-        fn only_a_client_that_stops_times_out(steps in steps()) {
+        fn only_a_client_that_stops_times_out(steps in steps_strategy()) {
             let limits = TransferLimits { packet_millis: 1_000, write_millis: 1_000, min_rate: 500 };
             let (mut client, mut now, mut received, mut written) = (Liveness::new(1, Tick(0)), Tick(0), 0, 0);
             for (step, gap) in steps {

@@ -16,7 +16,7 @@ mod shared;
 pub use shared::SharedMessage;
 
 use crate::packet_id::{packet_id, sequence_of};
-use explicit_ids::{ExplicitPacketIds, IdUse, Owner};
+use explicit_ids::{ExplicitPacketIds, PacketIdUse, SourceQueue};
 use nightjar_mqtt::QoS;
 use std::collections::VecDeque;
 
@@ -31,22 +31,22 @@ const MIN_COMPACTION_LEN: usize = 256;
 /// `explicit_ids`, so that it does not keep the slots after it in memory.
 #[derive(Debug)]
 pub struct Outbound {
-    window: usize,
+    window_size: usize,
     /// The queue sequence of the first element of `slots`.
     base_sequence: u64,
-    slots: VecDeque<Slot>,
+    slots: VecDeque<DeliveryState>,
     /// The number of in-flight messages in `slots`.
     in_flight_count: usize,
-    sent_before: u64,
+    maybe_sent_before_sequence: u64,
     /// Messages before this sequence were in flight on an earlier connection, so the client may acknowledge them before
     /// they are resent. Their packet identifiers are derived from their sequences.
-    resumed_before: u64,
+    resumed_before_sequence: u64,
     /// The packet identifiers that `slots` does not track. Allocated on first use, because most clients never need any.
     explicit_ids: Option<Box<ExplicitPacketIds>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Slot {
+enum DeliveryState {
     Sent(QoS),
     Received,
     Released,
@@ -56,7 +56,7 @@ enum Slot {
 /// The result of offering a message for sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Offer {
-    /// Send PUBLISH with this identifier and DUP flag.
+    /// The caller must send the PUBLISH with this packet identifier and DUP flag.
     Publish {
         /// The packet identifier.
         packet_id: u16,
@@ -76,21 +76,23 @@ pub enum Offer {
 pub enum Acked {
     /// The message with this sequence is complete.
     Complete(u64),
-    /// PUBREC arrived for the message with this sequence. Make that durable, then call [`Outbound::released`].
+    /// PUBREC arrived for the message with this sequence. The caller must store the PUBREC durably, then call
+    /// [`Outbound::released`].
     Received(u64),
-    /// The message of a shared subscription is complete.
+    /// The delivery of this message from a shared subscription is complete.
     CompleteShared(SharedMessage),
-    /// PUBREC arrived for a message of a shared subscription. Make that durable, then call
+    /// PUBREC arrived for a message of a shared subscription. The caller must store the PUBREC durably, then call
     /// [`Outbound::released_shared`].
     ReceivedShared(SharedMessage),
     /// A duplicate PUBREC arrived after PUBREL was sent. Send PUBREL again.
     Again(u64),
     /// Send no PUBREL yet: an earlier PUBREC for this message is not durable, or the message has not been resent.
     Awaited,
-    /// No message with that identifier is in flight.
+    /// No message with the acknowledged packet identifier is in flight.
     Unknown,
-    /// The acknowledgement does not match the QoS or the state of the message with that identifier [MQTT-4.3.2-3],
-    /// [MQTT-4.3.3-3]. Waiting for the right one could occupy the message's slot forever.
+    /// The acknowledgement does not match the QoS or the state of the message with that packet identifier
+    /// [MQTT-4.3.2-3], [MQTT-4.3.3-3]. Waiting for the correct acknowledgement could occupy the message's slot in the
+    /// send window forever.
     Misplaced,
 }
 
@@ -101,12 +103,12 @@ impl Outbound {
     pub fn new(window: u16, next: u64, sent_before: u64) -> Self {
         let (window, slots) = (usize::from(window.max(1)), VecDeque::new());
         Self {
-            window,
+            window_size: window,
             base_sequence: next,
             slots,
             in_flight_count: 0,
-            sent_before,
-            resumed_before: 0,
+            maybe_sent_before_sequence: sent_before,
+            resumed_before_sequence: 0,
             explicit_ids: None,
         }
     }
@@ -120,13 +122,13 @@ impl Outbound {
     /// The sequence after the last message that was sent, on this connection or an earlier one.
     #[must_use]
     pub fn sent(&self) -> u64 {
-        self.sent_before.max(self.next())
+        self.maybe_sent_before_sequence.max(self.next())
     }
 
     /// Whether the window has room for another message.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.under_way() < self.window && self.has_free_identifiers()
+        self.under_way() < self.window_size && self.has_free_identifiers()
     }
 
     /// Whether a packet identifier is available for another message.
@@ -135,17 +137,17 @@ impl Outbound {
             < MAX_PACKET_IDS_IN_USE
     }
 
-    /// Whether the send window is full of sent messages. False if a slot is only reserved, because that slot may be
-    /// freed without an acknowledgement.
+    /// Whether the send window is full of sent messages. False if a slot is only reserved for a shared subscription,
+    /// because that slot may be freed without an acknowledgement.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        !self.has_room() && self.explicit_ids.as_ref().is_none_or(|explicit_ids| !explicit_ids.has_reserved())
+        !self.has_room() && self.explicit_ids.as_ref().is_none_or(|explicit_ids| !explicit_ids.has_reserved_slots())
     }
 
     /// The number of free slots in the send window.
     #[must_use]
     pub fn room(&self) -> usize {
-        self.window.saturating_sub(self.under_way())
+        self.window_size.saturating_sub(self.under_way())
     }
 
     /// The number of occupied slots in the send window.
@@ -161,13 +163,16 @@ impl Outbound {
             self.skip_to(self.next() + 1);
         }
         let sequence = self.next();
-        self.push_slot(Slot::Sent(qos));
+        self.push_slot(DeliveryState::Sent(qos));
         (sequence, packet_id(sequence))
     }
 
     /// Offers the queued message with `sequence` for sending. Earlier sequences that were never offered are skipped.
     pub fn offer(&mut self, sequence: u64, qos: QoS) -> Offer {
-        if sequence < self.next() || self.is_in_flight_explicitly(sequence) || self.is_acknowledged(sequence) {
+        if sequence < self.next()
+            || self.is_in_flight_explicitly(sequence)
+            || self.was_acknowledged_before_resend(sequence)
+        {
             return Offer::Known;
         }
         if !self.has_room() {
@@ -182,15 +187,19 @@ impl Outbound {
         }
         self.release_unsent_explicit_id(sequence);
         if packet_id == derived_id {
-            self.push_slot(Slot::Sent(qos));
+            self.push_slot(DeliveryState::Sent(qos));
         } else {
             self.skip_to(sequence + 1);
             self.insert_explicit_id(
                 packet_id,
-                IdUse::Sent { owner: Owner::Queue(sequence), slot: Slot::Sent(qos), uses_slot: true },
+                PacketIdUse::Sent {
+                    owner: SourceQueue::Queue(sequence),
+                    slot: DeliveryState::Sent(qos),
+                    uses_slot: true,
+                },
             );
         }
-        Offer::Publish { packet_id, dup: sequence < self.sent_before }
+        Offer::Publish { packet_id, dup: sequence < self.maybe_sent_before_sequence }
     }
 
     /// Resumes a message whose PUBREC arrived on an earlier connection, and returns the packet identifier for resending
@@ -200,7 +209,7 @@ impl Outbound {
         self.release_unsent_explicit_id(sequence);
         self.insert_explicit_id(
             packet_id,
-            IdUse::Sent { owner: Owner::Queue(sequence), slot: Slot::Released, uses_slot: false },
+            PacketIdUse::Sent { owner: SourceQueue::Queue(sequence), slot: DeliveryState::Released, uses_slot: false },
         );
         self.explicit_ids.get_or_insert_default().resumed_pubrec_count += 1;
         packet_id
@@ -220,7 +229,7 @@ impl Outbound {
             self.base_sequence = after;
             return;
         }
-        self.slots.extend((0..gap).map(|_| Slot::Done));
+        self.slots.extend((0..gap).map(|_| DeliveryState::Done));
         self.trim_slots();
     }
 
@@ -240,8 +249,8 @@ impl Outbound {
             return self.handle_explicit_id_puback(packet_id);
         }
         self.complete_message(packet_id, |slot| match slot {
-            Slot::Sent(QoS::AtLeastOnce) => Ok(()),
-            Slot::Done => Err(Acked::Unknown),
+            DeliveryState::Sent(QoS::AtLeastOnce) => Ok(()),
+            DeliveryState::Done => Err(Acked::Unknown),
             _ => Err(Acked::Misplaced),
         })
     }
@@ -264,14 +273,14 @@ impl Outbound {
         }
         let Some((sequence, slot)) = self.find_slot(packet_id) else { return Acked::Unknown };
         match *slot {
-            Slot::Sent(QoS::ExactlyOnce) => {
-                *slot = Slot::Received;
+            DeliveryState::Sent(QoS::ExactlyOnce) => {
+                *slot = DeliveryState::Received;
                 Acked::Received(sequence)
             }
-            Slot::Released => Acked::Again(sequence),
-            Slot::Received => Acked::Awaited,
-            Slot::Sent(_) => Acked::Misplaced,
-            Slot::Done => Acked::Unknown,
+            DeliveryState::Released => Acked::Again(sequence),
+            DeliveryState::Received => Acked::Awaited,
+            DeliveryState::Sent(_) => Acked::Misplaced,
+            DeliveryState::Done => Acked::Unknown,
         }
     }
 
@@ -290,8 +299,8 @@ impl Outbound {
             return self.handle_explicit_id_refusal(packet_id);
         }
         self.complete_message(packet_id, |slot| match slot {
-            Slot::Sent(QoS::ExactlyOnce) => Ok(()),
-            Slot::Sent(_) => Err(Acked::Misplaced),
+            DeliveryState::Sent(QoS::ExactlyOnce) => Ok(()),
+            DeliveryState::Sent(_) => Err(Acked::Misplaced),
             _ => Err(Acked::Unknown),
         })
     }
@@ -299,14 +308,14 @@ impl Outbound {
     /// Records that the PUBREC for `sequence` is durable. Returns the packet identifier if PUBREL should be sent.
     pub fn released(&mut self, sequence: u64) -> Option<u16> {
         let packet_id = self.packet_id_of(sequence);
-        let slot = match self.explicit_slot(sequence) {
+        let slot = match self.explicit_delivery_state(sequence) {
             Some(slot) => slot,
             None => self.slot_mut(sequence)?,
         };
-        if *slot != Slot::Received {
+        if *slot != DeliveryState::Received {
             return None;
         }
-        *slot = Slot::Released;
+        *slot = DeliveryState::Released;
         Some(packet_id)
     }
 
@@ -316,34 +325,34 @@ impl Outbound {
             return self.handle_explicit_id_pubcomp(packet_id);
         }
         self.complete_message(packet_id, |slot| match slot {
-            Slot::Released => Ok(()),
-            Slot::Sent(_) => Err(Acked::Misplaced),
+            DeliveryState::Released => Ok(()),
+            DeliveryState::Sent(_) => Err(Acked::Misplaced),
             _ => Err(Acked::Unknown),
         })
     }
 
-    fn complete_message(&mut self, packet_id: u16, expected: impl Fn(Slot) -> Result<(), Acked>) -> Acked {
+    fn complete_message(&mut self, packet_id: u16, expected: impl Fn(DeliveryState) -> Result<(), Acked>) -> Acked {
         let Some((sequence, slot)) = self.find_slot(packet_id) else { return Acked::Unknown };
         if let Err(other) = expected(*slot) {
             return other;
         }
-        *slot = Slot::Done;
+        *slot = DeliveryState::Done;
         self.in_flight_count -= 1;
         self.trim_slots();
         Acked::Complete(sequence)
     }
 
-    fn find_slot(&mut self, packet_id: u16) -> Option<(u64, &mut Slot)> {
+    fn find_slot(&mut self, packet_id: u16) -> Option<(u64, &mut DeliveryState)> {
         let sequence = sequence_of(packet_id, self.base_sequence)?;
         Some((sequence, self.slot_mut(sequence)?))
     }
 
-    fn slot_mut(&mut self, sequence: u64) -> Option<&mut Slot> {
+    fn slot_mut(&mut self, sequence: u64) -> Option<&mut DeliveryState> {
         self.slots.get_mut(usize::try_from(sequence.checked_sub(self.base_sequence)?).ok()?)
     }
 
     #[inline]
-    fn push_slot(&mut self, slot: Slot) {
+    fn push_slot(&mut self, slot: DeliveryState) {
         self.slots.push_back(slot);
         self.in_flight_count += 1;
         self.trim_slots();
@@ -354,7 +363,7 @@ impl Outbound {
     fn trim_slots(&mut self) {
         while let Some(first) = self.slots.front() {
             let is_sparse = self.slots.len() > MIN_COMPACTION_LEN && self.slots.len() > 4 * self.in_flight_count;
-            if *first != Slot::Done && !is_sparse && self.slots.len() < MAX_PACKET_IDS_IN_USE {
+            if *first != DeliveryState::Done && !is_sparse && self.slots.len() < MAX_PACKET_IDS_IN_USE {
                 break;
             }
             self.pop_first_slot();
@@ -365,11 +374,11 @@ impl Outbound {
         let Some(slot) = self.slots.pop_front() else { return };
         let sequence = self.base_sequence;
         self.base_sequence += 1;
-        if slot != Slot::Done {
+        if slot != DeliveryState::Done {
             self.in_flight_count -= 1;
             self.insert_explicit_id(
                 packet_id(sequence),
-                IdUse::Sent { owner: Owner::Queue(sequence), slot, uses_slot: true },
+                PacketIdUse::Sent { owner: SourceQueue::Queue(sequence), slot, uses_slot: true },
             );
         }
     }

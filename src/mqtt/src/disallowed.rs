@@ -33,14 +33,14 @@ pub fn in_text(text: &[u8]) -> bool {
 /// from a queue.
 #[inline]
 fn is_printable_ascii(text: &[u8]) -> bool {
-    const LOW_BITS: u64 = u64::from_ne_bytes([1; 8]);
+    const LOW_BIT_PER_BYTE: u64 = u64::from_ne_bytes([1; 8]);
     // The subtraction sets the top bit of any byte below 0x20, and the addition sets the top bit of 0x7f.
     let marks = |bytes: &[u8; 8]| {
         let word = u64::from_ne_bytes(*bytes);
-        word | word.wrapping_sub(0x20 * LOW_BITS) | word.wrapping_add(LOW_BITS)
+        word | word.wrapping_sub(0x20 * LOW_BIT_PER_BYTE) | word.wrapping_add(LOW_BIT_PER_BYTE)
     };
     let Some(last) = text.last_chunk() else { return text.iter().all(|byte| (0x20..0x7f).contains(byte)) };
-    text.as_chunks().0.iter().fold(marks(last), |all, bytes| all | marks(bytes)) & (0x80 * LOW_BITS) == 0
+    text.as_chunks().0.iter().fold(marks(last), |all, bytes| all | marks(bytes)) & (0x80 * LOW_BIT_PER_BYTE) == 0
 }
 
 /// Whether a string in a block of forwarded properties contains a disallowed code point.
@@ -55,11 +55,11 @@ pub fn in_properties(block: &[u8]) -> bool {
 #[inline(never)]
 fn in_any_property(mut block: Cursor<'_>) -> Result<bool, DecodeError> {
     while !block.is_empty() {
-        let is_found = match block.u8()? {
-            id::USER => in_text(block.binary()?) || in_text(block.binary()?),
-            id::CONTENT_TYPE | id::RESPONSE_TOPIC => in_text(block.binary()?),
-            id::CORRELATION_DATA => block.binary().map(|_| false)?,
-            id::PAYLOAD_FORMAT => block.u8().map(|_| false)?,
+        let is_found = match block.read_u8()? {
+            id::USER_PROPERTY => in_text(block.read_binary()?) || in_text(block.read_binary()?),
+            id::CONTENT_TYPE | id::RESPONSE_TOPIC => in_text(block.read_binary()?),
+            id::CORRELATION_DATA => block.read_binary().map(|_| false)?,
+            id::PAYLOAD_FORMAT => block.read_u8().map(|_| false)?,
             _ => break,
         };
         if is_found {

@@ -39,7 +39,7 @@ impl DecodeError {
     }
 
     #[cold]
-    pub(crate) fn protocol(what: &'static str, clause: &'static str) -> Self {
+    pub(crate) fn protocol_violation(what: &'static str, clause: &'static str) -> Self {
         Self { kind: ErrorKind::Protocol, reason: ReasonCode::ProtocolError, what, clause }
     }
 
@@ -64,17 +64,17 @@ impl DecodeError {
     }
 
     #[cold]
-    pub(crate) fn topic_name(what: &'static str, clause: &'static str) -> Self {
+    pub(crate) fn invalid_topic_name(what: &'static str, clause: &'static str) -> Self {
         Self { kind: ErrorKind::Topic, reason: ReasonCode::TopicNameInvalid, what, clause }
     }
 
     #[cold]
-    pub(crate) fn topic_filter(what: &'static str, clause: &'static str) -> Self {
+    pub(crate) fn invalid_topic_filter(what: &'static str, clause: &'static str) -> Self {
         Self { kind: ErrorKind::Topic, reason: ReasonCode::TopicFilterInvalid, what, clause }
     }
 
     #[cold]
-    pub(crate) fn topic_alias(what: &'static str, clause: &'static str) -> Self {
+    pub(crate) fn invalid_topic_alias(what: &'static str, clause: &'static str) -> Self {
         Self { kind: ErrorKind::Protocol, reason: ReasonCode::TopicAliasInvalid, what, clause }
     }
 }

@@ -60,7 +60,7 @@ impl PacketType {
         Self::Auth,
     ];
 
-    /// The type with the number `number`.
+    /// The packet type whose value on the wire is `number`.
     #[must_use]
     #[inline]
     pub fn from_u8(number: u8) -> Option<Self> {
@@ -89,7 +89,7 @@ impl PacketType {
         }
     }
 
-    /// The first byte of a packet of this type whose flags are fixed (all but PUBLISH).
+    /// The first byte of the fixed header for this packet type. Must not be used for PUBLISH, whose flags vary.
     pub(crate) fn first_byte(self) -> u8 {
         let flags = match self {
             Self::PubRel | Self::Subscribe | Self::Unsubscribe => 2,
@@ -162,7 +162,8 @@ pub fn needed(buffer: &[u8]) -> Option<usize> {
     Some(header + length)
 }
 
-/// Parses the fixed header, and returns its Remaining Length field and its own size. `None` if it is incomplete.
+/// Parses the fixed header, and returns the Remaining Length field and the header's size. Returns `None` if the header
+/// is incomplete.
 #[inline]
 fn remaining_length(buffer: &[u8], version: Version) -> Result<Option<(usize, usize)>, DecodeError> {
     let mut length = 0;

@@ -78,7 +78,7 @@ impl Message {
         }
     }
 
-    /// A copy whose payload is the concatenation of `pieces`.
+    /// Copies the message, replacing its payload with the concatenation of `pieces`.
     #[doc(hidden)]
     #[must_use]
     pub fn with_payload(&self, pieces: &[&[u8]]) -> Self {
@@ -130,7 +130,7 @@ impl Message {
         &self.body[usize::from(self.topic_length)..]
     }
 
-    /// Bytes that this message holds in memory, its own struct included.
+    /// The memory that this message uses, in bytes, including the struct itself.
     #[must_use]
     pub fn size(&self) -> usize {
         self.body.len() + std::mem::size_of::<Self>() + 16

@@ -35,18 +35,18 @@ pub(crate) mod id {
     pub(crate) const TOPIC_ALIAS: u8 = 0x23;
     pub(crate) const MAXIMUM_QOS: u8 = 0x24;
     pub(crate) const RETAIN_AVAILABLE: u8 = 0x25;
-    pub(crate) const USER: u8 = 0x26;
+    pub(crate) const USER_PROPERTY: u8 = 0x26;
     pub(crate) const MAXIMUM_PACKET_SIZE: u8 = 0x27;
-    pub(crate) const WILDCARD_AVAILABLE: u8 = 0x28;
-    pub(crate) const IDENTIFIERS_AVAILABLE: u8 = 0x29;
-    pub(crate) const SHARED_AVAILABLE: u8 = 0x2A;
+    pub(crate) const WILDCARD_SUBSCRIPTION_AVAILABLE: u8 = 0x28;
+    pub(crate) const SUBSCRIPTION_IDENTIFIERS_AVAILABLE: u8 = 0x29;
+    pub(crate) const SHARED_SUBSCRIPTION_AVAILABLE: u8 = 0x2A;
 }
 
-/// A set of property identifiers, as bits.
+/// A bit set of property identifiers.
 pub(crate) type PropertyIdSet = u64;
 
 /// The properties that may repeat in any packet: only user properties.
-pub(crate) const ONLY_USER_PROPERTY_REPEATS: PropertyIdSet = 1 << id::USER;
+pub(crate) const ONLY_USER_PROPERTY_REPEATS: PropertyIdSet = 1 << id::USER_PROPERTY;
 
 /// The properties that may repeat in a PUBLISH from a server [MQTT-3.3.4-3].
 pub(crate) const USER_AND_IDENTIFIERS_REPEAT: PropertyIdSet =
@@ -74,11 +74,11 @@ const KNOWN_IDS: PropertyIdSet = 1 << id::PAYLOAD_FORMAT
     | 1 << id::TOPIC_ALIAS
     | 1 << id::MAXIMUM_QOS
     | 1 << id::RETAIN_AVAILABLE
-    | 1 << id::USER
+    | 1 << id::USER_PROPERTY
     | 1 << id::MAXIMUM_PACKET_SIZE
-    | 1 << id::WILDCARD_AVAILABLE
-    | 1 << id::IDENTIFIERS_AVAILABLE
-    | 1 << id::SHARED_AVAILABLE;
+    | 1 << id::WILDCARD_SUBSCRIPTION_AVAILABLE
+    | 1 << id::SUBSCRIPTION_IDENTIFIERS_AVAILABLE
+    | 1 << id::SHARED_SUBSCRIPTION_AVAILABLE;
 
 /// Calls `each` with each property's identifier and a cursor at its value, which `each` must consume. Fails on an
 /// unknown identifier, or on a duplicate that is not in `repeatable` (v5 section 2.2.2).
@@ -91,13 +91,13 @@ pub(crate) fn for_each_property<'a>(
     let mut cursor = Cursor::new(block);
     let mut seen: PropertyIdSet = 0;
     while !cursor.is_empty() {
-        let id = cursor.u8()?;
+        let id = cursor.read_u8()?;
         let bit = 1u64.checked_shl(u32::from(id)).unwrap_or(0) & KNOWN_IDS;
         if bit == 0 {
             return Err(DecodeError::malformed("unknown property", "v5 2.2.2.2"));
         }
         if seen & bit & !repeatable != 0 {
-            return Err(DecodeError::protocol("property occurs twice", "v5 2.2.2.2"));
+            return Err(DecodeError::protocol_violation("property occurs twice", "v5 2.2.2.2"));
         }
         seen |= bit;
         each(id, &mut cursor)?;
@@ -117,58 +117,61 @@ pub(crate) fn require_nonzero<T: Default + PartialEq>(
     what: &'static str,
     clause: &'static str,
 ) -> Result<T, DecodeError> {
-    if value == T::default() { Err(DecodeError::protocol(what, clause)) } else { Ok(value) }
+    if value == T::default() { Err(DecodeError::protocol_violation(what, clause)) } else { Ok(value) }
 }
 
-/// A subscription identifier: 1 to 268,435,455 (v5 section 3.8.2.1.2).
+/// Reads a subscription identifier, which must be from 1 to 268,435,455 (v5 section 3.8.2.1.2).
 #[inline]
 pub(crate) fn read_subscription_identifier(cursor: &mut Cursor<'_>) -> Result<u32, DecodeError> {
-    require_nonzero(cursor.varint()?, "subscription identifier 0", "v5 3.8.2.1.2")
+    require_nonzero(cursor.read_varint()?, "subscription identifier 0", "v5 3.8.2.1.2")
 }
 
 /// Encodes a user property and appends it to the property block `properties`.
 pub fn append_user(name: &str, value: &str, properties: &mut Vec<u8>) {
     properties.reserve(5 + name.len() + value.len());
-    properties.push(id::USER);
+    properties.push(id::USER_PROPERTY);
     wire::put_string(properties, name);
     wire::put_string(properties, value);
 }
 
 /// Reads a user property and appends it to `into`.
-pub(crate) fn read_user(cursor: &mut Cursor<'_>, into: &mut UserProperties) -> Result<(), DecodeError> {
-    let name = cursor.string()?.to_owned();
-    into.push((name, cursor.string()?.to_owned()));
+pub(crate) fn read_user_property(cursor: &mut Cursor<'_>, into: &mut UserProperties) -> Result<(), DecodeError> {
+    let name = cursor.read_string()?.to_owned();
+    into.push((name, cursor.read_string()?.to_owned()));
     Ok(())
 }
 
 /// Reads and validates a forwarded property (v5 section 3.3.2.3). Returns `Ok(None)` if `id` is not a forwarded
 /// property.
-pub(crate) fn read_forwarded<'a>(id: u8, cursor: &mut Cursor<'a>) -> Result<Option<Forwarded<'a>>, DecodeError> {
+pub(crate) fn read_forwarded_property<'a>(
+    id: u8,
+    cursor: &mut Cursor<'a>,
+) -> Result<Option<Forwarded<'a>>, DecodeError> {
     Ok(Some(match id {
         id::PAYLOAD_FORMAT => Forwarded::PayloadFormat(read_payload_format(cursor)?),
-        id::CONTENT_TYPE => Forwarded::ContentType(cursor.string()?),
+        id::CONTENT_TYPE => Forwarded::ContentType(cursor.read_string()?),
         id::RESPONSE_TOPIC => Forwarded::ResponseTopic(read_response_topic(cursor)?),
-        id::CORRELATION_DATA => Forwarded::CorrelationData(cursor.binary()?),
-        id::USER => Forwarded::User(cursor.string()?, cursor.string()?),
+        id::CORRELATION_DATA => Forwarded::CorrelationData(cursor.read_binary()?),
+        id::USER_PROPERTY => Forwarded::User(cursor.read_string()?, cursor.read_string()?),
         _ => return Ok(None),
     }))
 }
 
 /// Reads the payload format indicator, which is true for UTF-8 text.
 pub(crate) fn read_payload_format(cursor: &mut Cursor<'_>) -> Result<bool, DecodeError> {
-    cursor.flag("payload format indicator is neither 0 nor 1", "v5 3.3.2.3.2")
+    cursor.read_flag("payload format indicator is neither 0 nor 1", "v5 3.3.2.3.2")
 }
 
 /// Reads a response topic, which must not contain wildcards [MQTT-3.3.2-13], [MQTT-3.3.2-14].
 pub(crate) fn read_response_topic<'a>(cursor: &mut Cursor<'a>) -> Result<&'a str, DecodeError> {
-    let name = cursor.string()?;
+    let name = cursor.read_string()?;
     if topic::has_wildcard(name) {
-        return Err(DecodeError::protocol("wildcard in a response topic", "MQTT-3.3.2-14"));
+        return Err(DecodeError::protocol_violation("wildcard in a response topic", "MQTT-3.3.2-14"));
     }
     Ok(name)
 }
 
-/// A property that the server passes on unaltered.
+/// A property that the server forwards unaltered from the publisher to the subscribers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forwarded<'a> {
     /// Whether the payload is UTF-8 text.
@@ -201,8 +204,8 @@ impl Forwarded<'_> {
 pub fn forwarded_in(block: &[u8]) -> impl Iterator<Item = Forwarded<'_>> {
     let mut cursor = Cursor::new(block);
     std::iter::from_fn(move || {
-        let id = cursor.u8().ok()?;
-        read_forwarded(id, &mut cursor).ok()?
+        let id = cursor.read_u8().ok()?;
+        read_forwarded_property(id, &mut cursor).ok()?
     })
 }
 
@@ -252,7 +255,7 @@ pub(crate) fn put_binary(out: &mut Vec<u8>, id: u8, value: Option<&[u8]>) {
 }
 
 fn put_user_property(out: &mut Vec<u8>, name: &str, value: &str) {
-    out.push(id::USER);
+    out.push(id::USER_PROPERTY);
     wire::put_string(out, name);
     wire::put_string(out, value);
 }

@@ -31,18 +31,18 @@ pub struct PublishProperties<'a> {
     pub raw: &'a [u8],
     /// Seconds until the message expires.
     pub message_expiry: Option<u32>,
-    /// The topic alias; not 0.
+    /// The topic alias, which is never 0.
     pub topic_alias: Option<u16>,
     /// Whether the sender says that the payload is UTF-8 text.
     pub payload_is_utf8: bool,
     /// The topic for a response, without wildcards.
     pub response_topic: Option<&'a str>,
-    /// How many user properties there are.
+    /// The number of user properties.
     pub user_properties: usize,
-    /// How many subscription identifiers there are; only a server sends them.
+    /// The number of subscription identifiers, which only a server sends.
     pub identifiers: usize,
     /// The forwarded properties, if they are contiguous in `raw`.
-    contiguous_forwarded: &'a [u8],
+    contiguous_forwarded_bytes: &'a [u8],
     forwarded_are_scattered: bool,
 }
 
@@ -55,7 +55,7 @@ impl<'a> PublishProperties<'a> {
         'a: 'b,
     {
         if !self.forwarded_are_scattered {
-            return self.contiguous_forwarded;
+            return self.contiguous_forwarded_bytes;
         }
         scratch.clear();
         for_each_raw_property(self.raw, |part, forward| {
@@ -93,7 +93,8 @@ impl<'a> PublishProperties<'a> {
         value
     }
 
-    /// Like [`Self::forwarded`], but adds this user property and removes any others with its name.
+    /// Like [`Self::forwarded`], but adds the user property `name`, replacing any existing user properties with that
+    /// name.
     pub fn forwarded_with<'b>(&self, name: &str, value: &str, scratch: &'b mut Vec<u8>) -> &'b [u8] {
         scratch.clear();
         for_each_raw_property(self.raw, |part, forward| {
@@ -109,12 +110,12 @@ impl<'a> PublishProperties<'a> {
     pub fn identifiers(&self) -> impl Iterator<Item = u32> + use<'a> {
         let mut cursor = Cursor::new(self.raw);
         std::iter::from_fn(move || {
-            while let Ok(id) = cursor.u8() {
+            while let Ok(id) = cursor.read_u8() {
                 match id {
-                    id::SUBSCRIPTION_IDENTIFIER => return cursor.varint().ok(),
-                    id::MESSAGE_EXPIRY => drop(cursor.u32()),
-                    id::TOPIC_ALIAS => drop(cursor.u16()),
-                    _ => drop(property::read_forwarded(id, &mut cursor)),
+                    id::SUBSCRIPTION_IDENTIFIER => return cursor.read_varint().ok(),
+                    id::MESSAGE_EXPIRY => drop(cursor.read_u32()),
+                    id::TOPIC_ALIAS => drop(cursor.read_u16()),
+                    _ => drop(property::read_forwarded_property(id, &mut cursor)),
                 }
             }
             None
@@ -134,24 +135,24 @@ pub fn without_user(properties: &[u8], name: &str, into: &mut Vec<u8>) {
 
 /// The name and value of a validated, encoded property, if it is a user property.
 fn parse_user_property(part: &[u8]) -> Option<(&str, &str)> {
-    let (id::USER, rest) = part.split_first().map(|(id, rest)| (*id, rest))? else { return None };
+    let (id::USER_PROPERTY, rest) = part.split_first().map(|(id, rest)| (*id, rest))? else { return None };
     let mut cursor = Cursor::new(rest);
-    Some((cursor.string().ok()?, cursor.string().ok()?))
+    Some((cursor.read_string().ok()?, cursor.read_string().ok()?))
 }
 
 /// Calls `each` with the bytes of each property in a validated block, and with whether the property is forwarded.
 fn for_each_raw_property<'a>(block: &'a [u8], mut each: impl FnMut(&'a [u8], bool)) {
     let mut cursor = Cursor::new(block);
     let mut start = 0;
-    while let Ok(id) = cursor.u8() {
+    while let Ok(id) = cursor.read_u8() {
         let forward = !matches!(id, id::SUBSCRIPTION_IDENTIFIER | id::MESSAGE_EXPIRY | id::TOPIC_ALIAS);
         match id {
-            id::SUBSCRIPTION_IDENTIFIER => drop(cursor.varint()),
-            id::MESSAGE_EXPIRY => drop(cursor.u32()),
-            id::TOPIC_ALIAS => drop(cursor.u16()),
-            _ => drop(property::read_forwarded(id, &mut cursor)),
+            id::SUBSCRIPTION_IDENTIFIER => drop(cursor.read_varint()),
+            id::MESSAGE_EXPIRY => drop(cursor.read_u32()),
+            id::TOPIC_ALIAS => drop(cursor.read_u16()),
+            _ => drop(property::read_forwarded_property(id, &mut cursor)),
         }
-        let end = block.len() - cursor.remaining();
+        let end = block.len() - cursor.remaining_len();
         each(&block[start..end], forward);
         start = end;
     }
@@ -162,7 +163,7 @@ fn for_each_raw_property<'a>(block: &'a [u8], mut each: impl FnMut(&'a [u8], boo
 pub fn decode_publish<'a>(frame: &Frame<'a>, version: Version) -> Result<PublishRef<'a>, DecodeError> {
     let publish = decode_publish_from_server(frame, version)?;
     if publish.properties.identifiers != 0 {
-        return Err(DecodeError::protocol("subscription identifier from a client", "MQTT-3.3.4-6"));
+        return Err(DecodeError::protocol_violation("subscription identifier from a client", "MQTT-3.3.4-6"));
     }
     Ok(publish)
 }
@@ -174,17 +175,20 @@ pub fn decode_publish_from_server<'a>(frame: &Frame<'a>, version: Version) -> Re
         return Err(DecodeError::malformed("PUBLISH with QoS 3", "MQTT-3.3.1-4"));
     };
     let dup = frame.flags & 8 != 0;
-    // 3.1 allows DUP at QoS 0.
+    // MQTT 3.1 allows the DUP flag at QoS 0.
     if dup && qos == QoS::AtMostOnce && version != Version::V31 {
         return Err(DecodeError::malformed("DUP at QoS 0", "MQTT-3.3.1-2"));
     }
     let mut cursor = Cursor::new(frame.body);
-    let topic = cursor.binary()?;
-    let packet_id = if qos == QoS::AtMostOnce { 0 } else { cursor.packet_id("MQTT-2.2.1-3")? };
-    let properties =
-        if version == Version::V5 { decode_properties(cursor.properties()?)? } else { PublishProperties::default() };
+    let topic = cursor.read_binary()?;
+    let packet_id = if qos == QoS::AtMostOnce { 0 } else { cursor.read_packet_id("MQTT-2.2.1-3")? };
+    let properties = if version == Version::V5 {
+        decode_properties(cursor.read_property_block()?)?
+    } else {
+        PublishProperties::default()
+    };
     if topic.is_empty() && properties.topic_alias.is_none() {
-        return Err(DecodeError::protocol("empty topic name without a topic alias", "v5 3.3.2.1"));
+        return Err(DecodeError::protocol_violation("empty topic name without a topic alias", "v5 3.3.2.1"));
     }
     Ok(PublishRef { dup, qos, retain: frame.flags & 1 != 0, topic, packet_id, properties, payload: cursor.take_rest() })
 }
@@ -194,26 +198,26 @@ fn decode_properties(raw: &[u8]) -> Result<PublishProperties<'_>, DecodeError> {
     if raw.is_empty() {
         return Ok(PublishProperties::default());
     }
-    walk_properties(raw)
+    decode_nonempty_properties(raw)
 }
 
-fn walk_properties(raw: &[u8]) -> Result<PublishProperties<'_>, DecodeError> {
+fn decode_nonempty_properties(raw: &[u8]) -> Result<PublishProperties<'_>, DecodeError> {
     let mut found = PublishProperties { raw, ..PublishProperties::default() };
     // Track the offsets of the forwarded properties, and whether other properties lie between them.
     let (mut run_start, mut run_end, mut forwarded_are_scattered) = (0, 0, false);
     property::for_each_property(raw, property::USER_AND_IDENTIFIERS_REPEAT, |id, cursor| {
-        let start = raw.len() - cursor.remaining() - 1;
+        let start = raw.len() - cursor.remaining_len() - 1;
         if found.read_property(id, cursor)? {
             if run_end == 0 {
                 run_start = start;
             } else if run_end != start {
                 forwarded_are_scattered = true;
             }
-            run_end = raw.len() - cursor.remaining();
+            run_end = raw.len() - cursor.remaining_len();
         }
         Ok(())
     })?;
-    found.contiguous_forwarded = &raw[run_start..run_end];
+    found.contiguous_forwarded_bytes = &raw[run_start..run_end];
     found.forwarded_are_scattered = forwarded_are_scattered;
     Ok(found)
 }
@@ -224,12 +228,12 @@ impl<'a> PublishProperties<'a> {
     fn read_property(&mut self, id: u8, cursor: &mut Cursor<'a>) -> Result<bool, DecodeError> {
         match id {
             id::PAYLOAD_FORMAT => self.payload_is_utf8 = property::read_payload_format(cursor)?,
-            id::CONTENT_TYPE => drop(cursor.text_bytes()?),
+            id::CONTENT_TYPE => drop(cursor.read_string_bytes()?),
             id::RESPONSE_TOPIC => self.response_topic = Some(property::read_response_topic(cursor)?),
-            id::CORRELATION_DATA => drop(cursor.binary()?),
-            id::USER => {
-                cursor.text_bytes()?;
-                cursor.text_bytes()?;
+            id::CORRELATION_DATA => drop(cursor.read_binary()?),
+            id::USER_PROPERTY => {
+                cursor.read_string_bytes()?;
+                cursor.read_string_bytes()?;
                 self.user_properties += 1;
             }
             _ => return self.read_hop_property(id, cursor).map(|()| false),
@@ -240,9 +244,9 @@ impl<'a> PublishProperties<'a> {
     /// Reads a property that applies only to this hop and is not forwarded.
     fn read_hop_property(&mut self, id: u8, cursor: &mut Cursor<'a>) -> Result<(), DecodeError> {
         match id {
-            id::MESSAGE_EXPIRY => self.message_expiry = Some(cursor.u32()?),
-            id::TOPIC_ALIAS => match cursor.u16()? {
-                0 => return Err(DecodeError::topic_alias("topic alias 0", "MQTT-3.3.2-8")),
+            id::MESSAGE_EXPIRY => self.message_expiry = Some(cursor.read_u32()?),
+            id::TOPIC_ALIAS => match cursor.read_u16()? {
+                0 => return Err(DecodeError::invalid_topic_alias("topic alias 0", "MQTT-3.3.2-8")),
                 alias => self.topic_alias = Some(alias),
             },
             id::SUBSCRIPTION_IDENTIFIER => {
@@ -277,17 +281,17 @@ pub struct Delivery<'a> {
     pub retain: bool,
     /// Whether the message is being resent.
     pub dup: bool,
-    /// The packet identifier; left out at QoS 0.
+    /// The packet identifier, which is not encoded at QoS 0.
     pub packet_id: u16,
     /// The identifiers of the matching subscriptions. Omitted before v5.
     pub identifiers: &'a [u32],
-    /// The topic alias, and whether the recipient already knows it, in which case the topic is omitted. Ignored before
-    /// v5.
+    /// The topic alias, and whether the recipient already knows the alias. The topic is omitted for a known alias.
+    /// Ignored before v5.
     pub alias: Option<(u16, bool)>,
 }
 
 /// The lengths of the parts of an encoded PUBLISH.
-struct Layout<'a> {
+struct PublishLayout<'a> {
     topic: &'a [u8],
     topic_length: u16,
     /// The size of the property block without its length prefix. `None` before v5.
@@ -295,7 +299,7 @@ struct Layout<'a> {
     remaining_length: usize,
 }
 
-impl<'a> Layout<'a> {
+impl<'a> PublishLayout<'a> {
     #[inline]
     fn new(version: Version, parts: &PublishParts<'a>, delivery: &Delivery<'_>) -> Self {
         let known = version == Version::V5 && matches!(delivery.alias, Some((_, true)));
@@ -318,7 +322,7 @@ impl<'a> Layout<'a> {
     }
 
     #[inline]
-    fn size(&self) -> usize {
+    fn packet_size(&self) -> usize {
         1 + wire::varint_size(self.remaining_length) + self.remaining_length
     }
 }
@@ -326,39 +330,44 @@ impl<'a> Layout<'a> {
 /// The size of the whole packet including its fixed header, which Maximum Packet Size limits [MQTT-3.1.2-24].
 #[must_use]
 pub fn publish_size(version: Version, parts: &PublishParts<'_>, delivery: &Delivery<'_>) -> usize {
-    Layout::new(version, parts, delivery).size()
+    PublishLayout::new(version, parts, delivery).packet_size()
 }
 
 /// The spare capacity for the extra bytes that `put_array_prefix` writes before it truncates.
-const SPARE_CAPACITY: usize = 8;
+const SPARE_OUTPUT_BYTES: usize = 8;
 
 /// Appends the packet to `out`.
 ///
 /// A packet of more than [`MAX_PACKET_SIZE`](crate::MAX_PACKET_SIZE) cannot be framed: compare [`publish_size`] first.
 pub fn encode_publish(version: Version, parts: &PublishParts<'_>, delivery: &Delivery<'_>, out: &mut Vec<u8>) {
-    let layout = Layout::new(version, parts, delivery);
-    out.reserve(layout.size() + SPARE_CAPACITY);
-    put_head(&layout, parts, delivery, out);
+    let layout = PublishLayout::new(version, parts, delivery);
+    out.reserve(layout.packet_size() + SPARE_OUTPUT_BYTES);
+    put_recipient_specific_head(&layout, parts, delivery, out);
     out.extend_from_slice(parts.payload);
 }
 
 /// Appends the packet without its payload, which the caller must send next. This lets recipients share one payload
 /// buffer.
 pub fn encode_publish_head(version: Version, parts: &PublishParts<'_>, delivery: &Delivery<'_>, out: &mut Vec<u8>) {
-    let layout = Layout::new(version, parts, delivery);
-    out.reserve(layout.size() - parts.payload.len() + SPARE_CAPACITY);
-    put_head(&layout, parts, delivery, out);
+    let layout = PublishLayout::new(version, parts, delivery);
+    out.reserve(layout.packet_size() - parts.payload.len() + SPARE_OUTPUT_BYTES);
+    put_recipient_specific_head(&layout, parts, delivery, out);
 }
 
 /// Appends the recipient-specific start of the packet. The caller must send the forwarded properties (in v5) and the
-/// payload next. This lets recipients share both, since either may be large.
+/// payload next. Recipients can then share the buffers of the properties and the payload, either of which may be large.
 pub fn encode_publish_own(version: Version, parts: &PublishParts<'_>, delivery: &Delivery<'_>, out: &mut Vec<u8>) {
-    let layout = Layout::new(version, parts, delivery);
-    put_head(&layout, &PublishParts { properties: &[], ..*parts }, delivery, out);
+    let layout = PublishLayout::new(version, parts, delivery);
+    put_recipient_specific_head(&layout, &PublishParts { properties: &[], ..*parts }, delivery, out);
 }
 
 #[inline]
-fn put_head(layout: &Layout<'_>, parts: &PublishParts<'_>, delivery: &Delivery<'_>, out: &mut Vec<u8>) {
+fn put_recipient_specific_head(
+    layout: &PublishLayout<'_>,
+    parts: &PublishParts<'_>,
+    delivery: &Delivery<'_>,
+    out: &mut Vec<u8>,
+) {
     let first = 0x30 | u8::from(delivery.dup) << 3 | (delivery.qos as u8) << 1 | u8::from(delivery.retain);
     let (length, used) = wire::encode_varint(layout.remaining_length);
     let [high, low] = layout.topic_length.to_be_bytes();

@@ -96,7 +96,7 @@ pub enum ReasonCode {
 }
 
 impl ReasonCode {
-    /// The code as it is on the wire in v5.
+    /// The byte that represents this reason code in a v5 packet.
     #[must_use]
     pub fn as_u8(self) -> u8 {
         self as u8
@@ -153,7 +153,7 @@ impl ReasonCode {
         })
     }
 
-    /// A human-readable name.
+    /// The human-readable name of the reason code.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -209,7 +209,7 @@ impl ReasonCode {
         self.as_u8() >= 0x80
     }
 
-    /// The code of SUBACK that grants `qos`.
+    /// The SUBACK reason code that grants `qos`.
     #[must_use]
     pub fn granted(qos: QoS) -> Self {
         match qos {

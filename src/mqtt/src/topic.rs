@@ -20,13 +20,13 @@ pub struct Filter<'a> {
 pub fn validate_name(bytes: &[u8]) -> Result<&str, DecodeError> {
     let name = wire::validate_text(bytes)?;
     if name.is_empty() {
-        return Err(DecodeError::topic_name("empty topic name", "MQTT-4.7.3-1"));
+        return Err(DecodeError::invalid_topic_name("empty topic name", "MQTT-4.7.3-1"));
     }
     if name.len() > MAX_LENGTH {
-        return Err(DecodeError::topic_name("topic name longer than 65,535 bytes", "MQTT-4.7.3-3"));
+        return Err(DecodeError::invalid_topic_name("topic name longer than 65,535 bytes", "MQTT-4.7.3-3"));
     }
     if has_wildcard(name) {
-        return Err(DecodeError::topic_name("wildcard in a topic name", "MQTT-3.3.2-2"));
+        return Err(DecodeError::invalid_topic_name("wildcard in a topic name", "MQTT-3.3.2-2"));
     }
     Ok(name)
 }
@@ -43,13 +43,13 @@ pub(crate) fn require_nonempty(filter: &str) -> Result<&str, DecodeError> {
 /// Validates a topic filter. The rules for `$share` are checked by [`parse_filter`].
 pub fn validate_filter(filter: &str) -> Result<(), DecodeError> {
     if filter.is_empty() {
-        return Err(DecodeError::topic_filter("empty topic filter", "MQTT-4.7.3-1"));
+        return Err(DecodeError::invalid_topic_filter("empty topic filter", "MQTT-4.7.3-1"));
     }
     if filter.len() > MAX_LENGTH {
-        return Err(DecodeError::topic_filter("topic filter longer than 65,535 bytes", "MQTT-4.7.3-3"));
+        return Err(DecodeError::invalid_topic_filter("topic filter longer than 65,535 bytes", "MQTT-4.7.3-3"));
     }
     if filter.as_bytes().contains(&0) {
-        return Err(DecodeError::topic_filter("U+0000 in a topic filter", "MQTT-4.7.3-2"));
+        return Err(DecodeError::invalid_topic_filter("U+0000 in a topic filter", "MQTT-4.7.3-2"));
     }
     let bytes = filter.as_bytes();
     for (at, wildcard) in bytes.iter().enumerate().filter(|(_, byte)| matches!(byte, b'#' | b'+')) {
@@ -57,11 +57,13 @@ pub fn validate_filter(filter: &str) -> Result<(), DecodeError> {
         let fills_level = matches!((bytes[..at].last(), next), (None | Some(b'/'), None | Some(b'/')));
         match (wildcard, fills_level) {
             (b'#', false) => {
-                return Err(DecodeError::topic_filter("# must occupy a whole topic level", "MQTT-4.7.1-1"));
+                return Err(DecodeError::invalid_topic_filter("# must occupy a whole topic level", "MQTT-4.7.1-1"));
             }
-            (_, false) => return Err(DecodeError::topic_filter("+ must occupy a whole topic level", "MQTT-4.7.1-2")),
+            (_, false) => {
+                return Err(DecodeError::invalid_topic_filter("+ must occupy a whole topic level", "MQTT-4.7.1-2"));
+            }
             (b'#', true) if next.is_some() => {
-                return Err(DecodeError::topic_filter("# must be the last topic level", "MQTT-4.7.1-1"));
+                return Err(DecodeError::invalid_topic_filter("# must be the last topic level", "MQTT-4.7.1-1"));
             }
             _ => {}
         }
@@ -77,25 +79,25 @@ pub fn parse_filter(text: &str) -> Result<Filter<'_>, DecodeError> {
         return Ok(Filter { share: None, filter: text });
     };
     let Some((share, filter)) = shared.split_once('/') else {
-        return Err(DecodeError::topic_filter("shared subscription without a filter", "MQTT-4.8.2-2"));
+        return Err(DecodeError::invalid_topic_filter("shared subscription without a filter", "MQTT-4.8.2-2"));
     };
     if share.is_empty() {
-        return Err(DecodeError::topic_filter("empty share name", "MQTT-4.8.2-1"));
+        return Err(DecodeError::invalid_topic_filter("empty share name", "MQTT-4.8.2-1"));
     }
     if has_wildcard(share) {
-        return Err(DecodeError::topic_filter("wildcard in a share name", "MQTT-4.8.2-2"));
+        return Err(DecodeError::invalid_topic_filter("wildcard in a share name", "MQTT-4.8.2-2"));
     }
     if text.len() > MAX_LENGTH {
-        return Err(DecodeError::topic_filter("topic filter longer than 65,535 bytes", "MQTT-4.7.3-3"));
+        return Err(DecodeError::invalid_topic_filter("topic filter longer than 65,535 bytes", "MQTT-4.7.3-3"));
     }
     if share.as_bytes().contains(&0) {
-        return Err(DecodeError::topic_filter("U+0000 in a share name", "MQTT-1.5.4-2"));
+        return Err(DecodeError::invalid_topic_filter("U+0000 in a share name", "MQTT-1.5.4-2"));
     }
     validate_filter(filter)?;
     Ok(Filter { share: Some(share), filter })
 }
 
-/// Whether `text` asks for a shared subscription, well-formed or not.
+/// Whether `text` starts with the prefix of a shared subscription, even if the rest is malformed.
 #[must_use]
 pub fn is_shared(text: &str) -> bool {
     text.starts_with(SHARE_PREFIX)

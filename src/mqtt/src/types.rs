@@ -61,11 +61,11 @@ pub struct SubscriptionOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum RetainHandling {
-    /// At every SUBSCRIBE.
+    /// Retained messages are sent at every SUBSCRIBE.
     #[default]
     Always = 0,
-    /// Only if the subscription did not exist.
+    /// Retained messages are sent only if the subscription did not exist before.
     IfNew = 1,
-    /// Never.
+    /// Retained messages are never sent on SUBSCRIBE.
     Never = 2,
 }

@@ -25,7 +25,7 @@ impl<'a> Cursor<'a> {
         self.rest.is_empty()
     }
 
-    pub(crate) fn remaining(&self) -> usize {
+    pub(crate) fn remaining_len(&self) -> usize {
         self.rest.len()
     }
 
@@ -35,49 +35,49 @@ impl<'a> Cursor<'a> {
     }
 
     #[inline]
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let (head, rest) = self.rest.split_first_chunk::<N>().ok_or_else(truncated_error)?;
         self.rest = rest;
         Ok(*head)
     }
 
     #[inline]
-    pub(crate) fn bytes(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
+    pub(crate) fn read_bytes(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
         let (head, rest) = self.rest.split_at_checked(length).ok_or_else(truncated_error)?;
         self.rest = rest;
         Ok(head)
     }
 
     #[inline]
-    pub(crate) fn u8(&mut self) -> Result<u8, DecodeError> {
-        self.array::<1>().map(|[byte]| byte)
+    pub(crate) fn read_u8(&mut self) -> Result<u8, DecodeError> {
+        self.read_array::<1>().map(|[byte]| byte)
     }
 
     #[inline]
-    pub(crate) fn u16(&mut self) -> Result<u16, DecodeError> {
-        self.array().map(u16::from_be_bytes)
+    pub(crate) fn read_u16(&mut self) -> Result<u16, DecodeError> {
+        self.read_array().map(u16::from_be_bytes)
     }
 
     #[inline]
-    pub(crate) fn u32(&mut self) -> Result<u32, DecodeError> {
-        self.array().map(u32::from_be_bytes)
+    pub(crate) fn read_u32(&mut self) -> Result<u32, DecodeError> {
+        self.read_array().map(u32::from_be_bytes)
     }
 
     /// Reads a byte that must be 0 or 1.
-    pub(crate) fn flag(&mut self, what: &'static str, clause: &'static str) -> Result<bool, DecodeError> {
-        match self.u8()? {
+    pub(crate) fn read_flag(&mut self, what: &'static str, clause: &'static str) -> Result<bool, DecodeError> {
+        match self.read_u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(DecodeError::protocol(what, clause)),
+            _ => Err(DecodeError::protocol_violation(what, clause)),
         }
     }
 
     /// Reads a variable byte integer, which must be in its shortest form [MQTT-1.5.5-1].
     #[inline]
-    pub(crate) fn varint(&mut self) -> Result<u32, DecodeError> {
+    pub(crate) fn read_varint(&mut self) -> Result<u32, DecodeError> {
         let mut value = 0;
         for shift in [0, 7, 14, 21] {
-            let byte = self.u8()?;
+            let byte = self.read_u8()?;
             value |= u32::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
                 if byte == 0 && shift != 0 {
@@ -91,20 +91,20 @@ impl<'a> Cursor<'a> {
 
     /// Reads binary data with a two-byte length prefix.
     #[inline]
-    pub(crate) fn binary(&mut self) -> Result<&'a [u8], DecodeError> {
-        let length = self.u16()?;
-        self.bytes(usize::from(length))
+    pub(crate) fn read_binary(&mut self) -> Result<&'a [u8], DecodeError> {
+        let length = self.read_u16()?;
+        self.read_bytes(usize::from(length))
     }
 
     /// Reads a UTF-8 encoded string.
-    pub(crate) fn string(&mut self) -> Result<&'a str, DecodeError> {
-        validate_text(self.binary()?)
+    pub(crate) fn read_string(&mut self) -> Result<&'a str, DecodeError> {
+        validate_text(self.read_binary()?)
     }
 
     /// Validates a UTF-8 encoded string and returns its bytes. This takes about half the time of `string`.
     #[inline]
-    pub(crate) fn text_bytes(&mut self) -> Result<&'a [u8], DecodeError> {
-        let bytes = self.binary()?;
+    pub(crate) fn read_string_bytes(&mut self) -> Result<&'a [u8], DecodeError> {
+        let bytes = self.read_binary()?;
         if !is_ascii_without_nul(bytes) {
             validate_text(bytes)?;
         }
@@ -113,22 +113,22 @@ impl<'a> Cursor<'a> {
 
     /// Reads a property block, and returns it without its length prefix (v5 section 2.2.2).
     #[inline]
-    pub(crate) fn properties(&mut self) -> Result<&'a [u8], DecodeError> {
-        let length = self.varint()?;
-        self.bytes(length as usize)
+    pub(crate) fn read_property_block(&mut self) -> Result<&'a [u8], DecodeError> {
+        let length = self.read_varint()?;
+        self.read_bytes(length as usize)
     }
 
     /// Reads a packet identifier, which must not be 0.
     #[inline]
-    pub(crate) fn packet_id(&mut self, clause: &'static str) -> Result<u16, DecodeError> {
-        match self.u16()? {
-            0 => Err(DecodeError::protocol("packet identifier 0", clause)),
+    pub(crate) fn read_packet_id(&mut self, clause: &'static str) -> Result<u16, DecodeError> {
+        match self.read_u16()? {
+            0 => Err(DecodeError::protocol_violation("packet identifier 0", clause)),
             id => Ok(id),
         }
     }
 
     /// Fails if any bytes remain.
-    pub(crate) fn finish(self) -> Result<(), DecodeError> {
+    pub(crate) fn require_end(self) -> Result<(), DecodeError> {
         if self.rest.is_empty() {
             Ok(())
         } else {
@@ -147,31 +147,34 @@ pub(crate) fn validate_text(bytes: &[u8]) -> Result<&str, DecodeError> {
     Ok(text)
 }
 
-/// Masks for eight bytes at once: `LOW_BITS` has the lowest bit of each byte set, and `HIGH_BITS` the highest.
-const LOW_BITS: u64 = 0x0101_0101_0101_0101;
-const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
+/// Masks for eight bytes at once: `LOW_BIT_PER_BYTE` has the lowest bit of each byte set, and `HIGH_BIT_PER_BYTE` the
+/// highest.
+const LOW_BIT_PER_BYTE: u64 = 0x0101_0101_0101_0101;
+const HIGH_BIT_PER_BYTE: u64 = 0x8080_8080_8080_8080;
 
 /// Whether `bytes` are ASCII without U+0000, as most strings are. Checks eight bytes at a time.
 #[inline]
 fn is_ascii_without_nul(bytes: &[u8]) -> bool {
     // In a word without high bits, the subtraction sets a high bit if and only if some byte is 0.
-    let plain = |word: u64| (word | word.wrapping_sub(LOW_BITS)) & HIGH_BITS == 0;
+    let plain = |word: u64| (word | word.wrapping_sub(LOW_BIT_PER_BYTE)) & HIGH_BIT_PER_BYTE == 0;
     let Some(last) = bytes.last_chunk() else { return bytes.iter().all(|&byte| byte.wrapping_sub(1) < 0x7f) };
     // The last eight bytes may overlap the previous word. They cover any bytes that do not fill a whole word.
     plain(u64::from_ne_bytes(*last)) && bytes.as_chunks().0.iter().all(|word| plain(u64::from_ne_bytes(*word)))
 }
 
-/// Whether `+` or `#` is among `bytes`. The two differ in one bit, so one comparison finds both.
+/// Whether `bytes` contains `+` or `#`. The two characters differ in one bit, so one comparison finds both.
 #[inline]
 pub(crate) fn has_wildcard(bytes: &[u8]) -> bool {
-    const BIT: u8 = b'+' ^ b'#';
+    const WILDCARD_DIFFERENCE_BIT: u8 = b'+' ^ b'#';
     let (words, tail) = bytes.as_chunks::<8>();
     let found = |word: u64| {
         // Turn each wildcard into a zero byte, then apply the standard test for a zero byte.
-        let word = (word | (LOW_BITS * u64::from(BIT))) ^ (LOW_BITS * u64::from(b'+' | BIT));
-        word.wrapping_sub(LOW_BITS) & !word & HIGH_BITS != 0
+        let word = (word | (LOW_BIT_PER_BYTE * u64::from(WILDCARD_DIFFERENCE_BIT)))
+            ^ (LOW_BIT_PER_BYTE * u64::from(b'+' | WILDCARD_DIFFERENCE_BIT));
+        word.wrapping_sub(LOW_BIT_PER_BYTE) & !word & HIGH_BIT_PER_BYTE != 0
     };
-    words.iter().any(|word| found(u64::from_ne_bytes(*word))) || tail.iter().any(|&byte| byte | BIT == b'+' | BIT)
+    words.iter().any(|word| found(u64::from_ne_bytes(*word)))
+        || tail.iter().any(|&byte| byte | WILDCARD_DIFFERENCE_BIT == b'+' | WILDCARD_DIFFERENCE_BIT)
 }
 
 /// Encodes `value` as a variable byte integer, and returns the buffer and the number of bytes used. A value beyond the
@@ -264,14 +267,14 @@ mod tests {
             put_varint(&mut out, value);
             assert_eq!(out, bytes);
             assert_eq!(varint_size(value), bytes.len());
-            assert_eq!(Cursor::new(bytes).varint().unwrap() as usize, value);
+            assert_eq!(Cursor::new(bytes).read_varint().unwrap() as usize, value);
         }
     }
 
     #[test]
     fn integers_that_are_longer_than_needed_or_than_allowed_are_malformed() {
         for bytes in [&[0x80u8, 0x00][..], &[0xff, 0xff, 0xff, 0xff], &[0x80, 0x80, 0x80, 0x80, 0x01], &[0x80]] {
-            assert!(Cursor::new(bytes).varint().is_err());
+            assert!(Cursor::new(bytes).read_varint().is_err());
         }
     }
 
@@ -316,6 +319,6 @@ mod tests {
         let mut out = Vec::new();
         put_string(&mut out, &"é".repeat(40_000));
         assert_eq!(out.len(), 2 + 65_534);
-        assert!(Cursor::new(&out).string().is_ok());
+        assert!(Cursor::new(&out).read_string().is_ok());
     }
 }

@@ -127,7 +127,7 @@ proptest! {
     #[test]
     fn forwarded_properties_are_gathered_from_between_others(
         version in Just(Version::V5),
-        blocks in [forwarded_user(), forwarded_user(), forwarded_user()],
+        blocks in [user_property_strategy(), user_property_strategy(), user_property_strategy()],
     ) {
         // Put an expiry, an alias and a subscription identifier between the user properties. The forwarded properties
         // must keep their order [MQTT-3.3.2-18].
@@ -178,8 +178,8 @@ proptest! {
     }
 }
 
-/// A block of one user property.
-fn forwarded_user() -> impl Strategy<Value = Vec<u8>> {
+/// Generates a property block that contains one user property.
+fn user_property_strategy() -> impl Strategy<Value = Vec<u8>> {
     "[a-z]{0,9}".prop_map(|value| {
         let mut block = Vec::new();
         nightjar_mqtt::property::Forwarded::User("k", &value).encode(&mut block);

@@ -111,7 +111,7 @@ fn f06_a_response_topic_has_no_wildcard() {
     assert_eq!(rejection_reason("300c0003612f6206080003612f23", Version::V5), ReasonCode::ProtocolError);
     assert_eq!(rejection_reason("300c0003612f6206080003612f2b", Version::V5), ReasonCode::ProtocolError);
     assert!(decode_hex("300c0003612f6206080003612f62", Version::V5).is_ok());
-    // The rule also applies to a will.
+    // The response topic of a will must not contain a wildcard either.
     assert_eq!(
         rejection_reason("101c00044d5154540506003c0000027431060800 03612f23000174000178", Version::V5),
         ReasonCode::ProtocolError

@@ -1,4 +1,4 @@
-//! The integration tests of this crate. They share one binary, which builds faster than one each.
+//! The integration tests of this crate. They share one binary, which builds faster than one binary per file.
 
 mod codec;
 mod field_cases;

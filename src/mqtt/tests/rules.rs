@@ -125,7 +125,7 @@ fn inconsistent_connect_flags_are_rejected() {
     assert!(read_connect(&build_connect(b"MQTT", 4, 0x22, id)).is_err());
     assert!(read_connect(&build_connect(b"MQTT", 4, 0x42, b"\0\x01c\0\x01p")).is_err());
     assert!(read_connect(&build_connect(b"MQTT", 4, 0x36, will)).unwrap().will.unwrap().retain);
-    // v5 allows a password alone.
+    // MQTT 5 allows a password without a user name.
     let connect = read_connect(&build_connect(b"MQTT", 5, 0x42, b"\0\0\x01c\0\x01p")).unwrap();
     assert_eq!((connect.username, connect.password), (None, Some(b"p".to_vec())));
 }

@@ -14,7 +14,7 @@ fn matches_naively(filter: &[&str], topic: &[&str]) -> bool {
     }
 }
 
-fn split(text: &str) -> Vec<&str> {
+fn split_levels(text: &str) -> Vec<&str> {
     text.split('/').collect()
 }
 
@@ -42,7 +42,7 @@ proptest! {
         topic in "(\\$s|a|b|)(/(a|b|)){0,5}",
     ) {
         let hidden = topic.starts_with('$') && filter.starts_with(['+', '#']);
-        prop_assert_eq!(matches(&filter, &topic), !hidden && matches_naively(&split(&filter), &split(&topic)));
+        prop_assert_eq!(matches(&filter, &topic), !hidden && matches_naively(&split_levels(&filter), &split_levels(&topic)));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 /// The recipients of one publisher's messages on one topic. Valid until any subscription changes.
 #[derive(Clone, Debug)]
 pub struct Recipients<H> {
-    /// The subscribers, each once, ordered by id.
+    /// The subscribers, ordered by ID. Each appears once.
     pub receivers: Vec<Recipient<H>>,
     /// The shared subscriptions; one member of each receives the message [MQTT-4.8.2-4].
     pub groups: Vec<SharedRecipients<H>>,
@@ -17,11 +17,11 @@ pub struct Recipients<H> {
 /// One subscriber, with the merged options of its matching subscriptions.
 #[derive(Clone, Debug)]
 pub struct Recipient<H> {
-    /// The subscriber.
+    /// The subscriber's ID.
     pub id: u64,
     /// The handle through which the broker reaches the subscriber.
     pub handle: H,
-    /// The highest quality of service of its matching subscriptions [MQTT-3.3.4-2].
+    /// The highest QoS of the subscriber's matching subscriptions [MQTT-3.3.4-2].
     pub qos: QoS,
     /// Whether any matching subscription has Retain As Published.
     pub retain_as_published: bool,
@@ -34,12 +34,12 @@ pub struct Recipient<H> {
 pub struct SharedRecipients<H> {
     /// The whole filter, `$share/name/filter`.
     pub share: Arc<str>,
-    /// The members, ordered by id; never empty.
+    /// The members of the shared subscription, ordered by ID. Never empty.
     pub members: Arc<[Recipient<H>]>,
     /// The round-robin counter for choosing a member. It persists while the shared subscription has members.
     pub next_member: Arc<AtomicUsize>,
     /// The cached result of [`Self::count_once`].
-    pub(crate) cached_count: Arc<OnceLock<usize>>,
+    pub(crate) cached_member_count: Arc<OnceLock<usize>>,
 }
 
 impl<H: Clone> SharedRecipients<H> {
@@ -47,13 +47,15 @@ impl<H: Clone> SharedRecipients<H> {
     #[must_use]
     pub fn only(&self, stays: impl Fn(&Recipient<H>) -> bool) -> Self {
         let members = self.members.iter().filter(|member| stays(member)).cloned().collect();
-        Self { members, cached_count: Arc::default(), ..self.clone() }
+        Self { members, cached_member_count: Arc::default(), ..self.clone() }
     }
 
     /// Counts the members that satisfy `is_of_kind`. The count is cached and shared by all copies until the members
     /// change, so callers must always pass the same predicate, and its result for a member must never change.
     pub fn count_once(&self, is_of_kind: impl Fn(&H) -> bool) -> usize {
-        *self.cached_count.get_or_init(|| self.members.iter().filter(|member| is_of_kind(&member.handle)).count())
+        *self
+            .cached_member_count
+            .get_or_init(|| self.members.iter().filter(|member| is_of_kind(&member.handle)).count())
     }
 }
 
@@ -70,7 +72,7 @@ enum IdentifierList {
 }
 
 impl Identifiers {
-    /// The identifiers.
+    /// The subscription identifiers, in ascending order.
     #[must_use]
     pub fn as_slice(&self) -> &[u32] {
         match &self.0 {
@@ -120,7 +122,7 @@ impl<H: Clone> Recipients<H> {
         let capacity = matched.iter().map(|subscribers| subscribers.non_shared_count()).sum();
         if let [subscribers] = matched {
             let mut receivers = Vec::with_capacity(capacity);
-            subscribers.for_each(|member| {
+            subscribers.for_each_non_shared(|member| {
                 if wanted(member) {
                     receivers.push(Recipient::from_subscription(member));
                 }
@@ -129,7 +131,7 @@ impl<H: Clone> Recipients<H> {
         }
         let mut members = Vec::with_capacity(capacity);
         for subscribers in matched {
-            subscribers.for_each(|member| {
+            subscribers.for_each_non_shared(|member| {
                 if wanted(member) {
                     members.push(member);
                 }
@@ -137,7 +139,8 @@ impl<H: Clone> Recipients<H> {
         }
         // Each filter's subscribers are already sorted, so the stable sort only has to merge them.
         members.sort_by_key(|member| member.id);
-        let receivers = members.chunk_by(|one, other| one.id == other.id).map(Recipient::merged).collect();
+        let receivers =
+            members.chunk_by(|one, other| one.id == other.id).map(Recipient::from_merged_subscriptions).collect();
         Self { receivers, groups }
     }
 }
@@ -157,7 +160,7 @@ impl<H: Clone> Recipient<H> {
     }
 
     /// Merges one subscriber's matching subscriptions into a single recipient. `members` must not be empty.
-    fn merged(members: &[&Subscription<H>]) -> Self {
+    fn from_merged_subscriptions(members: &[&Subscription<H>]) -> Self {
         let mut receiver = Self::from_subscription(members[0]);
         for member in &members[1..] {
             receiver.qos = receiver.qos.max(member.qos);

@@ -13,9 +13,9 @@ use std::ops::ControlFlow;
 /// Subscribers are identified by their IDs. Filters and topics must already be validated.
 pub struct Router<H> {
     trie: Trie,
-    slots: Slab<Subscribers<H>>,
+    subscribers_by_slot: Slab<Subscribers<H>>,
     subscription_count: usize,
-    shared_count: usize,
+    shared_subscription_count: usize,
 }
 
 impl<H: Clone> Default for Router<H> {
@@ -28,7 +28,12 @@ impl<H: Clone> Router<H> {
     /// Creates an empty router.
     #[must_use]
     pub fn new() -> Self {
-        Self { trie: Trie::new(), slots: Slab::new(), subscription_count: 0, shared_count: 0 }
+        Self {
+            trie: Trie::new(),
+            subscribers_by_slot: Slab::new(),
+            subscription_count: 0,
+            shared_subscription_count: 0,
+        }
     }
 
     /// Subscribes the subscriber `id` to `filter`, or updates the handle and options of its existing subscription.
@@ -45,17 +50,17 @@ impl<H: Clone> Router<H> {
     ) -> bool {
         let place = self.trie.make(filter);
         let slot = self.trie.slot(place).unwrap_or_else(|| {
-            let slot = self.slots.insert(Subscribers::None);
+            let slot = self.subscribers_by_slot.insert(Subscribers::None);
             self.trie.set_slot(place, slot);
             slot
         });
         let subscription = Subscription::new(id, handle.clone(), options);
         let new = match share {
-            None => self.slots[slot].insert(subscription),
-            Some(share) => self.slots[slot].insert_shared(share, filter, subscription),
+            None => self.subscribers_by_slot[slot].insert(subscription),
+            Some(share) => self.subscribers_by_slot[slot].insert_shared(share, filter, subscription),
         };
         self.subscription_count += usize::from(new);
-        self.shared_count += usize::from(new && share.is_some());
+        self.shared_subscription_count += usize::from(new && share.is_some());
         new
     }
 
@@ -65,27 +70,27 @@ impl<H: Clone> Router<H> {
         let Some(place) = self.trie.find(filter) else { return false };
         let Some(slot) = self.trie.slot(place) else { return false };
         let removed = match share {
-            None => self.slots[slot].remove(id),
-            Some(share) => self.slots[slot].remove_shared(share, id),
+            None => self.subscribers_by_slot[slot].remove(id),
+            Some(share) => self.subscribers_by_slot[slot].remove_shared(share, id),
         };
         self.subscription_count -= usize::from(removed);
-        self.shared_count -= usize::from(removed && share.is_some());
-        if self.slots[slot].is_empty() {
+        self.shared_subscription_count -= usize::from(removed && share.is_some());
+        if self.subscribers_by_slot[slot].is_empty() {
             self.remove_filter(place, slot);
         }
         removed
     }
 
     fn remove_filter(&mut self, place: Place, slot: u32) {
-        self.slots.remove(slot);
+        self.subscribers_by_slot.remove(slot);
         self.trie.prune(place);
         let (live, occupied) = self.trie.fill();
-        let (live, occupied) = (live + self.slots.live(), occupied + self.slots.occupied());
-        // Compaction only visits the live entries, and runs when the removed ones outnumber them, so its amortized cost
-        // is constant.
+        let (live, occupied) = (live + self.subscribers_by_slot.live(), occupied + self.subscribers_by_slot.occupied());
+        // Compaction visits only the live entries, and runs only when removed entries outnumber them, so its amortized
+        // cost per removal is constant.
         let sparse = occupied > 64 && live < occupied / 4;
         if sparse || self.subscription_count == 0 {
-            let slots = self.slots.compact();
+            let slots = self.subscribers_by_slot.compact();
             self.trie.compact(&slots);
         }
     }
@@ -98,7 +103,7 @@ impl<H: Clone> Router<H> {
     pub fn plan(&self, topic: &str, publisher: u64) -> Recipients<H> {
         let mut matched: SmallVec<[&Subscribers<H>; 8]> = SmallVec::new();
         let _ = self.trie.walk(topic, |slot| {
-            matched.push(&self.slots[slot]);
+            matched.push(&self.subscribers_by_slot[slot]);
             ControlFlow::Continue(())
         });
         Recipients::build(&matched, publisher)
@@ -107,7 +112,7 @@ impl<H: Clone> Router<H> {
     /// The members of the shared subscription `$share/share/filter`.
     #[must_use]
     pub fn group(&self, filter: &str, share: &str) -> Option<SharedRecipients<H>> {
-        self.slots[self.trie.slot(self.trie.find(filter)?)?].group(share)
+        self.subscribers_by_slot[self.trie.slot(self.trie.find(filter)?)?].group(share)
     }
 
     /// Whether any subscription, plain or shared, matches `topic`.
@@ -131,13 +136,13 @@ impl<H: Clone> Router<H> {
     /// The number of subscriptions that are shared.
     #[must_use]
     pub fn shared_len(&self) -> usize {
-        self.shared_count
+        self.shared_subscription_count
     }
 
     /// The number of distinct topic filters, ignoring share names.
     #[must_use]
     pub fn filters(&self) -> usize {
-        self.slots.live()
+        self.subscribers_by_slot.live()
     }
 
     /// The number of nodes in the trie, its root included.
@@ -149,7 +154,7 @@ impl<H: Clone> Router<H> {
     /// The approximate memory use in bytes, excluding the targets of the handles. Visits every filter.
     #[must_use]
     pub fn memory(&self) -> usize {
-        let outside: usize = self.slots.iter().map(Subscribers::memory).sum();
-        self.trie.memory() + self.slots.memory() + outside
+        let outside: usize = self.subscribers_by_slot.iter().map(Subscribers::heap_bytes).sum();
+        self.trie.memory() + self.subscribers_by_slot.memory() + outside
     }
 }

@@ -103,19 +103,19 @@ struct Group<H> {
     members: Members<H>,
     /// The cached member list, which all routing results share. It is rebuilt at the first lookup after a change, so a
     /// burst of subscriptions costs one copy.
-    cached_plan: OnceLock<SharedRecipients<H>>,
+    cached_recipients: OnceLock<SharedRecipients<H>>,
     next_member: Arc<AtomicUsize>,
 }
 
 impl<H: Clone> Group<H> {
-    fn plan(&self) -> SharedRecipients<H> {
+    fn recipients(&self) -> SharedRecipients<H> {
         let build = || {
             let mut members = Vec::with_capacity(self.members.len());
             self.members.for_each(|member| members.push(Recipient::from_subscription(member)));
             let (share, next_member) = (Arc::clone(&self.share), Arc::clone(&self.next_member));
-            SharedRecipients { share, members: members.into(), next_member, cached_count: Arc::default() }
+            SharedRecipients { share, members: members.into(), next_member, cached_member_count: Arc::default() }
         };
-        self.cached_plan.get_or_init(build).clone()
+        self.cached_recipients.get_or_init(build).clone()
     }
 }
 
@@ -133,7 +133,7 @@ pub(crate) enum Subscribers<H> {
 
 /// The non-shared subscribers of a filter, and its shared subscriptions by share name.
 pub(crate) struct MultipleSubscribers<H> {
-    plain: Members<H>,
+    non_shared: Members<H>,
     groups: BTreeMap<Box<str>, Group<H>>,
 }
 
@@ -142,12 +142,12 @@ impl<H: Clone> Subscribers<H> {
         matches!(self, Self::None)
     }
 
-    /// The number of plain subscribers.
+    /// The number of subscribers whose subscriptions are not shared.
     pub(crate) fn non_shared_count(&self) -> usize {
         match self {
             Self::None => 0,
             Self::One(_) => 1,
-            Self::Multiple(multiple) => multiple.plain.len(),
+            Self::Multiple(multiple) => multiple.non_shared.len(),
         }
     }
 
@@ -157,7 +157,7 @@ impl<H: Clone> Subscribers<H> {
             if let Self::One(subscription) = std::mem::take(self) {
                 plain.insert(subscription);
             }
-            *self = Self::Multiple(Box::new(MultipleSubscribers { plain, groups: BTreeMap::new() }));
+            *self = Self::Multiple(Box::new(MultipleSubscribers { non_shared: plain, groups: BTreeMap::new() }));
         }
         match self {
             Self::Multiple(multiple) => multiple,
@@ -165,20 +165,20 @@ impl<H: Clone> Subscribers<H> {
         }
     }
 
-    /// Converts back to `None` or `One` if possible.
-    fn shrink(&mut self) {
+    /// Converts a `Multiple` back to the smaller variant `None` or `One` if possible.
+    fn shrink_to_smallest_variant(&mut self) {
         let Self::Multiple(multiple) = self else { return };
-        if !multiple.groups.is_empty() || multiple.plain.len() > 1 {
+        if !multiple.groups.is_empty() || multiple.non_shared.len() > 1 {
             return;
         }
-        let last = match &mut multiple.plain {
+        let last = match &mut multiple.non_shared {
             Members::Few(few) => few.pop(),
             Members::Many(many) => many.pop_first().map(|(_, member)| member),
         };
         *self = last.map_or(Self::None, Self::One);
     }
 
-    /// Adds or replaces a plain subscription; returns whether it is new.
+    /// Adds or replaces a non-shared subscription. Returns whether the subscription is new.
     pub(crate) fn insert(&mut self, subscription: Subscription<H>) -> bool {
         match self {
             Self::None => {
@@ -189,7 +189,7 @@ impl<H: Clone> Subscribers<H> {
                 *one = subscription;
                 false
             }
-            _ => self.convert_to_multiple().plain.insert(subscription),
+            _ => self.convert_to_multiple().non_shared.insert(subscription),
         }
     }
 
@@ -197,7 +197,7 @@ impl<H: Clone> Subscribers<H> {
     pub(crate) fn insert_shared(&mut self, share: &str, filter: &str, subscription: Subscription<H>) -> bool {
         let groups = &mut self.convert_to_multiple().groups;
         if let Some(group) = groups.get_mut(share) {
-            group.cached_plan.take();
+            group.cached_recipients.take();
             return group.members.insert(subscription);
         }
         let mut members = Members::new();
@@ -205,14 +205,14 @@ impl<H: Clone> Subscribers<H> {
         let group = Group {
             share: format!("$share/{share}/{filter}").into(),
             members,
-            cached_plan: OnceLock::new(),
+            cached_recipients: OnceLock::new(),
             next_member: Arc::new(AtomicUsize::new(0)),
         };
         groups.insert(share.into(), group);
         true
     }
 
-    /// Removes a plain subscription; returns whether it was there.
+    /// Removes the subscriber's non-shared subscription. Returns whether it existed.
     pub(crate) fn remove(&mut self, id: u64) -> bool {
         let removed = match self {
             Self::None => false,
@@ -221,38 +221,38 @@ impl<H: Clone> Subscribers<H> {
                 true
             }
             Self::One(_) => false,
-            Self::Multiple(multiple) => multiple.plain.remove(id),
+            Self::Multiple(multiple) => multiple.non_shared.remove(id),
         };
-        self.shrink();
+        self.shrink_to_smallest_variant();
         removed
     }
 
-    /// Removes a shared subscription; returns whether it was there.
+    /// Removes the subscriber from the shared subscription `share`. Returns whether the subscriber was a member.
     pub(crate) fn remove_shared(&mut self, share: &str, id: u64) -> bool {
         let Self::Multiple(multiple) = self else { return false };
         let Some(group) = multiple.groups.get_mut(share) else { return false };
         let removed = group.members.remove(id);
-        group.cached_plan.take();
+        group.cached_recipients.take();
         if group.members.len() == 0 {
             multiple.groups.remove(share);
         }
-        self.shrink();
+        self.shrink_to_smallest_variant();
         removed
     }
 
-    /// Visits the plain subscriptions in the order of their subscribers' ids.
-    pub(crate) fn for_each<'a>(&'a self, mut visit: impl FnMut(&'a Subscription<H>)) {
+    /// Visits the non-shared subscriptions in the order of their subscribers' IDs.
+    pub(crate) fn for_each_non_shared<'a>(&'a self, mut visit: impl FnMut(&'a Subscription<H>)) {
         match self {
             Self::None => {}
             Self::One(one) => visit(one),
-            Self::Multiple(multiple) => multiple.plain.for_each(visit),
+            Self::Multiple(multiple) => multiple.non_shared.for_each(visit),
         }
     }
 
     /// The members of the shared subscription with the share name `share`.
     pub(crate) fn group(&self, share: &str) -> Option<SharedRecipients<H>> {
         match self {
-            Self::Multiple(multiple) => multiple.groups.get(share).map(Group::plan),
+            Self::Multiple(multiple) => multiple.groups.get(share).map(Group::recipients),
             Self::None | Self::One(_) => None,
         }
     }
@@ -260,14 +260,14 @@ impl<H: Clone> Subscribers<H> {
     /// The members of each shared subscription, ordered by share name.
     pub(crate) fn groups(&self) -> impl Iterator<Item = SharedRecipients<H>> {
         let groups = match self {
-            Self::Multiple(multiple) => Some(multiple.groups.values().map(Group::plan)),
+            Self::Multiple(multiple) => Some(multiple.groups.values().map(Group::recipients)),
             Self::None | Self::One(_) => None,
         };
         groups.into_iter().flatten()
     }
 
-    /// The heap memory in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    /// The heap memory that these subscriptions use, in bytes.
+    pub(crate) fn heap_bytes(&self) -> usize {
         let Self::Multiple(multiple) = self else { return 0 };
         let subscription = size_of::<Subscription<H>>();
         let members = |members: &Members<H>| match members {
@@ -276,12 +276,12 @@ impl<H: Clone> Subscribers<H> {
             Members::Many(many) => many.len() * (subscription + 8) * 3 / 2,
         };
         let group = |group: &Group<H>| {
-            let shared = group.cached_plan.get().map_or(0, |receivers| size_of_val::<[_]>(&receivers.members));
+            let shared = group.cached_recipients.get().map_or(0, |receivers| size_of_val::<[_]>(&receivers.members));
             // The share name counts twice, because it is also the key of the map.
             members(&group.members) + shared + 2 * group.share.len() + size_of::<Group<H>>() + 64
         };
         size_of::<MultipleSubscribers<H>>()
-            + members(&multiple.plain)
+            + members(&multiple.non_shared)
             + multiple.groups.values().map(group).sum::<usize>()
     }
 }

@@ -14,19 +14,19 @@ type RecipientFields = (u64, u64, QoS, bool, Vec<u32>);
 struct Model(BTreeMap<SubscriptionKey, (u64, SubscriptionOptions)>);
 
 fn matches(filter: &str, topic: &str) -> bool {
-    fn levels(filter: &[&str], topic: &[&str]) -> bool {
+    fn levels_match(filter: &[&str], topic: &[&str]) -> bool {
         match (filter, topic) {
             (["#"], _) | ([], []) => true,
-            ([one, filter @ ..], [other, topic @ ..]) => (*one == "+" || one == other) && levels(filter, topic),
+            ([one, filter @ ..], [other, topic @ ..]) => (*one == "+" || one == other) && levels_match(filter, topic),
             _ => false,
         }
     }
     let hidden = topic.starts_with('$') && filter.starts_with(['+', '#']);
-    !hidden && levels(&filter.split('/').collect::<Vec<_>>(), &topic.split('/').collect::<Vec<_>>())
+    !hidden && levels_match(&filter.split('/').collect::<Vec<_>>(), &topic.split('/').collect::<Vec<_>>())
 }
 
 impl Model {
-    fn receivers(&self, topic: &str, publisher: u64) -> Vec<RecipientFields> {
+    fn expected_receivers(&self, topic: &str, publisher: u64) -> Vec<RecipientFields> {
         let mut receivers: BTreeMap<u64, RecipientFields> = BTreeMap::new();
         for ((filter, share, id), (handle, options)) in &self.0 {
             if share.is_some() || !matches(filter, topic) || options.no_local && *id == publisher {
@@ -42,7 +42,7 @@ impl Model {
         receivers.into_values().collect()
     }
 
-    fn groups(&self, topic: &str) -> Vec<(String, Vec<RecipientFields>)> {
+    fn expected_groups(&self, topic: &str) -> Vec<(String, Vec<RecipientFields>)> {
         let mut groups: BTreeMap<String, Vec<RecipientFields>> = BTreeMap::new();
         for ((filter, share, id), (handle, options)) in &self.0 {
             if let Some(share) = share
@@ -68,43 +68,43 @@ fn recipient_fields(receivers: &[nightjar_router::Recipient<u64>]) -> Vec<Recipi
 #[derive(Default)]
 struct RouterAndModel {
     router: Router<u64>,
-    list: Model,
+    model: Model,
 }
 
 impl RouterAndModel {
     /// A subscriber's handle is derived from its ID alone, as in the broker.
     fn subscribe(&mut self, filter: &str, share: Option<&str>, id: u64, options: SubscriptionOptions) {
         let new = self.router.subscribe(filter, share, id, &(id * 10), options);
-        let old = self.list.0.insert((filter.to_owned(), share.map(str::to_owned), id), (id * 10, options));
+        let old = self.model.0.insert((filter.to_owned(), share.map(str::to_owned), id), (id * 10, options));
         assert_eq!(new, old.is_none(), "subscribe {filter} {share:?} {id}");
     }
 
     fn unsubscribe(&mut self, filter: &str, share: Option<&str>, id: u64) {
         let removed = self.router.unsubscribe(filter, share, id);
-        let old = self.list.0.remove(&(filter.to_owned(), share.map(str::to_owned), id));
+        let old = self.model.0.remove(&(filter.to_owned(), share.map(str::to_owned), id));
         assert_eq!(removed, old.is_some(), "unsubscribe {filter} {share:?} {id}");
     }
 
-    fn plan(&self, topic: &str, publisher: u64) {
+    fn assert_same_recipients(&self, topic: &str, publisher: u64) {
         let plan = self.router.plan(topic, publisher);
         assert_eq!(
             recipient_fields(&plan.receivers),
-            self.list.receivers(topic, publisher),
+            self.model.expected_receivers(topic, publisher),
             "plan {topic} of {publisher}"
         );
         let mut groups: Vec<_> =
             plan.groups.iter().map(|g| (g.share.to_string(), recipient_fields(&g.members))).collect();
         groups.sort();
-        let expected = self.list.groups(topic);
+        let expected = self.model.expected_groups(topic);
         assert_eq!(groups, expected, "groups of {topic}");
-        let any = self.list.0.keys().any(|(filter, ..)| matches(filter, topic));
+        let any = self.model.0.keys().any(|(filter, ..)| matches(filter, topic));
         assert_eq!(self.router.has_match(topic), any, "{topic}");
     }
 
     fn check_counts(&self) {
-        let shared = self.list.0.keys().filter(|(_, share, _)| share.is_some()).count();
-        assert_eq!((self.router.len(), self.router.shared_len()), (self.list.0.len(), shared));
-        let mut filters: Vec<&str> = self.list.0.keys().map(|(filter, ..)| filter.as_str()).collect();
+        let shared = self.model.0.keys().filter(|(_, share, _)| share.is_some()).count();
+        assert_eq!((self.router.len(), self.router.shared_len()), (self.model.0.len(), shared));
+        let mut filters: Vec<&str> = self.model.0.keys().map(|(filter, ..)| filter.as_str()).collect();
         filters.dedup();
         assert_eq!(self.router.filters(), filters.len());
         let mut prefixes: Vec<&str> = Vec::new();
@@ -134,7 +134,7 @@ impl Rng {
         choices[usize::try_from(self.below(choices.len() as u64)).unwrap()]
     }
 
-    fn topic(&mut self, choices: &[&str]) -> String {
+    fn random_topic(&mut self, choices: &[&str]) -> String {
         let levels = 1 + self.below(4);
         let mut topic = self.pick(choices).to_owned();
         for _ in 1..levels {
@@ -144,8 +144,8 @@ impl Rng {
         topic
     }
 
-    fn filter(&mut self, choices: &[&str]) -> String {
-        let filter = self.topic(choices);
+    fn random_filter(&mut self, choices: &[&str]) -> String {
+        let filter = self.random_topic(choices);
         match self.below(6) {
             0 => format!("{filter}/#"),
             1 if self.below(8) == 0 => "#".to_owned(),
@@ -153,7 +153,7 @@ impl Rng {
         }
     }
 
-    fn options(&mut self) -> SubscriptionOptions {
+    fn random_options(&mut self) -> SubscriptionOptions {
         SubscriptionOptions {
             qos: QoS::from_bits(u8::try_from(self.below(3)).unwrap()).unwrap(),
             no_local: self.below(4) == 0,
@@ -180,21 +180,21 @@ fn run_random_steps(seed: u64, steps: u64, texts: &[&str], ids: u64) {
         let share = ["g", "h"].get(usize::try_from(share).unwrap()).copied();
         let id = rng.below(ids);
         match rng.below(16) {
-            0..4 => pair.plan(&rng.topic(texts), id),
-            dice if dice < 4 + grow && pair.list.0.len() < 200 => {
-                let filter = rng.filter(&wild);
-                let options = rng.options();
+            0..4 => pair.assert_same_recipients(&rng.random_topic(texts), id),
+            dice if dice < 4 + grow && pair.model.0.len() < 200 => {
+                let filter = rng.random_filter(&wild);
+                let options = rng.random_options();
                 pair.subscribe(&filter, share, id, options);
             }
-            4 => pair.unsubscribe(&rng.filter(&wild), share, id),
+            4 => pair.unsubscribe(&rng.random_filter(&wild), share, id),
             _ => {
-                let Some(nth) = rng.below(1 + pair.list.0.len() as u64).checked_sub(1) else { continue };
-                let (filter, share, id) = pair.list.0.keys().nth(usize::try_from(nth).unwrap()).unwrap().clone();
+                let Some(nth) = rng.below(1 + pair.model.0.len() as u64).checked_sub(1) else { continue };
+                let (filter, share, id) = pair.model.0.keys().nth(usize::try_from(nth).unwrap()).unwrap().clone();
                 pair.unsubscribe(&filter, share.as_deref(), id);
             }
         }
     }
-    for (filter, share, id) in pair.list.0.keys().cloned().collect::<Vec<_>>() {
+    for (filter, share, id) in pair.model.0.keys().cloned().collect::<Vec<_>>() {
         pair.unsubscribe(&filter, share.as_deref(), id);
     }
     pair.check_counts();
@@ -238,7 +238,7 @@ proptest! {
     ) {
         let mut pair = RouterAndModel::default();
         for (n, (filter, share, id, seed)) in steps.iter().enumerate() {
-            pair.subscribe(filter, share.as_deref(), *id, Rng(*seed).options());
+            pair.subscribe(filter, share.as_deref(), *id, Rng(*seed).random_options());
             if n % 3 == 2 {
                 let (filter, share, id, _) = &steps[n / 2];
                 pair.unsubscribe(filter, share.as_deref(), *id);
@@ -246,7 +246,7 @@ proptest! {
         }
         pair.check_counts();
         for topic in &topics {
-            pair.plan(topic, 1);
+            pair.assert_same_recipients(topic, 1);
         }
     }
 }

@@ -62,7 +62,7 @@ fn the_examples_of_section_4_7_1_hold() {
     }
 }
 
-/// [MQTT-4.7.2-1]
+/// A filter that begins with a wildcard matches no topic that begins with `$` [MQTT-4.7.2-1].
 #[test]
 fn leading_wildcards_do_not_match_dollar_topics() {
     for (filter, topic, expected) in [
@@ -109,7 +109,7 @@ fn retain_as_published_holds_if_any_subscription_has_it() {
     assert_eq!(plan.receivers.iter().map(|receiver| receiver.retain_as_published).collect::<Vec<_>>(), [true, false]);
 }
 
-/// [MQTT-3.8.3-3]
+/// A No Local subscription does not deliver the subscriber's own messages [MQTT-3.8.3-3].
 #[test]
 fn no_local_leaves_out_the_publisher_but_only_that_subscription() {
     let mut router = Router::new();

@@ -6,9 +6,9 @@ use nightjar_mqtt::Message;
 use std::sync::Arc;
 
 /// The approximate size of an entry whose payload was already counted for another entry.
-const REFERENCE_BYTES: u64 = 128;
-/// The number of messages to all sessions that may wait for a checkpoint before their queue entries count towards
-/// backpressure.
+const PAYLOAD_REFERENCE_BYTES: u64 = 128;
+/// The number of broadcasts (messages to all sessions) that may await a checkpoint before their queue entries count
+/// towards backpressure.
 const BROADCASTS_EXEMPT_FROM_BACKPRESSURE: u64 = 4;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -21,9 +21,9 @@ struct AddedCounts {
 pub(crate) struct AddedBytes {
     since_freeze_began: AddedCounts,
     /// The counts for the queue entries that the checkpoint in progress writes.
-    being_frozen: AddedCounts,
-    /// The memory address and size of the last added message, to recognize further entries with the same message. A
-    /// false match is harmless, because that message reuses memory that is still counted.
+    in_current_checkpoint: AddedCounts,
+    /// The memory address and size of the last added message, used to recognize further entries with the same message.
+    /// A false match is harmless, because the new message then reuses memory that is still counted.
     last_message_address_and_size: (usize, usize),
     /// The bytes counted so far for the last added message. A small message counts once per queue, because a checkpoint
     /// copies it into each queue.
@@ -50,29 +50,30 @@ impl AddedBytes {
         }
     }
 
-    /// Makes the next entry with this message count only as a reference, because its payload is counted elsewhere.
-    pub(crate) fn expect_reference(&mut self, message: &Arc<Message>) {
+    /// Makes the next queue entry with this message count only `PAYLOAD_REFERENCE_BYTES`, because its payload is
+    /// counted elsewhere.
+    pub(crate) fn mark_payload_already_counted(&mut self, message: &Arc<Message>) {
         self.last_message_address_and_size = address_and_size(message);
         self.last_message_bytes = u64::MAX;
     }
 
     pub(crate) fn begin_freeze(&mut self) {
-        *self = Self { being_frozen: self.since_freeze_began, ..Self::default() };
+        *self = Self { in_current_checkpoint: self.since_freeze_began, ..Self::default() };
     }
 
     pub(crate) fn finish_freeze(&mut self) {
-        self.being_frozen = AddedCounts::default();
+        self.in_current_checkpoint = AddedCounts::default();
     }
 
-    pub(crate) fn total(&self) -> u64 {
+    pub(crate) fn total_bytes(&self) -> u64 {
         self.total_without_broadcasts(0)
     }
 
     /// The added bytes, excluding up to `BROADCASTS_EXEMPT_FROM_BACKPRESSURE` entries per session that only refer to a
     /// shared payload.
     pub(crate) fn total_without_broadcasts(&self, sessions: usize) -> u64 {
-        let references = (self.since_freeze_began.reference_count + self.being_frozen.reference_count)
+        let references = (self.since_freeze_began.reference_count + self.in_current_checkpoint.reference_count)
             .saturating_sub(BROADCASTS_EXEMPT_FROM_BACKPRESSURE * sessions as u64);
-        self.since_freeze_began.bytes + self.being_frozen.bytes + references * REFERENCE_BYTES
+        self.since_freeze_began.bytes + self.in_current_checkpoint.bytes + references * PAYLOAD_REFERENCE_BYTES
     }
 }

@@ -1,7 +1,7 @@
 //! Applies operations to a shard. This code never reads the tables, and its results do not depend on when checkpoints
 //! are taken.
 
-use crate::attach::Attachment;
+use crate::attach::AttachingConnection;
 use crate::deadlines::Deadline;
 use crate::delayed::DelayedMessage;
 use crate::dirty::DirtyList;
@@ -19,7 +19,8 @@ use nightjar_mqtt::Message;
 use std::sync::Arc;
 
 impl Shard {
-    /// Applies one operation of the log entry `index`. No freeze may begin between operations with the same index.
+    /// Applies one operation of the log entry `index`. The caller must not begin a freeze (the capture of the shard's
+    /// changes for a checkpoint) between operations with the same index.
     ///
     /// Never fails: an operation for a session or epoch that no longer exists is ignored.
     #[doc(hidden)]
@@ -44,7 +45,7 @@ impl Shard {
             if self.ledger.is_none() {
                 self.enable_ledger_for_streams(&op);
             }
-            self.record_arrival(*now);
+            self.advance_arrival_time(*now);
         }
         match op {
             Op::Enqueue { message, targets, now: _ } => self.enqueue(&message, targets, effects),
@@ -56,7 +57,7 @@ impl Shard {
             }
             Op::InboundReleased { session, packet_id } => self.release_inbound_packet_id(session, packet_id, effects),
             Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now } => {
-                let attachment = Attachment {
+                let attachment = AttachingConnection {
                     incarnation: STANDALONE,
                     user,
                     expiry_seconds: expiry,
@@ -73,7 +74,7 @@ impl Shard {
             }
             Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
             | Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now } => {
-                let attachment = Attachment { incarnation, user, expiry_seconds: expiry, epoch, will, limits };
+                let attachment = AttachingConnection { incarnation, user, expiry_seconds: expiry, epoch, will, limits };
                 self.attach(client_id, clean_start, attachment, now, effects);
             }
             Op::Detach { session, epoch, expiry, discard_will, first_unsent, now } => {
@@ -93,18 +94,18 @@ impl Shard {
                 }
             }
             Op::QueueRetained { session, filter, entries, after } => {
-                self.queue_retained(session, &filter, entries, after, effects)
+                self.queue_retained_messages(session, &filter, entries, after, effects)
             }
-            Op::Pin { key, message, now } => self.pins.add(key, message, now),
-            Op::JoinPins { key, head, pieces, now } => self.pins.join_pieces(key, &head, &pieces, now),
+            Op::Pin { key, message, now } => self.pinned_messages.add(key, message, now),
+            Op::JoinPins { key, head, pieces, now } => self.pinned_messages.join_pieces(key, &head, &pieces, now),
             Op::Unpin { keys, now } => self.unpin(&keys, now),
             Op::QueuePinned { session, filter, key, qos, identifiers, now } => {
-                // The pinned message can be missing only after the subscription's retained replay has ended. The
-                // operation would then be ignored anyway.
-                if let Some(message) = self.pins.get_and_mark_used(key, now) {
-                    self.added_bytes.expect_reference(&message);
+                // The pinned message can be missing only if the broker has already stopped sending retained messages
+                // for this subscription. The operation would then be ignored anyway.
+                if let Some(message) = self.pinned_messages.get_and_mark_used(key, now) {
+                    self.added_bytes.mark_payload_already_counted(&message);
                     let after = Some(message.topic().into());
-                    self.queue_retained(
+                    self.queue_retained_messages(
                         session,
                         &filter,
                         vec![RetainedDelivery { message, qos, identifiers }],
@@ -119,15 +120,15 @@ impl Shard {
                 }
             }
             Op::DetachIncarnation { incarnation, now } => {
-                self.detach_incarnation(incarnation, now, effects);
+                self.detach_sessions_of_process(incarnation, now, effects);
                 self.return_entries_of_incarnation(incarnation, effects);
-                self.batch_dedup.fence(incarnation, index);
+                self.batch_dedup.fence_incarnation(incarnation, index);
             }
             Op::EnqueueOnce { id, digest, targets, variants, .. } if targets.is_empty() && variants.is_empty() => {
                 self.publication_dedup.record_without_recipients(id, digest);
             }
             Op::EnqueueOnce { id, digest, message, targets, variants, now: _ } => {
-                if self.publication_dedup.record(id, PublicationKind::Enqueued, digest) {
+                if self.publication_dedup.record_if_new(id, PublicationKind::Enqueued, digest) {
                     self.enqueue(&message, targets, effects);
                     for (message, targets) in variants {
                         self.enqueue(&message, targets, effects);
@@ -135,23 +136,27 @@ impl Shard {
                 }
             }
             Op::RetainOnce { id, digest, message, now } => {
-                if self.publication_dedup.record(id, PublicationKind::Retained, digest) {
+                if self.publication_dedup.record_if_new(id, PublicationKind::Retained, digest) {
                     self.retain_message(message, index, now);
                 }
             }
-            Op::ForgetPublications { session, numbers } => self.publication_dedup.forget(session, &numbers),
+            Op::ForgetPublications { session, numbers } => {
+                self.publication_dedup.forget_publications(session, &numbers)
+            }
             Op::Publish { message, targets, details, now: _ } => self.publish(&message, targets, *details, effects),
             Op::Take { queue, share, holder, entries } => self.assign_entries(queue, share, *holder, &entries, effects),
             Op::Return { queue, holder, sequences, maybe_sent } => {
-                self.return_entries(queue, holder, &sequences, maybe_sent, effects)
+                self.unassign_entries(queue, holder, &sequences, maybe_sent, effects)
             }
             Op::Leave { queue, session } => self.leave_group(queue, session),
             Op::EndGroup { queue, next } | Op::RetireGroup { queue, next, .. } if !self.is_idle_group(queue, next) => {}
             Op::EndGroup { queue, .. } => self.end_session(queue, effects),
-            Op::RetireGroup { queue, now, .. } => self.retire_session(queue, Reason::SessionExpired, now, effects),
+            Op::RetireGroup { queue, now, .. } => {
+                self.end_session_with_reason(queue, Reason::SessionExpired, now, effects)
+            }
             Op::Retire { session, epoch, reason, now } => {
                 if self.session(session).is_some_and(|session| epoch.is_none_or(|epoch| epoch == session.epoch)) {
-                    self.retire_session(session, reason, now, effects);
+                    self.end_session_with_reason(session, reason, now, effects);
                 }
             }
             Op::CountMissed { session, messages } => self.count_missed_qos0(session, messages),
@@ -160,11 +165,13 @@ impl Shard {
             Op::SetOwnExpiry { client_id, epoch } => self.set_own_expiry(&client_id, epoch),
             Op::Discard { queue, reason, sequences } => {
                 for sequence in sequences {
-                    self.remove_undelivered(queue, sequence, reason);
+                    self.remove_entry_as_undelivered(queue, sequence, reason);
                 }
             }
             Op::SetAside { queue, reason, entries, now } => self.move_to_dead_letters(queue, reason, entries, now),
-            Op::KeepUnmatched { destination, messages, now } => self.store_unmatched(destination, messages, now),
+            Op::KeepUnmatched { destination, messages, now } => {
+                self.store_unmatched_bridge_messages(destination, messages, now)
+            }
             Op::ChangeRecords { changes, now } => {
                 let keys = changes.iter().map(|change| Arc::clone(&change.key)).collect();
                 effects.extend(self.records.apply(changes, now).then_some(Effect::RecordsChanged(keys)));
@@ -182,12 +189,12 @@ impl Shard {
             Op::AppendToLog { log, messages, max_messages, now } => {
                 self.append_to_log(&log, messages, max_messages, now)
             }
-            Op::Requeue { source, target, entries } => self.requeue(source, &target, entries, effects),
+            Op::Requeue { source, target, entries } => self.requeue_dead_letters(source, &target, entries, effects),
             Op::RemoveDeadLetters { queue, sequences, reason } => self.remove_dead_letters(queue, &sequences, reason),
-            Op::SetWindow { client_id, epoch, window } => self.set_window(&client_id, epoch, window),
+            Op::SetWindow { client_id, epoch, window } => self.set_send_window(&client_id, epoch, window),
             Op::SetPacketIds { session, packet_ids } => self.set_packet_ids(session, packet_ids),
-            Op::SetLimits { sessions, limits } => self.set_limits(&sessions, limits),
-            Op::DropExpired { session, now } => self.drop_expired(session, now, effects),
+            Op::SetLimits { sessions, limits } => self.set_queue_limits(&sessions, limits),
+            Op::DropExpired { session, now } => self.drop_expired_messages(session, now, effects),
             Op::Delay { delayed, publication } => self.add_delayed_message(
                 DelayedMessage { publisher: None, ..DelayedMessage::clone(&delayed) },
                 publication,
@@ -212,7 +219,7 @@ impl Shard {
     }
 
     /// Sets the arrival time of the entries that are queued next.
-    pub(crate) fn record_arrival(&mut self, now: Wall) {
+    pub(crate) fn advance_arrival_time(&mut self, now: Wall) {
         if let Some(ledger) = &mut self.ledger {
             ledger.last_arrival = ArrivalTime::next(ledger.last_arrival, now);
         }
@@ -242,7 +249,7 @@ impl Shard {
                 subscribed.replay_requested_at = now;
             }
             if !std::mem::replace(&mut subscribed.dirty, true) {
-                session.rows.subscription_changes.get_or_insert_default().dirty.push(filter);
+                session.rows.subscription_changes.get_or_insert_default().changed_filters.push(filter);
             }
         }
         mark_dirty(&mut self.dirty_sessions, session);
@@ -258,7 +265,7 @@ impl Shard {
                     .rows
                     .subscription_changes
                     .get_or_insert_default()
-                    .removed
+                    .removed_rows
                     .push((subscribed.row_number, subscribed.part_count));
             }
             if self.is_replicated {
@@ -268,7 +275,7 @@ impl Shard {
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
-    fn queue_retained(
+    fn queue_retained_messages(
         &mut self,
         id: SessionId,
         filter: &str,
@@ -286,14 +293,18 @@ impl Shard {
         if let Some(subscribed) = session.subscriptions.get_mut(&filter) {
             subscribed.replay = after.map(RetainedCursor::After);
             if !std::mem::replace(&mut subscribed.dirty, true) {
-                session.rows.subscription_changes.get_or_insert_default().dirty.push(filter);
+                session.rows.subscription_changes.get_or_insert_default().changed_filters.push(filter);
             }
         }
         mark_dirty(&mut self.dirty_sessions, session);
-        self.record_arrival(requested_at);
+        self.advance_arrival_time(requested_at);
         for RetainedDelivery { message, qos, identifiers } in entries {
             let message = loaded::intern(message, None);
-            self.enqueue_one(&message, Target { session: id, qos, retain: true, identifiers, share: None }, effects);
+            self.enqueue_for_session(
+                &message,
+                Target { session: id, qos, retain: true, identifiers, share: None },
+                effects,
+            );
         }
     }
 
@@ -307,7 +318,7 @@ impl Shard {
                 inbound.digests.insert(at, digest);
             }
         }
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
@@ -319,7 +330,7 @@ impl Shard {
             inbound.packet_ids.remove(at);
             inbound.digests.remove(at);
         }
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
         effects.push(Effect::InboundReleased { session: id, packet_id });
     }
@@ -369,5 +380,5 @@ fn intern_long_messages(op: &mut Op) {
 
 /// Marks the session as changed, so that the next checkpoint writes it.
 pub(crate) fn mark_dirty(dirty_sessions: &mut DirtyList<SessionId>, session: &mut Session) {
-    dirty_sessions.mark(&mut session.rows.dirty, session.id);
+    dirty_sessions.mark_dirty(&mut session.rows.dirty, session.id);
 }

@@ -12,7 +12,7 @@ use nightjar_base::{SessionId, Wall};
 use std::sync::Arc;
 
 /// The properties of a connection that attaches to its session.
-pub(crate) struct Attachment {
+pub(crate) struct AttachingConnection {
     pub(crate) incarnation: u64,
     pub(crate) user: Option<Arc<str>>,
     pub(crate) expiry_seconds: u32,
@@ -27,16 +27,16 @@ impl Shard {
         self.session_by_client(client_id).and_then(Session::user).is_some_and(|owner| Some(&**owner) != user)
     }
 
-    /// Attaches a connection to the session of its client, which is created if there is none to resume.
+    /// Attaches a connection to its client's session. Creates the session if there is none to resume.
     pub(crate) fn attach(
         &mut self,
         client_id: Arc<str>,
         clean_start: bool,
-        attachment: Attachment,
+        attachment: AttachingConnection,
         now: Wall,
         effects: &mut Vec<Effect>,
     ) {
-        let Attachment { incarnation, user, expiry_seconds: expiry, epoch, will, limits } = attachment;
+        let AttachingConnection { incarnation, user, expiry_seconds: expiry, epoch, will, limits } = attachment;
         if let Some(id) = self.session_id_by_client(&client_id)
             && let Some(session) = self.sessions.get_mut(&id)
         {
@@ -46,8 +46,8 @@ impl Shard {
             // A session without an expiry interval ends with its connection: there is nothing to resume
             // [MQTT-3.1.2-6 in 3.1.1].
             let resumes = !clean_start && session.expiry_seconds != 0 && !session.is_expired(now);
-            // The previous connection's will must be published first. The broker does that and then retries the attach.
-            // A standalone node publishes the will when it detaches.
+            // The previous connection's will must be published first. The broker publishes the will and then retries
+            // the attach. A standalone node instead publishes the will when the connection detaches.
             if incarnation != STANDALONE && (is_elsewhere || session.owes_will(resumes, now)) {
                 return effects.push(Effect::NotAttached { incarnation, epoch });
             }
@@ -63,18 +63,18 @@ impl Shard {
                 }
                 // Reset the send window, because the new connection sets its own.
                 session.queue.close_window(u64::MAX);
-                session.rows.queue_dirty = true;
+                session.rows.queue_row_dirty = true;
                 (session.user, session.expiry_seconds, session.incarnation, session.epoch) =
                     (user, expiry, incarnation, epoch);
                 session.will = will;
                 session.change_limits(limits, self.ledger.is_some());
-                self.crowded_queues.update(session);
+                self.crowded_queues.update_fill_level(session);
                 session.ledger.has_own_expiry = false;
                 session.set_login(None);
                 session.attached = true;
                 session.rows.session_row_dirty = true;
                 mark_dirty(&mut self.dirty_sessions, session);
-                self.sessions.attached.insert(id);
+                self.sessions.attached_ids.insert(id);
                 effects.push(Effect::Attached { session: id, client_id, incarnation, epoch, present: true });
                 return;
             }
@@ -110,13 +110,13 @@ impl Shard {
     ) {
         let Some(session) = self.sessions.detach(id, epoch) else { return };
         session.queue.close_window(session.first_unsent());
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         let incarnation = std::mem::replace(&mut session.incarnation, STANDALONE);
         if incarnation != STANDALONE {
             effects.push(Effect::Detached { session: id, client_id: session.client_id.clone(), incarnation, epoch });
         }
-        // If DISCONNECT raised the session expiry interval, the broker may have capped it, so it no longer counts as
-        // the client's choice.
+        // If DISCONNECT raised the session expiry interval, the broker may have capped the new interval, so that
+        // interval does not count as the client's choice.
         session.ledger.has_own_expiry &= expiry.is_none_or(|expiry| expiry <= session.expiry_seconds);
         session.expiry_seconds = expiry.unwrap_or(session.expiry_seconds);
         if discard_will {
@@ -142,9 +142,9 @@ impl Shard {
         }
     }
 
-    /// Detaches all sessions that were connected to a process that has ended. Any of their queued messages may have
-    /// been sent.
-    pub(crate) fn detach_incarnation(&mut self, incarnation: u64, now: Wall, effects: &mut Vec<Effect>) {
+    /// Detaches all sessions that were connected to a broker process that has ended. All their queued messages count as
+    /// possibly sent.
+    pub(crate) fn detach_sessions_of_process(&mut self, incarnation: u64, now: Wall, effects: &mut Vec<Effect>) {
         let lost: Vec<(SessionId, u64)> =
             self.sessions_at(incarnation).map(|session| (session.id, session.epoch)).collect();
         for (id, epoch) in lost {
@@ -175,22 +175,33 @@ impl Shard {
 
     /// Ends a session as its client has requested.
     pub(crate) fn end_session(&mut self, id: SessionId, effects: &mut Vec<Effect>) {
-        self.retire_session(id, Reason::ClientRequest, Wall::default(), effects);
+        self.end_session_with_reason(id, Reason::ClientRequest, Wall::default(), effects);
     }
 
     /// Ends a session whose expiry interval has passed.
     pub(crate) fn expire_session(&mut self, id: SessionId, now: Wall, effects: &mut Vec<Effect>) {
         let is_own =
             self.session(id).is_some_and(|session| session.expiry_seconds == 0 || session.ledger.has_own_expiry);
-        self.retire_session(id, if is_own { Reason::ClientRequest } else { Reason::SessionExpired }, now, effects);
+        self.end_session_with_reason(
+            id,
+            if is_own { Reason::ClientRequest } else { Reason::SessionExpired },
+            now,
+            effects,
+        );
     }
 
     /// Ends a session. `reason` decides whether its messages become dead letters.
-    pub(crate) fn retire_session(&mut self, id: SessionId, reason: Reason, now: Wall, effects: &mut Vec<Effect>) {
+    pub(crate) fn end_session_with_reason(
+        &mut self,
+        id: SessionId,
+        reason: Reason,
+        now: Wall,
+        effects: &mut Vec<Effect>,
+    ) {
         let Some(mut session) = self.sessions.remove(&id) else { return };
         self.crowded_queues.remove(&mut session);
         if session.assignments.is_some() {
-            self.groups.remove(&queue_name(&session));
+            self.group_queue_ids.remove(&queue_name(&session));
             self.groups_with_departed_members.remove(&id);
         }
         if let Some(at) = session.queue.expiry_deadline {
@@ -203,11 +214,15 @@ impl Shard {
             self.deadlines.clear(at, Deadline::Expiry(id));
         }
         self.totals.message_count -= session.queue.len();
-        self.totals.bytes -= session.queue.bytes();
+        self.totals.queued_bytes -= session.queue.bytes();
         self.totals.subscription_count -= session.subscriptions.len() as u64;
         if session.may_have_shared() {
-            effects
-                .extend(session.queue.tail_from(session.first_unsent()).filter_map(|entry| orphaned_effect(id, entry)));
+            effects.extend(
+                session
+                    .queue
+                    .in_memory_entries_from(session.first_unsent())
+                    .filter_map(|entry| orphaned_effect(id, entry)),
+            );
         }
         effects.push(Effect::Ended {
             session: id,

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// die while one batch is in flight.
 const MAX_FENCED_INCARNATIONS: usize = 1000;
 
-/// The result of a batch.
+/// The result of applying a batch of operations to a shard.
 #[must_use = "a batch that was not applied may have to be sent again"]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchOutcome {
@@ -44,20 +44,20 @@ pub enum BatchOutcome {
 #[derive(Clone, Copy, Debug, Default)]
 struct SenderState {
     /// The sequence of the last batch that was applied.
-    last_sequence: u64,
-    /// The log index at which the shard began to reject this process's batches, if it has.
+    last_applied_batch: u64,
+    /// The log index at which the shard began to reject this process's batches, or `None` if the shard accepts them.
     fenced_at_index: Option<u64>,
 }
 
 /// The deduplication state of all processes that have sent batches to a shard.
 #[derive(Debug, Default)]
 pub(crate) struct BatchDedup {
-    incarnations: BTreeMap<u64, SenderState>,
+    senders_by_incarnation: BTreeMap<u64, SenderState>,
     /// The processes whose batches are rejected, as (log index of the fencing, incarnation), oldest first.
-    fenced: BTreeSet<(u64, u64)>,
-    /// The processes whose state the next checkpoint must write or delete.
+    fenced_incarnations: BTreeSet<(u64, u64)>,
+    /// The broker processes whose deduplication state the next checkpoint must write or delete.
     dirty_incarnations: BTreeSet<u64>,
-    /// The processes that have a row in the tables.
+    /// The broker processes whose deduplication state is stored in the tables.
     stored_incarnations: BTreeSet<u64>,
 }
 
@@ -97,35 +97,38 @@ impl Shard {
     #[must_use]
     pub fn proposed(&self, incarnation: u64) -> u64 {
         self.batch_dedup
-            .incarnations
+            .senders_by_incarnation
             .get(&incarnation)
             .filter(|proposer| proposer.fenced_at_index.is_none())
-            .map_or(0, |proposer| proposer.last_sequence)
+            .map_or(0, |proposer| proposer.last_applied_batch)
     }
 
     /// The IDs of the ended processes whose batches the shard rejects, newest first.
     pub fn fenced(&self) -> impl Iterator<Item = u64> {
-        self.batch_dedup.fenced.iter().rev().map(|(_, incarnation)| *incarnation)
+        self.batch_dedup.fenced_incarnations.iter().rev().map(|(_, incarnation)| *incarnation)
     }
 
     /// Whether the shard considers the process `incarnation` dead, and ignores its batches.
     #[must_use]
     pub fn is_fenced(&self, incarnation: u64) -> bool {
-        self.batch_dedup.incarnations.get(&incarnation).is_some_and(|proposer| proposer.fenced_at_index.is_some())
+        self.batch_dedup
+            .senders_by_incarnation
+            .get(&incarnation)
+            .is_some_and(|proposer| proposer.fenced_at_index.is_some())
     }
 
     /// The number of processes that have sent batches and are not fenced.
     #[must_use]
     pub fn proposer_count(&self) -> usize {
-        self.batch_dedup.incarnations.len() - self.batch_dedup.fenced.len()
+        self.batch_dedup.senders_by_incarnation.len() - self.batch_dedup.fenced_incarnations.len()
     }
 }
 
 impl BatchDedup {
     /// Checks that a batch is the next one from its sending process, and if so records it as applied.
     fn check_and_record_batch(&mut self, incarnation: u64, sequence: u64) -> BatchOutcome {
-        let SenderState { last_sequence: last, fenced_at_index: gone } =
-            self.incarnations.get(&incarnation).copied().unwrap_or_default();
+        let SenderState { last_applied_batch: last, fenced_at_index: gone } =
+            self.senders_by_incarnation.get(&incarnation).copied().unwrap_or_default();
         if gone.is_some() {
             return BatchOutcome::Gone;
         }
@@ -136,47 +139,48 @@ impl BatchDedup {
         if sequence != expected {
             return BatchOutcome::Gap { expected };
         }
-        self.incarnations.insert(incarnation, SenderState { last_sequence: sequence, fenced_at_index: gone });
+        self.senders_by_incarnation
+            .insert(incarnation, SenderState { last_applied_batch: sequence, fenced_at_index: gone });
         self.dirty_incarnations.insert(incarnation);
         BatchOutcome::Applied
     }
 
     /// Marks a process as dead at the log entry `index`, so that its later batches are ignored.
-    pub(crate) fn fence(&mut self, incarnation: u64, index: u64) {
+    pub(crate) fn fence_incarnation(&mut self, incarnation: u64, index: u64) {
         if incarnation == STANDALONE {
             return;
         }
-        let proposer = self.incarnations.entry(incarnation).or_default();
+        let proposer = self.senders_by_incarnation.entry(incarnation).or_default();
         if proposer.fenced_at_index.is_some() {
             return;
         }
         proposer.fenced_at_index = Some(index);
-        self.fenced.insert((index, incarnation));
+        self.fenced_incarnations.insert((index, incarnation));
         self.dirty_incarnations.insert(incarnation);
-        while self.fenced.len() > MAX_FENCED_INCARNATIONS {
-            let Some((_, oldest)) = self.fenced.pop_first() else { break };
-            self.incarnations.remove(&oldest);
+        while self.fenced_incarnations.len() > MAX_FENCED_INCARNATIONS {
+            let Some((_, oldest)) = self.fenced_incarnations.pop_first() else { break };
+            self.senders_by_incarnation.remove(&oldest);
             self.dirty_incarnations.insert(oldest);
         }
     }
 
     /// Forgets all sending processes. Used after restoring a backup, because they belong to the original cluster.
     pub(crate) fn clear(&mut self) {
-        self.dirty_incarnations.extend(std::mem::take(&mut self.incarnations).into_keys());
-        self.fenced.clear();
+        self.dirty_incarnations.extend(std::mem::take(&mut self.senders_by_incarnation).into_keys());
+        self.fenced_incarnations.clear();
     }
 
-    /// The approximate size of the changes since the last freeze.
-    pub(crate) fn overlay_bytes(&self) -> usize {
+    /// The approximate size, in bytes, of the deduplication changes that no checkpoint has begun to write.
+    pub(crate) fn unwritten_change_bytes(&self) -> usize {
         self.dirty_incarnations.len() * 48
     }
 
     /// Appends the row changes that the next checkpoint must write to `changes`.
-    pub(crate) fn freeze(&mut self, shard: ShardId, changes: &mut Vec<Change>) {
+    pub(crate) fn append_row_changes(&mut self, shard: ShardId, changes: &mut Vec<Change>) {
         for incarnation in std::mem::take(&mut self.dirty_incarnations) {
-            let base = keys::proposer_key(shard, incarnation);
-            if let Some(&SenderState { last_sequence: last, fenced_at_index: gone }) =
-                self.incarnations.get(&incarnation)
+            let base = keys::batch_sender_key(shard, incarnation);
+            if let Some(&SenderState { last_applied_batch: last, fenced_at_index: gone }) =
+                self.senders_by_incarnation.get(&incarnation)
             {
                 parts::put(changes, &base, codec::encode(&ProposerV1 { last, gone }), 0);
                 self.stored_incarnations.insert(incarnation);
@@ -186,11 +190,12 @@ impl BatchDedup {
         }
     }
 
-    /// Restores one row during a load.
-    pub(crate) fn restore(&mut self, incarnation: u64, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
+    /// Restores one process's deduplication state from its row while the shard is loaded.
+    pub(crate) fn restore_row(&mut self, incarnation: u64, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let ProposerV1 { last, gone } = codec::decode(key, value)?;
-        self.incarnations.insert(incarnation, SenderState { last_sequence: last, fenced_at_index: gone });
-        self.fenced.extend(gone.map(|index| (index, incarnation)));
+        self.senders_by_incarnation
+            .insert(incarnation, SenderState { last_applied_batch: last, fenced_at_index: gone });
+        self.fenced_incarnations.extend(gone.map(|index| (index, incarnation)));
         self.stored_incarnations.insert(incarnation);
         Ok(())
     }

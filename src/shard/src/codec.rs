@@ -20,19 +20,21 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The default format version of a row.
-pub(crate) const VERSION: u8 = 1;
+pub(crate) const DEFAULT_ROW_VERSION: u8 = 1;
 
-/// The format version of a session row that records the process of its connection. Other session rows use [`VERSION`].
-const SESSION_VERSION: u8 = 2;
+/// The format version of a session row that records the process of its connection. Other session rows use
+/// [`DEFAULT_ROW_VERSION`].
+const SESSION_INCARNATION_VERSION: u8 = 2;
 
-/// The version of a queue row with in-flight state. Other queue rows use [`VERSION`].
-const QUEUE_VERSION: u8 = 2;
+/// The version of a queue row with in-flight state. Other queue rows use [`DEFAULT_ROW_VERSION`].
+const QUEUE_IN_FLIGHT_VERSION: u8 = 2;
 
 /// The format version of a queue row with [`IdentifiersV3`].
 const QUEUE_IDENTIFIERS_VERSION: u8 = 3;
 
-/// The version of the meta row of a shard that has had delayed messages. An older release reads this row before the
-/// delayed messages, so it reports newer data instead of corruption. It can still open all other shards.
+/// The format version of the meta row of a shard that has had delayed messages. An older release reads this row before
+/// the delayed messages, and so reports data from a newer release instead of corruption. The older release can still
+/// open all other shards.
 const META_DELAYED_VERSION: u8 = 2;
 
 /// The format versions added in cluster protocol 5: meta and queue rows with counts of undelivered messages, and the
@@ -40,10 +42,11 @@ const META_DELAYED_VERSION: u8 = 2;
 const META_LEDGER_VERSION: u8 = 3;
 const QUEUE_LEDGER_VERSION: u8 = 4;
 const DEAD_LETTERS_VERSION: u8 = 3;
-/// Added in cluster protocol 5: a session row with its login, and a delayed message with its publisher.
+/// The format versions added in cluster protocol 5 for a session row with its login, and for a delayed message with its
+/// publisher.
 const SESSION_LOGIN_VERSION: u8 = 4;
 const DELAYED_PUBLISHER_VERSION: u8 = 2;
-/// Added in cluster protocol 5: a subscription with its position in a stream.
+/// The format version of a subscription row that has a position in a stream. Added in cluster protocol 5.
 const SUBSCRIPTION_STREAM_VERSION: u8 = 2;
 
 /// The size limit for decoding a row. An MQTT packet is at most 256 MiB.
@@ -51,8 +54,11 @@ const MAX_ROW_BYTES: u64 = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MetaV1 {
+    /// The index of the last log entry that the shard has applied.
     pub(crate) applied: u64,
+    /// The ID that the next new session gets.
     pub(crate) next_session: u64,
+    /// Despite its name, the last ID that was assigned to a message with its own row.
     pub(crate) next_message: u64,
 }
 
@@ -70,8 +76,8 @@ pub(crate) struct SessionRowV1 {
     pub(crate) limits: QueueLimits,
 }
 
-/// A session row with the process of its connection. Written only in a cluster, so a standalone node keeps writing
-/// version 1.
+/// A session row that also records which broker process has the session's connection. Written only in a cluster, so a
+/// standalone node keeps writing version 1.
 #[derive(Serialize, Deserialize)]
 struct SessionRowV2 {
     session_row: SessionRowV1,
@@ -81,13 +87,17 @@ struct SessionRowV2 {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct QueueV1 {
     pub(crate) head: u64,
+    /// The sequence that the next added entry gets.
     pub(crate) next: u64,
+    /// The sequences after `head` whose entries were removed.
     pub(crate) gone: Vec<u64>,
+    /// The sequences of the QoS 2 messages that have a PUBREC and await PUBCOMP.
     pub(crate) received: Vec<u64>,
+    /// The packet identifiers of the client's QoS 2 messages that await PUBREL.
     pub(crate) inbound: Vec<u16>,
 }
 
-/// Written only if the queue has in-flight state. Other queue rows use version 1.
+/// A queue row with in-flight state. Queues without such state are written in version 1.
 #[derive(Serialize, Deserialize)]
 struct QueueV2 {
     queue: QueueV1,
@@ -99,10 +109,12 @@ struct QueueV2 {
 pub(crate) struct InFlightV2 {
     pub(crate) stragglers: Vec<u64>,
     pub(crate) window: u16,
+    /// The sequence before which all entries are in flight.
     pub(crate) end: u64,
 }
 
-/// Written only if `identifiers` is not empty. Other queue rows use an earlier version.
+/// A queue row with additional packet identifier state. If `identifiers` is empty, an earlier version is written
+/// instead.
 #[derive(Serialize, Deserialize)]
 struct QueueV3 {
     queue: QueueV1,
@@ -132,19 +144,24 @@ pub(crate) struct SubscriptionV1 {
     pub(crate) options: SubscriptionOptions,
     pub(crate) replaying: bool,
     pub(crate) replay_requested_at: Wall,
+    /// The topic after which the sending of retained messages continues.
     pub(crate) after: Option<Arc<str>>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RetainedV1 {
+    /// The log index at which the message was retained.
     pub(crate) index: u64,
+    /// When the message was retained.
     pub(crate) at: Wall,
     pub(crate) message: Arc<Message>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ProposerV1 {
+    /// The sequence of the last batch that was applied from this broker process.
     pub(crate) last: u64,
+    /// The log index at which the shard began to reject this process's batches, if it rejects them.
     pub(crate) gone: Option<u64>,
 }
 
@@ -154,31 +171,31 @@ pub(crate) struct PublicationsV1 {
     pub(crate) retained: Vec<(u64, u64)>,
 }
 
-fn options() -> impl Options {
+fn bincode_options() -> impl Options {
     bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes().with_limit(MAX_ROW_BYTES)
 }
 
-/// Appends `value` to `out`.
-pub(crate) fn write(value: &impl Serialize, out: &mut Vec<u8>) {
+/// Serializes `value` with bincode, without a format version, and appends it to `out`.
+pub(crate) fn serialize_value(value: &impl Serialize, out: &mut Vec<u8>) {
     // Disable the size limit, or bincode would first traverse the value to measure it.
-    options().with_no_limit().serialize_into(&mut *out, value).expect("a Vec accepts every write");
+    bincode_options().with_no_limit().serialize_into(&mut *out, value).expect("a Vec accepts every write");
 }
 
 /// Encodes `value`, with the format version in front.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    encode_as(VERSION, value)
+    encode_with_version(DEFAULT_ROW_VERSION, value)
 }
 
 /// The length of the output of [`encode`].
 pub(crate) fn encoded_length(value: &impl Serialize) -> usize {
-    1 + options().serialized_size(value).expect("no value comes near the limit") as usize
+    1 + bincode_options().serialized_size(value).expect("no value comes near the limit") as usize
 }
 
 /// Returns `range` of the output of [`encode`], truncated at its end. Payload bytes outside the range are not copied.
 pub(crate) fn encode_range(value: &impl Serialize, range: Range<usize>) -> Vec<u8> {
     let mut writer = RangeWriter { bytes: Vec::with_capacity(range.len()), range, offset: 0 };
-    writer.add(&[VERSION]);
-    options()
+    writer.add(&[DEFAULT_ROW_VERSION]);
+    bincode_options()
         .serialize_into(&mut writer, value)
         .expect("a RangeWriter accepts every write, and no value comes near the limit");
     writer.bytes
@@ -210,32 +227,34 @@ impl std::io::Write for RangeWriter {
     }
 }
 
-fn encode_as(version: u8, value: &impl Serialize) -> Vec<u8> {
+fn encode_with_version(version: u8, value: &impl Serialize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(256);
     bytes.push(version);
-    write(value, &mut bytes);
+    serialize_value(value, &mut bytes);
     bytes
 }
 
-/// Encodes a meta row, with the number of the last delayed message.
-pub(crate) fn encode_meta(meta: MetaV1, last_delayed: u64, ledger: Option<ShardLedger>) -> Vec<u8> {
+/// Encodes a shard's meta row, including the serial number of the last delayed message.
+pub(crate) fn encode_meta_row(meta: MetaV1, last_delayed: u64, ledger: Option<ShardLedger>) -> Vec<u8> {
     match ledger {
-        Some(ledger) => encode_as(META_LEDGER_VERSION, &(meta, last_delayed, ledger)),
+        Some(ledger) => encode_with_version(META_LEDGER_VERSION, &(meta, last_delayed, ledger)),
         None if last_delayed == 0 => encode(&meta),
-        None => encode_as(META_DELAYED_VERSION, &(meta, last_delayed)),
+        None => encode_with_version(META_DELAYED_VERSION, &(meta, last_delayed)),
     }
 }
 
-/// The inverse of [`encode_meta`].
-pub(crate) fn decode_meta(key: &[u8], bytes: &[u8]) -> Result<(MetaV1, u64, Option<ShardLedger>), TablesError> {
+/// The inverse of [`encode_meta_row`].
+pub(crate) fn decode_meta_row(key: &[u8], bytes: &[u8]) -> Result<(MetaV1, u64, Option<ShardLedger>), TablesError> {
     match split_version(key, bytes, META_LEDGER_VERSION)? {
-        (META_LEDGER_VERSION, rest) => read(key, rest).map(|(meta, delayed, ledger)| (meta, delayed, Some(ledger))),
-        (META_DELAYED_VERSION, rest) => read(key, rest).map(|(meta, delayed)| (meta, delayed, None)),
-        (_, rest) => Ok((read(key, rest)?, 0, None)),
+        (META_LEDGER_VERSION, rest) => {
+            deserialize_value(key, rest).map(|(meta, delayed, ledger)| (meta, delayed, Some(ledger)))
+        }
+        (META_DELAYED_VERSION, rest) => deserialize_value(key, rest).map(|(meta, delayed)| (meta, delayed, None)),
+        (_, rest) => Ok((deserialize_value(key, rest)?, 0, None)),
     }
 }
 
-/// Encodes a session row, with the ID of the process that has its connection.
+/// Encodes a session row, including the ID of the broker process that has the session's connection.
 pub(crate) fn encode_session_row(
     session_row: SessionRowV1,
     incarnation: u64,
@@ -243,10 +262,10 @@ pub(crate) fn encode_session_row(
     login: Option<&Login>,
 ) -> Vec<u8> {
     match (dead, login) {
-        (Some(info), _) => encode_as(DEAD_LETTERS_VERSION, &(session_row, info)),
-        (_, Some(login)) => encode_as(SESSION_LOGIN_VERSION, &(session_row, incarnation, login)),
+        (Some(info), _) => encode_with_version(DEAD_LETTERS_VERSION, &(session_row, info)),
+        (_, Some(login)) => encode_with_version(SESSION_LOGIN_VERSION, &(session_row, incarnation, login)),
         _ if incarnation == STANDALONE => encode(&session_row),
-        _ => encode_as(SESSION_VERSION, &SessionRowV2 { session_row, incarnation }),
+        _ => encode_with_version(SESSION_INCARNATION_VERSION, &SessionRowV2 { session_row, incarnation }),
     }
 }
 
@@ -257,18 +276,20 @@ pub(crate) fn decode_session_row(
 ) -> Result<(SessionRowV1, u64, Option<DeadLetterInfo>, Option<Login>), TablesError> {
     match split_version(key, bytes, SESSION_LOGIN_VERSION)? {
         (SESSION_LOGIN_VERSION, rest) => {
-            read(key, rest).map(|(row, incarnation, login)| (row, incarnation, None, Some(login)))
+            deserialize_value(key, rest).map(|(row, incarnation, login)| (row, incarnation, None, Some(login)))
         }
-        (DEAD_LETTERS_VERSION, rest) => read(key, rest).map(|(row, info)| (row, STANDALONE, Some(info), None)),
-        (SESSION_VERSION, rest) => {
-            read(key, rest).map(|row: SessionRowV2| (row.session_row, row.incarnation, None, None))
+        (DEAD_LETTERS_VERSION, rest) => {
+            deserialize_value(key, rest).map(|(row, info)| (row, STANDALONE, Some(info), None))
         }
-        (_, rest) => Ok((read(key, rest)?, STANDALONE, None, None)),
+        (SESSION_INCARNATION_VERSION, rest) => {
+            deserialize_value(key, rest).map(|row: SessionRowV2| (row.session_row, row.incarnation, None, None))
+        }
+        (_, rest) => Ok((deserialize_value(key, rest)?, STANDALONE, None, None)),
     }
 }
 
 pub(crate) fn encode_subscription(row: &SubscriptionV1, position: Option<StreamPosition>) -> Vec<u8> {
-    position.map_or_else(|| encode(row), |position| encode_as(SUBSCRIPTION_STREAM_VERSION, &(row, position)))
+    position.map_or_else(|| encode(row), |position| encode_with_version(SUBSCRIPTION_STREAM_VERSION, &(row, position)))
 }
 
 pub(crate) fn decode_subscription(
@@ -276,24 +297,25 @@ pub(crate) fn decode_subscription(
     bytes: &[u8],
 ) -> Result<(SubscriptionV1, Option<StreamPosition>), TablesError> {
     match split_version(key, bytes, SUBSCRIPTION_STREAM_VERSION)? {
-        (SUBSCRIPTION_STREAM_VERSION, rest) => read(key, rest).map(|(row, position)| (row, Some(position))),
-        (_, rest) => Ok((read(key, rest)?, None)),
+        (SUBSCRIPTION_STREAM_VERSION, rest) => {
+            deserialize_value(key, rest).map(|(row, position)| (row, Some(position)))
+        }
+        (_, rest) => Ok((deserialize_value(key, rest)?, None)),
     }
 }
 
 pub(crate) fn encode_delayed(delayed: &DelayedMessage) -> Vec<u8> {
     match &delayed.publisher {
-        Some(publisher) => encode_as(DELAYED_PUBLISHER_VERSION, &(delayed, publisher)),
+        Some(publisher) => encode_with_version(DELAYED_PUBLISHER_VERSION, &(delayed, publisher)),
         None => encode(delayed),
     }
 }
 
 pub(crate) fn decode_delayed(key: &[u8], bytes: &[u8]) -> Result<DelayedMessage, TablesError> {
     match split_version(key, bytes, DELAYED_PUBLISHER_VERSION)? {
-        (DELAYED_PUBLISHER_VERSION, rest) => {
-            read(key, rest).map(|(delayed, publisher)| DelayedMessage { publisher: Some(publisher), ..delayed })
-        }
-        (_, rest) => read(key, rest),
+        (DELAYED_PUBLISHER_VERSION, rest) => deserialize_value(key, rest)
+            .map(|(delayed, publisher)| DelayedMessage { publisher: Some(publisher), ..delayed }),
+        (_, rest) => deserialize_value(key, rest),
     }
 }
 
@@ -305,11 +327,11 @@ pub(crate) fn encode_queue(
     ledger: &QueueLedger,
 ) -> Vec<u8> {
     if *ledger != QueueLedger::default() {
-        encode_as(QUEUE_LEDGER_VERSION, &(queue, flight, identifiers, ledger))
+        encode_with_version(QUEUE_LEDGER_VERSION, &(queue, flight, identifiers, ledger))
     } else if identifiers != IdentifiersV3::default() {
-        encode_as(QUEUE_IDENTIFIERS_VERSION, &QueueV3 { queue, flight, identifiers })
+        encode_with_version(QUEUE_IDENTIFIERS_VERSION, &QueueV3 { queue, flight, identifiers })
     } else if flight != InFlightV2::default() {
-        encode_as(QUEUE_VERSION, &QueueV2 { queue, flight })
+        encode_with_version(QUEUE_IN_FLIGHT_VERSION, &QueueV2 { queue, flight })
     } else {
         encode(&queue)
     }
@@ -322,32 +344,39 @@ pub(crate) fn decode_queue(
 ) -> Result<(QueueV1, InFlightV2, IdentifiersV3, QueueLedger), TablesError> {
     let (version, rest) = split_version(key, bytes, QUEUE_LEDGER_VERSION)?;
     let (queue, flight, identifiers) = match version {
-        QUEUE_LEDGER_VERSION => return read(key, rest),
-        QUEUE_IDENTIFIERS_VERSION => read(key, rest).map(|row: QueueV3| (row.queue, row.flight, row.identifiers))?,
-        QUEUE_VERSION => read(key, rest).map(|QueueV2 { queue, flight }| (queue, flight, IdentifiersV3::default()))?,
-        _ => (read(key, rest)?, InFlightV2::default(), IdentifiersV3::default()),
+        QUEUE_LEDGER_VERSION => return deserialize_value(key, rest),
+        QUEUE_IDENTIFIERS_VERSION => {
+            deserialize_value(key, rest).map(|row: QueueV3| (row.queue, row.flight, row.identifiers))?
+        }
+        QUEUE_IN_FLIGHT_VERSION => {
+            deserialize_value(key, rest).map(|QueueV2 { queue, flight }| (queue, flight, IdentifiersV3::default()))?
+        }
+        _ => (deserialize_value(key, rest)?, InFlightV2::default(), IdentifiersV3::default()),
     };
     Ok((queue, flight, identifiers, QueueLedger::default()))
 }
 
 /// Reads the expiry time of the serialized message at the start of `bytes`.
-pub(crate) fn read_expiry(key: &[u8], bytes: &[u8]) -> Result<Option<Wall>, TablesError> {
-    read_start::<MessageStart>(key, bytes).map(|start| start.expires)
+pub(crate) fn read_message_expiry(key: &[u8], bytes: &[u8]) -> Result<Option<Wall>, TablesError> {
+    deserialize_leading_fields::<MessageStart>(key, bytes).map(|start| start.expires)
 }
 
-/// Reads the beginning of a value that [`write`] wrote.
-pub(crate) fn read_start<'a, T: Deserialize<'a>>(key: &[u8], bytes: &'a [u8]) -> Result<T, TablesError> {
-    options().allow_trailing_bytes().deserialize(bytes).map_err(|error| TablesError::corrupt(key, error))
+/// Deserializes only the leading fields of a value that [`serialize_value`] wrote.
+pub(crate) fn deserialize_leading_fields<'a, T: Deserialize<'a>>(
+    key: &[u8],
+    bytes: &'a [u8],
+) -> Result<T, TablesError> {
+    bincode_options().allow_trailing_bytes().deserialize(bytes).map_err(|error| TablesError::corrupt(key, error))
 }
 
-/// The inverse of [`write`].
-pub(crate) fn read<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, TablesError> {
-    options().deserialize(bytes).map_err(|error| TablesError::corrupt(key, error))
+/// The inverse of [`serialize_value`].
+pub(crate) fn deserialize_value<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, TablesError> {
+    bincode_options().deserialize(bytes).map_err(|error| TablesError::corrupt(key, error))
 }
 
 /// Checks a row's format version, and returns the bytes after it.
 pub(crate) fn strip_version<'a>(key: &[u8], bytes: &'a [u8]) -> Result<&'a [u8], TablesError> {
-    split_version(key, bytes, VERSION).map(|(_, rest)| rest)
+    split_version(key, bytes, DEFAULT_ROW_VERSION).map(|(_, rest)| rest)
 }
 
 /// Splits a row into its format version and the remaining bytes. Fails if the version is newer than `known`.
@@ -362,5 +391,5 @@ pub(crate) fn split_version<'a>(key: &[u8], bytes: &'a [u8], known: u8) -> Resul
 
 /// The inverse of [`encode`].
 pub(crate) fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, TablesError> {
-    read(key, strip_version(key, bytes)?)
+    deserialize_value(key, strip_version(key, bytes)?)
 }

@@ -18,7 +18,7 @@ pub(crate) struct CrowdedQueues(BTreeSet<(u8, SessionId)>);
 
 impl CrowdedQueues {
     #[inline]
-    pub(crate) fn update(&mut self, session: &mut Session) {
+    pub(crate) fn update_fill_level(&mut self, session: &mut Session) {
         if session.queue.len() >= session.limits.messages / 2 || session.queue.bytes() >= session.limits.bytes / 2 {
             self.raise_fill_level(session);
         }
@@ -26,20 +26,20 @@ impl CrowdedQueues {
 
     fn raise_fill_level(&mut self, session: &mut Session) {
         let used = [(session.queue.len(), session.limits.messages), (session.queue.bytes(), session.limits.bytes)];
-        let next = u64::from(MIN_CROWDED_FILL_TENTHS.max(session.crowded_tenths + 1));
+        let next = u64::from(MIN_CROWDED_FILL_TENTHS.max(session.indexed_fill_tenths + 1));
         if next <= 10
             && used.iter().any(|(used, limit)| *used > 0 && used.saturating_mul(10) >= limit.saturating_mul(next))
         {
             self.remove(session);
             let tenths =
                 used.iter().map(|(used, limit)| used.saturating_mul(10).checked_div(*limit).unwrap_or(10)).max();
-            session.crowded_tenths = tenths.unwrap_or_default().min(10) as u8;
-            self.0.insert((session.crowded_tenths, session.id));
+            session.indexed_fill_tenths = tenths.unwrap_or_default().min(10) as u8;
+            self.0.insert((session.indexed_fill_tenths, session.id));
         }
     }
 
     pub(crate) fn remove(&mut self, session: &mut Session) {
-        self.0.remove(&(std::mem::take(&mut session.crowded_tenths), session.id));
+        self.0.remove(&(std::mem::take(&mut session.indexed_fill_tenths), session.id));
     }
 }
 
@@ -52,8 +52,8 @@ impl Shard {
         for id in fullest {
             let Some((session, _)) = self.sessions.get_mut_without_write(&id) else { continue };
             self.crowded_queues.remove(session);
-            self.crowded_queues.update(session);
-            if session.crowded_tenths > 0 {
+            self.crowded_queues.update_fill_level(session);
+            if session.indexed_fill_tenths > 0 {
                 visit(&queue_name(session), session);
             }
         }

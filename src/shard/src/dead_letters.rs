@@ -21,11 +21,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// How long after its creation a dead-letter queue accepts more messages. Later ones start a new queue, because the age
-/// limit evicts whole queues.
+/// How long after its creation a dead-letter queue accepts more messages. Later messages start a new queue, because the
+/// age limit evicts whole queues.
 const APPEND_WINDOW_MS: u64 = 3_600_000;
 
-/// The metadata of a dead-letter queue, besides its destination. This is a stored format.
+/// The reason and the times of a dead-letter queue's messages. This is a stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetterInfo {
     /// Why the messages were not delivered.
@@ -47,7 +47,8 @@ pub struct DeadLetterTotals {
     pub bytes: u64,
 }
 
-/// Indexes of the dead-letter queues. A queue must be removed before it changes, and inserted again afterwards.
+/// Indexes of the dead-letter queues. A queue must be removed from the indexes before it changes, and inserted again
+/// afterwards.
 #[derive(Debug, Default)]
 pub(crate) struct DeadLetterIndex {
     by_destination: BTreeSet<(Arc<str>, Reason, SessionId)>,
@@ -126,7 +127,7 @@ impl Shard {
             .filter_map(|(_, id)| self.sessions.get_any_queue(id))
     }
 
-    /// The totals of the dead letters that raise no alert, followed by the totals of those that do.
+    /// Two sets of totals: first for the dead letters that raise no alert, then for the dead letters that raise one.
     #[doc(hidden)]
     #[must_use]
     pub fn dead_letter_totals(&self) -> [DeadLetterTotals; 2] {
@@ -163,7 +164,7 @@ impl Shard {
         info.latest = info.latest.max(now);
         for mut stored in entries {
             stored.entry.sequence = queue.queue.next_sequence();
-            let weight = Weight::of_stored(&stored);
+            let weight = Weight::of_stored_entry(&stored);
             self.totals.unfrozen_bytes += weight.bytes();
             self.added_bytes.add(&stored.message, weight);
             queue.queue.push(stored, weight);
@@ -178,15 +179,20 @@ impl Shard {
         mut entries: Vec<StoredEntry>,
         now: Wall,
     ) {
-        entries.retain(|entry| self.remove_undelivered(queue, entry.sequence, reason));
+        entries.retain(|entry| self.remove_entry_as_undelivered(queue, entry.sequence, reason));
         if let Some(session) = self.session(queue).filter(|_| !entries.is_empty()) {
             self.add_dead_letters(queue_name(session), session.user.clone(), reason, entries, now);
         }
     }
 
-    pub(crate) fn store_unmatched(&mut self, destination: Arc<str>, messages: Vec<Arc<Message>>, now: Wall) {
+    pub(crate) fn store_unmatched_bridge_messages(
+        &mut self,
+        destination: Arc<str>,
+        messages: Vec<Arc<Message>>,
+        now: Wall,
+    ) {
         let stored = |message: Arc<Message>| {
-            self.record_arrival(now);
+            self.advance_arrival_time(now);
             let entry = Entry {
                 sequence: 0,
                 qos: message.qos,
@@ -196,7 +202,7 @@ impl Shard {
                 share: None,
                 pubrec_received: false,
             };
-            StoredEntry { entry, arrived: self.last_arrival(), history: None }
+            StoredEntry { entry, arrived: self.last_arrival_time(), history: None }
         };
         let entries = messages.into_iter().map(stored).collect();
         self.add_dead_letters(destination, None, Reason::Unmatched, entries, now);
@@ -205,20 +211,20 @@ impl Shard {
     /// Turns the queue of a session that has ended into a dead-letter queue.
     pub(crate) fn keep_as_dead_letters(&mut self, ended: Session, reason: Reason, now: Wall) {
         self.deleted_rows.delete_subscriptions_and_assignments(&ended);
-        let RowState { dirty, session_row_parts, queue_parts, .. } = ended.rows;
+        let RowState { dirty, session_row_parts, queue_row_parts: queue_parts, .. } = ended.rows;
         let blank = Session::new(ended.id, queue_name(&ended), QueueLimits::UNLIMITED);
         self.save_dead_letter_queue(Box::new(Session {
             user: ended.user,
             queue: ended.queue,
             dead_letter_info: Some(Box::new(DeadLetterInfo { reason, since: now, latest: now })),
-            rows: RowState { dirty, session_row_parts, queue_parts, ..RowState::default() },
+            rows: RowState { dirty, session_row_parts, queue_row_parts: queue_parts, ..RowState::default() },
             ..blank
         }));
     }
 
     /// Appends entries to a queue, ignoring its limits. If `source` is set, only the entries still in that dead-letter
     /// queue are moved.
-    pub(crate) fn requeue(
+    pub(crate) fn requeue_dead_letters(
         &mut self,
         source: Option<SessionId>,
         target: &QueueKey,
@@ -228,7 +234,8 @@ impl Shard {
         let id = match target {
             QueueKey::Session(id) if self.session(*id).is_none() => return,
             QueueKey::Session(id) => *id,
-            // If this creates the queue, the next message that is published to it sets its real limits.
+            // If this call creates the group's queue, the next message that is published to the group sets the real
+            // limits.
             QueueKey::Group(share) => self.get_or_create_group_queue(share, QueueLimits::UNLIMITED),
         };
         if let Some(source) = source {
@@ -239,8 +246,8 @@ impl Shard {
         for mut stored in entries {
             stored.entry.sequence = self.session(id).map_or(0, Session::next_sequence);
             let entry = stored.entry.clone();
-            let weight = Weight::of_stored(&stored);
-            self.push_stored(id, stored, weight);
+            let weight = Weight::of_stored_entry(&stored);
+            self.push_stored_entry(id, stored, weight);
             effects.push(match target {
                 QueueKey::Session(_) => Effect::Queued { session: id, entry },
                 QueueKey::Group(share) => {
@@ -262,7 +269,9 @@ impl Shard {
     }
 
     fn release_dead_letter(&mut self, queue: &mut Session, sequence: u64) -> bool {
-        let Some(ReleasedEntry { bytes, was_in_memory }) = queue.queue.release(sequence) else { return false };
+        let Some(ReleasedEntry { bytes, was_in_memory }) = queue.queue.remove_and_refill_window(sequence) else {
+            return false;
+        };
         self.totals.unfrozen_bytes -= if was_in_memory { bytes } else { 0 };
         true
     }
@@ -274,13 +283,13 @@ impl Shard {
         Some(queue)
     }
 
-    /// Stores a changed queue, or deletes it if it is empty.
+    /// Stores a changed dead-letter queue, or deletes the queue if it is empty.
     fn save_dead_letter_queue(&mut self, mut queue: Box<Session>) {
         if queue.queued() == 0 {
             return self.deleted_rows.delete_session(&queue);
         }
         queue.rows.session_row_dirty = true;
-        queue.rows.queue_dirty = true;
+        queue.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, &mut queue);
         self.insert_dead_letter_queue(queue);
     }

@@ -41,7 +41,7 @@ impl Deadlines {
     }
 
     /// Removes the will deadlines in `(after, now]` and returns their sessions.
-    pub(crate) fn take_wills(&mut self, after: Wall, now: Wall) -> Vec<SessionId> {
+    pub(crate) fn take_due_wills(&mut self, after: Wall, now: Wall) -> Vec<SessionId> {
         let first = (Wall(after.0.saturating_add(1)), Deadline::Will(SessionId(0)));
         let late = self.0.range(first..).take_while(|(at, _)| *at <= now);
         let will = |(at, deadline): &(Wall, Deadline)| match deadline {
@@ -60,7 +60,7 @@ impl Shard {
     pub fn due(&mut self, now: Wall, out: &mut Vec<Due>) {
         while let Some((at, deadline)) = self.deadlines.pop_due(now) {
             match deadline {
-                Deadline::Will(id) => out.extend(self.due_will(id)),
+                Deadline::Will(id) => out.extend(self.will_due_event(id)),
                 Deadline::Expiry(id) => {
                     let Some(session) = self.sessions.get(&id) else { continue };
                     out.push(Due::Expired { session: id, client_id: session.client_id.clone(), expires: at });
@@ -83,11 +83,11 @@ impl Shard {
 
     /// Like [`Self::due`], but only for the wills that are due in `(after, now]`.
     pub fn due_wills(&mut self, after: Wall, now: Wall, out: &mut Vec<Due>) {
-        let wills = self.deadlines.take_wills(after, now);
-        out.extend(wills.into_iter().filter_map(|id| self.due_will(id)));
+        let wills = self.deadlines.take_due_wills(after, now);
+        out.extend(wills.into_iter().filter_map(|id| self.will_due_event(id)));
     }
 
-    fn due_will(&self, id: SessionId) -> Option<Due> {
+    fn will_due_event(&self, id: SessionId) -> Option<Due> {
         let session = self.sessions.get(&id)?;
         let (client_id, message) = (session.client_id.clone(), session.will.as_ref()?.message.clone());
         Some(Due::Will { session: id, client_id, epoch: session.epoch, message })

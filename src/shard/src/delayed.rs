@@ -25,7 +25,7 @@ const MAX_READ_BYTES: usize = 1 << 20;
 /// The approximate memory of an unwritten message or deletion, in addition to the message itself.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// The bit that distinguishes a [`DelayedId::publisher`] number from a real session ID.
-const PUBLISHER_BIT: u64 = 1 << 63;
+const PSEUDO_SESSION_ID_BIT: u64 = 1 << 63;
 
 /// When a delayed message becomes a dead letter, its destination is this prefix followed by the publisher's client ID.
 const DEAD_LETTER_PREFIX: &str = "$delayed/";
@@ -41,7 +41,7 @@ pub struct DelayedId {
 }
 
 impl DelayedId {
-    /// The ID with these parts.
+    /// Creates an ID from a message's due time and serial number.
     #[must_use]
     pub fn new(due: Wall, number: u64) -> Self {
         Self { due, number }
@@ -51,11 +51,11 @@ impl DelayedId {
     /// second share the ID, so their deduplication entries share a row and can be removed together.
     #[must_use]
     pub fn publisher(self) -> SessionId {
-        SessionId(PUBLISHER_BIT | (self.due.0 / 1_000))
+        SessionId(PSEUDO_SESSION_ID_BIT | (self.due.0 / 1_000))
     }
 }
 
-/// A message that is published later. This struct is also the format of its row.
+/// A message whose publication is delayed. This struct is also the stored format of the message's row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DelayedMessage {
@@ -63,7 +63,7 @@ pub struct DelayedMessage {
     pub message: Arc<Message>,
     /// When the message is due.
     pub due: Wall,
-    /// The client ID of its publisher, unless it came from the broker itself.
+    /// The publisher's client ID, or `None` if the message came from the broker itself.
     pub client_id: Option<Arc<str>>,
     /// The publisher's login. Not serialized with this struct: since cluster protocol 5, operations and rows store it
     /// separately.
@@ -85,7 +85,7 @@ impl DelayedMessage {
     #[must_use]
     pub fn of_dead_letter(destination: &str, entry: &StoredEntry) -> Option<Self> {
         let client_id = destination.strip_prefix(DEAD_LETTER_PREFIX)?;
-        let second = entry.history.as_ref()?.queue.0.checked_sub(PUBLISHER_BIT)?;
+        let second = entry.history.as_ref()?.queue.0.checked_sub(PSEUDO_SESSION_ID_BIT)?;
         let mut message = Message::clone(&entry.message);
         message.retain = entry.retain;
         Some(Self::new(Arc::new(message), Wall(1_000).plus_seconds(second), Some(client_id.into())))
@@ -103,9 +103,9 @@ impl DelayedMessage {
 struct IndexEntry {
     /// The hash of the publisher's user name, for finding a user's messages without reading all rows.
     user_hash: u64,
-    bytes: u32,
+    message_bytes: u32,
     /// The number of parts in which the message's row is stored, or 0 if the row is not written yet.
-    parts: u16,
+    row_part_count: u16,
 }
 
 /// The delayed messages of a shard.
@@ -113,13 +113,13 @@ struct IndexEntry {
 pub(crate) struct DelayedStore {
     index: BTreeMap<DelayedId, IndexEntry>,
     pub(crate) last_serial_number: u64,
-    bytes: u64,
-    /// The messages that were added, and the rows that were removed, since the last freeze began.
-    added: BTreeMap<DelayedId, DelayedMessage>,
+    total_message_bytes: u64,
+    /// The messages that were added since the last freeze began.
+    added_since_freeze: BTreeMap<DelayedId, DelayedMessage>,
     added_bytes: usize,
-    removed: Vec<(DelayedId, u16)>,
-    /// The messages and deletions that the freeze in progress has not written yet.
-    unwritten: BTreeMap<DelayedId, DelayedMessage>,
+    removed_since_freeze: Vec<(DelayedId, u16)>,
+    /// The messages that the freeze in progress has not written yet.
+    unwritten_messages: BTreeMap<DelayedId, DelayedMessage>,
     pending_deletions: Vec<(DelayedId, u16)>,
 }
 
@@ -129,76 +129,80 @@ impl DelayedStore {
         let id = DelayedId::new(delayed.due, self.last_serial_number);
         self.insert(id, &delayed, 0);
         self.added_bytes += delayed.message.size();
-        self.added.insert(id, delayed);
+        self.added_since_freeze.insert(id, delayed);
     }
 
     fn insert(&mut self, id: DelayedId, delayed: &DelayedMessage, parts: u16) {
         let bytes = u32::try_from(delayed.message.size()).unwrap_or(u32::MAX);
-        self.bytes += u64::from(bytes);
+        self.total_message_bytes += u64::from(bytes);
         let user_hash = delayed.user().map_or(0, |user| fnv1a(user.as_bytes()));
-        self.index.insert(id, IndexEntry { user_hash, bytes, parts });
+        self.index.insert(id, IndexEntry { user_hash, message_bytes: bytes, row_part_count: parts });
     }
 
     pub(crate) fn remove(&mut self, shard: ShardId, id: DelayedId, freezer: &mut Freezer) {
-        // Write the message first: the checkpoint in progress captures an earlier state, which still contains it.
-        if let Some(delayed) = self.unwritten.remove(&id) {
+        // Write the message before removing it, because the checkpoint in progress captures an earlier state that still
+        // contains the message.
+        if let Some(delayed) = self.unwritten_messages.remove(&id) {
             self.write_message_row(shard, id, &delayed, freezer);
         }
         let Some(slot) = self.index.remove(&id) else { return };
-        self.bytes -= u64::from(slot.bytes);
-        match self.added.remove(&id) {
+        self.total_message_bytes -= u64::from(slot.message_bytes);
+        match self.added_since_freeze.remove(&id) {
             Some(delayed) => self.added_bytes -= delayed.message.size(),
-            None => self.removed.push((id, slot.parts)),
+            None => self.removed_since_freeze.push((id, slot.row_part_count)),
         }
     }
 
     fn write_message_row(&mut self, shard: ShardId, id: DelayedId, delayed: &DelayedMessage, freezer: &mut Freezer) {
         let mut changes = Vec::new();
         let parts = parts::put(&mut changes, &keys::delayed_key(shard, id), codec::encode_delayed(delayed), 0);
-        self.index.entry(id).and_modify(|slot| slot.parts = parts);
-        freezer.write(changes);
+        self.index.entry(id).and_modify(|slot| slot.row_part_count = parts);
+        freezer.write_changes(changes);
     }
 
     pub(crate) fn begin_freeze(&mut self) {
-        (self.unwritten, self.pending_deletions) = (std::mem::take(&mut self.added), std::mem::take(&mut self.removed));
+        (self.unwritten_messages, self.pending_deletions) =
+            (std::mem::take(&mut self.added_since_freeze), std::mem::take(&mut self.removed_since_freeze));
         self.added_bytes = 0;
     }
 
-    /// Writes or deletes one row for the checkpoint in progress. Returns false if there was none left.
+    /// Writes or deletes one delayed message's row for the checkpoint in progress. Returns false if no row was left.
     pub(crate) fn write_next_row(&mut self, shard: ShardId, freezer: &mut Freezer) -> bool {
-        if let Some((id, delayed)) = self.unwritten.pop_first() {
+        if let Some((id, delayed)) = self.unwritten_messages.pop_first() {
             self.write_message_row(shard, id, &delayed, freezer);
         } else if let Some((id, parts)) = self.pending_deletions.pop() {
             let mut changes = Vec::new();
             parts::remove(&mut changes, &keys::delayed_key(shard, id), parts);
-            freezer.write(changes);
+            freezer.write_changes(changes);
         } else {
             return false;
         }
-        freezer.add_work(1);
+        freezer.add_work_units(1);
         true
     }
 
-    /// Restores one row, during a load.
-    pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
+    /// Restores one delayed message from its row while the shard is loaded.
+    pub(crate) fn restore_row(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
         let id = DelayedId::new(Wall(keys::read_u64(base, 3)), keys::read_u64(base, 11));
         self.insert(id, &codec::decode_delayed(base, value)?, parts);
         Ok(())
     }
 
     /// The approximate memory used by the changes since the last freeze began.
-    pub(crate) fn overlay_bytes(&self) -> usize {
-        self.added_bytes + (self.added.len() + self.removed.len()) * ENTRY_OVERHEAD_BYTES
+    pub(crate) fn unwritten_change_bytes(&self) -> usize {
+        self.added_bytes + (self.added_since_freeze.len() + self.removed_since_freeze.len()) * ENTRY_OVERHEAD_BYTES
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+    pub(crate) fn total_message_bytes(&self) -> u64 {
+        self.total_message_bytes
     }
 }
 
 impl Shard {
     pub(crate) fn add_delayed_message(&mut self, delayed: DelayedMessage, publication: Option<(PublicationId, u64)>) {
-        if publication.is_none_or(|(id, digest)| self.publication_dedup.record(id, PublicationKind::Enqueued, digest)) {
+        if publication
+            .is_none_or(|(id, digest)| self.publication_dedup.record_if_new(id, PublicationKind::Enqueued, digest))
+        {
             self.delayed.add(delayed);
         }
     }
@@ -243,7 +247,7 @@ impl Shard {
     #[doc(hidden)]
     #[must_use]
     pub fn delayed_bytes(&self) -> u64 {
-        self.delayed.bytes
+        self.delayed.total_message_bytes
     }
 
     /// The number of pending delayed messages.
@@ -263,11 +267,11 @@ impl Shard {
         self.delayed.index.contains_key(&id)
     }
 
-    /// Whether a delayed message with this [`DelayedId::publisher`] may still be published again: one is pending, or
-    /// they were due after `since`. False if `publisher` is a real session ID.
+    /// Whether a delayed message with this [`DelayedId::publisher`] may still be published again. That is the case if
+    /// such a message is pending, or if its due time is after `since`. False if `publisher` is a real session ID.
     #[must_use]
     pub fn may_repeat_delayed(&self, publisher: SessionId, since: Wall) -> bool {
-        let Some(second) = publisher.0.checked_sub(PUBLISHER_BIT) else { return false };
+        let Some(second) = publisher.0.checked_sub(PSEUDO_SESSION_ID_BIT) else { return false };
         let start = DelayedId::new(Wall(second.saturating_mul(1_000)), 0);
         start.due >= since || self.delayed_ids(Some(start)).next().is_some_and(|id| id.publisher() == publisher)
     }
@@ -281,21 +285,24 @@ impl Shard {
         tables: &dyn Tables,
         ids: impl IntoIterator<Item = DelayedId>,
     ) -> Result<Vec<(DelayedId, DelayedMessage)>, TablesError> {
-        let (store, reader, mut bytes) = (&self.delayed, self.reader(tables), 0);
+        let (store, reader, mut bytes) = (&self.delayed, self.row_reader(tables), 0);
         let fits = |(_, slot): &(DelayedId, IndexEntry)| {
             let had_room = bytes < MAX_READ_BYTES;
-            bytes += slot.bytes as usize;
+            bytes += slot.message_bytes as usize;
             had_room
         };
         let page: Vec<_> =
             ids.into_iter().filter_map(|id| Some((id, *store.index.get(&id)?))).take_while(fits).collect();
-        reader.prefetch(page.iter().map(|(id, slot)| (keys::delayed_key(self.id, *id), slot.parts, 0)))?;
-        let read = |(id, slot): (DelayedId, IndexEntry)| match store.added.get(&id).or_else(|| store.unwritten.get(&id))
+        reader.prefetch(page.iter().map(|(id, slot)| (keys::delayed_key(self.id, *id), slot.row_part_count, 0)))?;
+        let read = |(id, slot): (DelayedId, IndexEntry)| match store
+            .added_since_freeze
+            .get(&id)
+            .or_else(|| store.unwritten_messages.get(&id))
         {
             Some(delayed) => Ok((id, delayed.clone())),
             None => {
                 let base = keys::delayed_key(self.id, id);
-                Ok((id, codec::decode_delayed(&base, &reader.read_row(&base, slot.parts)?)?))
+                Ok((id, codec::decode_delayed(&base, &reader.read_row(&base, slot.row_part_count)?)?))
             }
         };
         page.into_iter().map(read).collect()

@@ -12,7 +12,7 @@ pub(crate) enum Dirty {
 }
 
 impl Dirty {
-    /// The flag of an item that changed one generation later, and that the following freeze therefore writes.
+    /// The dirty flag for the generation after this one. The following freeze writes the items that have that flag.
     pub(crate) fn next_generation(self) -> Self {
         match self {
             Self::Clean => Self::Clean,
@@ -26,33 +26,36 @@ impl Dirty {
 #[derive(Debug)]
 pub(crate) struct DirtyList<T> {
     items: Vec<T>,
-    generation: bool,
+    current_generation_bit: bool,
 }
 
 impl<T> Default for DirtyList<T> {
     fn default() -> Self {
-        Self { items: Vec::new(), generation: false }
+        Self { items: Vec::new(), current_generation_bit: false }
     }
 }
 
 impl<T> DirtyList<T> {
     /// Marks `item` for the next freeze, and updates its `dirty` flag.
-    pub(crate) fn mark(&mut self, dirty: &mut Dirty, item: T) {
-        if std::mem::replace(dirty, Dirty::Changed(self.generation)) != Dirty::Changed(self.generation) {
+    pub(crate) fn mark_dirty(&mut self, dirty: &mut Dirty, item: T) {
+        if std::mem::replace(dirty, Dirty::Changed(self.current_generation_bit))
+            != Dirty::Changed(self.current_generation_bit)
+        {
             self.items.push(item);
         }
     }
 
-    /// Adds an item for the next freeze without updating its flag, because the freeze in progress has yet to write it.
-    pub(crate) fn push_unmarked(&mut self, item: T) {
+    /// Adds an item for the next freeze, but leaves its dirty flag unchanged, because the freeze in progress has yet to
+    /// write the item.
+    pub(crate) fn push_without_setting_flag(&mut self, item: T) {
         self.items.push(item);
     }
 
     /// Begins a new generation. Returns the items that the new freeze must write, and the dirty flag that they have
     /// until they are written.
     pub(crate) fn take_for_freeze(&mut self) -> (Vec<T>, Dirty) {
-        let mark = Dirty::Changed(self.generation);
-        self.generation = !self.generation;
+        let mark = Dirty::Changed(self.current_generation_bit);
+        self.current_generation_bit = !self.current_generation_bit;
         (std::mem::take(&mut self.items), mark)
     }
 

@@ -43,12 +43,12 @@ pub enum Effect {
     Taken(Box<TakeResult>),
     /// A message of a shared subscription was returned to the queue, for another member to take.
     Returned {
-        /// `$share/group/filter`.
+        /// The shared subscription's full filter, `$share/group/filter`.
         share: Arc<str>,
         /// The message's sequence in the queue.
         sequence: u64,
     },
-    /// PUBREC is durable: PUBREL may be sent.
+    /// A client's PUBREC is stored durably, so the broker may send PUBREL.
     PubrecReceived {
         /// The session, or the shared subscription's queue.
         session: SessionId,
@@ -57,7 +57,7 @@ pub enum Effect {
         /// The member that holds the message of a shared subscription.
         holder: Option<Box<Holder>>,
     },
-    /// PUBREL is durable: PUBCOMP may be sent.
+    /// A client's PUBREL is stored durably, so the broker may send PUBCOMP.
     InboundReleased {
         /// The session.
         session: SessionId,
@@ -68,7 +68,8 @@ pub enum Effect {
     Dropped {
         /// The session, or the shared subscription's queue.
         session: SessionId,
-        /// The removed entry; `None` if the new message was dropped, which never got a sequence.
+        /// The sequence of the removed entry. `None` if the new message was dropped, because that message never got a
+        /// sequence.
         sequence: Option<u64>,
         /// Why the message was dropped.
         reason: DropReason,
@@ -98,7 +99,8 @@ pub enum Effect {
         /// The filter, as it was subscribed.
         filter: Arc<str>,
     },
-    /// The session's connection was closed, or the process that had it has ended. Emitted only in a cluster.
+    /// The session's connection was closed, or the broker process that had the connection has ended. Emitted only in a
+    /// cluster.
     Detached {
         /// The session.
         session: SessionId,
@@ -128,11 +130,11 @@ pub enum Effect {
 /// A message that was put into the queue of a shared subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupEntry {
-    /// The queue.
+    /// The ID of the shared subscription's queue.
     pub queue: SessionId,
-    /// `$share/group/filter`.
+    /// The shared subscription's full filter, `$share/group/filter`.
     pub share: Arc<str>,
-    /// The entry.
+    /// The new queue entry.
     pub entry: Entry,
     /// The member that the message is assigned to, if any.
     pub holder: Option<Holder>,
@@ -151,9 +153,9 @@ impl GroupEntry {
 /// The result of a member's request for messages of a shared subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TakeResult {
-    /// The queue.
+    /// The ID of the shared subscription's queue.
     pub queue: SessionId,
-    /// `$share/group/filter`.
+    /// The shared subscription's full filter, `$share/group/filter`.
     pub share: Arc<str>,
     /// The member that requested the messages.
     pub holder: Holder,
@@ -179,7 +181,7 @@ pub enum DropReason {
 pub struct Entry {
     /// The entry's position in the queue. Sequences are never reused.
     pub sequence: u64,
-    /// The message. It is empty if `pubrec_received` is set, because it is never sent again.
+    /// The message, or an empty placeholder if `pubrec_received` is set, because the PUBLISH is then never sent again.
     pub message: Arc<Message>,
     /// The quality of service of this delivery.
     pub qos: QoS,
@@ -196,7 +198,7 @@ pub struct Entry {
 /// A deadline that has passed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Due {
-    /// Publish this will, then submit `WillDone`.
+    /// A will is due. The broker must publish it, then submit the operation `WillDone`.
     Will {
         /// The session.
         session: SessionId,
@@ -207,7 +209,7 @@ pub enum Due {
         /// The will.
         message: Arc<Message>,
     },
-    /// A session's expiry interval has passed. Submit `Expire`.
+    /// A session's expiry interval has passed. The broker must submit the operation `Expire`.
     Expired {
         /// The session.
         session: SessionId,
@@ -216,12 +218,12 @@ pub enum Due {
         /// When the session expired.
         expires: Wall,
     },
-    /// Messages in a queue have expired. Submit `DropExpired`.
+    /// Messages in a queue have expired. The broker must submit the operation `DropExpired`.
     Messages {
         /// The session, or the shared subscription's queue.
         session: SessionId,
     },
-    /// A retained message has expired. Submit `RemoveRetained`.
+    /// A retained message has expired. The broker must submit the operation `RemoveRetained`.
     Retained {
         /// The topic.
         topic: Arc<str>,

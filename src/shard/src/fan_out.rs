@@ -9,16 +9,16 @@ use std::sync::Arc;
 /// The number of recipients for which a message is queued in one step. A step takes about two milliseconds.
 const RECIPIENTS_PER_STEP: usize = 1024;
 
-/// The messages of the current operation, each with the recipients that do not have it yet.
-pub(crate) type FanOuts = VecDeque<(Arc<Message>, std::vec::IntoIter<Target>)>;
+/// The messages of the current operation, each with the recipients for which that message is not queued yet.
+pub(crate) type PendingFanOuts = VecDeque<(Arc<Message>, std::vec::IntoIter<Target>)>;
 
 impl Shard {
     pub(crate) fn enqueue(&mut self, message: &Arc<Message>, targets: Vec<Target>, effects: &mut Vec<Effect>) {
         if targets.len() > RECIPIENTS_PER_STEP || self.is_within_op() {
-            return self.fan_outs.push_back((Arc::clone(message), targets.into_iter()));
+            return self.pending_fan_outs.push_back((Arc::clone(message), targets.into_iter()));
         }
         for target in targets {
-            self.enqueue_one(message, target, effects);
+            self.enqueue_for_session(message, target, effects);
         }
     }
 
@@ -28,18 +28,18 @@ impl Shard {
     #[must_use]
     #[inline]
     pub fn is_within_op(&self) -> bool {
-        !self.fan_outs.is_empty()
+        !self.pending_fan_outs.is_empty()
     }
 
     /// Queues the message of the unfinished operation, if there is one, for its next batch of recipients.
     #[doc(hidden)]
     pub fn continue_op(&mut self, effects: &mut Vec<Effect>) {
-        let Some((message, mut targets)) = self.fan_outs.pop_front() else { return };
+        let Some((message, mut targets)) = self.pending_fan_outs.pop_front() else { return };
         for target in targets.by_ref().take(RECIPIENTS_PER_STEP) {
-            self.enqueue_one(&message, target, effects);
+            self.enqueue_for_session(&message, target, effects);
         }
         if targets.len() > 0 {
-            self.fan_outs.push_front((message, targets));
+            self.pending_fan_outs.push_front((message, targets));
         }
     }
 }

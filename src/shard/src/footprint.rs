@@ -10,32 +10,33 @@ impl Shard {
     /// The approximate size of the overlay: the changes since the last freeze, which are only in memory.
     #[must_use]
     pub fn overlay_bytes(&self) -> usize {
-        self.unwritten_entry_bytes(self.added_bytes.total())
-            + self.pins.unwritten_bytes()
+        self.unwritten_entry_bytes(self.added_bytes.total_bytes())
+            + self.pinned_messages.unwritten_bytes()
             + (self.dirty_sessions.len() * DIRTY_SESSION_BYTES).max(self.unfrozen_session_bytes)
-            + self.retained.overlay_bytes()
-            + self.delayed.overlay_bytes()
+            + self.retained.unwritten_change_bytes()
+            + self.delayed.unwritten_change_bytes()
             + self.deleted_rows.memory_bytes()
-            + self.batch_dedup.overlay_bytes()
-            + self.publication_dedup.overlay_bytes()
-            + self.users.overlay_bytes()
-            + self.records.overlay_bytes()
+            + self.batch_dedup.unwritten_change_bytes()
+            + self.publication_dedup.unwritten_change_bytes()
+            + self.users.unwritten_change_bytes()
+            + self.records.unwritten_change_bytes()
     }
 
-    /// The part of [`Self::overlay_bytes`] that is limited to a constant per session. Backpressure should ignore this
-    /// part: one message to all sessions reaches the limit, and blocking publishers would not reduce it.
+    /// The part of [`Self::overlay_bytes`] that is limited to a constant amount per session. Backpressure should ignore
+    /// this part, because a single message to all sessions brings it to its maximum, and blocking publishers would not
+    /// reduce it.
     #[doc(hidden)]
     #[must_use]
     pub fn bounded_overlay_bytes(&self) -> usize {
         let total_without_broadcasts = self.added_bytes.total_without_broadcasts(self.sessions.len());
-        self.unwritten_entry_bytes(self.added_bytes.total()) - self.unwritten_entry_bytes(total_without_broadcasts)
+        self.unwritten_entry_bytes(self.added_bytes.total_bytes())
+            - self.unwritten_entry_bytes(total_without_broadcasts)
             + (self.dirty_sessions.len().min(self.sessions.len()) * DIRTY_SESSION_BYTES)
                 .saturating_sub(self.unfrozen_session_bytes)
     }
 
-    /// Estimates the bytes of the queue entries that are only in memory. Both available figures are too high, so this
-    /// takes the smaller: the queue totals count a shared payload once per recipient, and `added` includes delivered
-    /// messages.
+    /// Estimates the bytes of the queue entries that are only in memory, as the smaller of two overestimates. The queue
+    /// totals count a shared payload once per recipient, and `added` includes delivered messages.
     fn unwritten_entry_bytes(&self, added: u64) -> usize {
         let in_queues = self.totals.unfrozen_bytes - self.sessions.freezer.packed_bytes();
         usize::try_from(in_queues.min(added)).unwrap_or(usize::MAX)
@@ -45,9 +46,10 @@ impl Shard {
     #[must_use]
     pub fn table_bytes(&self) -> u64 {
         /// The disk space of a small row, including its share of the database's index pages.
-        const ROW_BYTES: u64 = 320;
+        const SMALL_ROW_DISK_BYTES: u64 = 320;
         const MESSAGE_HEADER_BYTES: u64 = 16;
-        let Totals { subscription_count: subscriptions, message_count: messages, bytes, unfrozen_bytes } = self.totals;
+        let Totals { subscription_count: subscriptions, message_count: messages, queued_bytes: bytes, unfrozen_bytes } =
+            self.totals;
         let (users, groups, roles) = self.directory().read().counts();
         let dead: DeadLetterTotals = self.dead_letter_totals().into_iter().sum();
         let logs = || self.sessions.logs.values();
@@ -59,17 +61,18 @@ impl Shard {
             + sessions.min(messages)
             + subscriptions
             + (users + groups + roles + self.delayed_count()) as u64;
-        bytes.saturating_sub(unfrozen_bytes + self.sessions.freezer.large_messages.saved_bytes())
+        bytes.saturating_sub(unfrozen_bytes + self.sessions.freezer.large_messages.bytes_saved_by_sharing())
             + self.retained_bytes()
-            + self.delayed.bytes()
+            + self.delayed.total_message_bytes()
             + self.pinned().map(|(_, message)| message.size() as u64).sum::<u64>()
             + MESSAGE_HEADER_BYTES * (messages + self.retained_count() as u64)
-            + ROW_BYTES * rows
+            + SMALL_ROW_DISK_BYTES * rows
     }
 
-    /// Whether users, groups or roles, or the records with dashboard accounts, have changed since the last freeze.
+    /// Whether any user, group, role or key-value record (such as a dashboard account) has changed since the last
+    /// freeze.
     #[must_use]
     pub fn has_user_changes(&self) -> bool {
-        self.users.overlay_bytes() + self.records.overlay_bytes() > 0
+        self.users.unwritten_change_bytes() + self.records.unwritten_change_bytes() > 0
     }
 }

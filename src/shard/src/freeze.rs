@@ -35,10 +35,10 @@ enum DeletedRow {
 }
 
 impl DeletedRows {
-    /// Records the rows of a session for deletion.
+    /// Schedules the deletion of a session's rows.
     pub(crate) fn delete_session(&mut self, session: &Session) {
         self.add(DeletedRow::Session(session.id), session.rows.session_row_parts);
-        self.add(DeletedRow::Queue(session.id), session.rows.queue_parts);
+        self.add(DeletedRow::Queue(session.id), session.rows.queue_row_parts);
         self.delete_subscriptions_and_assignments(session);
         self.pages.extend(session.queue.pages.iter().map(|&page| (session.id, page)));
     }
@@ -46,8 +46,8 @@ impl DeletedRows {
     /// Schedules the deletion of a session's subscription rows, or of the row with a shared subscription's assignments.
     /// The queue's rows are kept.
     pub(crate) fn delete_subscriptions_and_assignments(&mut self, session: &Session) {
-        self.add(DeletedRow::Group(session.id), session.rows.group_parts);
-        for &(row, parts) in session.rows.subscription_changes.iter().flat_map(|changes| &changes.removed) {
+        self.add(DeletedRow::Group(session.id), session.rows.assignments_row_parts);
+        for &(row, parts) in session.rows.subscription_changes.iter().flat_map(|changes| &changes.removed_rows) {
             self.add(DeletedRow::Subscription(session.id, row), parts);
         }
         for (_, subscribed) in session.subscriptions.iter() {
@@ -62,11 +62,11 @@ impl DeletedRows {
     }
 
     /// Schedules the deletion of rows of retained messages, given as (row number, number of parts).
-    pub(crate) fn delete_retained(&mut self, rows: Vec<(u64, u16)>) {
+    pub(crate) fn delete_retained_rows(&mut self, rows: Vec<(u64, u16)>) {
         self.rows.extend(rows.into_iter().map(|(number, parts)| (DeletedRow::Retained(number), parts)));
     }
 
-    /// The approximate memory used by these lists.
+    /// The approximate memory, in bytes, used by the lists of rows and pages to delete.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.rows.len() * size_of::<(DeletedRow, u16)>() + self.pages.len() * size_of::<(SessionId, PageRef)>()
     }
@@ -81,31 +81,31 @@ impl DeletedRows {
             let base = match row {
                 DeletedRow::Session(id) => keys::session_key(shard, id),
                 DeletedRow::Queue(id) => keys::queue_key(shard, id),
-                DeletedRow::Group(id) => keys::group_key(shard, id),
+                DeletedRow::Group(id) => keys::assignments_key(shard, id),
                 DeletedRow::Retained(number) => keys::retained_key(shard, number),
                 DeletedRow::Subscription(id, row) => keys::subscription_key(shard, id, row),
             };
             parts::remove(&mut changes, &base, parts);
         }
-        freezer.add_work(changes.len());
-        freezer.write(changes);
+        freezer.add_work_units(changes.len());
+        freezer.write_changes(changes);
         self.pages.drain(pages..).for_each(|(id, page)| freezer.delete_page(id, page));
         self.rows.is_empty() && self.pages.is_empty()
     }
 }
 
-/// The remaining work of a freeze, and the shard's counters from when it began.
+/// The remaining work of a freeze, together with the values that the shard's counters had when the freeze began.
 #[derive(Debug)]
 pub(crate) struct FreezeProgress {
     applied_index: u64,
     next_session_id: u64,
     last_delayed_number: u64,
     ledger: Option<ShardLedger>,
-    sessions: Vec<SessionId>,
-    deleted: DeletedRows,
+    sessions_to_write: Vec<SessionId>,
+    rows_to_delete: DeletedRows,
     /// The numbers of the retained-message rows to write.
-    retained: Vec<u64>,
-    users: Vec<(Id, Option<UserRow>)>,
+    retained_rows_to_write: Vec<u64>,
+    user_rows_to_write: Vec<(Id, Option<UserRow>)>,
 }
 
 impl Shard {
@@ -132,7 +132,7 @@ impl Shard {
     /// later. Stops after about `work` units (one per subscription or KiB written). Returns true when the freeze may
     /// begin.
     pub fn prepare_freeze(&mut self, work: usize) -> bool {
-        self.sessions.freezer.take_work();
+        self.sessions.freezer.take_work_units();
         while let Some(id) = self.dirty_sessions.items().get(self.prepared_session_count) {
             if self.freeze_progress.is_some() || !self.is_dirty() {
                 break;
@@ -154,14 +154,14 @@ impl Shard {
         (self.prepared_session_count, self.unfrozen_session_bytes) = (0, 0);
         let (sessions, mark) = self.dirty_sessions.take_for_freeze();
         let freezer = &mut self.sessions.freezer;
-        debug_assert!(self.fan_outs.is_empty(), "a freeze must not begin within an operation");
+        debug_assert!(self.pending_fan_outs.is_empty(), "a freeze must not begin within an operation");
         freezer.begin(mark, self.ledger.is_some());
-        self.pins.begin_freeze(self.id, freezer);
+        self.pinned_messages.begin_freeze(self.id, freezer);
         self.records.begin_freeze(self.id, freezer);
         self.added_bytes.begin_freeze();
         let mut changes = Vec::new();
-        self.batch_dedup.freeze(self.id, &mut changes);
-        freezer.write(changes);
+        self.batch_dedup.append_row_changes(self.id, &mut changes);
+        freezer.write_changes(changes);
         self.publication_dedup.begin_freeze();
         self.delayed.begin_freeze();
         let retained = self.retained.begin_freeze(&mut self.deleted_rows);
@@ -170,10 +170,10 @@ impl Shard {
             next_session_id: self.next_session_id,
             last_delayed_number: self.delayed.last_serial_number,
             ledger: self.ledger.clone(),
-            sessions,
-            deleted: std::mem::take(&mut self.deleted_rows),
-            retained,
-            users: self.users.directory.take_changed_rows(),
+            sessions_to_write: sessions,
+            rows_to_delete: std::mem::take(&mut self.deleted_rows),
+            retained_rows_to_write: retained,
+            user_rows_to_write: self.users.directory.take_changed_rows(),
         }));
     }
 
@@ -183,14 +183,14 @@ impl Shard {
     /// # Errors
     /// When the tables cannot be read. The next call resumes the freeze.
     pub fn continue_freeze(&mut self, tables: &dyn Tables, work: usize) -> Result<Option<FrozenRows>, TablesError> {
-        self.sessions.freezer.take_work();
+        self.sessions.freezer.take_work_units();
         let mut done = 0;
         while done < work {
             if self.write_next_rows(tables)? {
                 self.finish_freeze();
                 return Ok(Some(self.frozen_rows.clone()));
             }
-            done += self.sessions.freezer.take_work();
+            done += self.sessions.freezer.take_work_units();
         }
         Ok(None)
     }
@@ -206,34 +206,38 @@ impl Shard {
             }
             return Ok(false);
         }
-        if let Some(id) = freeze_progress.sessions.pop() {
+        if let Some(id) = freeze_progress.sessions_to_write.pop() {
             if let Some((session, freezer)) = self.sessions.any_queue_mut_without_write(&id) {
                 freezer.write_before_change(session);
             }
             return Ok(false);
         }
-        if let Some(row) = freeze_progress.retained.pop() {
+        if let Some(row) = freeze_progress.retained_rows_to_write.pop() {
             self.retained.write_row(row, &mut self.sessions.freezer);
             return Ok(false);
         }
         if let Some(changes) = self.publication_dedup.take_next_row_changes(self.id) {
-            self.sessions.freezer.add_work(1);
-            self.sessions.freezer.write(changes);
+            self.sessions.freezer.add_work_units(1);
+            self.sessions.freezer.write_changes(changes);
             return Ok(false);
         }
         if self.delayed.write_next_row(self.id, &mut self.sessions.freezer) {
             return Ok(false);
         }
-        if let Some(row) = freeze_progress.users.pop() {
+        if let Some(row) = freeze_progress.user_rows_to_write.pop() {
             self.users.write_row(self.id, row, &mut self.sessions.freezer);
             return Ok(false);
         }
-        if !freeze_progress.deleted.delete_next_batch(self.id, &mut self.sessions.freezer)
+        if !freeze_progress.rows_to_delete.delete_next_batch(self.id, &mut self.sessions.freezer)
             || !self.sessions.freezer.run_deferred_work()
         {
             return Ok(false);
         }
-        self.sessions.freezer.release_deleted_pages(&RowReader { tables, frozen: &self.frozen_rows, in_progress: None })
+        self.sessions.freezer.release_deleted_pages(&RowReader {
+            tables,
+            frozen_rows: &self.frozen_rows,
+            current_freeze_rows: None,
+        })
     }
 
     fn finish_freeze(&mut self) {
@@ -245,13 +249,19 @@ impl Shard {
             (*freeze_progress, freezer.large_messages.last_id());
         let mut changes = Vec::new();
         let meta = MetaV1 { applied: applied_index, next_session: next_session_id, next_message };
-        parts::put(&mut changes, &keys::meta_key(self.id), codec::encode_meta(meta, last_delayed_number, ledger), 1);
-        freezer.write(changes);
+        parts::put(
+            &mut changes,
+            &keys::meta_key(self.id),
+            codec::encode_meta_row(meta, last_delayed_number, ledger),
+            1,
+        );
+        freezer.write_changes(changes);
         self.frozen_rows.push(freezer.finish());
         self.last_frozen_index = applied_index;
     }
 
-    /// Drops the frozen changes from memory. Call this after they were written to the tables.
+    /// Frees the in-memory copy of the changes that were captured for a checkpoint. Call this after they were written
+    /// to the tables.
     pub fn thaw(&mut self) {
         self.frozen_rows = FrozenRows::default();
     }

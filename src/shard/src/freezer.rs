@@ -32,9 +32,10 @@ use std::sync::Arc;
 const BYTES_PER_WORK_UNIT: usize = 1024;
 /// The units of work (about one per entry) that one step may spend on a session's queue or subscriptions.
 const SESSION_WORK_PER_STEP: usize = 256;
-/// Limits the passes that write a session's subscriptions in advance, because a client may keep changing them.
+/// The maximum number of passes that write a session's subscriptions before a freeze begins. A limit is needed, because
+/// a client may keep changing its subscriptions.
 const MAX_WRITE_AHEAD_PASSES: usize = 4;
-/// The units of work that writing one session counts as. One unit corresponds to one queue entry.
+/// The cost of writing one session, in units of work. One unit corresponds to writing one queue entry.
 const WORK_PER_SESSION: usize = 8;
 /// The number of deleted pages to read in one step, to find the messages that they reference.
 const DELETED_PAGES_READ_PER_STEP: usize = 64;
@@ -44,23 +45,24 @@ const DELETED_PAGES_READ_PER_STEP: usize = 64;
 pub(crate) struct Freezer {
     shard: ShardId,
     /// The dirty flag of the sessions that this freeze has not written yet.
-    unwritten_flag: Dirty,
+    unwritten_session_flag: Dirty,
     /// Whether large rows get a [summary](crate::summary). Set only if all nodes of the cluster can read summaries.
     writes_summaries: bool,
     /// The rows that this freeze has written so far. For reads, they take precedence over the tables and earlier
     /// freezes.
     pub(crate) rows: ChangedRows,
     pub(crate) large_messages: LargeMessages,
-    long_rows: LongRows,
-    /// The entries that still need packing into pages, for each queue whose row was written.
-    tails: BTreeMap<SessionId, FrozenTail>,
+    pending_long_rows: LongRows,
+    /// The queue entries that still have to be packed into pages, by session. Contains only queues whose own row is
+    /// already written.
+    unpacked_entries_by_queue: BTreeMap<SessionId, FrozenTail>,
     /// Pages whose entries have all left their queue, and that still have to be deleted.
     consumed_pages: Vec<(SessionId, PageRef)>,
-    /// Deleted pages that reference large messages. They must be read to release those references.
+    /// Deleted pages that reference large messages. These pages must be read to release the references.
     deleted_pages: Vec<(SessionId, PageRef)>,
     /// The bytes of the queue entries that were packed into pages since the last [`Self::take_packed_bytes`].
     packed_bytes: u64,
-    /// The units of work done since the last [`Self::take_work`]: about one per entry or KiB written.
+    /// The units of work done since the last [`Self::take_work_units`]: about one per entry or KiB written.
     work_units: usize,
     /// The session whose subscriptions are being written before the freeze begins, and how many more subscription rows
     /// may be written for it.
@@ -71,12 +73,12 @@ impl Freezer {
     pub(crate) fn new(shard: ShardId) -> Self {
         Self {
             shard,
-            unwritten_flag: Dirty::Clean,
+            unwritten_session_flag: Dirty::Clean,
             writes_summaries: false,
             rows: ChangedRows::default(),
             large_messages: LargeMessages::default(),
-            long_rows: LongRows::default(),
-            tails: BTreeMap::new(),
+            pending_long_rows: LongRows::default(),
+            unpacked_entries_by_queue: BTreeMap::new(),
             consumed_pages: Vec::new(),
             deleted_pages: Vec::new(),
             packed_bytes: 0,
@@ -88,22 +90,22 @@ impl Freezer {
     /// Begins a freeze. Sessions whose dirty flag equals `unwritten` are written before they change.
     pub(crate) fn begin(&mut self, unwritten: Dirty, writes_summaries: bool) {
         self.writes_summaries = writes_summaries;
-        self.unwritten_flag = unwritten;
+        self.unwritten_session_flag = unwritten;
     }
 
     /// Ends the freeze and returns its rows.
     pub(crate) fn finish(&mut self) -> ChangedRows {
-        self.unwritten_flag = Dirty::Clean;
-        self.large_messages.prune_addresses();
+        self.unwritten_session_flag = Dirty::Clean;
+        self.large_messages.forget_dropped_message_addresses();
         std::mem::take(&mut self.rows)
     }
 
     /// Returns the units of work done since the last call, and resets the count.
-    pub(crate) fn take_work(&mut self) -> usize {
+    pub(crate) fn take_work_units(&mut self) -> usize {
         std::mem::take(&mut self.work_units)
     }
 
-    pub(crate) fn add_work(&mut self, entries: usize) {
+    pub(crate) fn add_work_units(&mut self, entries: usize) {
         self.work_units += entries;
     }
 
@@ -117,35 +119,37 @@ impl Freezer {
         std::mem::take(&mut self.packed_bytes)
     }
 
-    pub(crate) fn write(&mut self, changes: Vec<Change>) {
+    pub(crate) fn write_changes(&mut self, changes: Vec<Change>) {
         let bytes: usize = changes.iter().filter_map(|change| change.value.as_ref()).map(Vec::len).sum();
         self.work_units += bytes / BYTES_PER_WORK_UNIT;
         changes.into_iter().for_each(|change| self.rows.insert(change));
     }
 
-    /// Writes a row of retained messages that previously had `old` parts. Returns its new number of parts.
-    pub(crate) fn write_retained(&mut self, number: u64, messages: &[RetainedV1], old: u16) -> u16 {
+    /// Writes a row of retained messages. `old` is the row's previous number of parts, and the result is its new number
+    /// of parts.
+    pub(crate) fn write_retained_row(&mut self, number: u64, messages: &[RetainedV1], old: u16) -> u16 {
         let (base, mut changes) = (keys::retained_key(self.shard, number), Vec::new());
         let parts = match messages {
             [alone] if alone.message.size() >= LONG_MESSAGE_BYTES => {
-                let parts = self.long_rows.add(base.clone(), LongRowValue::Retained(messages.to_vec()));
+                let parts = self.pending_long_rows.add(base.clone(), LongRowValue::Retained(messages.to_vec()));
                 changes.extend((parts..old).map(|part| Change { key: parts::key(&base, part), value: None }));
                 parts
             }
             _ => parts::put(&mut changes, &base, codec::encode(&messages), old),
         };
         self.work_units += 1 + messages.len();
-        self.write(changes);
+        self.write_changes(changes);
         parts
     }
 
     /// Whether the freeze in progress still has to write the session's rows.
     #[inline]
     pub(crate) fn is_write_pending(&self, session: &Session) -> bool {
-        session.rows.dirty != Dirty::Clean && session.rows.dirty == self.unwritten_flag
+        session.rows.dirty != Dirty::Clean && session.rows.dirty == self.unwritten_session_flag
     }
 
-    /// Writes the session's rows if the freeze in progress still needs them.
+    /// Writes the session's rows if the freeze in progress has not captured them yet. Call this before changing the
+    /// session.
     #[inline]
     pub(crate) fn write_before_change(&mut self, session: &mut Session) {
         if self.is_write_pending(session) {
@@ -155,26 +159,26 @@ impl Freezer {
 
     fn write_session(&mut self, session: &mut Session) {
         let appended = std::mem::take(&mut session.rows.appended_during_freeze);
-        session.rows.dirty = if appended > 0 { self.unwritten_flag.next_generation() } else { Dirty::Clean };
+        session.rows.dirty = if appended > 0 { self.unwritten_session_flag.next_generation() } else { Dirty::Clean };
         self.work_units += WORK_PER_SESSION;
         let mut changes = Vec::new();
         write_session_row(self.shard, session, &mut changes);
         self.work_units += write_subscriptions(self.shard, session, usize::MAX, &mut changes);
-        write_group(self.shard, session, &mut changes);
-        if std::mem::replace(&mut session.rows.queue_dirty, appended > 0) {
+        write_assignments_row(self.shard, session, &mut changes);
+        if std::mem::replace(&mut session.rows.queue_row_dirty, appended > 0) {
             let next = session.queue.next_sequence() - u64::from(appended);
             self.consumed_pages.extend(session.queue.take_consumed_pages().into_iter().map(|page| (session.id, page)));
-            let tail = session.queue.freeze_tail(next);
+            let tail = session.queue.take_tail_for_freeze(next);
             if !tail.is_empty() {
-                self.tails.insert(session.id, tail);
+                self.unpacked_entries_by_queue.insert(session.id, tail);
             }
-            write_queue(self.shard, session, next, &mut changes);
+            write_queue_row(self.shard, session, next, &mut changes);
         }
-        self.write(changes);
+        self.write_changes(changes);
     }
 
     /// Writes a session's changed subscriptions before the freeze begins, for up to `limit` units of work. Returns true
-    /// when the rest can be left to the freeze. Later changes overwrite these rows.
+    /// when the freeze itself can write the remaining subscriptions. Later changes overwrite these rows.
     pub(crate) fn write_subscriptions_ahead(&mut self, session: &mut Session, limit: usize) -> bool {
         let progress = self.write_ahead_progress.take().filter(|&(id, _)| id == session.id);
         let mut remaining =
@@ -188,27 +192,27 @@ impl Freezer {
             let written = write_subscriptions(self.shard, session, SESSION_WORK_PER_STEP, &mut changes);
             remaining = remaining.saturating_sub(written);
             self.work_units += written;
-            self.write(changes);
+            self.write_changes(changes);
         }
         self.write_ahead_progress = Some((session.id, remaining));
         false
     }
 
     /// The entries of a session's queue that this freeze has taken but not yet packed into pages.
-    pub(crate) fn tail(&self, session: SessionId) -> Option<&FrozenTail> {
-        self.tails.get(&session)
+    pub(crate) fn unpacked_entries(&self, session: SessionId) -> Option<&FrozenTail> {
+        self.unpacked_entries_by_queue.get(&session)
     }
 
     /// Packs the oldest unpacked entries of one queue. Returns the session and its new pages, or `None` if no entries
     /// remain.
     pub(crate) fn pack_next_entries(&mut self) -> Option<(SessionId, Vec<PageRef>)> {
-        let (id, mut tail) = self.tails.pop_first()?;
+        let (id, mut tail) = self.unpacked_entries_by_queue.pop_first()?;
         let (mut packer, mut pages, until) =
             (PagePacker::default(), Vec::new(), self.work_units + SESSION_WORK_PER_STEP);
         while self.work_units < until
             && let Some(entry) = tail.pop()
         {
-            let weight = Weight::of_stored(&entry);
+            let weight = Weight::of_stored_entry(&entry);
             let large_message = self.get_or_create_message_row(&entry.message);
             pages.extend(packer.add(&entry, weight, large_message).map(|page| self.write_page(id, page)));
             self.packed_bytes += weight.bytes();
@@ -216,7 +220,7 @@ impl Freezer {
         }
         pages.extend(packer.finish().map(|page| self.write_page(id, page)));
         if !tail.is_empty() {
-            self.tails.insert(id, tail);
+            self.unpacked_entries_by_queue.insert(id, tail);
         }
         Some((id, pages))
     }
@@ -224,14 +228,14 @@ impl Freezer {
     fn write_page(&mut self, session: SessionId, (mut page, value, entries): PackedPage) -> PageRef {
         let mut changes = Vec::new();
         page.has_summary = self.writes_summaries && value.len() >= MIN_SUMMARIZED_BYTES;
-        page.parts = parts::put(&mut changes, &page.key(self.shard, session), value, 0);
+        page.part_count = parts::put(&mut changes, &page.key(self.shard, session), value, 0);
         if page.has_summary {
             // The summary fits in one part: an entry's summary is shorter than its record, and only a page with a
             // single record can exceed one part.
-            let summary = summary::encode(summary::PAGE_VERSION, page.parts, &entries);
+            let summary = summary::encode(summary::PAGE_SUMMARY_VERSION, page.part_count, &entries);
             parts::put(&mut changes, &keys::page_key(self.shard, session, page.first_sequence), summary, 0);
         }
-        self.write(changes);
+        self.write_changes(changes);
         page
     }
 
@@ -253,31 +257,33 @@ impl Freezer {
         }
         let id = self.large_messages.next_id();
         let mut changes = Vec::new();
-        let mut location =
-            MessageLocation { parts: 0, has_summary: self.writes_summaries && message.size() >= MIN_SUMMARIZED_BYTES };
-        location.parts = match is_long {
+        let mut location = MessageLocation {
+            part_count: 0,
+            has_summary: self.writes_summaries && message.size() >= MIN_SUMMARIZED_BYTES,
+        };
+        location.part_count = match is_long {
             true => self.write_message_later(location.key(self.shard, id), message),
             false => parts::put(&mut changes, &location.key(self.shard, id), codec::encode(&**message), 0),
         };
         if location.has_summary {
-            let summary = summary::encode(summary::MESSAGE_VERSION, location.parts, &message.expires);
+            let summary = summary::encode(summary::MESSAGE_SUMMARY_VERSION, location.part_count, &message.expires);
             parts::put(&mut changes, &keys::message_key(self.shard, id), summary, 0);
         }
-        self.write(changes);
+        self.write_changes(changes);
         self.large_messages.add(message, location);
         id
     }
 
     /// Schedules a message to be written by later steps of this freeze. Returns the number of parts of its row.
     pub(crate) fn write_message_later(&mut self, base: Vec<u8>, message: &Arc<Message>) -> u16 {
-        self.long_rows.add(base, LongRowValue::Queued(Arc::clone(message)))
+        self.pending_long_rows.add(base, LongRowValue::Queued(Arc::clone(message)))
     }
 
-    pub(crate) fn delete(&mut self, base: &[u8], parts: u16) {
+    pub(crate) fn delete_row(&mut self, base: &[u8], parts: u16) {
         let mut changes = Vec::new();
         parts::remove(&mut changes, base, parts);
         self.work_units += usize::from(parts);
-        self.write(changes);
+        self.write_changes(changes);
     }
 
     /// Deletes a page that an earlier freeze wrote.
@@ -285,9 +291,9 @@ impl Freezer {
         if page.has_large_messages {
             self.deleted_pages.push((session, page));
         }
-        self.delete(&page.key(self.shard, session), page.parts);
+        self.delete_row(&page.key(self.shard, session), page.part_count);
         if page.has_summary {
-            self.delete(&keys::page_key(self.shard, session, page.first_sequence), 1);
+            self.delete_row(&keys::page_key(self.shard, session, page.first_sequence), 1);
         }
     }
 
@@ -296,8 +302,8 @@ impl Freezer {
     pub(crate) fn run_deferred_work(&mut self) -> bool {
         if let Some((session, page)) = self.consumed_pages.pop() {
             self.delete_page(session, page);
-        } else if let Some(part) = self.long_rows.encode_next_part() {
-            self.write(vec![part]);
+        } else if let Some(part) = self.pending_long_rows.encode_next_part() {
+            self.write_changes(vec![part]);
         } else {
             return true;
         }
@@ -313,20 +319,20 @@ impl Freezer {
         let read = self.deleted_pages.len().saturating_sub(DELETED_PAGES_READ_PER_STEP);
         let pages = self.deleted_pages[read..].iter();
         let pages: Vec<_> = pages.map(|(id, page)| (page.key(self.shard, *id), page)).collect();
-        below.prefetch(pages.iter().map(|(key, page)| (key.clone(), page.parts, 0)))?;
+        below.prefetch(pages.iter().map(|(key, page)| (key.clone(), page.part_count, 0)))?;
         let mut ids = Vec::new();
         for (key, page) in pages {
-            for record in page::parse_records(&key, page.first_sequence, &below.read_row(&key, page.parts)?)? {
+            for record in page::parse_records(&key, page.first_sequence, &below.read_row(&key, page.part_count)?)? {
                 ids.extend(Some(record?.large_message_id).filter(|&id| id != 0));
             }
         }
         self.deleted_pages.truncate(read);
         self.work_units += DELETED_PAGES_READ_PER_STEP;
         for id in ids {
-            if let Some(location) = self.large_messages.release(id) {
-                self.delete(&location.key(self.shard, id), location.parts);
+            if let Some(location) = self.large_messages.release_reference(id) {
+                self.delete_row(&location.key(self.shard, id), location.part_count);
                 if location.has_summary {
-                    self.delete(&keys::message_key(self.shard, id), 1);
+                    self.delete_row(&keys::message_key(self.shard, id), 1);
                 }
             }
         }
@@ -358,7 +364,11 @@ fn write_session_row(shard: ShardId, session: &mut Session, changes: &mut Vec<Ch
 
 /// The number of a session's subscriptions with unwritten changes.
 fn changed_subscription_count(session: &Session) -> usize {
-    session.rows.subscription_changes.as_ref().map_or(0, |changes| changes.removed.len() + changes.dirty.len())
+    session
+        .rows
+        .subscription_changes
+        .as_ref()
+        .map_or(0, |changes| changes.removed_rows.len() + changes.changed_filters.len())
 }
 
 /// Takes up to `limit` items from the end of a list.
@@ -366,12 +376,15 @@ fn take_last<T>(items: &mut Vec<T>, limit: usize) -> Vec<T> {
     if items.len() <= limit { std::mem::take(items) } else { items.split_off(items.len() - limit) }
 }
 
-/// Writes up to `limit` changed subscriptions, and returns their number.
+/// Writes up to `limit` changed subscriptions, and returns how many it wrote.
 fn write_subscriptions(shard: ShardId, session: &mut Session, limit: usize, changes: &mut Vec<Change>) -> usize {
     let Some(pending) = &mut session.rows.subscription_changes else { return 0 };
-    let removed = take_last(&mut pending.removed, limit);
-    let dirty = take_last(&mut pending.dirty, limit - removed.len());
-    session.rows.subscription_changes.take_if(|pending| pending.removed.is_empty() && pending.dirty.is_empty());
+    let removed = take_last(&mut pending.removed_rows, limit);
+    let dirty = take_last(&mut pending.changed_filters, limit - removed.len());
+    session
+        .rows
+        .subscription_changes
+        .take_if(|pending| pending.removed_rows.is_empty() && pending.changed_filters.is_empty());
     let count = removed.len() + dirty.len();
     for (row, parts) in removed {
         parts::remove(changes, &keys::subscription_key(shard, session.id, row), parts);
@@ -402,19 +415,19 @@ fn write_subscriptions(shard: ShardId, session: &mut Session, limit: usize, chan
     count
 }
 
-fn write_group(shard: ShardId, session: &mut Session, changes: &mut Vec<Change>) {
-    let Some(assignments) = session.assignments.as_ref().filter(|_| session.rows.queue_dirty) else { return };
-    let base = keys::group_key(shard, session.id);
-    if !assignments.held().is_empty() {
-        let value = codec::encode(&GroupV1 { held: assignments.held() });
-        session.rows.group_parts = parts::put(changes, &base, value, session.rows.group_parts);
-    } else if session.rows.group_parts > 0 {
-        parts::remove(changes, &base, std::mem::take(&mut session.rows.group_parts));
+fn write_assignments_row(shard: ShardId, session: &mut Session, changes: &mut Vec<Change>) {
+    let Some(assignments) = session.assignments.as_ref().filter(|_| session.rows.queue_row_dirty) else { return };
+    let base = keys::assignments_key(shard, session.id);
+    if !assignments.holders_by_sequence().is_empty() {
+        let value = codec::encode(&GroupV1 { held: assignments.holders_by_sequence() });
+        session.rows.assignments_row_parts = parts::put(changes, &base, value, session.rows.assignments_row_parts);
+    } else if session.rows.assignments_row_parts > 0 {
+        parts::remove(changes, &base, std::mem::take(&mut session.rows.assignments_row_parts));
     }
 }
 
-/// Writes the queue's row as it was before the entries from `next` on were appended.
-fn write_queue(shard: ShardId, session: &mut Session, next: u64, changes: &mut Vec<Change>) {
+/// Writes the queue's row as it was when its next sequence was `next`, excluding the entries appended since.
+fn write_queue_row(shard: ShardId, session: &mut Session, next: u64, changes: &mut Vec<Change>) {
     let queue = &session.queue;
     let (window, end) = queue.stored_in_flight();
     let row = QueueV1 {
@@ -424,11 +437,11 @@ fn write_queue(shard: ShardId, session: &mut Session, next: u64, changes: &mut V
         received: queue.awaiting_pubcomp().collect(),
         inbound: session.inbound().to_vec(),
     };
-    let flight = InFlightV2 { stragglers: queue.stragglers().collect(), window, end: end.min(next) };
+    let flight = InFlightV2 { stragglers: queue.straggler_sequences().collect(), window, end: end.min(next) };
     let digests = session.inbound_digests();
     let digests = if digests.iter().all(|&digest| digest == 0) { Vec::new() } else { digests.to_vec() };
     let identifiers = IdentifiersV3 { digests, packet_ids: session.packet_ids().collect() };
     let value = codec::encode_queue(row, flight, identifiers, &session.ledger);
     let base = keys::queue_key(shard, session.id);
-    session.rows.queue_parts = parts::put(changes, &base, value, session.rows.queue_parts);
+    session.rows.queue_row_parts = parts::put(changes, &base, value, session.rows.queue_row_parts);
 }

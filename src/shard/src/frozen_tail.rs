@@ -13,7 +13,7 @@ pub(crate) struct FrozenTail {
     /// The few old entries whose sequences are before `start_sequence`.
     pub(crate) stragglers: BTreeMap<u64, StoredEntry>,
     pub(crate) start_sequence: u64,
-    /// The entries from `start_sequence` on; `None` where one was removed before the freeze.
+    /// The entries from `start_sequence` on. An element is `None` if its entry was removed before the freeze.
     pub(crate) entries: VecDeque<Option<StoredEntry>>,
 }
 
@@ -31,11 +31,17 @@ impl FrozenTail {
     }
 
     /// The entries with a sequence of at least `from` that have not been removed from `queue`.
-    pub(crate) fn live_from<'a>(&'a self, queue: &'a Queue, from: u64) -> impl Iterator<Item = &'a StoredEntry> {
+    pub(crate) fn remaining_entries_from<'a>(
+        &'a self,
+        queue: &'a Queue,
+        from: u64,
+    ) -> impl Iterator<Item = &'a StoredEntry> {
         let first = self.stragglers.first_key_value().map_or(self.start_sequence, |(&first, _)| first);
-        queue.live_from(from.max(first)).map_while(|(sequence, _)| match sequence.checked_sub(self.start_sequence) {
-            Some(at) => self.entries.get(at as usize)?.as_ref(),
-            None => self.stragglers.get(&sequence),
+        queue.entry_weights_from(from.max(first)).map_while(|(sequence, _)| {
+            match sequence.checked_sub(self.start_sequence) {
+                Some(at) => self.entries.get(at as usize)?.as_ref(),
+                None => self.stragglers.get(&sequence),
+            }
         })
     }
 }

@@ -13,7 +13,7 @@ impl Shard {
     pub fn skip_sequences(&mut self, id: SessionId, count: u64) {
         let Some(session) = self.sessions.get_mut(&id).filter(|_| count > 0) else { return };
         session.skip_sequences(count, self.ledger.is_some());
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
         self.applied_index += 1;
     }
@@ -27,7 +27,7 @@ impl Shard {
             session.queue.extend_in_flight(in_flight_end);
             session.queue.record_nothing_in_flight();
         }
-        (session.rows.session_row_dirty, session.rows.queue_dirty) = (true, true);
+        (session.rows.session_row_dirty, session.rows.queue_row_dirty) = (true, true);
         mark_dirty(&mut self.dirty_sessions, session);
         self.applied_index += 1;
     }
@@ -42,6 +42,6 @@ impl Shard {
         self.applied_index += 1;
         let index = self.applied_index;
         let messages: Vec<_> = messages.into_iter().map(|(message, at)| RetainedV1 { index, at, message }).collect();
-        self.retained.pack_unindexed(self.id, &messages)
+        self.retained.pack_rows_for_import(self.id, &messages)
     }
 }

@@ -23,14 +23,15 @@ pub(crate) enum Kind {
     User = 10,
     Delayed = 11,
     Pinned = 12,
-    /// The contents of a large page or message, whose own row is then only a summary. Startup does not read these rows.
+    /// A row with the full contents of a large page or message, whose main row then holds only a summary. Startup does
+    /// not read these rows.
     Body = 13,
     Record = 14,
 }
 
 impl Kind {
     pub(crate) fn from_u8(kind: u8) -> Option<Self> {
-        const KINDS: [Kind; 15] = [
+        const ALL_KINDS: [Kind; 15] = [
             Kind::Meta,
             Kind::Session,
             Kind::Queue,
@@ -47,11 +48,11 @@ impl Kind {
             Kind::Body,
             Kind::Record,
         ];
-        KINDS.get(usize::from(kind)).copied()
+        ALL_KINDS.get(usize::from(kind)).copied()
     }
 
     /// The length of a key of this kind without its part number.
-    pub(crate) fn base_length(self) -> usize {
+    pub(crate) fn key_length_without_part(self) -> usize {
         3 + match self {
             Self::Meta => 0,
             Self::Session
@@ -84,7 +85,7 @@ fn numbered_key(shard: ShardId, kind: Kind, number: u64) -> Vec<u8> {
 }
 
 /// The half-open key range of a shard.
-fn shard_range(shard: ShardId) -> (Vec<u8>, Vec<u8>) {
+fn shard_key_range(shard: ShardId) -> (Vec<u8>, Vec<u8>) {
     let from = shard.0.to_be_bytes().to_vec();
     let mut to = from.clone();
     to.push(u8::MAX);
@@ -93,7 +94,7 @@ fn shard_range(shard: ShardId) -> (Vec<u8>, Vec<u8>) {
 
 /// A shard's key ranges in load order. Messages come first, because page entries take their expiry times from them.
 pub(crate) fn ranges_in_load_order(shard: ShardId, with_bodies: bool) -> [(Vec<u8>, Vec<u8>); 4] {
-    let (from, to) = shard_range(shard);
+    let (from, to) = shard_key_range(shard);
     let at = |kind| key_prefix(shard, kind);
     let mut rest = at(Kind::Body);
     rest[2] += u8::from(!with_bodies);
@@ -119,7 +120,7 @@ pub(crate) fn queue_key(shard: ShardId, session: SessionId) -> Vec<u8> {
 
 /// The key of the row that records which members hold a shared subscription's messages. `session` is the ID of the
 /// subscription's queue.
-pub(crate) fn group_key(shard: ShardId, session: SessionId) -> Vec<u8> {
+pub(crate) fn assignments_key(shard: ShardId, session: SessionId) -> Vec<u8> {
     numbered_key(shard, Kind::Group, session.0)
 }
 
@@ -149,7 +150,7 @@ pub(crate) fn body_key(shard: ShardId, owner: SessionId, number: u64) -> Vec<u8>
     key
 }
 
-pub(crate) fn pinned_key(shard: ShardId, key: u64) -> Vec<u8> {
+pub(crate) fn pinned_message_key(shard: ShardId, key: u64) -> Vec<u8> {
     numbered_key(shard, Kind::Pinned, key)
 }
 
@@ -163,7 +164,7 @@ pub(crate) fn delayed_key(shard: ShardId, id: DelayedId) -> Vec<u8> {
     key
 }
 
-pub(crate) fn proposer_key(shard: ShardId, incarnation: u64) -> Vec<u8> {
+pub(crate) fn batch_sender_key(shard: ShardId, incarnation: u64) -> Vec<u8> {
     numbered_key(shard, Kind::Proposer, incarnation)
 }
 

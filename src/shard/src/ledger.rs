@@ -6,7 +6,7 @@
 use crate::apply::mark_dirty;
 use crate::op::QueueLimits;
 use crate::queue::FIRST_SEQUENCE;
-use crate::queue_ops::release_entry;
+use crate::queue_ops::remove_queue_entry;
 use crate::session::Session;
 use crate::shard::Shard;
 use crate::stored_entry::ArrivalTime;
@@ -26,7 +26,7 @@ macro_rules! reasons {
             /// All reasons.
             pub const ALL: &[Self] = &[$(Self::$variant,)+];
 
-            /// The name in the API, in metrics and in exports.
+            /// The reason's name in the API, in metrics and in exports.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)+ }
@@ -36,7 +36,7 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// The receiver rejected the message, or kept failing on it.
+    /// The receiver rejected the message, or repeatedly failed to process it.
     Rejected = "rejected",
     /// The subscriber was not authorized to receive the message.
     Denied = "denied",
@@ -82,7 +82,7 @@ reasons! {
 }
 
 impl Reason {
-    /// Whether messages are kept as dead letters for this reason. Otherwise they are only counted.
+    /// Whether messages that are undelivered for this reason are kept as dead letters. Otherwise they are only counted.
     #[must_use]
     pub fn keeps_message(self) -> bool {
         !matches!(
@@ -117,11 +117,11 @@ impl Reason {
     }
 }
 
-/// Numbers of messages by reason.
+/// The number of undelivered messages for each reason.
 pub type ReasonCounts = BTreeMap<Reason, u64>;
 
-/// A shard's counts of undelivered messages and its last arrival time, kept from
-/// [`Op::EnableLedger`](crate::op::Op::EnableLedger) on. This is a stored format.
+/// A shard's counts of undelivered messages, and the arrival time of its latest message. Both are recorded once
+/// [`Op::EnableLedger`](crate::op::Op::EnableLedger) is applied. This is a stored format.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ShardLedger {
     pub(crate) last_arrival: Option<ArrivalTime>,
@@ -134,7 +134,7 @@ pub(crate) struct ShardLedger {
 pub(crate) struct QueueLedger {
     /// The number of sequences that were skipped, or whose messages left the queue before counting began.
     pub(crate) uncounted: u64,
-    pub(crate) exceptions: Option<Box<Exceptions>>,
+    pub(crate) exceptions: Option<Box<QueueLedgerDetails>>,
     /// Whether the client chose its session expiry interval. If so, expiry discards the queue instead of keeping it as
     /// dead letters.
     pub(crate) has_own_expiry: bool,
@@ -144,15 +144,15 @@ pub(crate) struct QueueLedger {
 
 /// A queue's undelivered counts and bridge options, boxed because most queues have neither. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Exceptions {
+pub(crate) struct QueueLedgerDetails {
     undelivered: ReasonCounts,
     /// The number of undelivered messages that were dropped before they entered the queue.
     pub(crate) never_queued: u64,
     bridge: Option<BridgeOptions>,
 }
 
-/// How messages are queued for a bridge. Stored in the shard, so that nodes without that bridge in their configuration
-/// know it too.
+/// The options for queueing a bridge's messages. They are stored in the shard, so that nodes without that bridge in
+/// their configuration also know them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeOptions {
     /// The bridge's `queue_age` setting in milliseconds, or 0 for no limit.
@@ -172,7 +172,7 @@ pub struct Account {
     pub delivered: u64,
     /// Messages that are waiting or in flight.
     pub queued: u64,
-    /// Dead letters and discarded messages.
+    /// The number of messages that became dead letters or were discarded, by reason.
     pub undelivered: ReasonCounts,
 }
 
@@ -186,7 +186,7 @@ pub(crate) fn count_undelivered(
     let Some(ledger) = ledger.as_mut().filter(|_| messages > 0) else { return };
     *ledger.undelivered.entry(reason).or_default() += messages;
     *session.ledger.exceptions.get_or_insert_default().undelivered.entry(reason).or_default() += messages;
-    session.rows.queue_dirty = true;
+    session.rows.queue_row_dirty = true;
 }
 
 impl Session {
@@ -201,7 +201,7 @@ impl Session {
     #[doc(hidden)]
     #[must_use]
     pub fn account(&self) -> Account {
-        let Exceptions { undelivered, never_queued, .. } =
+        let QueueLedgerDetails { undelivered, never_queued, .. } =
             self.ledger.exceptions.as_deref().cloned().unwrap_or_default();
         let accepted =
             (self.queue.next_sequence() - FIRST_SEQUENCE).saturating_sub(self.ledger.uncounted) + never_queued;
@@ -221,7 +221,8 @@ impl Session {
     pub(crate) fn change_limits(&mut self, limits: QueueLimits, has_ledger: bool) {
         if has_ledger && self.limits != limits {
             let is_over_limit = self.queue.len() > limits.messages || self.queue.bytes() > limits.bytes;
-            self.rows.queue_dirty |= std::mem::replace(&mut self.ledger.is_over_limit, is_over_limit) != is_over_limit;
+            self.rows.queue_row_dirty |=
+                std::mem::replace(&mut self.ledger.is_over_limit, is_over_limit) != is_over_limit;
         }
         self.limits = limits;
     }
@@ -259,17 +260,17 @@ impl Shard {
         for (id, count) in used {
             let Some(session) = self.sessions.get_mut(&id) else { continue };
             session.ledger.uncounted = count;
-            session.rows.queue_dirty = true;
+            session.rows.queue_row_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
     }
 
     /// Removes a queue entry and counts it as undelivered. Returns false if the entry has already left the queue.
-    pub(crate) fn remove_undelivered(&mut self, queue: SessionId, sequence: u64, reason: Reason) -> bool {
+    pub(crate) fn remove_entry_as_undelivered(&mut self, queue: SessionId, sequence: u64, reason: Reason) -> bool {
         let Some(session) = self.sessions.get_mut(&queue) else { return false };
-        let was_queued = release_entry(session, sequence, &mut self.totals, false);
+        let was_queued = remove_queue_entry(session, sequence, &mut self.totals, false);
         count_undelivered(&mut self.ledger, session, reason, was_queued.into());
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
         was_queued
     }
@@ -284,7 +285,7 @@ impl Shard {
     pub(crate) fn set_bridge_options(&mut self, id: SessionId, options: BridgeOptions) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         session.ledger.exceptions.get_or_insert_default().bridge = Some(options);
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
@@ -292,7 +293,7 @@ impl Shard {
         let Some(id) = self.session_id_by_client(client_id) else { return };
         let Some(session) = self.sessions.get_mut(&id).filter(|session| session.epoch == epoch) else { return };
         session.ledger.has_own_expiry = true;
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
     }
 }

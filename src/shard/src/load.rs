@@ -7,12 +7,12 @@ use crate::deadlines::Deadline;
 use crate::keys::{self, Kind};
 use crate::large_messages::MessageLocation;
 use crate::ledger::QueueLedger;
-use crate::logs::LOG_PREFIX;
+use crate::logs::LOG_CLIENT_ID_PREFIX;
 use crate::page::{self, PageRef};
 use crate::queue::Queue;
-use crate::queue_ops::GROUP_PREFIX;
+use crate::queue_ops::GROUP_CLIENT_ID_PREFIX;
 use crate::retained;
-use crate::session::{Inbound, RetainedCursor, RowState, Session, SubscriptionState};
+use crate::session::{InboundQos2Messages, RetainedCursor, RowState, Session, SubscriptionState};
 use crate::shard::Shard;
 use crate::small_map::SmallMap;
 use crate::summary::{self, EntrySummary};
@@ -48,7 +48,7 @@ impl Shard {
             if base.get(2) != Some(&(Kind::Retained as u8)) {
                 return loader.read_row(base, value, parts);
             }
-            let (messages, bytes) = retained::measure_row(base, value)?;
+            let (messages, bytes) = retained::count_messages_and_bytes(base, value)?;
             retained = (retained.0 + messages, retained.1 + bytes);
             Ok(())
         };
@@ -91,7 +91,7 @@ impl Shard {
     /// Swaps the state with `loaded`, which was read from the tables. Unlike loading or dropping a shard, this is fast.
     pub fn swap(&mut self, loaded: &mut Self) {
         loaded.is_replicated = self.is_replicated;
-        loaded.reservations = self.reservations.cleared();
+        loaded.reservations = self.reservations.empty_with_same_token();
         loaded.generation = self.generation + 1;
         // The shard is empty while a snapshot is being installed. Keep the current users until the installation is
         // complete, because without any users the broker would reject or accept every client.
@@ -108,7 +108,7 @@ impl Shard {
 /// Builds a shard from its rows.
 struct Loader {
     shard: Shard,
-    /// Entries that were removed out of order, by session.
+    /// For each session, the sequences of the queue entries that were removed out of order.
     removed_entries: Vec<(SessionId, Vec<u64>)>,
     /// The member that holds each message of a shared subscription, by queue and sequence.
     holders_by_queue: BTreeMap<SessionId, BTreeMap<u64, Holder>>,
@@ -116,7 +116,7 @@ struct Loader {
     expiry_by_message_id: BTreeMap<u64, Wall>,
     /// The [`Kind::Body`] rows that a summary refers to but that have not been read yet, each with its number of parts.
     /// `None` if this load skips those rows.
-    missing_bodies: Option<BTreeMap<(SessionId, u64), u16>>,
+    expected_body_rows: Option<BTreeMap<(SessionId, u64), u16>>,
     /// The number of parts of the row being loaded.
     current_row_parts: u16,
 }
@@ -128,7 +128,7 @@ impl Loader {
             removed_entries: Vec::new(),
             holders_by_queue: BTreeMap::new(),
             expiry_by_message_id: BTreeMap::new(),
-            missing_bodies: with_bodies.then(BTreeMap::new),
+            expected_body_rows: with_bodies.then(BTreeMap::new),
             current_row_parts: 0,
         }
     }
@@ -136,11 +136,11 @@ impl Loader {
     fn read_row(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
         self.current_row_parts = parts;
         let kind = base.get(2).and_then(|&kind| Kind::from_u8(kind));
-        let Some(kind) = kind.filter(|kind| kind.base_length() == base.len()) else {
+        let Some(kind) = kind.filter(|kind| kind.key_length_without_part() == base.len()) else {
             return Err(TablesError::corrupt(base, "unknown key"));
         };
         match kind {
-            Kind::Meta => self.read_meta(base, value)?,
+            Kind::Meta => self.read_meta_row(base, value)?,
             Kind::Session => self.read_session(base, value)?,
             Kind::Queue => self.read_queue(base, value)?,
             Kind::Subscription => self.read_subscription(base, value)?,
@@ -148,21 +148,21 @@ impl Loader {
             Kind::Message => self.read_message(base, value)?,
             Kind::Group => {
                 let GroupV1 { held }: GroupV1 = codec::decode(base, value)?;
-                self.session_for_key(base)?.rows.group_parts = parts;
+                self.session_for_key(base)?.rows.assignments_row_parts = parts;
                 self.holders_by_queue.insert(SessionId(keys::read_u64(base, 3)), held);
             }
-            Kind::Proposer => self.shard.batch_dedup.restore(keys::read_u64(base, 3), base, value)?,
-            Kind::Pinned => self.shard.pins.restore(base, value, parts)?,
-            Kind::Body => self.check_body(base, value)?,
-            Kind::User => self.shard.users.restore(base, value, parts)?,
-            Kind::Record => self.shard.records.restore(base, value, parts)?,
-            Kind::Delayed => self.shard.delayed.restore(base, value, parts)?,
+            Kind::Proposer => self.shard.batch_dedup.restore_row(keys::read_u64(base, 3), base, value)?,
+            Kind::Pinned => self.shard.pinned_messages.restore_row(base, value, parts)?,
+            Kind::Body => self.check_body_row(base, value)?,
+            Kind::User => self.shard.users.restore_row(base, value, parts)?,
+            Kind::Record => self.shard.records.restore_row(base, value, parts)?,
+            Kind::Delayed => self.shard.delayed.restore_row(base, value, parts)?,
             Kind::Publications => {
-                self.shard.publication_dedup.restore(keys::publisher_from_key(base), parts, base, value)?
+                self.shard.publication_dedup.restore_row(keys::publisher_from_key(base), parts, base, value)?
             }
             Kind::Retained => {
                 let row = keys::read_u64(base, 3);
-                for (topic, expires) in self.shard.retained.restore(row, parts, base, value)? {
+                for (topic, expires) in self.shard.retained.restore_row(row, parts, base, value)? {
                     if let Some(at) = expires {
                         self.shard.deadlines.set(at, Deadline::Retained(topic));
                     }
@@ -172,8 +172,8 @@ impl Loader {
         Ok(())
     }
 
-    fn read_meta(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
-        let (meta, last_delayed, ledger) = codec::decode_meta(key, value)?;
+    fn read_meta_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
+        let (meta, last_delayed, ledger) = codec::decode_meta_row(key, value)?;
         self.shard.ledger = ledger;
         self.shard.delayed.last_serial_number = last_delayed;
         self.shard.applied_index = meta.applied;
@@ -192,12 +192,12 @@ impl Loader {
         if let Some(at) = session_row.expires.filter(|_| session_row.expiry != 0) {
             self.shard.deadlines.set(at, Deadline::Expiry(id));
         }
-        let is_log = session_row.client_id.starts_with(LOG_PREFIX);
-        let share = session_row.client_id.strip_prefix(GROUP_PREFIX).filter(|_| !is_log).map(Arc::from);
+        let is_log = session_row.client_id.starts_with(LOG_CLIENT_ID_PREFIX);
+        let share = session_row.client_id.strip_prefix(GROUP_CLIENT_ID_PREFIX).filter(|_| !is_log).map(Arc::from);
         let assignments = share.is_some().then(Box::default);
         let another = match share {
             _ if dead_letters.is_some() => None,
-            Some(share) => self.shard.groups.insert(share, id),
+            Some(share) => self.shard.group_queue_ids.insert(share, id),
             None => self.shard.session_id_by_client(&session_row.client_id),
         };
         if another.is_some() {
@@ -220,9 +220,9 @@ impl Loader {
             queue: Queue::new(),
             assignments,
             inbound: None,
-            packet_ids: None,
+            explicit_packet_ids: None,
             ledger: QueueLedger::default(),
-            crowded_tenths: 0,
+            indexed_fill_tenths: 0,
             is_login_known: false,
             login: None,
             dead_letter_info: dead_letters.map(Box::new),
@@ -248,12 +248,12 @@ impl Loader {
         let session = self.session_for_key(key)?;
         session.queue = Queue::restore(queue.head, queue.next, queue.received.into());
         session.queue.restore_in_flight(&flight.stragglers, flight.window, flight.end);
-        let inbound = Inbound { packet_ids: queue.inbound, digests: identifiers.digests };
+        let inbound = InboundQos2Messages { packet_ids: queue.inbound, digests: identifiers.digests };
         session.inbound = (!inbound.packet_ids.is_empty()).then(|| Box::new(inbound));
         let packet_ids = identifiers.packet_ids;
-        session.packet_ids = (!packet_ids.is_empty()).then(|| Box::new(packet_ids.into_iter().collect()));
+        session.explicit_packet_ids = (!packet_ids.is_empty()).then(|| Box::new(packet_ids.into_iter().collect()));
         session.ledger = ledger;
-        session.rows.queue_parts = parts;
+        session.rows.queue_row_parts = parts;
         let id = session.id;
         self.removed_entries.push((id, queue.gone));
         Ok(())
@@ -284,7 +284,7 @@ impl Loader {
     fn read_page(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let id = SessionId(keys::read_u64(key, 3));
         let first = keys::read_u64(key, 11);
-        let summary = summary::decode(summary::PAGE_VERSION, key, value)?;
+        let summary = summary::decode(summary::PAGE_SUMMARY_VERSION, key, value)?;
         let has_summary = summary.is_some();
         let (parts, entries) =
             summary.map_or_else(|| summarize_page(key, value).map(|entries| (self.current_row_parts, entries)), Ok)?;
@@ -293,7 +293,13 @@ impl Loader {
         if session.queue.pages.back().is_some_and(|before| before.end_sequence() > first) {
             return Err(TablesError::corrupt(key, "it overlaps the page before it"));
         }
-        let mut page = PageRef { first_sequence: first, span: 0, parts, has_large_messages: false, has_summary };
+        let mut page = PageRef {
+            first_sequence: first,
+            sequence_span: 0,
+            part_count: parts,
+            has_large_messages: false,
+            has_summary,
+        };
         for entry in &entries {
             let sequence = first.saturating_add(entry.offset.into());
             if sequence < page.end_sequence() || sequence >= session.queue.next_sequence() {
@@ -306,7 +312,7 @@ impl Loader {
             session.queue.has_shared_messages |= entry.is_shared;
             let expires = entry.expires.or_else(|| self.expiry_by_message_id.get(&entry.large_message).copied());
             session.queue.restore_entry(sequence, Weight::from_bits(entry.weight), expires);
-            page.span = entry.offset + 1;
+            page.sequence_span = entry.offset + 1;
         }
         session.queue.add_page(page);
         for entry in entries.iter().filter(|entry| entry.large_message != 0) {
@@ -316,7 +322,7 @@ impl Loader {
                 .large_messages
                 .restore_reference(entry.large_message, Weight::from_bits(entry.weight));
         }
-        if let Some(missing) = self.missing_bodies.as_mut().filter(|_| has_summary) {
+        if let Some(missing) = self.expected_body_rows.as_mut().filter(|_| has_summary) {
             missing.insert((id, first), parts);
         }
         Ok(())
@@ -324,30 +330,30 @@ impl Loader {
 
     fn read_message(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let id = keys::read_u64(key, 3);
-        let (location, expires) = match summary::decode(summary::MESSAGE_VERSION, key, value)? {
-            Some((parts, expires)) => (MessageLocation { parts, has_summary: true }, expires),
+        let (location, expires) = match summary::decode(summary::MESSAGE_SUMMARY_VERSION, key, value)? {
+            Some((parts, expires)) => (MessageLocation { part_count: parts, has_summary: true }, expires),
             None => (
-                MessageLocation { parts: self.current_row_parts, has_summary: false },
-                codec::read_expiry(key, codec::strip_version(key, value)?)?,
+                MessageLocation { part_count: self.current_row_parts, has_summary: false },
+                codec::read_message_expiry(key, codec::strip_version(key, value)?)?,
             ),
         };
         self.shard.sessions.freezer.large_messages.restore_row(id, location);
         self.expiry_by_message_id.extend(expires.map(|at| (id, at)));
-        if let Some(missing) = self.missing_bodies.as_mut().filter(|_| location.has_summary) {
-            missing.insert((keys::MESSAGE_BODY_OWNER, id), location.parts);
+        if let Some(missing) = self.expected_body_rows.as_mut().filter(|_| location.has_summary) {
+            missing.insert((keys::MESSAGE_BODY_OWNER, id), location.part_count);
         }
         Ok(())
     }
 
-    fn check_body(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
+    fn check_body_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let owner = SessionId(keys::read_u64(key, 3));
-        if self.missing_bodies.as_mut().and_then(|missing| missing.remove(&(owner, keys::read_u64(key, 11))))
+        if self.expected_body_rows.as_mut().and_then(|missing| missing.remove(&(owner, keys::read_u64(key, 11))))
             != Some(self.current_row_parts)
         {
             return Err(TablesError::corrupt(key, "it does not match its summary"));
         }
         match owner {
-            keys::MESSAGE_BODY_OWNER => codec::read_expiry(key, codec::strip_version(key, value)?).map(drop),
+            keys::MESSAGE_BODY_OWNER => codec::read_message_expiry(key, codec::strip_version(key, value)?).map(drop),
             _ => summarize_page(key, value).map(drop),
         }
     }
@@ -356,14 +362,14 @@ impl Loader {
     fn finish(mut self) -> (Shard, Option<TablesError>) {
         for (id, gone) in &self.removed_entries {
             let Some(session) = self.shard.sessions.get_mut(id) else { continue };
-            session.queue.restore_removed(gone);
+            session.queue.drop_removed_entries(gone);
             if session.dead_letter_info.is_some() {
                 if let Some(queue) = self.shard.sessions.remove(id) {
                     self.shard.insert_dead_letter_queue(queue);
                 }
                 continue;
             }
-            if session.client_id.starts_with(LOG_PREFIX) {
+            if session.client_id.starts_with(LOG_CLIENT_ID_PREFIX) {
                 if let Some(mut log) = self.shard.sessions.remove(id) {
                     log.queue.clear_delivery_state();
                     self.shard.sessions.logs.insert(*id, log);
@@ -371,8 +377,8 @@ impl Loader {
                 continue;
             }
             self.shard.totals.message_count += session.queue.len();
-            self.shard.totals.bytes += session.queue.bytes();
-            self.shard.crowded_queues.update(session);
+            self.shard.totals.queued_bytes += session.queue.bytes();
+            self.shard.crowded_queues.update_fill_level(session);
             if session.assignments.is_some() {
                 let held = self.holders_by_queue.remove(id).unwrap_or_default();
                 if held.values().any(|holder| holder.left) {
@@ -391,7 +397,7 @@ impl Loader {
             .large_messages
             .first_missing_id()
             .map(|id| keys::message_key(self.shard.id, id));
-        let body = self.missing_bodies.and_then(|mut missing| missing.pop_first());
+        let body = self.expected_body_rows.and_then(|mut missing| missing.pop_first());
         let missing = message.or(body.map(|((owner, number), _)| keys::body_key(self.shard.id, owner, number)));
         (self.shard, missing.map(|key| TablesError::corrupt(&key, "it is missing")))
     }

@@ -8,11 +8,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 
 /// The number of bytes hashed from each end of a payload, and from evenly spaced positions within it.
-const SAMPLE_BYTES: usize = 64;
+const HASH_SAMPLE_BYTES: usize = 64;
 
 /// The large in-memory messages of all shards, by content hash. The map only lets equal messages share an allocation,
 /// and never affects a shard's state.
-static BY_CONTENT: LazyLock<Mutex<LoadedMessages>> = LazyLock::new(Mutex::default);
+static MESSAGES_BY_CONTENT_HASH: LazyLock<Mutex<LoadedMessages>> = LazyLock::new(Mutex::default);
 
 /// Returns an equal message with the same `published` time if one is still in memory. Otherwise registers and returns
 /// `message`.
@@ -21,12 +21,12 @@ pub(crate) fn intern(message: Arc<Message>, published: Option<Wall>) -> Arc<Mess
         return message;
     }
     let payload = message.payload();
-    let spread = payload.iter().step_by(payload.len() / SAMPLE_BYTES + 1);
-    let ends = payload.iter().take(SAMPLE_BYTES).chain(payload.iter().rev().take(SAMPLE_BYTES));
+    let spread = payload.iter().step_by(payload.len() / HASH_SAMPLE_BYTES + 1);
+    let ends = payload.iter().take(HASH_SAMPLE_BYTES).chain(payload.iter().rev().take(HASH_SAMPLE_BYTES));
     let content = fnv1a(&message.topic_bytes().iter().chain(spread).chain(ends).copied().collect::<Vec<u8>>());
     let other = message.size() as u64 ^ published.map_or(0, |at| at.0 << 28);
     // The lock is released before the comparison, which may cover megabytes.
-    let all = || BY_CONTENT.lock().unwrap_or_else(PoisonError::into_inner);
+    let all = || MESSAGES_BY_CONTENT_HASH.lock().unwrap_or_else(PoisonError::into_inner);
     let known = all().get(content, other);
     known.filter(|known| Arc::ptr_eq(known, &message) || *known == message).unwrap_or_else(|| {
         all().register(content, other, &message);
@@ -51,7 +51,8 @@ impl LoadedMessages {
         self.0.borrow().messages.get(&(row, index))?.upgrade()
     }
 
-    /// Registers a message that was just read, or that the shard is about to drop.
+    /// Remembers a message by a weak reference. Called when the message was just read, or when the shard is about to
+    /// drop it.
     pub(crate) fn register(&self, row: u64, index: u64, message: &Arc<Message>) {
         let WeakMessages { messages, sweep_threshold } = &mut *self.0.borrow_mut();
         messages.insert((row, index), Arc::downgrade(message));

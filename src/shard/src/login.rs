@@ -36,11 +36,11 @@ impl Publisher {
 /// The last login to a session. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Login {
-    /// The mount point under which the subscriptions were made.
+    /// The mount point (topic prefix) under which the session's subscriptions were made.
     pub mount_point: Option<Arc<str>>,
     /// The fingerprint of the user's entry in the password file, if that file authenticated the client.
     pub password_entry: Option<PasswordEntry>,
-    /// The publisher of the will.
+    /// The login details with which the session's will is authorized when it is due.
     pub will: Option<Box<Publisher>>,
 }
 
@@ -49,8 +49,8 @@ pub struct Login {
 pub enum PasswordEntry {
     /// The fingerprint at the time of the login. The password file may have changed since.
     Used(u64),
-    /// The user was removed from the password file. If the name is added again with different lines, it counts as a
-    /// different user.
+    /// The user was removed from the password file. If the user name is added again with different lines, it counts as
+    /// a different user.
     Removed(u64),
 }
 

@@ -17,23 +17,24 @@ use std::sync::Arc;
 
 /// The prefix of the client ID in a log's session row. Real client IDs contain no zero byte [MQTT-1.5.4-2], and a
 /// shared subscription's prefix is a single zero byte.
-pub(crate) const LOG_PREFIX: &str = "\0\0";
+pub(crate) const LOG_CLIENT_ID_PREFIX: &str = "\0\0";
 
 impl Shard {
-    /// The log with this name, if anything was appended to it. [`Self::read_stored`] reads its entries.
+    /// The log with this name, if anything was ever appended to it. [`Self::read_stored`] reads the log's entries.
     #[doc(hidden)]
     #[must_use]
     pub fn log(&self, name: &str) -> Option<&Session> {
         let mut logs = self.sessions.logs.values().map(|log| &**log);
-        logs.find(|log| log.client_id.strip_prefix(LOG_PREFIX) == Some(name))
+        logs.find(|log| log.client_id.strip_prefix(LOG_CLIENT_ID_PREFIX) == Some(name))
     }
 
     pub(crate) fn append_to_log(&mut self, name: &str, messages: Vec<Arc<Message>>, max_messages: u64, now: Wall) {
         let id = self.log(name).map(Session::id).unwrap_or_else(|| self.allocate_session_id());
-        let create = || Box::new(Session::new(id, format!("{LOG_PREFIX}{name}").into(), QueueLimits::UNLIMITED));
+        let create =
+            || Box::new(Session::new(id, format!("{LOG_CLIENT_ID_PREFIX}{name}").into(), QueueLimits::UNLIMITED));
         let end = self.sessions.logs.entry(id).or_insert_with(create).next_sequence() + messages.len() as u64;
         for message in messages {
-            self.record_arrival(now);
+            self.advance_arrival_time(now);
             let entry = Entry {
                 sequence: 0,
                 message,
@@ -43,15 +44,15 @@ impl Shard {
                 share: None,
                 pubrec_received: false,
             };
-            self.push_to_log(id, StoredEntry { entry, arrived: self.last_arrival(), history: None });
+            self.push_to_log(id, StoredEntry { entry, arrived: self.last_arrival_time(), history: None });
         }
         self.trim_log(id, end.saturating_sub(max_messages));
     }
 
-    /// Appends an entry under the next sequence.
+    /// Appends an entry to the log `id`, and gives the entry the log's next sequence.
     pub(crate) fn push_to_log(&mut self, id: SessionId, mut stored: StoredEntry) {
         let Some(log) = self.sessions.log_mut(id) else { return };
-        let (weight, expires) = (Weight::of_stored(&stored), stored.message.expires);
+        let (weight, expires) = (Weight::of_stored_entry(&stored), stored.message.expires);
         self.totals.unfrozen_bytes += weight.bytes();
         self.added_bytes.add(&stored.message, weight);
         stored.entry.sequence = log.queue.next_sequence();
@@ -59,19 +60,19 @@ impl Shard {
         if expires.is_some() {
             log.queue.clear_delivery_state();
         }
-        log.rows.queue_dirty = true;
+        log.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, log);
     }
 
-    /// Removes the entries before the sequence `before`.
+    /// Removes the log's entries before the sequence `before`.
     pub(crate) fn trim_log(&mut self, id: SessionId, before: u64) {
         let Some(log) = self.sessions.log_mut(id) else { return };
         for sequence in log.first_unfinished()..before.min(log.next_sequence()) {
-            if let Some(ReleasedEntry { bytes, was_in_memory: true }) = log.queue.release(sequence) {
+            if let Some(ReleasedEntry { bytes, was_in_memory: true }) = log.queue.remove_and_refill_window(sequence) {
                 self.totals.unfrozen_bytes -= bytes;
             }
         }
-        log.rows.queue_dirty = true;
+        log.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, log);
     }
 }

@@ -30,8 +30,8 @@ pub const NEVER: u32 = u32::MAX;
 /// The process ID ("incarnation") of a standalone node. In a cluster, each process has a random one.
 pub const STANDALONE: u64 = 0;
 
-/// A flag bit in `first_unsent` of [`Op::Detach`]: every earlier entry was definitely sent. Without the flag, some may
-/// not have been.
+/// A flag bit in `first_unsent` of [`Op::Detach`], which means that every earlier entry was definitely sent. Without
+/// the flag, some earlier entries may never have been sent.
 pub const FIRST_UNSENT_IS_EXACT: u64 = 1 << 63;
 
 /// One change to a shard's durable state.
@@ -81,8 +81,8 @@ pub enum Op {
         /// The session.
         session: SessionId,
     },
-    /// Records that the session's will has been published. The operations that publish it are submitted together with
-    /// this one.
+    /// Records that the session's will has been published. The operations that publish the will are submitted together
+    /// with this operation.
     WillDone {
         /// The session.
         session: SessionId,
@@ -208,7 +208,7 @@ pub enum Op {
     /// Fences a process that has ended. Its sessions are detached, and its batches that are still in flight are
     /// ignored.
     DetachIncarnation {
-        /// The process.
+        /// The ID of the broker process that has ended.
         incarnation: u64,
         /// The time of the operation.
         now: Wall,
@@ -217,7 +217,8 @@ pub enum Op {
     /// Ignored if this shard already knows the same ID and digest.
     ///
     /// The operation must list all recipients in the shard, because a second operation for the publication would be
-    /// ignored. Without recipients it only records the publication, unless the ID is already known.
+    /// ignored. If there are no recipients, the operation only records the deduplication ID, unless that ID is already
+    /// known.
     EnqueueOnce {
         /// The publication's deduplication ID.
         id: PublicationId,
@@ -246,7 +247,7 @@ pub enum Op {
     /// Removes the deduplication IDs of publications that cannot be repeated, because they are complete or their
     /// session has ended.
     ForgetPublications {
-        /// The session that published them.
+        /// The session that sent the publications, and its shard.
         session: (ShardId, SessionId),
         /// The [`PublicationId::number`] of each publication. Empty means all publications of the session.
         numbers: Vec<u64>,
@@ -258,7 +259,7 @@ pub enum Op {
         message: Arc<Message>,
         /// The recipient sessions, with their delivery options.
         targets: Vec<Target>,
-        /// The rarely used fields, boxed to keep operations small.
+        /// The rarely used fields of this operation, boxed to keep all operations small.
         details: Box<PublishDetails>,
         /// The time of the operation.
         now: Wall,
@@ -267,15 +268,17 @@ pub enum Op {
     Take {
         /// The shared subscription's queue.
         queue: SessionId,
-        /// `$share/group/filter`, so that the member gets an answer even if the queue has ended.
+        /// The shared subscription's full filter, `$share/group/filter`. Included so that the member gets an answer
+        /// even if the queue has been deleted.
         share: Arc<str>,
         /// The member that takes the messages. Its `packet_id` and `qos` are ignored in favour of those in `entries`.
         holder: Box<Holder>,
         /// The sequence, packet identifier and QoS of each message.
         entries: Vec<(u64, u16, QoS)>,
     },
-    /// Returns messages of a shared subscription that this connection still holds, so that they wait for another
-    /// member. A QoS 2 message that may have been sent is removed instead: no other member may get it [MQTT-4.8.2-5].
+    /// Unassigns messages of a shared subscription from the connection that holds them, so that another member can take
+    /// them. A QoS 2 message that may have been sent is removed instead, because no other member may get it
+    /// [MQTT-4.8.2-5].
     Return {
         /// The shared subscription's queue.
         queue: SessionId,
@@ -297,7 +300,7 @@ pub enum Op {
     /// Deletes the queue of a shared subscription, unless its next sequence is no longer `next`, or a member holds one
     /// of its messages.
     EndGroup {
-        /// The queue.
+        /// The shared subscription's queue.
         queue: SessionId,
         /// The queue's next sequence at the time when the group was found to have no members.
         next: u64,
@@ -352,8 +355,8 @@ pub enum Op {
         /// The commands.
         commands: Vec<Command>,
     },
-    /// Like [`Op::AttachFrom`], but also ignored if the session belongs to another user. That user may have created the
-    /// session after the node checked its owner.
+    /// Like [`Op::AttachFrom`], but also ignored if the session belongs to another user. The other user may have
+    /// created the session after the node checked who owns the client ID.
     AttachOwn {
         /// The process that has the connection.
         incarnation: u64,
@@ -365,7 +368,7 @@ pub enum Op {
         clean_start: bool,
         /// Session expiry interval in seconds.
         expiry: u32,
-        /// The connection's number.
+        /// The number that identifies the connection.
         epoch: u64,
         /// The connection's will.
         will: Option<Box<Will>>,
@@ -383,12 +386,12 @@ pub enum Op {
     },
     /// Removes delayed messages that were published or cancelled. Requires cluster protocol 4.
     RemoveDelayed {
-        /// The messages.
+        /// The IDs of the delayed messages.
         ids: Vec<DelayedId>,
     },
-    /// From here on, the shard records arrival times, counts undelivered messages, keeps the queues of expired
-    /// sessions, and never trims a backlog to a lowered limit. Requires cluster protocol 5, and must precede the
-    /// operations below.
+    /// Enables the ledger. The shard then records arrival times, counts undelivered messages, keeps the queues of
+    /// expired sessions as dead letters, and never trims a backlog to a lowered limit. Requires cluster protocol 5, and
+    /// must precede the operations below.
     EnableLedger,
     /// Records that the client has chosen the expiry interval of its session.
     SetOwnExpiry {
@@ -431,7 +434,7 @@ pub enum Op {
     },
     /// Like [`Op::EndGroup`], but the queue becomes a dead-letter queue.
     RetireGroup {
-        /// The queue.
+        /// The shared subscription's queue.
         queue: SessionId,
         /// The queue's next sequence at the time when the group was found to have no members.
         next: u64,
@@ -467,7 +470,7 @@ pub enum Op {
     SetBridgeOptions {
         /// The bridge's session.
         session: SessionId,
-        /// The options.
+        /// The bridge's queueing options.
         options: BridgeOptions,
     },
     /// Stores the login of a session, unless another connection has attached.
@@ -476,7 +479,7 @@ pub enum Op {
         client_id: Arc<str>,
         /// The number that identifies the connection.
         epoch: u64,
-        /// The login.
+        /// The details of the connection's login.
         login: Login,
     },
     /// [`Op::Delay`] with the publisher's login.
@@ -490,9 +493,9 @@ pub enum Op {
     },
     /// Moves a pending delayed message to a dead-letter queue.
     SetDelayedAside {
-        /// The message.
+        /// The ID of the delayed message.
         id: DelayedId,
-        /// Its publisher's user name.
+        /// The user name of the message's publisher.
         user: Option<Arc<str>>,
         /// Why the message was not published.
         reason: Reason,
@@ -534,8 +537,8 @@ pub enum Op {
         /// The time of the operation.
         now: Wall,
     },
-    /// Assembles a message whose payload was [pinned](Op::Pin) in pieces, and pins it in their place. Does nothing if a
-    /// piece is missing.
+    /// Assembles a message whose payload was [pinned](Op::Pin) in pieces, and replaces the pinned pieces with the whole
+    /// message. Does nothing if a piece is missing.
     JoinPins {
         /// The key under which the whole message is pinned.
         key: u64,
@@ -546,9 +549,9 @@ pub enum Op {
         /// The time of the operation.
         now: Wall,
     },
-    /// Stores incoming messages of a bridge that match none of its rules, as dead letters.
+    /// Stores messages as dead letters because they arrived through a bridge and match none of the bridge's rules.
     KeepUnmatched {
-        /// The name of their dead-letter queue.
+        /// The destination name of the dead-letter queue that receives the messages.
         destination: Arc<str>,
         /// The messages, with their topics as the remote broker sent them.
         messages: Vec<Arc<Message>>,
@@ -558,7 +561,7 @@ pub enum Op {
     /// Updates the administrative key-value table: removes expired records, then applies all changes if all their
     /// conditions hold.
     ChangeRecords {
-        /// The changes.
+        /// The conditional changes to the key-value records.
         changes: Vec<RecordChange>,
         /// The time of the operation.
         now: Wall,
@@ -569,13 +572,13 @@ pub enum Op {
         log: Arc<str>,
         /// The messages.
         messages: Vec<Arc<Message>>,
-        /// The oldest messages beyond this number are removed.
+        /// The maximum length of the log. The oldest messages beyond this number are removed.
         max_messages: u64,
         /// The time of the operation.
         now: Wall,
     },
-    /// Appends to a stream a QoS 0 message that enters no queue. For any other message, the streams are listed among
-    /// its [`Target`]s.
+    /// Appends a QoS 0 message to a stream, if the message enters no queue. Any other message reaches its streams by
+    /// listing them among its [`Target`]s.
     RecordUnacknowledged {
         /// The stream.
         stream: SessionId,
@@ -597,23 +600,23 @@ pub enum Op {
     QueueFromStream {
         /// The session.
         session: SessionId,
-        /// The subscription.
+        /// The subscription's filter.
         filter: Arc<str>,
         /// The operation is ignored unless the subscription has this position. A new subscription has none.
         from: Option<StreamPosition>,
-        /// The new position.
+        /// The subscription's new read position in the stream.
         to: StreamPosition,
-        /// The messages.
+        /// The messages from the stream to add to the session's queue.
         entries: Vec<StoredEntry>,
     },
     /// Atomically changes a key-value record and appends messages to a queue, if the change's condition holds. The
     /// record tracks the progress of a replay.
     RequeueIf {
-        /// The change.
+        /// The conditional change to the key-value record.
         change: Box<RecordChange>,
-        /// The queue.
+        /// The session whose queue receives the messages.
         session: SessionId,
-        /// The messages.
+        /// The messages to append to the queue.
         entries: Vec<StoredEntry>,
         /// The time of the operation.
         now: Wall,

@@ -27,9 +27,9 @@ pub(crate) struct PageRef {
     /// The sequence of the first entry, which is part of the page's key.
     pub(crate) first_sequence: u64,
     /// The number of sequences from the first entry to the last, inclusive.
-    pub(crate) span: u32,
+    pub(crate) sequence_span: u32,
     /// The number of parts of the page's row.
-    pub(crate) parts: u16,
+    pub(crate) part_count: u16,
     /// Whether any entry references a message that has its own row.
     pub(crate) has_large_messages: bool,
     /// Whether the entries are stored in a separate row, and the page's own row holds only a [summary](crate::summary).
@@ -49,7 +49,7 @@ impl PageRef {
 
     /// The sequence after the page's last entry.
     pub(crate) fn end_sequence(&self) -> u64 {
-        self.first_sequence + u64::from(self.span)
+        self.first_sequence + u64::from(self.sequence_span)
     }
 }
 
@@ -97,8 +97,9 @@ pub(crate) struct PagePacker {
 pub(crate) type PackedPage = (PageRef, Vec<u8>, Vec<EntrySummary>);
 
 impl PagePacker {
-    /// Adds an entry with a higher sequence than the last one. `large_message` is the id of its message if that has a
-    /// row of its own, else 0. Returns the previous page if the entry did not fit into it.
+    /// Adds an entry, whose sequence must be higher than that of the previous entry. `large_message` is the ID of the
+    /// entry's message if the message has its own row, and otherwise 0. Returns the finished previous page if the entry
+    /// did not fit into that page.
     pub(crate) fn add(&mut self, entry: &StoredEntry, weight: Weight, large_message: u64) -> Option<PackedPage> {
         let body = BodyRef {
             qos: entry.qos,
@@ -108,11 +109,14 @@ impl PagePacker {
             message: (large_message == 0).then_some(&*entry.message),
         };
         self.scratch.clear();
-        codec::write(&body, &mut self.scratch);
-        let version =
-            if entry.arrived.is_some() || entry.history.is_some() { VERSION_WITH_ARRIVAL_TIME } else { codec::VERSION };
+        codec::serialize_value(&body, &mut self.scratch);
+        let version = if entry.arrived.is_some() || entry.history.is_some() {
+            VERSION_WITH_ARRIVAL_TIME
+        } else {
+            codec::DEFAULT_ROW_VERSION
+        };
         if version == VERSION_WITH_ARRIVAL_TIME {
-            codec::write(&(entry.arrived, &entry.history), &mut self.scratch);
+            codec::serialize_value(&(entry.arrived, &entry.history), &mut self.scratch);
         }
         let full = self.bytes.first() != Some(&version)
             || self.bytes.len() + RECORD_HEADER_BYTES + self.scratch.len() > parts::LENGTH;
@@ -150,8 +154,8 @@ impl PagePacker {
         let span = u32::try_from(self.end_sequence - self.first_sequence).expect("deltas were checked");
         let page = PageRef {
             first_sequence: self.first_sequence,
-            span,
-            parts: 0,
+            sequence_span: span,
+            part_count: 0,
             has_summary: false,
             has_large_messages: std::mem::take(&mut self.has_large_messages),
         };
@@ -164,8 +168,8 @@ impl PagePacker {
     }
 }
 
-/// One entry of a page, its body not yet decoded.
-pub(crate) struct Record<'a> {
+/// One queue entry in a page, with its body not yet decoded.
+pub(crate) struct PageRecord<'a> {
     pub(crate) sequence: u64,
     pub(crate) weight: Weight,
     /// The ID of the message if it is stored in its own row, or 0 if it is inline.
@@ -179,7 +183,7 @@ pub(crate) fn parse_records<'a>(
     key: &'a [u8],
     first: u64,
     value: &'a [u8],
-) -> Result<impl Iterator<Item = Result<Record<'a>, TablesError>>, TablesError> {
+) -> Result<impl Iterator<Item = Result<PageRecord<'a>, TablesError>>, TablesError> {
     let (version, mut rest) = codec::split_version(key, value, VERSION_WITH_ARRIVAL_TIME)?;
     Ok(std::iter::from_fn(move || {
         if rest.is_empty() {
@@ -193,14 +197,14 @@ pub(crate) fn parse_records<'a>(
     }))
 }
 
-fn next_record<'a>(first: u64, version: u8, rest: &mut &'a [u8]) -> Option<Record<'a>> {
+fn next_record<'a>(first: u64, version: u8, rest: &mut &'a [u8]) -> Option<PageRecord<'a>> {
     let (delta, after) = rest.split_first_chunk::<4>()?;
     let (weight, after) = after.split_first_chunk::<2>()?;
     let (large_message, after) = after.split_first_chunk::<8>()?;
     let (length, after) = after.split_first_chunk::<4>()?;
     let (body, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;
     *rest = after;
-    Some(Record {
+    Some(PageRecord {
         sequence: first.checked_add(u64::from(u32::from_le_bytes(*delta)))?,
         weight: Weight::from_bits(u16::from_le_bytes(*weight)),
         large_message_id: u64::from_le_bytes(*large_message),
@@ -209,16 +213,16 @@ fn next_record<'a>(first: u64, version: u8, rest: &mut &'a [u8]) -> Option<Recor
     })
 }
 
-impl Record<'_> {
+impl PageRecord<'_> {
     /// The approximate size of the message, without decoding it.
-    pub(crate) fn size(&self) -> usize {
+    pub(crate) fn message_size(&self) -> usize {
         usize::try_from(self.weight.bytes()).unwrap_or(usize::MAX)
     }
 
     /// Summarizes this entry of a page whose first sequence is `first`. The summary has an expiry time only if the
     /// message is inline.
     pub(crate) fn summary(&self, key: &[u8], first: u64) -> Result<EntrySummary, TablesError> {
-        let start: BodyStart<'_> = codec::read_start(key, self.body)?;
+        let start: BodyStart<'_> = codec::deserialize_leading_fields(key, self.body)?;
         Ok(EntrySummary {
             offset: (self.sequence - first) as u32,
             weight: self.weight.to_bits(),
@@ -236,8 +240,8 @@ impl Record<'_> {
         message: impl FnOnce(u64) -> Result<Arc<Message>, TablesError>,
     ) -> Result<StoredEntry, TablesError> {
         let (body, arrived, history): (OwnedBody, _, _) = match self.version {
-            VERSION_WITH_ARRIVAL_TIME => codec::read(key, self.body)?,
-            _ => (codec::read(key, self.body)?, None, None),
+            VERSION_WITH_ARRIVAL_TIME => codec::deserialize_value(key, self.body)?,
+            _ => (codec::deserialize_value(key, self.body)?, None, None),
         };
         let message = match body.message {
             Some(inline) => Arc::new(inline),

@@ -15,28 +15,32 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 #[derive(Debug)]
-struct Pin {
+struct PinnedMessage {
     message: Arc<Message>,
     /// The number of parts in which the message's row is stored, or 0 if the row is not written yet.
-    parts: u16,
-    /// When the pinned message was last used. Not stored, because the leader only needs it to decide when to propose
-    /// `Unpin`.
-    used_at: Wall,
+    row_part_count: u16,
+    /// When the pinned message was last used. The time is not stored, because only the leader needs it, to decide when
+    /// to propose `Unpin`.
+    last_used_at: Wall,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Pins {
-    by_key: BTreeMap<u64, Pin>,
+pub(crate) struct PinnedMessages {
+    by_key: BTreeMap<u64, PinnedMessage>,
     /// The size of the messages that were pinned since the last freeze began.
     unwritten_bytes: usize,
-    /// The rows that the next freeze deletes.
+    /// The rows of unpinned messages that the next freeze deletes, as (pin key, number of parts).
     deleted_rows: Vec<(u64, u16)>,
 }
 
-impl Pins {
+impl PinnedMessages {
     pub(crate) fn add(&mut self, key: u64, message: Arc<Message>, now: Wall) {
         self.unwritten_bytes += message.size();
-        self.by_key.entry(key).or_insert(Pin { message: loaded::intern(message, None), parts: 0, used_at: now });
+        self.by_key.entry(key).or_insert(PinnedMessage {
+            message: loaded::intern(message, None),
+            row_part_count: 0,
+            last_used_at: now,
+        });
     }
 
     pub(crate) fn join_pieces(&mut self, key: u64, head: &Message, pieces: &[u64], now: Wall) {
@@ -49,30 +53,31 @@ impl Pins {
 
     fn remove(&mut self, key: u64) {
         match self.by_key.remove(&key) {
-            Some(Pin { parts: 0, message, .. }) => self.unwritten_bytes -= message.size(),
-            written => self.deleted_rows.extend(written.map(|pin| (key, pin.parts))),
+            Some(PinnedMessage { row_part_count: 0, message, .. }) => self.unwritten_bytes -= message.size(),
+            written => self.deleted_rows.extend(written.map(|pin| (key, pin.row_part_count))),
         }
     }
 
     pub(crate) fn get_and_mark_used(&mut self, key: u64, now: Wall) -> Option<Arc<Message>> {
         let pin = self.by_key.get_mut(&key)?;
-        pin.used_at = now;
+        pin.last_used_at = now;
         Some(Arc::clone(&pin.message))
     }
 
-    pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
+    pub(crate) fn restore_row(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
         let message = loaded::intern(Arc::new(codec::decode(base, value)?), None);
-        self.by_key.insert(keys::read_u64(base, 3), Pin { message, parts, used_at: Wall(0) });
+        self.by_key
+            .insert(keys::read_u64(base, 3), PinnedMessage { message, row_part_count: parts, last_used_at: Wall(0) });
         Ok(())
     }
 
     pub(crate) fn begin_freeze(&mut self, shard: ShardId, freezer: &mut Freezer) {
         self.unwritten_bytes = 0;
         for (key, parts) in self.deleted_rows.drain(..) {
-            freezer.delete(&keys::pinned_key(shard, key), parts);
+            freezer.delete_row(&keys::pinned_message_key(shard, key), parts);
         }
-        for (key, pin) in self.by_key.iter_mut().filter(|(_, pin)| pin.parts == 0) {
-            pin.parts = freezer.write_message_later(keys::pinned_key(shard, *key), &pin.message);
+        for (key, pin) in self.by_key.iter_mut().filter(|(_, pin)| pin.row_part_count == 0) {
+            pin.row_part_count = freezer.write_message_later(keys::pinned_message_key(shard, *key), &pin.message);
         }
     }
 
@@ -85,14 +90,19 @@ impl Shard {
     /// The pinned messages with their keys.
     #[doc(hidden)]
     pub fn pinned(&self) -> impl Iterator<Item = (u64, &Arc<Message>)> {
-        self.pins.by_key.iter().map(|(key, pin)| (*key, &pin.message))
+        self.pinned_messages.by_key.iter().map(|(key, pin)| (*key, &pin.message))
     }
 
     /// The keys of the pinned messages whose last use is more than `millis` before or after `now`.
     #[doc(hidden)]
     #[must_use]
     pub fn idle_pins(&self, now: Wall, millis: u64) -> Vec<u64> {
-        self.pins.by_key.iter().filter(|(_, pin)| pin.used_at.0.abs_diff(now.0) > millis).map(|(key, _)| *key).collect()
+        self.pinned_messages
+            .by_key
+            .iter()
+            .filter(|(_, pin)| pin.last_used_at.0.abs_diff(now.0) > millis)
+            .map(|(key, _)| *key)
+            .collect()
     }
 
     pub(crate) fn unpin(&mut self, keys: &[u64], now: Wall) {
@@ -102,8 +112,8 @@ impl Shard {
         for &key in keys {
             let is_needed =
                 |message: Arc<Message>| replaying.iter().any(|(filter, _)| topic::matches(filter, message.topic()));
-            if !self.pins.get_and_mark_used(key, now).is_some_and(is_needed) {
-                self.pins.remove(key);
+            if !self.pinned_messages.get_and_mark_used(key, now).is_some_and(is_needed) {
+                self.pinned_messages.remove(key);
             }
         }
     }

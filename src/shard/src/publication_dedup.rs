@@ -13,7 +13,7 @@ use nightjar_base::{Change, SessionId, ShardId, TablesError, parts};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Identifies a publishing session across shards.
-type Publisher = (ShardId, SessionId);
+type PublishingSession = (ShardId, SessionId);
 
 /// Whether a publication was queued or retained in this shard. One publication may be both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,23 +32,23 @@ struct PublicationDigests {
 /// The publications that this shard has applied and that may still be repeated.
 #[derive(Debug, Default)]
 pub(crate) struct PublicationDedup {
-    digests: BTreeMap<Publisher, PublicationDigests>,
+    digests: BTreeMap<PublishingSession, PublicationDigests>,
     /// The total number of recorded publications.
     publication_count: usize,
     /// The number of publications recorded since the last freeze began.
     recorded_since_freeze: usize,
     /// The publishers that have changed since the last freeze began.
-    dirty: BTreeSet<Publisher>,
+    dirty_publishers: BTreeSet<PublishingSession>,
     /// The publishers whose rows the freeze in progress has yet to write. Before such a publisher changes, its row is
     /// copied to `snapshots`.
-    unwritten: BTreeSet<Publisher>,
-    snapshots: Vec<(Publisher, Option<PublicationsV1>)>,
+    unwritten_publishers: BTreeSet<PublishingSession>,
+    rows_copied_before_change: Vec<(PublishingSession, Option<PublicationsV1>)>,
     /// The number of parts of each publisher's row.
-    row_part_counts: BTreeMap<Publisher, u16>,
+    row_part_counts: BTreeMap<PublishingSession, u16>,
 }
 
 impl Shard {
-    /// The number of remembered publications.
+    /// The number of publications whose IDs the shard remembers for deduplication.
     #[must_use]
     pub fn publication_count(&self) -> usize {
         self.publication_dedup.publication_count
@@ -62,7 +62,7 @@ impl Shard {
 
     /// The numbers of the known publications of this session, which may belong to another shard.
     pub fn publication_numbers(&self, session: (ShardId, SessionId)) -> impl Iterator<Item = u64> {
-        self.publication_dedup.digests.get(&session).into_iter().flat_map(PublicationDigests::numbers)
+        self.publication_dedup.digests.get(&session).into_iter().flat_map(PublicationDigests::publication_numbers)
     }
 
     /// Whether this shard has queued a publication with this ID.
@@ -85,7 +85,7 @@ impl PublicationDedup {
 
     /// Records a publication. Returns false if it is a duplicate, with a known ID and digest, which the caller must
     /// ignore.
-    pub(crate) fn record(&mut self, id: PublicationId, kind: PublicationKind, digest: u64) -> bool {
+    pub(crate) fn record_if_new(&mut self, id: PublicationId, kind: PublicationKind, digest: u64) -> bool {
         self.snapshot_before_change(id.session);
         let digests = self.digests.entry(id.session).or_default();
         let before = digests.digests_mut(kind).insert(id.number, digest);
@@ -94,20 +94,21 @@ impl PublicationDedup {
         }
         self.publication_count += usize::from(before.is_none());
         self.recorded_since_freeze += 1;
-        self.dirty.insert(id.session);
+        self.dirty_publishers.insert(id.session);
         true
     }
 
-    /// Records a publication without recipients in this shard. An existing digest is kept: the message went to a
-    /// session that has since unsubscribed, and must not reach it twice if it subscribes again.
+    /// Records a publication that has no recipients in this shard. An existing digest is kept, because the earlier
+    /// message went to a session that has since unsubscribed, and must not be delivered again if that session
+    /// resubscribes.
     pub(crate) fn record_without_recipients(&mut self, id: PublicationId, digest: u64) {
         if !self.has_enqueued(id) {
-            self.record(id, PublicationKind::Enqueued, digest);
+            self.record_if_new(id, PublicationKind::Enqueued, digest);
         }
     }
 
     /// Forgets publications that will not be repeated. Empty `numbers` means all publications of the publisher.
-    pub(crate) fn forget(&mut self, publisher: Publisher, numbers: &[u64]) {
+    pub(crate) fn forget_publications(&mut self, publisher: PublishingSession, numbers: &[u64]) {
         self.snapshot_before_change(publisher);
         let Some(digests) = self.digests.get_mut(&publisher) else { return };
         self.publication_count -= digests.len();
@@ -120,32 +121,33 @@ impl PublicationDedup {
         } else {
             self.publication_count += digests.len();
         }
-        self.dirty.insert(publisher);
+        self.dirty_publishers.insert(publisher);
     }
 
-    /// The approximate size of the changes since the last freeze.
-    pub(crate) fn overlay_bytes(&self) -> usize {
-        self.dirty.len() * 48 + self.recorded_since_freeze * 24
+    /// The approximate size, in bytes, of the deduplication changes that no checkpoint has begun to write.
+    pub(crate) fn unwritten_change_bytes(&self) -> usize {
+        self.dirty_publishers.len() * 48 + self.recorded_since_freeze * 24
     }
 
-    /// Hands the changed publishers to a new freeze.
+    /// Schedules the rows of all changed publishers to be written by the freeze that is beginning.
     pub(crate) fn begin_freeze(&mut self) {
         self.recorded_since_freeze = 0;
-        self.unwritten = std::mem::take(&mut self.dirty);
+        self.unwritten_publishers = std::mem::take(&mut self.dirty_publishers);
     }
 
-    fn snapshot_before_change(&mut self, publisher: Publisher) {
-        if self.unwritten.remove(&publisher) {
-            self.snapshots.push((publisher, self.digests.get(&publisher).map(PublicationDigests::to_row)));
+    fn snapshot_before_change(&mut self, publisher: PublishingSession) {
+        if self.unwritten_publishers.remove(&publisher) {
+            self.rows_copied_before_change
+                .push((publisher, self.digests.get(&publisher).map(PublicationDigests::to_row)));
         }
     }
 
     /// Returns the row changes for the next unwritten publisher, or `None` if all are written.
     pub(crate) fn take_next_row_changes(&mut self, shard: ShardId) -> Option<Vec<Change>> {
-        if self.snapshots.is_empty() {
-            self.snapshot_before_change(*self.unwritten.first()?);
+        if self.rows_copied_before_change.is_empty() {
+            self.snapshot_before_change(*self.unwritten_publishers.first()?);
         }
-        let (publisher, row) = self.snapshots.pop()?;
+        let (publisher, row) = self.rows_copied_before_change.pop()?;
         let (base, mut changes) = (keys::publications_key(shard, publisher), Vec::new());
         let parts = self.row_part_counts.remove(&publisher).unwrap_or(0);
         if let Some(row) = row {
@@ -156,10 +158,10 @@ impl PublicationDedup {
         Some(changes)
     }
 
-    /// Restores one row, during a load.
-    pub(crate) fn restore(
+    /// Restores one publisher's deduplication IDs from its row while the shard is loaded.
+    pub(crate) fn restore_row(
         &mut self,
-        publisher: Publisher,
+        publisher: PublishingSession,
         parts: u16,
         key: &[u8],
         value: &[u8],
@@ -186,7 +188,7 @@ impl PublicationDigests {
         self.enqueued.len() + self.retained.len()
     }
 
-    fn numbers(&self) -> impl Iterator<Item = u64> {
+    fn publication_numbers(&self) -> impl Iterator<Item = u64> {
         let retained = self.retained.keys().filter(|number| !self.enqueued.contains_key(number));
         self.enqueued.keys().chain(retained).copied()
     }

@@ -33,18 +33,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// The state of the in-flight entries, which are all entries before `end_sequence`.
 #[derive(Clone, Copy, Debug, Default)]
 struct InFlight {
-    /// The connection's send window, in messages. 0 without a connection, or if unknown.
+    /// The connection's send window, in messages. 0 if there is no connection, or if its window is unknown.
     window: u16,
     end_sequence: u64,
     message_count: u64,
     bytes: u64,
 }
 
-/// An old entry that is stored separately, because nearly all entries after it were removed.
+/// An old queue entry that is stored separately, because nearly all entries after it were removed.
 #[derive(Debug)]
 struct Straggler {
     weight: Weight,
-    /// `None` once a freeze has taken the entry to write it to a page.
+    /// The queue entry, or `None` once a freeze has taken it to write it to a page.
     entry: Option<StoredEntry>,
 }
 
@@ -64,23 +64,24 @@ pub(crate) struct Queue {
     len: u64,
     bytes: u64,
     /// The encoded size of each entry in `head..next_sequence`, or `Weight::REMOVED`.
-    weights: VecDeque<Weight>,
+    entry_weights: VecDeque<Weight>,
     /// The few old entries that remain before `head`, by sequence.
     stragglers: BTreeMap<u64, Straggler>,
-    /// The entries of `tail_start..next_sequence`; `None` where one was removed.
+    /// The in-memory entries for the sequences `tail_start..next_sequence`. An element is `None` if its entry was
+    /// removed.
     tail: VecDeque<Option<StoredEntry>>,
-    tail_start: u64,
+    tail_start_sequence: u64,
     /// The bytes of the entries that are only in memory, and that no checkpoint has begun to write.
     unfrozen_bytes: u64,
     awaiting_pubcomp: VecDeque<u64>,
     /// The expiry time and sequence of each entry that expires. May include entries that were already removed.
-    expiring: BTreeSet<(Wall, u64)>,
+    expiry_times: BTreeSet<(Wall, u64)>,
     in_flight: InFlight,
     /// Whether the queue has held a message of a shared subscription since it was loaded.
     pub(crate) has_shared_messages: bool,
-    /// The sequence after the last QoS 0 entry. That entry may have been removed.
+    /// The sequence after the last QoS 0 entry that was added, even if that entry has since been removed.
     pub(crate) qos0_end_sequence: u64,
-    /// The message expiry deadline that is registered for this queue.
+    /// The time at which the shard next checks this queue for expired messages, as registered in the shard's deadlines.
     pub(crate) expiry_deadline: Option<Wall>,
     /// The queue's stored pages of entries, including pages without remaining entries, which the next freeze deletes.
     pub(crate) pages: VecDeque<PageRef>,
@@ -104,13 +105,13 @@ impl Queue {
             next_sequence: next,
             len: 0,
             bytes: 0,
-            weights: VecDeque::new(),
+            entry_weights: VecDeque::new(),
             stragglers: BTreeMap::new(),
             tail: VecDeque::new(),
-            tail_start: next,
+            tail_start_sequence: next,
             unfrozen_bytes: 0,
             awaiting_pubcomp: received,
-            expiring: BTreeSet::new(),
+            expiry_times: BTreeSet::new(),
             in_flight: InFlight::default(),
             has_shared_messages: false,
             qos0_end_sequence: 0,
@@ -130,12 +131,12 @@ impl Queue {
         self.next_sequence
     }
 
-    /// How many entries there are.
+    /// The number of entries in the queue.
     pub(crate) fn len(&self) -> u64 {
         self.len
     }
 
-    /// The bytes of all entries.
+    /// The total size of the queue's entries, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -146,20 +147,20 @@ impl Queue {
     }
 
     /// The sequences of the few old entries that remain before `head`, in ascending order.
-    pub(crate) fn stragglers(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn straggler_sequences(&self) -> impl Iterator<Item = u64> {
         self.stragglers.keys().copied()
     }
 
-    /// Clears the state that dead letters do not need: nothing is in flight, and nothing expires.
+    /// Clears the in-flight state and the message expiry times, which a dead-letter queue does not need.
     pub(crate) fn clear_delivery_state(&mut self) {
         self.in_flight = InFlight::default();
         self.awaiting_pubcomp.clear();
-        self.expiring.clear();
+        self.expiry_times.clear();
         self.expiry_deadline = None;
     }
 
     /// The lowest sequence that is still queued or awaits PUBCOMP. If there is none, the sequence of the next entry.
-    pub(crate) fn first_unfinished(&self) -> u64 {
+    pub(crate) fn first_unfinished_sequence(&self) -> u64 {
         let first = self.first_live_sequence();
         self.awaiting_pubcomp.front().map_or(first, |&received| received.min(first))
     }
@@ -169,32 +170,32 @@ impl Queue {
     }
 
     /// Whether there is an entry at `sequence`.
-    pub(crate) fn is_live(&self, sequence: u64) -> bool {
-        self.weight(sequence).is_some()
+    pub(crate) fn has_entry(&self, sequence: u64) -> bool {
+        self.entry_weight(sequence).is_some()
     }
 
     /// The encoded size of the entry at `sequence`, if there is one.
-    pub(crate) fn weight(&self, sequence: u64) -> Option<Weight> {
+    pub(crate) fn entry_weight(&self, sequence: u64) -> Option<Weight> {
         let Some(at) = sequence.checked_sub(self.head) else {
             return self.stragglers.get(&sequence).map(|straggler| straggler.weight);
         };
-        self.weights.get(usize::try_from(at).ok()?).copied().filter(|&weight| weight != Weight::REMOVED)
+        self.entry_weights.get(usize::try_from(at).ok()?).copied().filter(|&weight| weight != Weight::REMOVED)
     }
 
     /// The sequence and encoded size of each queued entry at or after `from`, in ascending order.
-    pub(crate) fn live_from(&self, from: u64) -> impl Iterator<Item = (u64, Weight)> {
+    pub(crate) fn entry_weights_from(&self, from: u64) -> impl Iterator<Item = (u64, Weight)> {
         let stragglers = self.stragglers.range(from..).map(|(&sequence, straggler)| (sequence, straggler.weight));
-        let skip = from.saturating_sub(self.head).min(self.weights.len() as u64);
+        let skip = from.saturating_sub(self.head).min(self.entry_weights.len() as u64);
         let first = self.head + skip;
-        let dense = (first..).zip(self.weights.range(skip as usize..).copied());
+        let dense = (first..).zip(self.entry_weights.range(skip as usize..).copied());
         stragglers.chain(dense.filter(|&(_, weight)| weight != Weight::REMOVED))
     }
 
     /// The removed sequences above `head`, which the queue's row must list.
     pub(crate) fn removed_sequences(&self) -> Vec<u64> {
-        let mut missing = self.weights.len() - self.entry_count_from_head();
+        let mut missing = self.entry_weights.len() - self.entry_count_from_head();
         let mut removed = Vec::with_capacity(missing);
-        for (at, &weight) in self.weights.iter().enumerate() {
+        for (at, &weight) in self.entry_weights.iter().enumerate() {
             if missing == 0 {
                 break;
             }
@@ -224,22 +225,23 @@ impl Queue {
         if entry.qos == QoS::AtMostOnce {
             self.qos0_end_sequence = self.next_sequence + 1;
         }
-        self.expiring.extend(entry.message.expires.map(|at| (at, entry.sequence)));
+        self.expiry_times.extend(entry.message.expires.map(|at| (at, entry.sequence)));
         if self.tail.capacity() == 0 {
             // After a message to all sessions, every offline session has one entry here. The default capacity would
             // double the memory of those lists.
             self.tail.reserve_exact(2);
         }
         self.tail.push_back(Some(entry));
-        self.weights.push_back(weight);
+        self.entry_weights.push_back(weight);
         self.next_sequence += 1;
         self.len += 1;
         self.bytes += weight.bytes();
         self.unfrozen_bytes += weight.bytes();
     }
 
-    /// Removes the entry at `sequence`, if there is one. A waiting entry may then enter the window.
-    pub(crate) fn release(&mut self, sequence: u64) -> Option<ReleasedEntry> {
+    /// Removes the entry at `sequence`, if there is one. If that frees a slot in the send window, a waiting entry takes
+    /// the slot.
+    pub(crate) fn remove_and_refill_window(&mut self, sequence: u64) -> Option<ReleasedEntry> {
         let released = self.remove_entry(sequence)?;
         if sequence < self.in_flight.end_sequence {
             self.fill_window();
@@ -261,85 +263,87 @@ impl Queue {
             self.in_flight.bytes -= bytes;
         }
         self.advance_head();
-        if self.expiring.len() > MIN_COMPACTION_LEN && self.expiring.len() as u64 > 2 * self.len {
-            let expiring = std::mem::take(&mut self.expiring);
-            self.expiring = expiring.into_iter().filter(|&(_, sequence)| self.is_live(sequence)).collect();
+        if self.expiry_times.len() > MIN_COMPACTION_LEN && self.expiry_times.len() as u64 > 2 * self.len {
+            let expiring = std::mem::take(&mut self.expiry_times);
+            self.expiry_times = expiring.into_iter().filter(|&(_, sequence)| self.has_entry(sequence)).collect();
         }
         Some(ReleasedEntry { bytes, was_in_memory })
     }
 
     fn release_from_contiguous_range(&mut self, sequence: u64) -> Option<(Weight, bool)> {
-        let weight = self.weight(sequence)?;
-        self.weights[(sequence - self.head) as usize] = Weight::REMOVED;
-        let in_tail = sequence.checked_sub(self.tail_start);
+        let weight = self.entry_weight(sequence)?;
+        self.entry_weights[(sequence - self.head) as usize] = Weight::REMOVED;
+        let in_tail = sequence.checked_sub(self.tail_start_sequence);
         if let Some(at) = in_tail {
             self.tail[at as usize] = None;
         }
         Some((weight, in_tail.is_some()))
     }
 
-    /// Advances `head` past removed entries. If few entries remain in a long range, moves the oldest to `stragglers`,
-    /// so that the range can be freed.
+    /// Advances `head` past removed entries. If few entries remain in a long range of sequences, moves the oldest
+    /// entries to `stragglers`, so that the range's memory can be freed.
     fn advance_head(&mut self) {
-        while let Some(&weight) = self.weights.front() {
+        while let Some(&weight) = self.entry_weights.front() {
             if weight != Weight::REMOVED {
-                if self.weights.len() <= MIN_COMPACTION_LEN || self.weights.len() <= 4 * self.entry_count_from_head() {
+                if self.entry_weights.len() <= MIN_COMPACTION_LEN
+                    || self.entry_weights.len() <= 4 * self.entry_count_from_head()
+                {
                     break;
                 }
-                let in_tail = self.head.checked_sub(self.tail_start);
+                let in_tail = self.head.checked_sub(self.tail_start_sequence);
                 let entry = in_tail.and_then(|at| self.tail[at as usize].take());
                 self.stragglers.insert(self.head, Straggler { weight, entry });
             }
-            self.weights.pop_front();
+            self.entry_weights.pop_front();
             self.head += 1;
         }
-        while self.tail_start < self.head {
+        while self.tail_start_sequence < self.head {
             self.tail.pop_front();
-            self.tail_start += 1;
+            self.tail_start_sequence += 1;
         }
-        shrink(&mut self.weights);
+        shrink_if_mostly_empty(&mut self.entry_weights);
     }
 
     /// Skips the next `count` sequences.
     pub(crate) fn skip_sequences(&mut self, count: u64) {
         self.next_sequence += count;
         if self.entry_count_from_head() == 0 {
-            (self.head, self.tail_start) = (self.next_sequence, self.next_sequence);
-            self.weights.clear();
+            (self.head, self.tail_start_sequence) = (self.next_sequence, self.next_sequence);
+            self.entry_weights.clear();
             self.tail.clear();
             return;
         }
         if self.tail.is_empty() {
-            self.tail_start = self.next_sequence;
+            self.tail_start_sequence = self.next_sequence;
         }
-        self.tail.resize((self.next_sequence - self.tail_start) as usize, None);
-        self.weights.resize((self.next_sequence - self.head) as usize, Weight::REMOVED);
+        self.tail.resize((self.next_sequence - self.tail_start_sequence) as usize, None);
+        self.entry_weights.resize((self.next_sequence - self.head) as usize, Weight::REMOVED);
         self.advance_head();
     }
 
     /// The first time after `now` at which an entry expires.
     pub(crate) fn next_expiry(&self, now: Wall) -> Option<Wall> {
-        self.expiring.range((Wall(now.0.saturating_add(1)), 0)..).next().map(|&(at, _)| at)
+        self.expiry_times.range((Wall(now.0.saturating_add(1)), 0)..).next().map(|&(at, _)| at)
     }
 
     /// The sequences of the entries that have expired at `now`, ordered by expiry time.
     pub(crate) fn expired_sequences(&self, now: Wall) -> Vec<u64> {
-        let expired = self.expiring.range(..=(now, u64::MAX)).map(|&(_, sequence)| sequence);
-        expired.filter(|&sequence| self.is_live(sequence)).collect()
+        let expired = self.expiry_times.range(..=(now, u64::MAX)).map(|&(_, sequence)| sequence);
+        expired.filter(|&sequence| self.has_entry(sequence)).collect()
     }
 
     /// The entries at or after the sequence `from` that are only in memory, and that no checkpoint has begun to write.
-    pub(crate) fn tail_from(&self, from: u64) -> impl Iterator<Item = &StoredEntry> {
+    pub(crate) fn in_memory_entries_from(&self, from: u64) -> impl Iterator<Item = &StoredEntry> {
         let stragglers = self.stragglers.range(from..).filter_map(|(_, straggler)| straggler.entry.as_ref());
-        let skip = from.saturating_sub(self.tail_start).min(self.tail.len() as u64) as usize;
+        let skip = from.saturating_sub(self.tail_start_sequence).min(self.tail.len() as u64) as usize;
         stragglers.chain(self.tail.range(skip..).flatten())
     }
 
     /// The bytes of memory that the queue uses, excluding the messages.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.weights.capacity() * size_of::<Weight>()
+        self.entry_weights.capacity() * size_of::<Weight>()
             + self.stragglers.len() * (size_of::<(u64, Straggler)>() + 8)
-            + self.expiring.len() * (size_of::<(Wall, u64)>() + 8)
+            + self.expiry_times.len() * (size_of::<(Wall, u64)>() + 8)
             + self.tail.capacity() * size_of::<Option<StoredEntry>>()
             + self.pages.capacity() * size_of::<PageRef>()
             + self.awaiting_pubcomp.capacity() * size_of::<u64>()
@@ -347,7 +351,7 @@ impl Queue {
 }
 
 /// Frees the memory of a list that was large and is nearly empty.
-fn shrink<T>(items: &mut VecDeque<T>) {
+fn shrink_if_mostly_empty<T>(items: &mut VecDeque<T>) {
     if items.capacity() > 1024 && items.len() < items.capacity() / 8 {
         items.shrink_to(items.len() * 2);
     }

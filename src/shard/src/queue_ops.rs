@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 /// The first character of the client ID under which a shared subscription's queue is stored. No real client ID contains
 /// this character [MQTT-1.5.4-2].
-pub(crate) const GROUP_PREFIX: char = '\0';
+pub(crate) const GROUP_CLIENT_ID_PREFIX: char = '\0';
 
 impl Shard {
     /// Queues a message for sessions and shared subscriptions, unless it is a duplicate.
@@ -39,7 +39,7 @@ impl Shard {
             self.release_reservations(reservation_token, message, targets, &[]);
         }
         if let Some((id, digest)) = publication
-            && !self.publication_dedup.record(id, PublicationKind::Enqueued, digest)
+            && !self.publication_dedup.record_if_new(id, PublicationKind::Enqueued, digest)
         {
             // The message is a duplicate. Tell the members that were chosen for it that they will not get it.
             effects.extend(groups.into_iter().filter_map(|group| {
@@ -58,16 +58,16 @@ impl Shard {
         }
     }
 
-    pub(crate) fn enqueue_one(&mut self, message: &Arc<Message>, target: Target, effects: &mut Vec<Effect>) {
+    pub(crate) fn enqueue_for_session(&mut self, message: &Arc<Message>, target: Target, effects: &mut Vec<Effect>) {
         let Target { session: id, qos, retain, identifiers, share } = target;
-        let weight = Weight::of_entry(message, &identifiers);
+        let weight = Weight::of_message(message, &identifiers);
         let identifiers = (!identifiers.is_empty()).then(|| Arc::from(identifiers));
         let message = Arc::clone(message);
         let mut entry = Entry { sequence: u64::MAX, message, qos, retain, identifiers, share, pubrec_received: false };
-        let arrived = self.last_arrival();
-        let is_queued = self.push_with(id, weight, |session| {
+        let arrived = self.last_arrival_time();
+        let is_queued = self.push_entry_with(id, weight, |session| {
             entry.sequence = session.queue.next_sequence();
-            has_room(session, weight).then(|| StoredEntry { entry: entry.clone(), arrived, history: None })
+            queue_has_room(session, weight).then(|| StoredEntry { entry: entry.clone(), arrived, history: None })
         });
         if !is_queued {
             if is_stream(id) {
@@ -76,7 +76,7 @@ impl Shard {
             if self.sessions.get(&id).is_none() {
                 return effects.extend(orphaned_effect(id, &Entry { identifiers: None, ..entry }));
             }
-            if !self.make_room(id, weight, effects) {
+            if !self.apply_overflow_policy(id, weight, effects) {
                 return;
             }
             self.push(id, entry.clone(), weight);
@@ -92,13 +92,13 @@ impl Shard {
         freezer.write_before_change(session);
         if session.limits != limits {
             session.limits = limits;
-            self.crowded_queues.update(session);
+            self.crowded_queues.update_fill_level(session);
             session.rows.session_row_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
-        let weight = Weight::of_entry(message, &[]);
+        let weight = Weight::of_message(message, &[]);
         let sequence = session.queue.next_sequence();
-        if holder.is_none() && !has_room(session, weight) && !self.make_room(queue, weight, effects) {
+        if holder.is_none() && !queue_has_room(session, weight) && !self.apply_overflow_policy(queue, weight, effects) {
             return;
         }
         let (message, retain) = (message.clone(), message.retain);
@@ -114,20 +114,20 @@ impl Shard {
     }
 
     pub(crate) fn get_or_create_group_queue(&mut self, share: &Arc<str>, limits: QueueLimits) -> SessionId {
-        if let Some(&queue) = self.groups.get(share) {
+        if let Some(&queue) = self.group_queue_ids.get(share) {
             return queue;
         }
         let id = self.allocate_session_id();
-        let mut session = Session::new(id, format!("{GROUP_PREFIX}{share}").into(), limits);
+        let mut session = Session::new(id, format!("{GROUP_CLIENT_ID_PREFIX}{share}").into(), limits);
         session.assignments = Some(Box::default());
         mark_dirty(&mut self.dirty_sessions, &mut session);
         self.sessions.insert(id, Box::new(session));
-        self.groups.insert(share.clone(), id);
+        self.group_queue_ids.insert(share.clone(), id);
         id
     }
 
-    /// Applies the policy of a full queue. Returns false if the new message must be dropped.
-    fn make_room(&mut self, id: SessionId, weight: Weight, effects: &mut Vec<Effect>) -> bool {
+    /// Applies the overflow policy of a full queue. Returns false if the new message must be dropped.
+    fn apply_overflow_policy(&mut self, id: SessionId, weight: Weight, effects: &mut Vec<Effect>) -> bool {
         let Some(session) = self.sessions.get_mut(&id) else { return false };
         let (limits, bytes) = (session.limits, weight.bytes());
         let can_fit = limits.messages > 0 && bytes <= limits.bytes;
@@ -142,7 +142,7 @@ impl Shard {
         };
         session.ledger.is_over_limit &= is_over_limits;
         mark_dirty(&mut self.dirty_sessions, session);
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         loop {
             let (messages, waiting_bytes) = session.waiting();
             if limits.reached(messages, waiting_bytes, bytes).is_none() {
@@ -160,30 +160,30 @@ impl Shard {
                 session.ledger.exceptions.iter_mut().for_each(|exceptions| exceptions.never_queued += 1);
                 return false;
             };
-            release_entry(session, oldest, &mut self.totals, false);
+            remove_queue_entry(session, oldest, &mut self.totals, false);
             match &mut session.assignments {
-                Some(assignments) => assignments.advance_past(oldest),
-                None => session.queue.advance_past(oldest),
+                Some(assignments) => assignments.start_waiting_search_after(oldest),
+                None => session.queue.start_waiting_search_after(oldest),
             }
         }
     }
 
-    pub(crate) fn last_arrival(&self) -> Option<ArrivalTime> {
+    pub(crate) fn last_arrival_time(&self) -> Option<ArrivalTime> {
         self.ledger.as_ref()?.last_arrival
     }
 
     fn push(&mut self, id: SessionId, entry: Entry, weight: Weight) {
-        self.push_stored(id, StoredEntry { entry, arrived: self.last_arrival(), history: None }, weight);
+        self.push_stored_entry(id, StoredEntry { entry, arrived: self.last_arrival_time(), history: None }, weight);
     }
 
-    pub(crate) fn push_stored(&mut self, id: SessionId, entry: StoredEntry, weight: Weight) {
-        self.push_with(id, weight, |_| Some(entry));
+    pub(crate) fn push_stored_entry(&mut self, id: SessionId, entry: StoredEntry, weight: Weight) {
+        self.push_entry_with(id, weight, |_| Some(entry));
     }
 
     /// Appends the entry that `entry_for` returns, if any, looking up the session only once. Returns whether an entry
     /// was appended.
     #[inline]
-    fn push_with(
+    fn push_entry_with(
         &mut self,
         id: SessionId,
         weight: Weight,
@@ -194,14 +194,14 @@ impl Shard {
         let expires = entry.message.expires;
         self.added_bytes.add(&entry.message, weight);
         session.queue.push(entry, weight);
-        self.crowded_queues.update(session);
+        self.crowded_queues.update_fill_level(session);
         self.totals.message_count += 1;
-        self.totals.bytes += weight.bytes();
+        self.totals.queued_bytes += weight.bytes();
         self.totals.unfrozen_bytes += weight.bytes();
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         if freezer.is_write_pending(session) {
             if session.rows.appended_during_freeze == 0 {
-                self.dirty_sessions.push_unmarked(id);
+                self.dirty_sessions.push_without_setting_flag(id);
             }
             session.rows.appended_during_freeze += 1;
         } else {
@@ -213,7 +213,7 @@ impl Shard {
         true
     }
 
-    /// Moves the queue's message expiry deadline to `at`, unless it is already earlier.
+    /// Moves the queue's message expiry deadline to `at`, unless the current deadline is earlier.
     pub(crate) fn schedule_message_expiry(&mut self, id: SessionId, at: Wall) {
         let Some((session, _)) = self.sessions.get_mut_without_write(&id) else { return };
         let known = &mut session.queue.expiry_deadline;
@@ -225,30 +225,30 @@ impl Shard {
         }
     }
 
-    pub(crate) fn drop_expired(&mut self, id: SessionId, now: Wall, effects: &mut Vec<Effect>) {
+    pub(crate) fn drop_expired_messages(&mut self, id: SessionId, now: Wall, effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         for sequence in session.expired_entries(now).collect::<Vec<_>>() {
-            release_entry(session, sequence, &mut self.totals, false);
+            remove_queue_entry(session, sequence, &mut self.totals, false);
             ledger::count_undelivered(&mut self.ledger, session, Reason::Expired, 1);
             effects.push(Effect::Dropped { session: id, sequence: Some(sequence), reason: DropReason::Expired });
         }
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
     pub(crate) fn remove_entries(&mut self, id: SessionId, sequences: &[u64]) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         for &sequence in sequences {
-            if !release_entry(session, sequence, &mut self.totals, false) {
+            if !remove_queue_entry(session, sequence, &mut self.totals, false) {
                 if session.queue.record_pubcomp(sequence) {
                     session.forget_packet_id(sequence);
                 }
                 if let Some(assignments) = &mut session.assignments {
-                    assignments.release(&session.queue, sequence, false);
+                    assignments.record_entry_removal(&session.queue, sequence, false);
                 }
             }
         }
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
@@ -257,52 +257,52 @@ impl Shard {
         for &sequence in sequences {
             // A repeated PUBREC is answered with PUBREL again. So is a PUBREC for an entry that was dropped after it
             // was sent, because the client has the message and waits for PUBREL.
-            if release_entry(session, sequence, &mut self.totals, true) || session.queue.record_pubrec(sequence) {
+            if remove_queue_entry(session, sequence, &mut self.totals, true) || session.queue.record_pubrec(sequence) {
                 let holder = session
                     .assignments
                     .as_ref()
-                    .and_then(|assignments| assignments.held().get(&sequence))
+                    .and_then(|assignments| assignments.holders_by_sequence().get(&sequence))
                     .copied()
                     .map(Box::new);
                 effects.push(Effect::PubrecReceived { session: id, sequence, holder });
             }
         }
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
-    pub(crate) fn set_window(&mut self, client_id: &str, epoch: u64, window: u16) {
+    pub(crate) fn set_send_window(&mut self, client_id: &str, epoch: u64, window: u16) {
         let Some(id) = self.session_id_by_client(client_id) else { return };
         let Some(session) = self.sessions.get_mut(&id).filter(|session| session.epoch == epoch) else { return };
         session.queue.open_window(window);
         if !session.attached {
             session.queue.close_window(session.first_unsent());
         }
-        session.rows.queue_dirty = true;
+        session.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
     pub(crate) fn set_packet_ids(&mut self, id: SessionId, packet_ids: Vec<(u64, u16)>) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
-        // Skip entries that have completed in the meantime.
+        // Skip entries whose delivery has completed in the meantime.
         let queue = &session.queue;
         let open = |sequence| {
-            sequence >= queue.next_sequence() || queue.is_live(sequence) || queue.is_awaiting_pubcomp(sequence)
+            sequence >= queue.next_sequence() || queue.has_entry(sequence) || queue.is_awaiting_pubcomp(sequence)
         };
         let open: Vec<(u64, u16)> = packet_ids.into_iter().filter(|(sequence, _)| open(*sequence)).collect();
         if open.is_empty() {
             return;
         }
-        session.packet_ids.get_or_insert_default().extend(open);
-        session.rows.queue_dirty = true;
+        session.explicit_packet_ids.get_or_insert_default().extend(open);
+        session.rows.queue_row_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
-    pub(crate) fn set_limits(&mut self, sessions: &[SessionId], limits: QueueLimits) {
+    pub(crate) fn set_queue_limits(&mut self, sessions: &[SessionId], limits: QueueLimits) {
         for id in sessions {
             let Some(session) = self.sessions.get_mut(id) else { continue };
             session.change_limits(limits, self.ledger.is_some());
-            self.crowded_queues.update(session);
+            self.crowded_queues.update_fill_level(session);
             session.rows.session_row_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
@@ -317,31 +317,35 @@ pub(crate) fn orphaned_effect(session: SessionId, entry: &Entry) -> Option<Effec
 
 /// The name of a queue: the client ID of a session, or `$share/group/filter` for a shared subscription.
 pub(crate) fn queue_name(session: &Session) -> Arc<str> {
-    session.client_id.trim_start_matches(GROUP_PREFIX).into()
+    session.client_id.trim_start_matches(GROUP_CLIENT_ID_PREFIX).into()
 }
 
 /// Removes one entry from a queue and updates the totals. Returns whether the entry existed.
-pub(crate) fn release_entry(session: &mut Session, sequence: u64, totals: &mut Totals, received: bool) -> bool {
-    if !session.queue.is_live(sequence) {
+pub(crate) fn remove_queue_entry(session: &mut Session, sequence: u64, totals: &mut Totals, received: bool) -> bool {
+    if !session.queue.has_entry(sequence) {
         return false;
     }
     if let Some(assignments) = &mut session.assignments {
-        assignments.release(&session.queue, sequence, received);
+        assignments.record_entry_removal(&session.queue, sequence, received);
     }
-    let released = if received { session.queue.release_on_pubrec(sequence) } else { session.queue.release(sequence) };
+    let released = if received {
+        session.queue.release_on_pubrec(sequence)
+    } else {
+        session.queue.remove_and_refill_window(sequence)
+    };
     let Some(ReleasedEntry { bytes, was_in_memory }) = released else { return false };
     if !received {
         session.forget_packet_id(sequence);
     }
     totals.message_count -= 1;
-    totals.bytes -= bytes;
+    totals.queued_bytes -= bytes;
     if was_in_memory {
         totals.unfrozen_bytes -= bytes;
     }
     true
 }
 
-fn has_room(session: &Session, weight: Weight) -> bool {
+fn queue_has_room(session: &Session, weight: Weight) -> bool {
     let (messages, bytes) = session.waiting();
     session.queue.has_window_room() || session.limits.reached(messages, bytes, weight.bytes()).is_none()
 }

@@ -3,7 +3,7 @@
 use crate::effect::Entry;
 use crate::frozen_tail::FrozenTail;
 use crate::large_messages::LargeMessages;
-use crate::page::{self, PageRef, Record};
+use crate::page::{self, PageRecord, PageRef};
 use crate::queue::Queue;
 use crate::rows::RowReader;
 use crate::session::Session;
@@ -14,7 +14,7 @@ use nightjar_mqtt::{Message, QoS};
 use std::iter::Peekable;
 use std::sync::Arc;
 
-/// Collects entries in order until the entry or byte limit is reached.
+/// Collects a queue's entries in sequence order until the limit on entries or bytes is reached.
 pub(crate) struct QueueReader<'a, T> {
     queue: &'a Queue,
     start_sequence: u64,
@@ -61,8 +61,8 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
         self.out.push(entry.into());
     }
 
-    /// Adds placeholder entries for the sequences before `sequence` that await PUBCOMP. Returns whether there is room
-    /// for more.
+    /// Adds placeholder entries for the sequences before `sequence` that await PUBCOMP. Returns whether the reader has
+    /// room for more entries.
     fn push_pubrec_placeholders(&mut self, sequence: u64) -> bool {
         let queue = self.queue;
         for received in queue.awaiting_pubcomp_from(self.next_sequence).take_while(|&received| received < sequence) {
@@ -86,8 +86,8 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
     /// Reads the entries in memory, up to the end of the queue. Returns the sequence to continue from.
     pub(crate) fn read_in_memory_entries(mut self, frozen: Option<&FrozenTail>) -> u64 {
         let (queue, from) = (self.queue, self.start_sequence);
-        let frozen = frozen.into_iter().flat_map(|frozen| frozen.live_from(queue, from));
-        for entry in frozen.chain(queue.tail_from(from)) {
+        let frozen = frozen.into_iter().flat_map(|frozen| frozen.remaining_entries_from(queue, from));
+        for entry in frozen.chain(queue.in_memory_entries_from(from)) {
             if !self.push_pubrec_placeholders(entry.sequence) || !self.fits_byte_limit(entry.message.size()) {
                 return self.next_sequence;
             }
@@ -101,13 +101,13 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
         self.next_sequence
     }
 
-    /// Takes from `pages` about as many as the remaining entry and byte limits allow, and at least one.
+    /// Takes about as many pages from `pages` as the remaining entry and byte limits allow, but at least one page.
     fn take_next_pages<'p>(&self, pages: &mut Peekable<impl Iterator<Item = &'p PageRef>>) -> Vec<&'p PageRef> {
         let (mut entries, mut bytes) = (0, 0);
         let mut fits = |page: &&PageRef| {
             let fits = entries < self.entries_left && bytes < self.bytes_left;
-            entries += page.span as usize;
-            bytes += usize::from(page.parts) * parts::LENGTH;
+            entries += page.sequence_span as usize;
+            bytes += usize::from(page.part_count) * parts::LENGTH;
             fits
         };
         std::iter::from_fn(|| pages.next_if(&mut fits)).collect()
@@ -117,7 +117,7 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
     /// total across pages.
     fn collect_large_message_ids<'r>(
         &self,
-        records: impl Iterator<Item = Result<Record<'r>, TablesError>>,
+        records: impl Iterator<Item = Result<PageRecord<'r>, TablesError>>,
         bytes: &mut usize,
         ids: &mut Vec<u64>,
     ) -> Result<(), TablesError> {
@@ -126,8 +126,8 @@ impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
             if *bytes >= self.bytes_left {
                 break;
             }
-            if record.sequence >= self.start_sequence && self.queue.is_live(record.sequence) {
-                *bytes += record.size();
+            if record.sequence >= self.start_sequence && self.queue.has_entry(record.sequence) {
+                *bytes += record.message_size();
                 ids.extend(Some(record.large_message_id).filter(|&id| id != 0));
             }
         }
@@ -155,8 +155,9 @@ pub(crate) fn read_paged_entries(
         }
         let next = queue_reader.take_next_pages(&mut pages);
         let key = |page: &PageRef| page.key(shard, session.id);
-        reader.prefetch(next.iter().map(|page| (key(page), page.parts, 0)))?;
-        let read = |page: &&PageRef| Ok((key(page), page.first_sequence, reader.read_row(&key(page), page.parts)?));
+        reader.prefetch(next.iter().map(|page| (key(page), page.part_count, 0)))?;
+        let read =
+            |page: &&PageRef| Ok((key(page), page.first_sequence, reader.read_row(&key(page), page.part_count)?));
         let rows = next.iter().map(read).collect::<Result<Vec<_>, TablesError>>()?;
         if next.iter().any(|page| page.has_large_messages) {
             let (mut ids, mut bytes) = (Vec::new(), 0);
@@ -172,11 +173,11 @@ pub(crate) fn read_paged_entries(
         for (key, first, value) in &rows {
             for record in page::parse_records(key, *first, value)? {
                 let record = record?;
-                if record.sequence < queue_reader.start_sequence || !session.queue.is_live(record.sequence) {
+                if record.sequence < queue_reader.start_sequence || !session.queue.has_entry(record.sequence) {
                     continue;
                 }
                 if !queue_reader.push_pubrec_placeholders(record.sequence)
-                    || !queue_reader.fits_byte_limit(record.size())
+                    || !queue_reader.fits_byte_limit(record.message_size())
                 {
                     return Ok(false);
                 }
@@ -211,7 +212,8 @@ impl Shard {
         self.read_stored(tables, session, from, max_entries, max_bytes, out)
     }
 
-    /// Like [`Self::read_queue`], but also for dead-letter queues and logs, and optionally with arrival times.
+    /// Like [`Self::read_queue`], but can also read dead-letter queues and logs, and can include the entries' arrival
+    /// times.
     ///
     /// # Errors
     /// When the tables cannot be read or are damaged.
@@ -226,17 +228,18 @@ impl Shard {
         out: &mut Vec<impl From<StoredEntry>>,
     ) -> Result<u64, TablesError> {
         let Some(session) = self.sessions.get_any_queue(&queue) else { return Ok(from) };
-        let mut queue_reader = QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty_message, out);
+        let mut queue_reader =
+            QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.pubrec_placeholder_message, out);
         if !read_paged_entries(
             &mut queue_reader,
             self.id,
             session,
             &self.sessions.freezer.large_messages,
-            &self.reader(tables),
+            &self.row_reader(tables),
         )? {
             return Ok(queue_reader.next_sequence());
         }
-        Ok(queue_reader.read_in_memory_entries(self.sessions.freezer.tail(session.id)))
+        Ok(queue_reader.read_in_memory_entries(self.sessions.freezer.unpacked_entries(session.id)))
     }
 
     /// Like [`Self::read_queue`], but returns `None` and leaves `out` unchanged if the read would need the tables.
@@ -252,7 +255,8 @@ impl Shard {
         if session.queue.pages_from(from).next().is_some() {
             return None;
         }
-        let queue_reader = QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty_message, out);
-        Some(queue_reader.read_in_memory_entries(self.sessions.freezer.tail(session.id)))
+        let queue_reader =
+            QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.pubrec_placeholder_message, out);
+        Some(queue_reader.read_in_memory_entries(self.sessions.freezer.unpacked_entries(session.id)))
     }
 }

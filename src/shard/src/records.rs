@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The approximate size of a changed row.
+/// The approximate size, in bytes, of the row of one changed key-value record.
 const ESTIMATED_ROW_BYTES: usize = 512;
 
 /// A value in the key-value table. This is a stored format.
@@ -39,7 +39,7 @@ pub enum Expected {
 pub struct RecordChange {
     /// The key.
     pub key: Arc<str>,
-    /// The condition.
+    /// The condition that the key's current record must meet.
     pub expected: Expected,
     /// The new record, or `None` to remove it.
     pub record: Option<Record>,
@@ -47,11 +47,11 @@ pub struct RecordChange {
 
 #[derive(Debug, Default)]
 pub(crate) struct Records {
-    /// Each record with the number of its row.
+    /// The records by key, each with the number of the table row that stores it.
     by_key: BTreeMap<Arc<str>, (u64, Record)>,
-    by_row: BTreeMap<u64, Arc<str>>,
+    keys_by_row: BTreeMap<u64, Arc<str>>,
     /// The number of parts of each row that is in the tables.
-    stored_parts: BTreeMap<u64, u16>,
+    part_counts_by_row: BTreeMap<u64, u16>,
     changed_rows: BTreeSet<u64>,
     /// The previous records, which answer queries while a snapshot is replacing the shard's state.
     previous_records: Option<Box<Records>>,
@@ -84,17 +84,17 @@ impl Records {
     fn set(&mut self, key: Arc<str>, record: Option<Record>) {
         let old_row = self.by_key.remove(&key).map(|(row, _)| row);
         if let Some(row) = old_row {
-            self.by_row.remove(&row);
+            self.keys_by_row.remove(&row);
             self.changed_rows.insert(row);
         }
         let Some(record) = record else { return };
-        let row = old_row.unwrap_or_else(|| self.by_row.last_key_value().map_or(1, |(last, _)| last + 1));
-        self.by_row.insert(row, Arc::clone(&key));
+        let row = old_row.unwrap_or_else(|| self.keys_by_row.last_key_value().map_or(1, |(last, _)| last + 1));
+        self.keys_by_row.insert(row, Arc::clone(&key));
         self.by_key.insert(key, (row, record));
         self.changed_rows.insert(row);
     }
 
-    pub(crate) fn overlay_bytes(&self) -> usize {
+    pub(crate) fn unwritten_change_bytes(&self) -> usize {
         self.changed_rows.len() * ESTIMATED_ROW_BYTES
     }
 
@@ -102,30 +102,32 @@ impl Records {
         let mut changes = Vec::new();
         for row in std::mem::take(&mut self.changed_rows) {
             let base = keys::record_key(shard, row);
-            let old_parts = self.stored_parts.remove(&row).unwrap_or(0);
-            match self.by_row.get(&row).and_then(|key| Some((key, &self.by_key.get(key)?.1))) {
+            let old_parts = self.part_counts_by_row.remove(&row).unwrap_or(0);
+            match self.keys_by_row.get(&row).and_then(|key| Some((key, &self.by_key.get(key)?.1))) {
                 Some(contents) => {
-                    self.stored_parts.insert(row, parts::put(&mut changes, &base, codec::encode(&contents), old_parts));
+                    self.part_counts_by_row
+                        .insert(row, parts::put(&mut changes, &base, codec::encode(&contents), old_parts));
                 }
                 None => parts::remove(&mut changes, &base, old_parts),
             }
         }
-        freezer.write(changes);
+        freezer.write_changes(changes);
     }
 
-    pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
+    pub(crate) fn restore_row(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
         let row = keys::read_u64(base, 3);
         let (key, record): (Arc<str>, Record) = codec::decode(base, value)?;
         if self.by_key.contains_key(&key) {
             return Err(TablesError::corrupt(base, "another row has the same key"));
         }
-        self.stored_parts.insert(row, parts);
-        self.by_row.insert(row, Arc::clone(&key));
+        self.part_counts_by_row.insert(row, parts);
+        self.keys_by_row.insert(row, Arc::clone(&key));
         self.by_key.insert(key, (row, record));
         Ok(())
     }
 
-    /// Answers queries from `old` while the shard is empty, so that operators stay logged in during a snapshot.
+    /// Makes the records in `old` answer queries while the shard is empty, so that operators stay logged in while a
+    /// snapshot is installed.
     pub(crate) fn serve_queries_from(&mut self, old: &mut Self) {
         self.previous_records = Some(old.previous_records.take().unwrap_or_else(|| Box::new(std::mem::take(old))));
     }
@@ -136,7 +138,7 @@ impl Shard {
         self.records.previous_records.as_deref().filter(|_| self.applied_index == 0).unwrap_or(&self.records)
     }
 
-    /// The record with this key. It may have expired.
+    /// The key-value record with this key. The record is returned even if it has expired.
     #[doc(hidden)]
     #[must_use]
     pub fn record(&self, key: &str) -> Option<&Record> {

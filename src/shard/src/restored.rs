@@ -19,41 +19,40 @@ use crate::shard::Shard;
 use nightjar_base::{SessionId, Wall};
 
 /// The minimum number of sequences that a restored queue skips: half of the packet identifier space.
-const SKIPPED_SEQUENCES: u64 = 32_768;
-/// A restored queue of at least this length skips no sequences, because its row would have to list each skipped one.
-/// The client first receives the queued messages, with their original packet identifiers.
+const MIN_SKIPPED_SEQUENCES: u64 = 32_768;
+/// A restored queue of at least this length skips no sequences, because its row would have to list each skipped
+/// sequence. The client then receives the queued messages first, with their original packet identifiers.
 const LONG_QUEUE_MIN_ENTRIES: u64 = 4_096;
-/// The number of session IDs that a restored shard skips. It exceeds the number that can be assigned while a backup
-/// runs.
+/// The number of session IDs that a restored shard skips. No shard can assign this many IDs while a backup runs.
 const SKIPPED_SESSION_IDS: u64 = 1 << 32;
 
 impl Shard {
-    /// Adjusts a backup taken at `copied` for a node that starts at `now`.
+    /// Adjusts a shard that was restored from a backup taken at the time `copied`, for a node that starts at `now`.
     pub fn resume_copy(&mut self, copied: Wall, now: Wall) {
         self.delay_sessions(copied, now);
         for id in self.queue_ids() {
-            // Bridge queues are skipped: the broker turns their messages into dead letters once they exceed
-            // `queue_age`.
+            // Do not drop expired messages from bridge queues, because the broker turns those messages into dead
+            // letters once they exceed `queue_age`.
             if !self.session(id).is_some_and(|session| session.client_id.starts_with("$bridge/")) {
-                self.drop_expired(id, now, &mut Vec::new());
+                self.drop_expired_messages(id, now, &mut Vec::new());
             }
             let Some(session) = self.sessions.get_mut(&id) else { continue };
             // Sessions that were connected are detached at startup, as after a crash.
             session.incarnation = STANDALONE;
             session.mark_all_maybe_sent();
             match &mut session.assignments {
-                Some(assignments) => assignments.forget_incarnations(),
+                Some(assignments) => assignments.reset_holder_process_ids(),
                 None => {
                     // Without this call, unsent messages would count as in flight, and would be sent even after they
                     // expire.
                     session.queue.record_nothing_in_flight();
                     if session.queue.len() < LONG_QUEUE_MIN_ENTRIES {
-                        session.skip_sequences(SKIPPED_SEQUENCES, self.ledger.is_some());
+                        session.skip_sequences(MIN_SKIPPED_SEQUENCES, self.ledger.is_some());
                     }
                 }
             }
             session.rows.session_row_dirty = true;
-            session.rows.queue_dirty = true;
+            session.rows.queue_row_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
         // Remove all expiring records, such as dashboard logins, because they may have been revoked since the backup.
@@ -63,14 +62,14 @@ impl Shard {
         self.applied_index += 1;
     }
 
-    /// Makes each queue skip up to another quarter of the packet identifier space, depending on `random`, because
-    /// clients may also hold identifiers from an earlier restore. Long queues skip nothing, unless `is_bridge` accepts
-    /// their client ID.
+    /// Makes each queue skip a further number of sequences, which depends on `random` and is at most a quarter of the
+    /// packet identifier space. Clients may also hold packet identifiers from an earlier restore. Long queues skip
+    /// nothing, unless `is_bridge` accepts their client ID.
     pub fn widen_gaps(&mut self, random: u64, is_bridge: &dyn Fn(&str) -> bool) {
-        let more = random % (SKIPPED_SEQUENCES / 2);
+        let more = random % (MIN_SKIPPED_SEQUENCES / 2);
         let gap = |session: &Session| match session.queued() < LONG_QUEUE_MIN_ENTRIES {
             true => Some((session.id, more)),
-            false => is_bridge(&session.client_id).then_some((session.id, SKIPPED_SEQUENCES + more)),
+            false => is_bridge(&session.client_id).then_some((session.id, MIN_SKIPPED_SEQUENCES + more)),
         };
         for (id, count) in self.sessions().filter_map(gap).collect::<Vec<_>>() {
             self.skip_sequences(id, count);
@@ -110,7 +109,7 @@ impl Shard {
             let is_complete = |number: &u64| !is_open(PublicationId { session, number: *number });
             let numbers: Vec<u64> = self.publication_numbers(session).filter(is_complete).collect();
             if !numbers.is_empty() {
-                self.publication_dedup.forget(session, &numbers);
+                self.publication_dedup.forget_publications(session, &numbers);
                 self.applied_index += 1;
             }
         }
@@ -144,7 +143,7 @@ mod tests {
         shard.session_id_by_client(name).unwrap()
     }
 
-    fn message() -> Arc<Message> {
+    fn sample_message() -> Arc<Message> {
         Arc::new(Message::new("t", &[], b"x"))
     }
 
@@ -162,12 +161,15 @@ mod tests {
         let target =
             |session| Target { session, qos: QoS::ExactlyOnce, retain: false, identifiers: Vec::new(), share: None };
         for _ in 0..LONG_QUEUE_MIN_ENTRIES {
-            apply(&mut shard, Op::Enqueue { message: message(), targets: sessions.map(target).into(), now: Wall(0) });
+            apply(
+                &mut shard,
+                Op::Enqueue { message: sample_message(), targets: sessions.map(target).into(), now: Wall(0) },
+            );
         }
         shard.resume_copy(Wall(0), Wall(0));
         shard.widen_gaps(5, &|name| name == "bridge");
         let next = sessions.map(|id| shard.session(id).unwrap().next_sequence() - LONG_QUEUE_MIN_ENTRIES - 1);
-        assert_eq!((next, shard.queued_messages()), ([SKIPPED_SEQUENCES + 5, 0], 2 * LONG_QUEUE_MIN_ENTRIES));
+        assert_eq!((next, shard.queued_messages()), ([MIN_SKIPPED_SEQUENCES + 5, 0], 2 * LONG_QUEUE_MIN_ENTRIES));
     }
 
     #[test]
@@ -177,7 +179,10 @@ mod tests {
         let id = |number| PublicationId { session: (ShardId(0), session), number };
         for id in [7, 8].map(id) {
             let (targets, variants) = Default::default();
-            apply(&mut shard, Op::EnqueueOnce { id, digest: 1, message: message(), targets, variants, now: Wall(0) });
+            apply(
+                &mut shard,
+                Op::EnqueueOnce { id, digest: 1, message: sample_message(), targets, variants, now: Wall(0) },
+            );
         }
         apply(&mut shard, Op::InboundReceived { session, packet_id: 7 });
         let open: Vec<_> = shard.open_publications().collect();

@@ -1,4 +1,5 @@
-//! Reads rows, giving changes that are captured for a checkpoint but not yet written precedence over the tables.
+//! Reads a shard's rows. Changes that are captured for a checkpoint but not yet written take precedence over the
+//! tables.
 
 use nightjar_base::{ChangedRows, FrozenRows, Tables, TablesError, parts};
 
@@ -6,9 +7,9 @@ use nightjar_base::{ChangedRows, FrozenRows, Tables, TablesError, parts};
 #[derive(Clone, Copy)]
 pub(crate) struct RowReader<'a> {
     pub(crate) tables: &'a dyn Tables,
-    pub(crate) frozen: &'a FrozenRows,
+    pub(crate) frozen_rows: &'a FrozenRows,
     /// The rows written so far by the freeze in progress.
-    pub(crate) in_progress: Option<&'a ChangedRows>,
+    pub(crate) current_freeze_rows: Option<&'a ChangedRows>,
 }
 
 impl RowReader<'_> {
@@ -28,7 +29,7 @@ impl RowReader<'_> {
 
     /// The row's change that is not yet in the tables, if any. The inner `None` is a deletion.
     fn pending_change(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.in_progress.and_then(|in_progress| in_progress.get(key)).or_else(|| self.frozen.get(key))
+        self.current_freeze_rows.and_then(|in_progress| in_progress.get(key)).or_else(|| self.frozen_rows.get(key))
     }
 
     /// Reads and concatenates the `parts` parts of the row with the key `base`.

@@ -47,7 +47,7 @@ pub struct SubscriptionState {
     pub(crate) stream_position: Option<Box<StreamPosition>>,
     /// The number of the subscription's row within the session, or 0 if it is not written yet.
     pub(crate) row_number: u32,
-    /// How many parts its row has in the tables.
+    /// The number of parts in which the subscription's row is stored.
     pub(crate) part_count: u16,
     /// Whether the subscription has unwritten changes.
     pub(crate) dirty: bool,
@@ -76,13 +76,14 @@ pub struct Session {
     /// Which member holds each message. Set only for the queue of a shared subscription.
     pub(crate) assignments: Option<Box<Assignments>>,
     /// The client's QoS 2 messages that await PUBREL. `None` until the client publishes with QoS 2.
-    pub(crate) inbound: Option<Box<Inbound>>,
+    pub(crate) inbound: Option<Box<InboundQos2Messages>>,
     /// The explicit packet identifiers by sequence, for entries whose identifier is not derived from the sequence.
     #[allow(clippy::box_collection, reason = "seldom there, and every session pays for it")]
-    pub(crate) packet_ids: Option<Box<BTreeMap<u64, u16>>>,
+    pub(crate) explicit_packet_ids: Option<Box<BTreeMap<u64, u16>>>,
     pub(crate) ledger: QueueLedger,
-    /// The queue's fill level in the index of crowded queues, in tenths, or 0 if it is not indexed.
-    pub(crate) crowded_tenths: u8,
+    /// How full the queue is according to the index of nearly full queues, in tenths of its limits. 0 if the queue is
+    /// not in that index.
+    pub(crate) indexed_fill_tenths: u8,
     pub(crate) is_login_known: bool,
     /// The last login. To save memory, this is also `None` for a login with only default values; see `is_login_known`.
     pub(crate) login: Option<Box<Login>>,
@@ -93,10 +94,10 @@ pub struct Session {
 
 /// A client's QoS 2 messages between PUBLISH and PUBREL.
 #[derive(Debug, Default)]
-pub(crate) struct Inbound {
+pub(crate) struct InboundQos2Messages {
     /// The packet identifiers of the messages, in ascending order.
     pub(crate) packet_ids: Vec<u16>,
-    /// The digest of each message; 0 where it is unknown.
+    /// The digest of each message in `packet_ids`, or 0 if that digest is unknown.
     pub(crate) digests: Vec<u64>,
 }
 
@@ -110,17 +111,17 @@ pub(crate) struct RowState {
     /// How many parts the session row has.
     pub(crate) session_row_parts: u16,
     /// Whether the queue row is out of date.
-    pub(crate) queue_dirty: bool,
+    pub(crate) queue_row_dirty: bool,
     /// The number of entries appended since the freeze in progress began. The freeze excludes them when it writes this
     /// session.
     pub(crate) appended_during_freeze: u32,
     /// How many parts the queue row has.
-    pub(crate) queue_parts: u16,
+    pub(crate) queue_row_parts: u16,
     /// The number of parts of the row that records which members hold a shared subscription's messages.
-    pub(crate) group_parts: u16,
+    pub(crate) assignments_row_parts: u16,
     /// The last row number given to a subscription.
     pub(crate) last_subscription_row: u32,
-    /// `None` while all subscription rows are up to date.
+    /// The unwritten changes to the session's subscription rows, or `None` if all those rows are up to date.
     pub(crate) subscription_changes: Option<Box<SubscriptionChanges>>,
 }
 
@@ -128,9 +129,9 @@ pub(crate) struct RowState {
 #[derive(Debug, Default)]
 pub(crate) struct SubscriptionChanges {
     /// The filters of the subscriptions with unwritten changes.
-    pub(crate) dirty: Vec<Arc<str>>,
+    pub(crate) changed_filters: Vec<Arc<str>>,
     /// The subscription rows to delete, as (row number, number of parts).
-    pub(crate) removed: Vec<(u32, u16)>,
+    pub(crate) removed_rows: Vec<(u32, u16)>,
 }
 
 impl Session {
@@ -153,17 +154,17 @@ impl Session {
             queue: Queue::new(),
             assignments: None,
             inbound: None,
-            packet_ids: None,
+            explicit_packet_ids: None,
             ledger: QueueLedger::default(),
-            crowded_tenths: 0,
+            indexed_fill_tenths: 0,
             is_login_known: false,
             login: None,
             dead_letter_info: None,
-            rows: RowState { session_row_dirty: true, queue_dirty: true, ..RowState::default() },
+            rows: RowState { session_row_dirty: true, queue_row_dirty: true, ..RowState::default() },
         }
     }
 
-    /// The session's number.
+    /// The session's ID within its shard.
     #[must_use]
     pub fn id(&self) -> SessionId {
         self.id
@@ -230,8 +231,8 @@ impl Session {
         self.first_unsent & !FIRST_UNSENT_IS_EXACT
     }
 
-    /// The sequence before which all entries were definitely sent. 0 if that is unknown, as after a crash, when expired
-    /// entries may have been skipped.
+    /// The sequence before which all entries were definitely sent. Returns 0 if that sequence is unknown. It is unknown
+    /// after a crash, for example, because expired entries may have been skipped.
     #[must_use]
     pub fn certainly_sent(&self) -> u64 {
         if self.first_unsent & FIRST_UNSENT_IS_EXACT == 0 { 0 } else { self.first_unsent() }
@@ -263,7 +264,7 @@ impl Session {
     /// The lowest sequence that is still queued or awaits PUBCOMP, or `next_sequence` if there is none.
     #[must_use]
     pub fn first_unfinished(&self) -> u64 {
-        self.queue.first_unfinished()
+        self.queue.first_unfinished_sequence()
     }
 
     /// The sequence that the next entry gets.
@@ -289,7 +290,7 @@ impl Session {
         self.inbound().binary_search(&packet_id).is_ok()
     }
 
-    /// The digests of the messages in [`Self::inbound`]; 0 where it is unknown.
+    /// The digests of the messages in [`Self::inbound`]. An unknown digest is 0.
     #[must_use]
     pub fn inbound_digests(&self) -> &[u64] {
         self.inbound.as_ref().map_or(&[], |inbound| &inbound.digests)
@@ -297,29 +298,29 @@ impl Session {
 
     /// The sequence and packet identifier of each entry whose identifier is not derived from its sequence.
     pub fn packet_ids(&self) -> impl Iterator<Item = (u64, u16)> {
-        self.packet_ids.iter().flat_map(|ids| ids.iter()).map(|(&sequence, &packet_id)| (sequence, packet_id))
+        self.explicit_packet_ids.iter().flat_map(|ids| ids.iter()).map(|(&sequence, &packet_id)| (sequence, packet_id))
     }
 
-    /// Removes the packet identifier of an entry that is complete.
+    /// Removes the explicit packet identifier of a queue entry whose delivery is complete.
     pub(crate) fn forget_packet_id(&mut self, sequence: u64) {
-        if let Some(ids) = &mut self.packet_ids {
+        if let Some(ids) = &mut self.explicit_packet_ids {
             ids.remove(&sequence);
             if ids.is_empty() {
-                self.packet_ids = None;
+                self.explicit_packet_ids = None;
             }
         }
     }
 
-    /// The entries that were sent or that fit in the client's send window, ascending.
+    /// The sequences of the entries that were sent or that fit in the client's send window, in ascending order.
     pub fn in_flight(&self) -> impl Iterator<Item = u64> {
         let end = self.queue.in_flight_end();
-        self.queue.live_from(0).map(|(sequence, _)| sequence).take_while(move |&sequence| sequence < end)
+        self.queue.entry_weights_from(0).map(|(sequence, _)| sequence).take_while(move |&sequence| sequence < end)
     }
 
     /// The sequences of the queued entries at or after `from`, in ascending order. Entries with a PUBREC are in
     /// [`Self::received`] instead.
     pub fn entries_from(&self, from: u64) -> impl Iterator<Item = u64> {
-        self.queue.live_from(from).map(|(sequence, _)| sequence)
+        self.queue.entry_weights_from(from).map(|(sequence, _)| sequence)
     }
 
     /// The sequence before which all entries are [in flight](Self::in_flight).
@@ -348,12 +349,12 @@ impl Session {
         (self.queue.len() - messages, self.queue.bytes() - bytes)
     }
 
-    /// The oldest entry that waits to be sent.
+    /// The sequence of the oldest entry that waits to be sent.
     #[must_use]
     pub fn oldest_waiting(&self) -> Option<u64> {
         match &self.assignments {
-            Some(assignments) => assignments.oldest_waiting(&self.queue),
-            None => self.queue.oldest_waiting(),
+            Some(assignments) => assignments.oldest_unassigned_sequence(&self.queue),
+            None => self.queue.oldest_waiting_sequence(),
         }
     }
 
@@ -361,11 +362,11 @@ impl Session {
     /// shared subscription.
     #[must_use]
     pub fn unheld_from(&self, from: u64) -> Option<u64> {
-        self.assignments.as_ref()?.waiting_from(&self.queue, from)
+        self.assignments.as_ref()?.first_unassigned_from(&self.queue, from)
     }
 
-    /// Whether this session's own queue may hold messages of shared subscriptions. They come from a hash-based
-    /// strategy, or from a release in which shared subscriptions had no queues.
+    /// Whether this session's own queue may hold messages of shared subscriptions. A hash-based strategy puts messages
+    /// there, and so did the releases in which shared subscriptions had no queues.
     #[must_use]
     pub fn may_have_shared(&self) -> bool {
         self.queue.has_shared_messages && self.queue.len() > 0
@@ -380,17 +381,20 @@ impl Session {
     /// The assigned messages of a shared subscription, each with its member, in sequence order. Includes messages that
     /// await PUBCOMP.
     pub fn held(&self) -> impl Iterator<Item = (u64, &Holder)> {
-        self.assignments.iter().flat_map(|assignments| assignments.held()).map(|(&sequence, holder)| (sequence, holder))
+        self.assignments
+            .iter()
+            .flat_map(|assignments| assignments.holders_by_sequence())
+            .map(|(&sequence, holder)| (sequence, holder))
     }
 
     /// The messages of this shared subscription that are assigned to `session`, in sequence order.
     pub fn held_by(&self, session: (ShardId, SessionId)) -> impl Iterator<Item = (u64, &Holder)> {
-        self.assignments.iter().flat_map(move |assignments| assignments.held_by(session))
+        self.assignments.iter().flat_map(move |assignments| assignments.messages_held_by(session))
     }
 
     /// The persistent sessions that have messages of this shared subscription assigned, in order.
     pub fn holders(&self) -> impl Iterator<Item = (ShardId, SessionId)> {
-        self.assignments.iter().flat_map(|assignments| assignments.holders())
+        self.assignments.iter().flat_map(|assignments| assignments.holding_sessions())
     }
 
     /// Whether the message with `sequence` is assigned to a member of this shared subscription.
@@ -402,7 +406,7 @@ impl Session {
     /// The member of this shared subscription to which the message with `sequence` is assigned.
     #[must_use]
     pub fn holder(&self, sequence: u64) -> Option<&Holder> {
-        self.assignments.as_ref()?.held().get(&sequence)
+        self.assignments.as_ref()?.holders_by_sequence().get(&sequence)
     }
 
     /// Whether PUBREC was received for the message with `sequence`, so that PUBREL follows.
@@ -412,9 +416,9 @@ impl Session {
     }
 
     /// Whether the entry at `sequence` is in the queue and waits to be sent.
-    pub(crate) fn is_waiting(&self, sequence: u64) -> bool {
+    pub(crate) fn is_entry_waiting(&self, sequence: u64) -> bool {
         match &self.assignments {
-            Some(assignments) => !assignments.held().contains_key(&sequence),
+            Some(assignments) => !assignments.holders_by_sequence().contains_key(&sequence),
             None => sequence >= self.queue.in_flight_end(),
         }
     }
@@ -422,10 +426,10 @@ impl Session {
     /// The waiting entries that have expired at `now`.
     #[doc(hidden)]
     pub fn expired_entries(&self, now: Wall) -> impl Iterator<Item = u64> {
-        self.queue.expired_sequences(now).into_iter().filter(|&sequence| self.is_waiting(sequence))
+        self.queue.expired_sequences(now).into_iter().filter(|&sequence| self.is_entry_waiting(sequence))
     }
 
-    /// Whether a message in its queue may have expired at `now`.
+    /// Whether a message in the session's queue may have expired at `now`.
     #[must_use]
     pub fn may_have_expired_messages(&self, now: Wall) -> bool {
         self.queue.next_expiry(Wall(0)).is_some_and(|at| at <= now)
@@ -460,8 +464,8 @@ impl Session {
         self.first_unsent = self.first_unsent().max(self.queue.next_sequence());
     }
 
-    /// Records the `first_unsent` of an [`Op::Detach`](crate::internal::Op::Detach). The position never moves
-    /// backwards.
+    /// Records the first sequence that was never sent, as reported by an [`Op::Detach`](crate::internal::Op::Detach).
+    /// The recorded sequence never decreases.
     pub(crate) fn record_first_unsent(&mut self, first_unsent: u64) {
         if first_unsent > 0 {
             self.first_unsent = if first_unsent & !FIRST_UNSENT_IS_EXACT < self.first_unsent() {

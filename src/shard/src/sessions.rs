@@ -1,4 +1,5 @@
-//! All sessions of a shard. A session that the freeze in progress still needs is written before it changes.
+//! All sessions of a shard. If the checkpoint in progress has not captured a session yet, the session is written before
+//! it changes.
 //!
 //! The indexes are B-trees. A hash table moves all its entries when it grows. With a million sessions, that would pause
 //! every node at the same log entry, for long enough to lose the quorum.
@@ -14,27 +15,27 @@ pub(crate) struct Sessions {
     by_id: BTreeMap<SessionId, Box<Session>>,
     /// The sessions of clients, by the hash of the client ID. Comparing the client IDs themselves would cause a CPU
     /// cache miss at each step of a search.
-    by_client: BTreeSet<(u64, SessionId)>,
+    by_client_id_hash: BTreeSet<(u64, SessionId)>,
     hasher: RandomState,
-    /// The dead-letter queues. They are stored separately, because one may reuse an ended session's ID, and a late
-    /// operation for that session must not reach it.
+    /// The dead-letter queues. They are stored separately from the sessions, because a dead-letter queue may reuse an
+    /// ended session's ID, and a late operation for that session must not reach the queue.
     pub(crate) dead_letters: BTreeMap<SessionId, Box<Session>>,
     pub(crate) logs: BTreeMap<SessionId, Box<Session>>,
     pub(crate) freezer: Freezer,
     /// The sessions that have a connection. When a session is resumed, `Shard::attach` must add it here.
-    pub(crate) attached: BTreeSet<SessionId>,
+    pub(crate) attached_ids: BTreeSet<SessionId>,
 }
 
 impl Sessions {
     pub(crate) fn new(shard: ShardId) -> Self {
         Self {
             by_id: BTreeMap::new(),
-            by_client: BTreeSet::new(),
+            by_client_id_hash: BTreeSet::new(),
             hasher: RandomState::new(),
             dead_letters: BTreeMap::new(),
             logs: BTreeMap::new(),
             freezer: Freezer::new(shard),
-            attached: BTreeSet::new(),
+            attached_ids: BTreeSet::new(),
         }
     }
 
@@ -44,13 +45,13 @@ impl Sessions {
 
     pub(crate) fn get_by_client(&self, client_id: &str) -> Option<&Session> {
         let hash = self.hasher.hash_one(client_id);
-        let candidates = self.by_client.range((hash, SessionId(0))..).take_while(|(other, _)| *other == hash);
+        let candidates = self.by_client_id_hash.range((hash, SessionId(0))..).take_while(|(other, _)| *other == hash);
         candidates.filter_map(|(_, id)| self.get(id)).find(|session| *session.client_id == *client_id)
     }
 
     /// The sessions that have a connection, in the order of their IDs.
     pub(crate) fn connected(&self) -> impl Iterator<Item = &Session> {
-        self.attached.iter().filter_map(|id| self.get(id))
+        self.attached_ids.iter().filter_map(|id| self.get(id))
     }
 
     /// Returns a session for modification, after writing its rows if the freeze in progress still needs them.
@@ -89,22 +90,22 @@ impl Sessions {
         let session = self.by_id.get_mut(&id).filter(|session| session.attached && session.epoch == epoch)?;
         self.freezer.write_before_change(session);
         session.attached = false;
-        self.attached.remove(&id);
+        self.attached_ids.remove(&id);
         Some(session)
     }
 
     pub(crate) fn insert(&mut self, id: SessionId, session: Box<Session>) {
-        self.attached.extend(session.attached.then_some(id));
+        self.attached_ids.extend(session.attached.then_some(id));
         if session.assignments.is_none() && session.dead_letter_info.is_none() {
-            self.by_client.insert((self.hasher.hash_one(&*session.client_id), id));
+            self.by_client_id_hash.insert((self.hasher.hash_one(&*session.client_id), id));
         }
         self.by_id.insert(id, session);
     }
 
     pub(crate) fn remove(&mut self, id: &SessionId) -> Option<Box<Session>> {
         let mut session = self.by_id.remove(id)?;
-        self.attached.remove(id);
-        self.by_client.remove(&(self.hasher.hash_one(&*session.client_id), *id));
+        self.attached_ids.remove(id);
+        self.by_client_id_hash.remove(&(self.hasher.hash_one(&*session.client_id), *id));
         self.freezer.write_before_change(&mut session);
         Some(session)
     }
@@ -118,8 +119,8 @@ impl Sessions {
         self.by_id.len()
     }
 
-    /// Writes part of a session's long subscription list before a freeze begins. Returns true when the rest can be left
-    /// to the freeze.
+    /// Writes part of a session's long subscription list before a freeze begins. Returns true when the freeze itself
+    /// can write the remaining subscriptions.
     pub(crate) fn write_subscriptions_ahead(&mut self, id: &SessionId, limit: usize) -> bool {
         let Some(session) = self.by_id.get_mut(id) else { return true };
         self.freezer.write_subscriptions_ahead(session, limit)

@@ -7,10 +7,10 @@ use crate::dead_letters::DeadLetterIndex;
 use crate::deadlines::Deadlines;
 use crate::delayed::DelayedStore;
 use crate::dirty::DirtyList;
-use crate::fan_out::FanOuts;
+use crate::fan_out::PendingFanOuts;
 use crate::freeze::{DeletedRows, FreezeProgress};
 use crate::ledger::ShardLedger;
-use crate::pinned::Pins;
+use crate::pinned::PinnedMessages;
 use crate::publication_dedup::PublicationDedup;
 use crate::records::Records;
 use crate::reserve::Reservations;
@@ -25,12 +25,12 @@ use nightjar_mqtt::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Sums over all sessions and queues.
+/// The counts of subscriptions, queued messages and queued bytes, summed over all sessions and queues of a shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
     pub(crate) subscription_count: u64,
     pub(crate) message_count: u64,
-    pub(crate) bytes: u64,
+    pub(crate) queued_bytes: u64,
     /// The bytes of the queue entries that no completed freeze has encoded for a checkpoint.
     pub(crate) unfrozen_bytes: u64,
 }
@@ -46,7 +46,7 @@ pub struct Shard {
     pub(crate) applied_index: u64,
     pub(crate) sessions: Sessions,
     /// The queues of shared subscriptions, by `$share/group/filter`. The queues themselves are stored in `sessions`.
-    pub(crate) groups: BTreeMap<Arc<str>, SessionId>,
+    pub(crate) group_queue_ids: BTreeMap<Arc<str>, SessionId>,
     /// The queues of shared subscriptions that still have messages assigned to sessions that have unsubscribed.
     pub(crate) groups_with_departed_members: BTreeSet<SessionId>,
     pub(crate) next_session_id: u64,
@@ -56,9 +56,9 @@ pub struct Shard {
     pub(crate) unfrozen_session_bytes: usize,
     pub(crate) retained: retained::RetainedStore,
     pub(crate) delayed: DelayedStore,
-    /// Sessions with changes for the next freeze; some may have ended.
+    /// The sessions whose changes the next freeze must write. Some of these sessions may have ended.
     pub(crate) dirty_sessions: DirtyList<SessionId>,
-    /// The number of `dirty_sessions` that [`Self::prepare_freeze`] has finished.
+    /// The number of `dirty_sessions` that [`Self::prepare_freeze`] has already processed.
     pub(crate) prepared_session_count: usize,
     /// The freeze in progress.
     pub(crate) freeze_progress: Option<Box<FreezeProgress>>,
@@ -69,7 +69,7 @@ pub struct Shard {
     pub(crate) last_frozen_index: u64,
     /// The row changes that were captured for a checkpoint, and are not yet known to be in the tables.
     pub(crate) frozen_rows: FrozenRows,
-    /// Whether other nodes apply the same ops.
+    /// Whether other nodes of a cluster apply the same operations.
     pub(crate) is_replicated: bool,
     /// The number of times that the shard's whole state was replaced, by a reload or a reset.
     pub(crate) generation: u64,
@@ -81,10 +81,10 @@ pub struct Shard {
     pub(crate) dead_letters: DeadLetterIndex,
     pub(crate) added_bytes: AddedBytes,
     pub(crate) crowded_queues: CrowdedQueues,
-    pub(crate) fan_outs: FanOuts,
-    pub(crate) pins: Pins,
+    pub(crate) pending_fan_outs: PendingFanOuts,
+    pub(crate) pinned_messages: PinnedMessages,
     /// The placeholder message for entries that await PUBCOMP.
-    pub(crate) empty_message: Arc<Message>,
+    pub(crate) pubrec_placeholder_message: Arc<Message>,
 }
 
 impl Shard {
@@ -95,7 +95,7 @@ impl Shard {
             id,
             applied_index: 0,
             sessions: Sessions::new(id),
-            groups: BTreeMap::new(),
+            group_queue_ids: BTreeMap::new(),
             groups_with_departed_members: BTreeSet::new(),
             next_session_id: 1,
             totals: Totals::default(),
@@ -120,9 +120,9 @@ impl Shard {
             dead_letters: DeadLetterIndex::default(),
             added_bytes: AddedBytes::default(),
             crowded_queues: CrowdedQueues::default(),
-            fan_outs: FanOuts::new(),
-            pins: Pins::default(),
-            empty_message: Arc::new(Message::new("", &[], &[])),
+            pending_fan_outs: PendingFanOuts::new(),
+            pinned_messages: PinnedMessages::default(),
+            pubrec_placeholder_message: Arc::new(Message::new("", &[], &[])),
         }
     }
 
@@ -190,18 +190,18 @@ impl Shard {
     /// group.
     #[must_use]
     pub fn group(&self, share: &str) -> Option<&Session> {
-        self.session(*self.groups.get(share)?)
+        self.session(*self.group_queue_ids.get(share)?)
     }
 
     /// The queues of shared subscriptions, by `$share/group/filter`.
     pub fn groups(&self) -> impl Iterator<Item = (&Arc<str>, &Session)> {
-        self.groups.iter().filter_map(|(share, &id)| Some((share, self.session(id)?)))
+        self.group_queue_ids.iter().filter_map(|(share, &id)| Some((share, self.session(id)?)))
     }
 
     /// The shared subscriptions that still have messages assigned to `session`, although it has unsubscribed.
     pub fn left_groups(&self, session: (ShardId, SessionId)) -> impl Iterator<Item = &Arc<str>> {
         let has_some = move |queue: &Session| queue.held_by(session).any(|(_, holder)| holder.left);
-        let queues = self.groups.iter().filter(|_| !self.groups_with_departed_members.is_empty());
+        let queues = self.group_queue_ids.iter().filter(|_| !self.groups_with_departed_members.is_empty());
         queues
             .filter(move |(_, id)| {
                 self.groups_with_departed_members.contains(id) && self.session(**id).is_some_and(has_some)
@@ -235,13 +235,13 @@ impl Shard {
     /// The number of sessions that have a connection.
     #[must_use]
     pub fn attached_count(&self) -> usize {
-        self.sessions.attached.len()
+        self.sessions.attached_ids.len()
     }
 
     /// How many sessions there are.
     #[must_use]
     pub fn session_count(&self) -> usize {
-        self.sessions.len() - self.groups.len()
+        self.sessions.len() - self.group_queue_ids.len()
     }
 
     /// The number of entries in all session and shared subscription queues.
@@ -253,10 +253,10 @@ impl Shard {
     /// The total size of the queued entries.
     #[must_use]
     pub fn queued_bytes(&self) -> u64 {
-        self.totals.bytes
+        self.totals.queued_bytes
     }
 
-    pub(crate) fn reader<'a>(&'a self, tables: &'a dyn Tables) -> RowReader<'a> {
-        RowReader { tables, frozen: &self.frozen_rows, in_progress: Some(&self.sessions.freezer.rows) }
+    pub(crate) fn row_reader<'a>(&'a self, tables: &'a dyn Tables) -> RowReader<'a> {
+        RowReader { tables, frozen_rows: &self.frozen_rows, current_freeze_rows: Some(&self.sessions.freezer.rows) }
     }
 }

@@ -10,7 +10,7 @@ const MAX_VEC_LEN: usize = 16;
 
 #[derive(Debug)]
 pub(crate) enum SmallMap<K, V> {
-    /// Sorted by key.
+    /// A few entries, in a vector that is sorted by key.
     Few(Vec<(K, V)>),
     #[allow(clippy::box_collection, reason = "keeps the map as small as a vector")]
     Many(Box<BTreeMap<K, V>>),

@@ -8,8 +8,8 @@ use std::num::NonZeroU64;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// The largest backward step of timestamps across which arrival times keep increasing. Such steps occur because
-/// operations from several nodes interleave.
+/// Arrival times keep increasing even if an operation's timestamp is up to this much older than the previous arrival.
+/// Timestamps go backwards because operations from several nodes interleave.
 const MAX_REORDERING_MICROS: u64 = 250_000;
 
 /// When a message reached the broker, in microseconds since 1970. The last three digits are a counter that orders the
@@ -18,7 +18,7 @@ const MAX_REORDERING_MICROS: u64 = 250_000;
 pub struct ArrivalTime(pub NonZeroU64);
 
 impl ArrivalTime {
-    /// The arrival time of a message at `now`. It is later than `previous`, unless the clock was set back
+    /// The arrival time of a message at `now`. The result is later than `previous`, unless the clock was set back
     /// substantially.
     pub(crate) fn next(previous: Option<Self>, now: Wall) -> Option<Self> {
         let micros = now.0.saturating_mul(1_000);
@@ -39,10 +39,10 @@ impl ArrivalTime {
 pub struct History {
     /// The queue in which the message was first stored.
     pub queue: SessionId,
-    /// The sequence in that queue.
+    /// The message's sequence in the queue in which it was first stored.
     pub sequence: u64,
-    /// Why the last delivery failed. Empty if there is nothing to add to the dead-letter queue's
-    /// [`Reason`](crate::ledger::Reason).
+    /// A description of why the last delivery failed. Empty if the dead-letter queue's
+    /// [`Reason`](crate::ledger::Reason) is the only explanation.
     pub detail: String,
 }
 

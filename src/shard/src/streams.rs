@@ -5,7 +5,7 @@
 
 use crate::apply::mark_dirty;
 use crate::effect::{Effect, Entry};
-use crate::logs::LOG_PREFIX;
+use crate::logs::LOG_CLIENT_ID_PREFIX;
 use crate::op::{Op, QueueLimits};
 use crate::queue::FIRST_SEQUENCE;
 use crate::records::RecordChange;
@@ -19,10 +19,10 @@ use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The lowest ID of a stream. Sessions are counted from 1, and never reach it.
+/// The lowest ID of a stream. Session IDs start at 1 and never reach this value, so the two kinds of ID cannot collide.
 const FIRST_STREAM_ID: u64 = 1 << 62;
 
-/// The ID of the stream with this name. This is a stored format.
+/// The ID of the stream with this name. These IDs are stored, so the computation must never change.
 #[must_use]
 pub fn stream_id(name: &str) -> SessionId {
     SessionId(FIRST_STREAM_ID + fnv1a(name.as_bytes()) % FIRST_STREAM_ID)
@@ -35,10 +35,10 @@ pub(crate) fn is_stream(id: SessionId) -> bool {
 /// The position in a stream at which a subscription continues reading. This is a stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamPosition {
-    /// At this offset.
+    /// Reading continues at this offset.
     Offset(u64),
-    /// At the first message that arrived at or after this time. Finding its offset requires reading the tables, which a
-    /// SUBSCRIBE cannot wait for.
+    /// Reading continues at the first message that arrived at or after this time. Finding that message's offset
+    /// requires reading the tables, which a SUBSCRIBE cannot wait for.
     Time(Wall),
 }
 
@@ -59,7 +59,7 @@ impl Session {
     pub fn offset_for_size(&self, bytes: u64, max_step: usize) -> u64 {
         let mut excess = self.queued_bytes().saturating_sub(bytes);
         let mut offset = self.first_unfinished();
-        for (sequence, weight) in self.queue.live_from(0).take(max_step) {
+        for (sequence, weight) in self.queue.entry_weights_from(0).take(max_step) {
             if excess == 0 {
                 break;
             }
@@ -108,8 +108,9 @@ impl Shard {
         arrived: Option<ArrivalTime>,
         effects: &mut Vec<Effect>,
     ) {
-        let create =
-            || Box::new(Session::new(id, format!("{LOG_PREFIX}stream {}", id.0).into(), QueueLimits::UNLIMITED));
+        let create = || {
+            Box::new(Session::new(id, format!("{LOG_CLIENT_ID_PREFIX}stream {}", id.0).into(), QueueLimits::UNLIMITED))
+        };
         self.sessions.logs.entry(id).or_insert_with(create);
         self.push_to_log(id, StoredEntry { entry, arrived, history: None });
         if !matches!(effects.last(), Some(Effect::Recorded)) {
@@ -127,10 +128,10 @@ impl Shard {
     ) {
         self.enable_ledger();
         // A cluster batches these operations, so their times can be out of order. Never move the shard's last arrival
-        // time back for them, or queues would repeat arrival times.
-        let arrived = ArrivalTime::next(self.last_arrival(), now);
-        if arrived > self.last_arrival() {
-            self.record_arrival(now);
+        // time backwards, or queue entries would get duplicate arrival times.
+        let arrived = ArrivalTime::next(self.last_arrival_time(), now);
+        if arrived > self.last_arrival_time() {
+            self.advance_arrival_time(now);
         }
         let entry = Entry {
             sequence: 0,
@@ -144,7 +145,8 @@ impl Shard {
         self.append_to_stream(stream, entry, arrived, effects);
     }
 
-    /// Moves a subscription's position and queues `entries`, unless the position is no longer `from`.
+    /// Moves a subscription's read position in its stream and queues `entries`. Does nothing if the position is no
+    /// longer `from`.
     pub(crate) fn queue_from_stream(
         &mut self,
         (id, filter): (SessionId, Arc<str>),
@@ -159,10 +161,10 @@ impl Shard {
         };
         (subscription.stream_position, subscription.replay) = (Some(Box::new(to)), None);
         if !std::mem::replace(&mut subscription.dirty, true) {
-            session.rows.subscription_changes.get_or_insert_default().dirty.push(filter);
+            session.rows.subscription_changes.get_or_insert_default().changed_filters.push(filter);
         }
         mark_dirty(&mut self.dirty_sessions, session);
-        self.requeue(None, &QueueKey::Session(id), entries, effects);
+        self.requeue_dead_letters(None, &QueueKey::Session(id), entries, effects);
     }
 
     /// Changes a key-value record and queues `entries`, unless the change's condition fails or the session has ended.
@@ -175,7 +177,7 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) {
         if self.session(session).is_some() && self.records.apply(vec![change], now) {
-            self.requeue(None, &QueueKey::Session(session), entries, effects);
+            self.requeue_dead_letters(None, &QueueKey::Session(session), entries, effects);
         }
     }
 }

@@ -10,11 +10,11 @@ use nightjar_base::{TablesError, Wall};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Smaller rows get no summary, because reading them costs less than writing a second row.
+/// A page or message below this size gets no summary, because reading it in full costs less than writing a second row.
 pub(crate) const MIN_SUMMARIZED_BYTES: usize = 2048;
 
-pub(crate) const PAGE_VERSION: u8 = 3;
-pub(crate) const MESSAGE_VERSION: u8 = 2;
+pub(crate) const PAGE_SUMMARY_VERSION: u8 = 3;
+pub(crate) const MESSAGE_SUMMARY_VERSION: u8 = 2;
 
 /// The metadata of one queue entry in a page's summary. This is a stored format.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

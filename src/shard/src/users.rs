@@ -1,7 +1,7 @@
 //! Users, groups and roles. Only shard 0 stores them, both on a standalone node and in a cluster.
 //!
-//! Each has its own row, keyed by its ID. A freeze takes immutable copies of the changed rows, so none has to be
-//! written before a change.
+//! Each user, group or role has its own row, keyed by its ID. A freeze takes immutable copies of the changed rows, so
+//! no row has to be written before it changes.
 
 use crate::codec;
 use crate::freezer::Freezer;
@@ -24,11 +24,11 @@ impl Users {
     }
 
     /// The approximate memory used by the changes since the last freeze began.
-    pub(crate) fn overlay_bytes(&self) -> usize {
+    pub(crate) fn unwritten_change_bytes(&self) -> usize {
         self.directory.changed_rows() * 256
     }
 
-    /// Writes a changed row, or deletes it.
+    /// Writes the row of a changed user, group or role, or deletes the row if `row` is `None`.
     pub(crate) fn write_row(&mut self, shard: ShardId, (id, row): (Id, Option<Row>), freezer: &mut Freezer) {
         let (base, mut changes) = (keys::user_key(shard, id), Vec::new());
         let old = self.multi_part_rows.remove(&id).unwrap_or(1);
@@ -41,11 +41,11 @@ impl Users {
             }
             None => parts::remove(&mut changes, &base, old),
         }
-        freezer.add_work(1);
-        freezer.write(changes);
+        freezer.add_work_units(1);
+        freezer.write_changes(changes);
     }
 
-    pub(crate) fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
+    pub(crate) fn restore_row(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
         let id = keys::read_u64(base, 3);
         if parts > 1 {
             self.multi_part_rows.insert(id, parts);

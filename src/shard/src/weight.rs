@@ -26,11 +26,11 @@ impl Weight {
     }
 
     /// The weight of a message that is sent with these subscription identifiers.
-    pub(crate) fn of_entry(message: &Message, identifiers: &[u32]) -> Self {
+    pub(crate) fn of_message(message: &Message, identifiers: &[u32]) -> Self {
         Self::from_bytes(entry_bytes(message, identifiers.len()))
     }
 
-    pub(crate) fn of_stored(entry: &StoredEntry) -> Self {
+    pub(crate) fn of_stored_entry(entry: &StoredEntry) -> Self {
         let identifiers = entry.identifiers.as_ref().map_or(0, |identifiers| identifiers.len());
         let detail = entry.history.as_ref().map_or(0, |history| history.detail.len());
         Self::from_bytes(entry_bytes(&entry.message, identifiers) + detail as u64)

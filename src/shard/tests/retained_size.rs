@@ -15,17 +15,17 @@ fn resident_bytes() -> Option<usize> {
 
 #[test]
 fn a_retained_topic_costs_at_most_250_bytes_beyond_its_message() {
-    const COUNT: usize = 100_000;
+    const TOPIC_COUNT: usize = 100_000;
     let (mut shard, mut effects) = (Shard::new(ShardId(0)), Vec::new());
     let topic = |at: usize| format!("house/{}/room/{}", at * 7919 % 1000, at);
-    let messages: Vec<_> = (0..COUNT).map(|at| Arc::new(Message::new(&topic(at), &[], &[7; 40]))).collect();
+    let messages: Vec<_> = (0..TOPIC_COUNT).map(|at| Arc::new(Message::new(&topic(at), &[], &[7; 40]))).collect();
     let before = resident_bytes();
     for message in messages {
         shard.apply_op(1, Op::Retain { message, now: Wall(0) }, &mut effects);
     }
-    assert_eq!(shard.retained_count(), COUNT);
+    assert_eq!(shard.retained_count(), TOPIC_COUNT);
     if let (Some(before), Some(after)) = (before, resident_bytes()) {
-        let each = after.saturating_sub(before) / COUNT;
+        let each = after.saturating_sub(before) / TOPIC_COUNT;
         println!("{each} bytes a topic");
         assert!(each <= 250, "{each} bytes a topic");
     }

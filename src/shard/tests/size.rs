@@ -12,7 +12,7 @@ type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 const SESSION: SessionId = SessionId(1);
 
-fn checkpoint(shard: &mut Shard, tables: &mut Rows) -> usize {
+fn write_checkpoint(shard: &mut Shard, tables: &mut Rows) -> usize {
     let changes = shard.freeze(tables).unwrap();
     for change in changes.iter() {
         match &change.value {
@@ -49,26 +49,26 @@ fn enqueue_op(number: u64) -> Op {
 
 #[test]
 fn a_million_entries_leave_memory_and_come_back_in_order() {
-    const COUNT: u64 = 1_000_000;
+    const MESSAGE_COUNT: u64 = 1_000_000;
     let (mut shard, mut tables, mut effects) = (shard_with_session(), Rows::new(), Vec::new());
-    for number in 1..=COUNT {
+    for number in 1..=MESSAGE_COUNT {
         shard.apply_op(number + 1, enqueue_op(number), &mut effects);
         effects.clear();
         if number.is_multiple_of(300_000) {
-            checkpoint(&mut shard, &mut tables);
+            write_checkpoint(&mut shard, &mut tables);
         }
     }
     assert!(shard.overlay_bytes() > 7_000_000);
-    checkpoint(&mut shard, &mut tables);
+    write_checkpoint(&mut shard, &mut tables);
     assert_eq!(shard.overlay_bytes(), 0);
     let held = shard.session(SESSION).unwrap().queue_memory();
     assert!(held < 40 << 20, "{held} bytes");
-    assert_eq!(shard.queued_messages(), COUNT);
+    assert_eq!(shard.queued_messages(), MESSAGE_COUNT);
 
     let mut shard = Shard::load(ShardId(0), &tables).unwrap();
     let (mut from, mut wanted, mut page) = (0, 1, Vec::new());
     let mut index = shard.applied();
-    while wanted <= COUNT {
+    while wanted <= MESSAGE_COUNT {
         from = shard.read_queue(&tables, SESSION, from, 500, 64 << 10, &mut page).unwrap();
         let sequences = page.iter().map(|entry| entry.sequence).collect();
         for entry in page.drain(..) {
@@ -78,10 +78,10 @@ fn a_million_entries_leave_memory_and_come_back_in_order() {
         index += 1;
         shard.apply_op(index, Op::RemoveEntries { session: SESSION, sequences }, &mut effects);
         if index.is_multiple_of(300) {
-            checkpoint(&mut shard, &mut tables);
+            write_checkpoint(&mut shard, &mut tables);
         }
     }
-    checkpoint(&mut shard, &mut tables);
+    write_checkpoint(&mut shard, &mut tables);
     assert_eq!((shard.queued_messages(), shard.queued_bytes()), (0, 0));
     assert_eq!(tables.len(), 3, "the shard's row and two of the session");
     assert!(shard.session(SESSION).unwrap().queue_memory() < 64 << 10);
@@ -90,10 +90,10 @@ fn a_million_entries_leave_memory_and_come_back_in_order() {
 #[test]
 fn a_queue_that_was_consumed_between_two_freezes_costs_only_its_counters() {
     let (mut shard, mut tables, mut effects) = (shard_with_session(), Rows::new(), Vec::new());
-    checkpoint(&mut shard, &mut tables);
+    write_checkpoint(&mut shard, &mut tables);
     for number in 1..=1000 {
         shard.apply_op(number + 1, enqueue_op(number), &mut effects);
         shard.apply_op(number + 1, Op::RemoveEntries { session: SESSION, sequences: vec![number] }, &mut effects);
     }
-    assert_eq!(checkpoint(&mut shard, &mut tables), 2, "the shard's row and the session's counters");
+    assert_eq!(write_checkpoint(&mut shard, &mut tables), 2, "the shard's row and the session's counters");
 }

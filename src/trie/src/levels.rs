@@ -10,7 +10,7 @@ struct Level {
     text: Box<str>,
     /// The number of trie edges with this level.
     reference_count: u32,
-    /// Cached, so that growing the table does not rehash the texts.
+    /// The hash of the text, cached so that growing the table does not rehash the texts.
     hash: u32,
 }
 
@@ -24,7 +24,7 @@ pub(crate) struct Levels {
 
 /// Repeats a 32-bit hash in both halves, because the table takes its tag from the top bits and its bucket from the
 /// bottom bits.
-fn widen_hash(hash: u32) -> u64 {
+fn widen_hash_to_u64(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
 
@@ -46,12 +46,12 @@ impl Levels {
     }
 
     #[inline]
-    fn find_hashed(&self, hash: u32, text: &str) -> Option<u32> {
+    fn find_with_hash(&self, hash: u32, text: &str) -> Option<u32> {
         let same = |&number: &u32| {
             let level = &self.entries[number];
             level.hash == hash && *level.text == *text
         };
-        self.table.find(widen_hash(hash), same)
+        self.table.find(widen_hash_to_u64(hash), same)
     }
 
     /// The text of the level `number`.
@@ -62,35 +62,36 @@ impl Levels {
     /// The number of the level `text`, if any filter contains that level.
     #[inline]
     pub(crate) fn find(&self, text: &str) -> Option<u32> {
-        self.find_hashed(self.hash(text), text)
+        self.find_with_hash(self.hash(text), text)
     }
 
-    /// Returns the number of `text`, adding it if necessary. The caller must call [`Self::acquire`] on a new level.
+    /// Returns the number of `text`, adding it if necessary. The caller must call [`Self::add_reference`] on a new
+    /// level.
     pub(crate) fn intern(&mut self, text: &str) -> u32 {
         let hash = self.hash(text);
-        if let Some(number) = self.find_hashed(hash, text) {
+        if let Some(number) = self.find_with_hash(hash, text) {
             return number;
         }
         self.text_bytes += text.len();
         let number = self.entries.insert(Level { text: text.into(), reference_count: 0, hash });
         let entries = &self.entries;
-        self.table.insert(number, |&other| widen_hash(entries[other].hash));
+        self.table.insert(number, |&other| widen_hash_to_u64(entries[other].hash));
         number
     }
 
     /// Adds a reference to the level `number`.
-    pub(crate) fn acquire(&mut self, number: u32) {
+    pub(crate) fn add_reference(&mut self, number: u32) {
         self.entries[number].reference_count += 1;
     }
 
-    /// Drops a reference to the level `number`, and removes the level after the last one.
-    pub(crate) fn release(&mut self, number: u32) {
+    /// Drops a reference to the level `number`, and removes the level if that was its last reference.
+    pub(crate) fn drop_reference(&mut self, number: u32) {
         let level = &mut self.entries[number];
         level.reference_count -= 1;
         if level.reference_count > 0 {
             return;
         }
-        let hash = widen_hash(level.hash);
+        let hash = widen_hash_to_u64(level.hash);
         self.table.remove(hash, number);
         self.text_bytes -= self.entries.remove(number).text.len();
     }
@@ -114,7 +115,7 @@ impl Levels {
         let entries = &self.entries;
         self.table = PartitionedTable::default();
         for &number in moved.iter().filter(|&&number| number != crate::slab::NONE) {
-            self.table.insert(number, |&other| widen_hash(entries[other].hash));
+            self.table.insert(number, |&other| widen_hash_to_u64(entries[other].hash));
         }
         moved
     }

@@ -8,35 +8,39 @@ const SPLIT_THRESHOLD_LEN: usize = 1 << 13;
 const PART_COUNT: usize = 64;
 /// Selects the hash bits that choose a part. They avoid the bits that hashbrown uses: the top seven for its tag, and
 /// the lowest for its bucket.
-const PART_SHIFT: u32 = 64 - 7 - PART_COUNT.ilog2();
+const PART_INDEX_HASH_SHIFT: u32 = 64 - 7 - PART_COUNT.ilog2();
 
 #[derive(Default)]
 pub(crate) struct PartitionedTable {
     /// Holds all entries until the table is split into parts, and is empty afterwards.
-    unsplit: HashTable<u32>,
+    table_before_split: HashTable<u32>,
     parts: Option<Box<[HashTable<u32>; PART_COUNT]>>,
 }
 
 #[inline]
 fn part_index(hash: u64) -> usize {
-    (hash >> PART_SHIFT) as usize % PART_COUNT
+    (hash >> PART_INDEX_HASH_SHIFT) as usize % PART_COUNT
 }
 
 impl PartitionedTable {
     #[inline]
     pub(crate) fn find(&self, hash: u64, is_wanted: impl FnMut(&u32) -> bool) -> Option<u32> {
-        self.parts.as_ref().map_or(&self.unsplit, |parts| &parts[part_index(hash)]).find(hash, is_wanted).copied()
+        self.parts
+            .as_ref()
+            .map_or(&self.table_before_split, |parts| &parts[part_index(hash)])
+            .find(hash, is_wanted)
+            .copied()
     }
 
     fn part_mut(&mut self, hash: u64) -> &mut HashTable<u32> {
-        self.parts.as_mut().map_or(&mut self.unsplit, |parts| &mut parts[part_index(hash)])
+        self.parts.as_mut().map_or(&mut self.table_before_split, |parts| &mut parts[part_index(hash)])
     }
 
     /// Adds a number that is not in the table.
     pub(crate) fn insert(&mut self, number: u32, hash_of: impl Fn(&u32) -> u64 + Copy) {
-        if self.unsplit.len() == SPLIT_THRESHOLD_LEN {
+        if self.table_before_split.len() == SPLIT_THRESHOLD_LEN {
             self.parts = Some(Box::new(std::array::from_fn(|_| HashTable::new())));
-            std::mem::take(&mut self.unsplit).into_iter().for_each(|moved| self.insert(moved, hash_of));
+            std::mem::take(&mut self.table_before_split).into_iter().for_each(|moved| self.insert(moved, hash_of));
         }
         let hash = hash_of(&number);
         self.part_mut(hash).insert_unique(hash, number, hash_of);
@@ -49,7 +53,12 @@ impl PartitionedTable {
     }
 
     pub(crate) fn allocation_size(&self) -> usize {
-        self.parts.iter().flat_map(|parts| parts.iter()).chain([&self.unsplit]).map(HashTable::allocation_size).sum()
+        self.parts
+            .iter()
+            .flat_map(|parts| parts.iter())
+            .chain([&self.table_before_split])
+            .map(HashTable::allocation_size)
+            .sum()
     }
 }
 

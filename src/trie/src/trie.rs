@@ -8,27 +8,35 @@ use smallvec::{SmallVec, smallvec};
 use std::hash::BuildHasher;
 use std::ops::ControlFlow;
 
-const ROOT: u32 = 0;
+const ROOT_NODE_NUMBER: u32 = 0;
 
-/// The [`Node::level`] of a `+` node. Its parent links to it through `plus_child`, not through the edge table.
-const PLUS_LEVEL: u32 = u32::MAX - 1;
+/// The [`Node::level`] value of a `+` node. The parent links to such a node through `plus_wildcard_child`, not through
+/// the edge table.
+const PLUS_WILDCARD_LEVEL: u32 = u32::MAX - 1;
 
 /// A trie node, which represents one prefix of the filters. Its links and slots are numbers, or `NONE` if absent.
 struct Node {
     parent: u32,
     level: u32,
-    plus_child: u32,
-    /// The number of children in the edge table, which excludes `plus_child`.
+    plus_wildcard_child: u32,
+    /// The number of children in the edge table, which excludes `plus_wildcard_child`.
     child_count: u32,
     /// The slot of the filter that ends here.
-    exact_slot: u32,
+    exact_filter_slot: u32,
     /// The slot of the filter that is this prefix followed by `/#`.
     multi_level_slot: u32,
 }
 
 impl Default for Node {
     fn default() -> Self {
-        Self { parent: NONE, level: NONE, plus_child: NONE, child_count: 0, exact_slot: NONE, multi_level_slot: NONE }
+        Self {
+            parent: NONE,
+            level: NONE,
+            plus_wildcard_child: NONE,
+            child_count: 0,
+            exact_filter_slot: NONE,
+            multi_level_slot: NONE,
+        }
     }
 }
 
@@ -106,10 +114,10 @@ impl Trie {
     #[must_use]
     pub fn find(&self, filter: &str) -> Option<Place> {
         let (levels, multi) = parse_filter(filter);
-        let mut node = ROOT;
+        let mut node = ROOT_NODE_NUMBER;
         for text in levels {
             node = match text {
-                "+" => Some(self.nodes[node].plus_child).filter(|&plus| plus != NONE)?,
+                "+" => Some(self.nodes[node].plus_wildcard_child).filter(|&plus| plus != NONE)?,
                 _ => self.child(node, self.levels.find(text)?)?,
             };
         }
@@ -117,10 +125,10 @@ impl Trie {
     }
 
     /// Returns the position of `filter`, creating its nodes if necessary. If the position has no slot, the caller must
-    /// set one or prune it.
+    /// either set a slot or prune the position.
     pub fn make(&mut self, filter: &str) -> Place {
         let (levels, multi) = parse_filter(filter);
-        let mut node = ROOT;
+        let mut node = ROOT_NODE_NUMBER;
         for text in levels {
             node = if text == "+" { self.get_or_create_plus(node) } else { self.get_or_create_child(node, text) };
         }
@@ -128,11 +136,11 @@ impl Trie {
     }
 
     fn get_or_create_plus(&mut self, parent: u32) -> u32 {
-        if self.nodes[parent].plus_child == NONE {
-            let number = self.nodes.insert(Node { parent, level: PLUS_LEVEL, ..Node::default() });
-            self.nodes[parent].plus_child = number;
+        if self.nodes[parent].plus_wildcard_child == NONE {
+            let number = self.nodes.insert(Node { parent, level: PLUS_WILDCARD_LEVEL, ..Node::default() });
+            self.nodes[parent].plus_wildcard_child = number;
         }
-        self.nodes[parent].plus_child
+        self.nodes[parent].plus_wildcard_child
     }
 
     fn get_or_create_child(&mut self, parent: u32, text: &str) -> u32 {
@@ -140,7 +148,7 @@ impl Trie {
         if let Some(child) = self.child(parent, level) {
             return child;
         }
-        self.levels.acquire(level);
+        self.levels.add_reference(level);
         self.nodes[parent].child_count += 1;
         let number = self.nodes.insert(Node { parent, level, ..Node::default() });
         self.add_edge(number);
@@ -157,36 +165,37 @@ impl Trie {
     #[must_use]
     pub fn slot(&self, place: Place) -> Option<u32> {
         let node = &self.nodes[place.node];
-        Some(if place.ends_with_hash { node.multi_level_slot } else { node.exact_slot }).filter(|&slot| slot != NONE)
+        Some(if place.ends_with_hash { node.multi_level_slot } else { node.exact_filter_slot })
+            .filter(|&slot| slot != NONE)
     }
 
     /// Sets the slot at `place`.
     pub fn set_slot(&mut self, place: Place, slot: u32) {
         let node = &mut self.nodes[place.node];
-        *(if place.ends_with_hash { &mut node.multi_level_slot } else { &mut node.exact_slot }) = slot;
+        *(if place.ends_with_hash { &mut node.multi_level_slot } else { &mut node.exact_filter_slot }) = slot;
     }
 
     /// Clears the slot at `place`, and removes the nodes that no filter uses any more.
     pub fn prune(&mut self, place: Place) {
         self.set_slot(place, NONE);
         let mut number = place.node;
-        while number != ROOT {
+        while number != ROOT_NODE_NUMBER {
             let node = &self.nodes[number];
-            if node.exact_slot != NONE
+            if node.exact_filter_slot != NONE
                 || node.multi_level_slot != NONE
-                || node.plus_child != NONE
+                || node.plus_wildcard_child != NONE
                 || node.child_count > 0
             {
                 return;
             }
             let (parent, level) = (node.parent, node.level);
-            if level == PLUS_LEVEL {
-                self.nodes[parent].plus_child = NONE;
+            if level == PLUS_WILDCARD_LEVEL {
+                self.nodes[parent].plus_wildcard_child = NONE;
             } else {
                 let hash = edge_hash(&self.hasher, parent, level);
                 self.edges.remove(hash, number);
                 self.nodes[parent].child_count -= 1;
-                self.levels.release(level);
+                self.levels.drop_reference(level);
             }
             self.nodes.remove(number);
             number = parent;
@@ -199,7 +208,7 @@ impl Trie {
     /// The active nodes are the nodes whose prefix matches the topic so far. Each leads to at most two more, and none
     /// is active twice, so their number never exceeds the number of distinct filter prefixes of that length.
     pub fn walk(&self, topic: &str, mut visit: impl FnMut(u32) -> ControlFlow<()>) -> ControlFlow<()> {
-        let mut active: SmallVec<[u32; 16]> = smallvec![ROOT];
+        let mut active: SmallVec<[u32; 16]> = smallvec![ROOT_NODE_NUMBER];
         let mut next: SmallVec<[u32; 16]> = SmallVec::new();
         // [MQTT-4.7.2-1]: no filter that begins with a wildcard matches a topic that begins with `$`.
         let mut wildcards = !topic.starts_with('$');
@@ -210,8 +219,8 @@ impl Trie {
                 if wildcards && node.multi_level_slot != NONE {
                     visit(node.multi_level_slot)?;
                 }
-                if wildcards && node.plus_child != NONE {
-                    next.push(node.plus_child);
+                if wildcards && node.plus_wildcard_child != NONE {
+                    next.push(node.plus_wildcard_child);
                 }
                 if node.child_count > 0
                     && let Some(level) = *level.get_or_insert_with(|| self.levels.find(text))
@@ -230,7 +239,7 @@ impl Trie {
         for &number in &active {
             let node = &self.nodes[number];
             // `#` includes its parent level (section 4.7.1.2): "a/#" matches "a".
-            for slot in [node.multi_level_slot, node.exact_slot] {
+            for slot in [node.multi_level_slot, node.exact_filter_slot] {
                 if slot != NONE {
                     visit(slot)?;
                 }
@@ -247,9 +256,9 @@ impl Trie {
             levels.push("#");
         }
         let mut number = place.node;
-        while number != ROOT {
+        while number != ROOT_NODE_NUMBER {
             let node = &self.nodes[number];
-            levels.push(if node.level == PLUS_LEVEL { "+" } else { self.levels.text(node.level) });
+            levels.push(if node.level == PLUS_WILDCARD_LEVEL { "+" } else { self.levels.text(node.level) });
             number = node.parent;
         }
         levels.reverse();
@@ -262,7 +271,7 @@ impl Trie {
         self.nodes.live()
     }
 
-    /// The number of nodes and levels in use, and the number allocated.
+    /// Returns the number of nodes and levels that are in use, followed by the number that are allocated.
     #[must_use]
     pub fn fill(&self) -> (usize, usize) {
         (self.nodes.live() + self.levels.live_count(), self.nodes.occupied() + self.levels.allocated_count())
@@ -279,7 +288,7 @@ impl Trie {
     pub fn compact(&mut self, slots: &[u32]) -> Vec<u32> {
         let levels = self.levels.compact();
         let nodes = self.nodes.compact();
-        // `NONE` and `PLUS_LEVEL` are out of range for every mapping, so they stay unchanged.
+        // `NONE` and `PLUS_WILDCARD_LEVEL` are out of range for every mapping, so they stay unchanged.
         let renumber = |number: &mut u32, moved: &[u32]| {
             if let Some(&new) = moved.get(*number as usize) {
                 *number = new;
@@ -287,13 +296,13 @@ impl Trie {
         };
         for node in self.nodes.iter_mut() {
             renumber(&mut node.parent, &nodes);
-            renumber(&mut node.plus_child, &nodes);
+            renumber(&mut node.plus_wildcard_child, &nodes);
             renumber(&mut node.level, &levels);
-            renumber(&mut node.exact_slot, slots);
+            renumber(&mut node.exact_filter_slot, slots);
             renumber(&mut node.multi_level_slot, slots);
         }
         let live = u32::try_from(self.nodes.live()).expect("nodes are numbered by u32");
-        let edges = (ROOT + 1..live).filter(|&number| self.nodes[number].level != PLUS_LEVEL);
+        let edges = (ROOT_NODE_NUMBER + 1..live).filter(|&number| self.nodes[number].level != PLUS_WILDCARD_LEVEL);
         let edges: Vec<u32> = edges.collect();
         self.edges = PartitionedTable::default();
         for number in edges {

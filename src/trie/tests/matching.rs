@@ -7,17 +7,17 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-fn joined_levels(levels: &'static [&'static str]) -> impl Strategy<Value = String> {
+fn joined_levels_strategy(levels: &'static [&'static str]) -> impl Strategy<Value = String> {
     prop::collection::vec(prop::sample::select(levels), 1..5).prop_map(|levels| levels.join("/"))
 }
 
-fn filter() -> impl Strategy<Value = String> {
-    joined_levels(&["a", "b", "", "+", "$x", "#"])
+fn filter_strategy() -> impl Strategy<Value = String> {
+    joined_levels_strategy(&["a", "b", "", "+", "$x", "#"])
         .prop_filter("a filter", |text| !text.is_empty() && topic::validate_filter(text).is_ok())
 }
 
-fn topic_name() -> impl Strategy<Value = String> {
-    joined_levels(&["a", "b", "", "c", "$x"]).prop_filter("a topic", |text| !text.is_empty())
+fn topic_name_strategy() -> impl Strategy<Value = String> {
+    joined_levels_strategy(&["a", "b", "", "c", "$x"]).prop_filter("a topic", |text| !text.is_empty())
 }
 
 fn matching_slots(trie: &Trie, topic: &str) -> Vec<u32> {
@@ -33,8 +33,8 @@ fn matching_slots(trie: &Trie, topic: &str) -> Vec<u32> {
 proptest! {
     #[test]
     fn the_trie_finds_exactly_the_matching_filters(
-        steps in prop::collection::vec((filter(), any::<bool>()), 1..60),
-        topics in prop::collection::vec(topic_name(), 8),
+        steps in prop::collection::vec((filter_strategy(), any::<bool>()), 1..60),
+        topics in prop::collection::vec(topic_name_strategy(), 8),
     ) {
         let mut trie = Trie::new();
         let mut places: BTreeMap<u32, (String, Place)> = BTreeMap::new();

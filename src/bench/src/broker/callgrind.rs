@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 /// The response timeout for a broker that runs under Valgrind.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const VALGRIND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long to wait for a Callgrind dump before waking the broker with a connection, in case it is blocked in a system
 /// call.
-const WAKE_INTERVAL: Duration = Duration::from_secs(2);
+const BROKER_WAKE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A script that runs the broker under Callgrind, with strace making every `prctl` call fail.
 ///
@@ -26,22 +26,22 @@ exec strace -D -f --seccomp-bpf -o /dev/null -e trace=prctl -e inject=prctl:erro
     --vgdb-prefix="${0%/*}/vgdb" --callgrind-out-file="${0%/*}/callgrind.%p" "$COUNTED_PROGRAM" "$@"
 "#;
 
-/// Whether Valgrind and strace are installed, and strace may trace.
+/// Whether Valgrind and strace are installed, and the system permits strace to trace processes.
 pub(crate) fn is_available() -> bool {
     let succeeds = |program, option| Command::new(program).arg(option).output().is_ok_and(|out| out.status.success());
     succeeds("valgrind", "--version") && succeeds("vgdb", "--help") && super::slow_disk::is_available()
 }
 
 /// Writes a script that runs `$COUNTED_PROGRAM` under Callgrind, with its dumps in `directory`.
-pub(super) fn write_wrapper(directory: &Path) -> io::Result<PathBuf> {
+pub(super) fn write_wrapper_script(directory: &Path) -> io::Result<PathBuf> {
     let path = directory.join("callgrind.sh");
     fs::write(&path, WRAPPER_SCRIPT)?;
     fs::set_permissions(&path, Permissions::from_mode(0o755))?;
     Ok(path)
 }
 
-/// The instructions that all threads of `process`, which listens on `port`, have executed since it started.
-pub(super) fn instructions(directory: &Path, process: u32, port: u16) -> Option<u64> {
+/// Counts the instructions that all threads of `process` have executed since it started. `port` is its MQTT port.
+pub(super) fn count_instructions(directory: &Path, process: u32, port: u16) -> Option<u64> {
     request_dump(directory, process, port)?;
     // Sum all dumps, because each dump resets Callgrind's counters.
     let dumps = (1..).map_while(|part| fs::read(directory.join(format!("callgrind.{process}.{part}"))).ok());
@@ -57,15 +57,15 @@ fn request_dump(directory: &Path, process: u32, port: u16) -> Option<()> {
     command.args(["--max-invoke-ms=0", "dump"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut vgdb = command.spawn().ok()?;
     let started_at = Instant::now();
-    let mut next_wake = WAKE_INTERVAL;
+    let mut next_wake = BROKER_WAKE_INTERVAL;
     while matches!(vgdb.try_wait(), Ok(None)) {
-        if started_at.elapsed() > TIMEOUT {
+        if started_at.elapsed() > VALGRIND_RESPONSE_TIMEOUT {
             vgdb.kill().ok()?;
         } else if started_at.elapsed() > next_wake {
             // Wake the broker with a connection: Valgrind answers only while the broker runs, and vgdb cannot interrupt
             // a process that strace traces.
-            let _ = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, port).into(), WAKE_INTERVAL);
-            next_wake += WAKE_INTERVAL;
+            let _ = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, port).into(), BROKER_WAKE_INTERVAL);
+            next_wake += BROKER_WAKE_INTERVAL;
         }
         thread::sleep(POLL_INTERVAL);
     }

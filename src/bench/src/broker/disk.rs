@@ -12,13 +12,13 @@ const SECTOR_BYTES: u64 = 512;
 pub(crate) struct DeviceCounters {
     pub(crate) written_bytes: u64,
     /// The number of cache flushes. It is always zero for a partition, and for a device without a write cache.
-    pub(crate) flushes: u64,
+    pub(crate) cache_flush_count: u64,
 }
 
 impl DeviceCounters {
-    /// Writes the file system's dirty pages, and reads the counters. `None` for a file system without a single block
-    /// device, such as tmpfs or btrfs.
-    pub(super) fn of(directory: &Path) -> Option<Self> {
+    /// Syncs the file system of `directory`, then reads its block device's counters. Returns `None` for a file system
+    /// without a single block device, such as tmpfs or btrfs.
+    pub(super) fn sync_and_read(directory: &Path) -> Option<Self> {
         let directory = File::open(directory).ok()?;
         rustix::fs::syncfs(&directory).ok()?;
         let device = directory.metadata().ok()?.dev();
@@ -29,11 +29,11 @@ impl DeviceCounters {
     /// Parses a block device's `stat` line, whose fields are listed in the kernel's `Documentation/block/stat.rst`.
     fn parse(line: &str) -> Option<Self> {
         let field = |number: usize| line.split_whitespace().nth(number - 1)?.parse::<u64>().ok();
-        Some(Self { written_bytes: field(7)? * SECTOR_BYTES, flushes: field(16).unwrap_or(0) })
+        Some(Self { written_bytes: field(7)? * SECTOR_BYTES, cache_flush_count: field(16).unwrap_or(0) })
     }
 }
 
-/// The disk space of everything in `directory`.
+/// The disk space, in bytes, that the files under `directory` occupy.
 pub(super) fn allocated_bytes(directory: &Path) -> u64 {
     let size = |entry: fs::DirEntry| {
         let metadata = entry.metadata().ok()?;
@@ -49,6 +49,6 @@ mod tests {
     #[test]
     fn written_sectors_and_flushes_are_read() {
         let counters = DeviceCounters::parse("  1 2 3 4   5 6 70 8 9 10 11 12 13 14 15 160 17\n");
-        assert_eq!(counters, Some(DeviceCounters { written_bytes: 70 * 512, flushes: 160 }));
+        assert_eq!(counters, Some(DeviceCounters { written_bytes: 70 * 512, cache_flush_count: 160 }));
     }
 }

@@ -20,7 +20,7 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The Raft role of a node.
 #[derive(Clone, Copy)]
-pub(crate) enum Role {
+pub(crate) enum RaftRole {
     Leader,
     Follower,
 }
@@ -38,17 +38,17 @@ pub(crate) struct Instance {
     /// The addresses to which clients connect, in round-robin order.
     addresses: Vec<SocketAddr>,
     /// The metric that is positive on the leader of a cluster.
-    leader_metric: Option<String>,
-    /// The metric that counts a node's syncs.
-    syncs_metric: Option<String>,
+    leader_metric_name: Option<String>,
+    /// The name of the metric that counts a node's disk syncs.
+    syncs_metric_name: Option<String>,
     /// The metric that counts a node's completed checkpoints.
-    checkpoints_metric: Option<String>,
+    checkpoints_metric_name: Option<String>,
     /// The metric that counts the bytes written to a node's journal.
-    journal_metric: Option<String>,
+    journal_bytes_metric_name: Option<String>,
     /// The HTTP path of the readiness check.
-    ready_path: Option<String>,
+    readiness_http_path: Option<String>,
     /// The remote broker to which this broker's bridge connects. The remote's CPU and memory are not measured.
-    remote: Option<Box<Instance>>,
+    remote_broker: Option<Box<Instance>>,
     start_timeout: Duration,
     certificate: Option<Certificate>,
     /// The IDs of the processes whose CPU and memory are measured, along with their descendants. Empty for an external
@@ -69,12 +69,12 @@ impl Instance {
         let processes = process.into_iter().collect();
         Self {
             addresses: vec![address],
-            leader_metric: None,
-            syncs_metric: None,
-            checkpoints_metric: None,
-            journal_metric: None,
-            ready_path: None,
-            remote: None,
+            leader_metric_name: None,
+            syncs_metric_name: None,
+            checkpoints_metric_name: None,
+            journal_bytes_metric_name: None,
+            readiness_http_path: None,
+            remote_broker: None,
             start_timeout: START_STOP_TIMEOUT,
             certificate: None,
             process_ids: processes,
@@ -98,17 +98,19 @@ impl Instance {
         let address = (Ipv4Addr::LOCALHOST, launch_configs[0].port).into();
         let mut instance =
             Self { certificate, launch_configs, directory: Some(directory), ..Self::already_running(address, None) };
-        instance.leader_metric =
+        instance.leader_metric_name =
             recipe.metadata_value("leader-metric").filter(|_| setup.is_cluster()).map(str::to_owned);
-        instance.syncs_metric = recipe.metadata_value("syncs-metric").map(str::to_owned);
+        instance.syncs_metric_name = recipe.metadata_value("syncs-metric").map(str::to_owned);
         instance.counts_instructions = conditions.counts_instructions;
-        instance.checkpoints_metric = recipe.metadata_value("checkpoints-metric").map(str::to_owned);
-        instance.journal_metric = recipe.metadata_value("journal-metric").map(str::to_owned);
-        instance.ready_path = recipe.metadata_value("ready-path").map(str::to_owned);
+        instance.checkpoints_metric_name = recipe.metadata_value("checkpoints-metric").map(str::to_owned);
+        instance.journal_bytes_metric_name = recipe.metadata_value("journal-metric").map(str::to_owned);
+        instance.readiness_http_path = recipe.metadata_value("ready-path").map(str::to_owned);
         if setup == Setup::Bridge {
             let remote = Self::start(recipe, Setup::Remote, RunConditions::default(), parent_directory)?;
-            instance.launch_configs[0].variables.push(("REMOTE_PORT", remote.launch_configs[0].port.to_string()));
-            instance.remote = Some(Box::new(remote));
+            instance.launch_configs[0]
+                .environment_variables
+                .push(("REMOTE_PORT", remote.launch_configs[0].port.to_string()));
+            instance.remote_broker = Some(Box::new(remote));
             instance.start_timeout = LONG_OPERATION_TIMEOUT;
         }
         instance.start_nodes()?;
@@ -117,9 +119,9 @@ impl Instance {
 
     /// Directs new connections to a node with this role. Without a role, uses all nodes in turn, starting with the
     /// leader.
-    pub(crate) fn direct_clients_to(&mut self, role: Option<Role>) -> Result<(), Fault> {
+    pub(crate) fn direct_clients_to(&mut self, role: Option<RaftRole>) -> Result<(), Fault> {
         self.addresses = self.launch_configs.iter().map(|launch| (Ipv4Addr::LOCALHOST, launch.port).into()).collect();
-        let Some(metric) = &self.leader_metric else { return Ok(()) };
+        let Some(metric) = &self.leader_metric_name else { return Ok(()) };
         let leads =
             |launch: &LaunchConfig| metrics::read_metric(launch.admin_port, metric).is_some_and(|value| value > 0.0);
         let started_at = Instant::now();
@@ -132,21 +134,22 @@ impl Instance {
         };
         self.addresses.rotate_left(leader);
         match role {
-            Some(Role::Leader) => self.addresses = vec![self.addresses[0]],
-            Some(Role::Follower) => self.addresses = vec![self.addresses[1]],
+            Some(RaftRole::Leader) => self.addresses = vec![self.addresses[0]],
+            Some(RaftRole::Follower) => self.addresses = vec![self.addresses[1]],
             None => {}
         }
         Ok(())
     }
 
     /// Keeps new connections away from one follower, and returns its index.
-    pub(crate) fn reserve_follower(&mut self) -> Result<usize, Fault> {
+    pub(crate) fn withhold_clients_from_follower(&mut self) -> Result<usize, Fault> {
         self.direct_clients_to(None)?;
         let port = self.addresses.pop().map(|address| address.port());
         Ok(self.launch_configs.iter().position(|launch| Some(launch.port) == port).expect("each address has a node"))
     }
 
-    /// Kills a node, restarts it without data, and waits until it serves clients. It then gets all new connections.
+    /// Kills a node, restarts it without data, and waits until it serves clients. All new connections then go to that
+    /// node.
     pub(crate) fn replace_node(&mut self, index: usize) -> Result<(), Fault> {
         drop(self.nodes.remove(index));
         let launch = &self.launch_configs[index];
@@ -155,14 +158,17 @@ impl Instance {
         self.process_ids[index] = self.nodes[index].process_id();
         let address = (Ipv4Addr::LOCALHOST, launch.port).into();
         self.addresses = vec![address];
-        self.wait_until("did not replace its node", || self.nodes[index].listens() && self.probe(address).is_ok())
+        self.wait_until("did not replace its node", || {
+            self.nodes[index].is_listening() && self.probe_mqtt_service(address).is_ok()
+        })
     }
 
-    /// Waits until each node has completed a checkpoint that started after this call. Clients must keep writing.
+    /// Waits until each node has completed a checkpoint that started after this call. Clients must keep publishing
+    /// meanwhile, so that the nodes have changes to write.
     pub(crate) fn wait_for_checkpoint(&self) -> Result<(), Fault> {
-        let metric = self.checkpoints_metric.as_ref().expect("brokers without the metric are skipped");
-        // The first checkpoint to complete may have started before this call. In a cluster, the second may be that of
-        // the control Raft group instead of the data.
+        let metric = self.checkpoints_metric_name.as_ref().expect("brokers without the metric are skipped");
+        // The first checkpoint to complete may have started before this call. In a cluster, the second may belong to
+        // the control Raft group instead of the Raft group that holds the data.
         let needed = if self.node_count() > 1 { 3.0 } else { 2.0 };
         let mut initial = vec![None; self.launch_configs.len()];
         self.wait_until("reports no checkpoint", || {
@@ -189,7 +195,7 @@ impl Instance {
 
     /// Returns a closure that checks the readiness of all nodes that currently get new connections.
     pub(crate) fn readiness_check(&self) -> Option<impl Fn() -> bool + use<>> {
-        let path = self.ready_path.clone()?;
+        let path = self.readiness_http_path.clone()?;
         let serving = self
             .launch_configs
             .iter()
@@ -198,8 +204,8 @@ impl Instance {
         Some(move || ports.iter().all(|&port| metrics::responds_ok(port, &path)))
     }
 
-    pub(crate) fn take_remote(&mut self) -> Option<Box<Self>> {
-        self.remote.take()
+    pub(crate) fn take_remote_broker(&mut self) -> Option<Box<Self>> {
+        self.remote_broker.take()
     }
 
     pub(crate) fn node_count(&self) -> usize {
@@ -214,7 +220,7 @@ impl Instance {
             // Listening is not enough: a cluster node listens before the cluster has formed, so probe until it serves
             // clients.
             let started_at = Instant::now();
-            while let Err(fault) = self.probe((Ipv4Addr::LOCALHOST, launch.port).into()) {
+            while let Err(fault) = self.probe_mqtt_service((Ipv4Addr::LOCALHOST, launch.port).into()) {
                 self.check_alive()?;
                 if started_at.elapsed() > self.start_timeout {
                     return Err(fault);
@@ -227,7 +233,7 @@ impl Instance {
     }
 
     /// Checks that the broker serves clients: connects, subscribes and disconnects.
-    pub(super) fn probe(&self, address: SocketAddr) -> Result<(), Fault> {
+    pub(super) fn probe_mqtt_service(&self, address: SocketAddr) -> Result<(), Fault> {
         let mut network = Network::new(vec![address], self.certificate.as_ref())?;
         // Use a new client ID for each probe, because another node may still be removing the previous probe's session.
         static PROBE_COUNT: AtomicU32 = AtomicU32::new(0);
@@ -238,7 +244,7 @@ impl Instance {
         );
         let mut is_served = false;
         while !is_served {
-            network.wait(|_, received, reply| {
+            network.poll_with_silence_timeout(|_, received, reply| {
                 match received {
                     Packet::ConnAck { .. } => packet::write_subscribe(reply, &["bench/probe".to_owned()], 1),
                     _ => is_served = true,
@@ -275,50 +281,50 @@ impl Instance {
     pub(crate) fn new_network(&self) -> Result<Network, Fault> {
         let mut network = Network::new(self.addresses.clone(), self.certificate.as_ref())?;
         if self.counts_instructions {
-            network.timeout = callgrind::TIMEOUT;
+            network.silence_timeout = callgrind::VALGRIND_RESPONSE_TIMEOUT;
         }
         Ok(network)
     }
 
-    fn measured_directory(&self) -> Option<&Path> {
+    fn disk_measurement_directory(&self) -> Option<&Path> {
         self.directory.as_ref().filter(|_| self.measures_disk).map(TempDir::path)
     }
 
-    pub(crate) fn device_counters(&self) -> Option<DeviceCounters> {
-        self.measured_directory().and_then(DeviceCounters::of)
+    pub(crate) fn read_device_counters(&self) -> Option<DeviceCounters> {
+        self.disk_measurement_directory().and_then(DeviceCounters::sync_and_read)
     }
 
-    /// The total number of syncs that the nodes report in their metrics.
-    pub(crate) fn sync_count(&self) -> Option<f64> {
-        let metric = self.syncs_metric.as_ref().filter(|_| self.measures_disk && !self.nodes.is_empty())?;
+    /// The total number of disk syncs that the nodes report in their metrics.
+    pub(crate) fn disk_sync_count(&self) -> Option<f64> {
+        let metric = self.syncs_metric_name.as_ref().filter(|_| self.measures_disk && !self.nodes.is_empty())?;
         self.launch_configs.iter().map(|launch| metrics::read_metric(launch.admin_port, metric)).sum()
     }
 
     /// The total number of journal bytes that the nodes report in their metrics.
     pub(crate) fn journal_bytes(&self) -> Option<f64> {
-        let metric = self.journal_metric.as_ref()?;
+        let metric = self.journal_bytes_metric_name.as_ref()?;
         self.launch_configs.iter().map(|launch| metrics::read_metric(launch.admin_port, metric)).sum()
     }
 
-    /// The first node's response to a request of the admin API, if it succeeds.
-    pub(crate) fn admin_response(&self, path: &str) -> Option<String> {
-        metrics::successful_response(self.launch_configs.first()?.admin_port, path)
+    /// Requests `path` from the first node's admin API. Returns the response if the request succeeds.
+    pub(crate) fn query_admin_api(&self, path: &str) -> Option<String> {
+        metrics::http_get_if_ok(self.launch_configs.first()?.admin_port, path)
     }
 
-    pub(crate) fn allocated_bytes(&self) -> Option<u64> {
-        self.measured_directory().map(disk::allocated_bytes)
+    pub(crate) fn allocated_disk_bytes(&self) -> Option<u64> {
+        self.disk_measurement_directory().map(disk::allocated_bytes)
     }
 
-    /// The instructions since the broker last started, if they are counted.
+    /// The number of CPU instructions that the broker has executed since it last started, if Callgrind counts them.
     pub(crate) fn instruction_count(&self) -> Option<u64> {
         let launch = self.launch_configs.first().filter(|_| self.counts_instructions)?;
-        callgrind::instructions(&launch.run_directory, self.nodes.first()?.process_id(), launch.port)
+        callgrind::count_instructions(&launch.run_directory, self.nodes.first()?.process_id(), launch.port)
     }
 
-    pub(crate) fn usage(&self) -> Option<Usage> {
+    pub(crate) fn read_resource_usage(&self) -> Option<Usage> {
         // List the descendants on every call, because a broker may start processes while it runs.
-        let all: Vec<u32> = self.process_ids.iter().flat_map(|&id| usage::with_descendants(id)).collect();
-        (!all.is_empty()).then(|| Usage::of(&all))
+        let all: Vec<u32> = self.process_ids.iter().flat_map(|&id| usage::process_and_descendant_ids(id)).collect();
+        (!all.is_empty()).then(|| Usage::read_for_processes(&all))
     }
 }
 
@@ -338,7 +344,7 @@ fn build_launch_configs(
     common.extend(conditions.checkpoint_interval.map(|interval| ("CHECKPOINT_MS", interval.as_millis().to_string())));
     if let Some(program) = recipe.program.as_ref().map(|program| program.display().to_string()) {
         if conditions.counts_instructions {
-            common.push(("PROGRAM", callgrind::write_wrapper(directory)?.display().to_string()));
+            common.push(("PROGRAM", callgrind::write_wrapper_script(directory)?.display().to_string()));
             common.push(("COUNTED_PROGRAM", program));
         } else {
             common.push(("PROGRAM", program));
@@ -346,7 +352,7 @@ fn build_launch_configs(
     }
     if let Some(certificate) = certificate {
         for (variable, file, pem) in
-            [("CERTIFICATE", "crt.pem", &certificate.pem), ("KEY", "key.pem", &certificate.key)]
+            [("CERTIFICATE", "crt.pem", &certificate.pem), ("KEY", "key.pem", &certificate.private_key_pem)]
         {
             fs::write(directory.join(file), pem)?;
             common.push((variable, directory.join(file).display().to_string()));
@@ -356,13 +362,13 @@ fn build_launch_configs(
         let admin_port = port::find_free_port()?;
         let own = [("CLUSTER_PORT", cluster_port.clone()), ("ADMIN_PORT", admin_port.to_string())];
         Ok(LaunchConfig {
-            script: recipe.script.clone(),
+            start_script: recipe.script.clone(),
             port: port::find_free_port()?,
             admin_port,
             slow_disk: conditions.slow_disk,
             directory: directory.join(&cluster_port),
             run_directory: directory.to_owned(),
-            variables: [common.as_slice(), &own].concat(),
+            environment_variables: [common.as_slice(), &own].concat(),
         })
     };
     cluster_ports.into_iter().map(launch).collect()
@@ -383,7 +389,7 @@ mod tests {
         let instance = Instance::already_running((Ipv4Addr::LOCALHOST, 0).into(), Some(shell.id()));
         let mut memory_after_a_line = || {
             output.read_exact(&mut [0]).expect("it prints a line");
-            instance.usage().expect("its process is known").memory
+            instance.read_resource_usage().expect("its process is known").resident_bytes
         };
         let alone = memory_after_a_line();
         input.write_all(b"\n\n").expect("it reads");

@@ -11,7 +11,7 @@ pub(crate) mod slow_disk;
 mod usage;
 
 pub(crate) use disk::DeviceCounters;
-pub(crate) use instance::{Instance, Role, RunConditions};
+pub(crate) use instance::{Instance, RaftRole, RunConditions};
 pub(crate) use recipe::Setup;
 pub(crate) use usage::Usage;
 
@@ -26,13 +26,13 @@ use std::path::Path;
 pub(crate) struct Broker {
     /// The name and version, as shown in the results.
     pub(crate) name: String,
-    source: Source,
+    source: BrokerSource,
     /// The setups in which the broker never started to listen. They are not retried, because each attempt takes two
     /// minutes to time out.
     failed_setups: RefCell<Vec<Setup>>,
 }
 
-enum Source {
+enum BrokerSource {
     /// The benchmark starts the broker on loopback for each run, using this start script.
     Recipe(Recipe),
     /// An external broker that is already running at the address that the user specified.
@@ -40,10 +40,10 @@ enum Source {
 }
 
 impl Broker {
-    /// The brokers that `--broker` names, or else all that are installed. There is at least one.
+    /// Selects the brokers that `--broker` names, or else all installed brokers. The result is never empty.
     pub(crate) fn select(arguments: &[String]) -> Result<Vec<Self>, String> {
         if arguments.is_empty() {
-            return Self::installed();
+            return Self::find_installed();
         }
         let mut brokers = arguments.iter().map(|argument| Self::parse(argument)).collect::<Result<Vec<_>, _>>()?;
         // Distinguish two builds of one version by their command-line arguments, or else by their positions.
@@ -52,7 +52,7 @@ impl Broker {
         Ok(brokers)
     }
 
-    fn installed() -> Result<Vec<Self>, String> {
+    fn find_installed() -> Result<Vec<Self>, String> {
         let mut brokers = Vec::new();
         for name in recipe::built_in_names() {
             match Self::parse(name) {
@@ -66,7 +66,7 @@ impl Broker {
         if brokers.is_empty() { Err("no broker is installed; name one with --broker".into()) } else { Ok(brokers) }
     }
 
-    fn new(name: String, source: Source) -> Self {
+    fn new(name: String, source: BrokerSource) -> Self {
         Self { name, source, failed_setups: RefCell::default() }
     }
 
@@ -77,7 +77,7 @@ impl Broker {
             halves.map_or((argument, None), |(what, program_or_pid)| (what, Some(program_or_pid)));
         let Some(name) = what.strip_prefix("mqtt://") else {
             let recipe = Recipe::load(what, program_or_pid)?;
-            return Ok(Self::new(recipe.name_and_version(), Source::Recipe(recipe)));
+            return Ok(Self::new(recipe.name_and_version(), BrokerSource::Recipe(recipe)));
         };
         let addresses =
             name.to_socket_addrs().map_err(|error| format!("{what}: {error}; expected mqtt://HOST:PORT"))?;
@@ -92,45 +92,49 @@ impl Broker {
             }
             eprintln!("warning: cannot check that process {id} is the broker at {name}");
         }
-        Instance::already_running(address, None).probe(address).map_err(|fault| format!("{what}: {fault}"))?;
-        Ok(Self::new(name.to_owned(), Source::Running { address, process }))
+        Instance::already_running(address, None)
+            .probe_mqtt_service(address)
+            .map_err(|fault| format!("{what}: {fault}"))?;
+        Ok(Self::new(name.to_owned(), BrokerSource::Running { address, process }))
     }
 
     pub(crate) fn supports(&self, setup: Setup) -> bool {
         match &self.source {
-            Source::Recipe(recipe) => recipe.supports_setup(setup),
-            Source::Running { .. } => setup == Setup::Plain,
+            BrokerSource::Recipe(recipe) => recipe.supports_setup(setup),
+            BrokerSource::Running { .. } => setup == Setup::Plain,
         }
     }
 
     pub(crate) fn supports_slow_disk(&self) -> bool {
-        matches!(&self.source, Source::Recipe(recipe) if recipe.metadata_value("slow-disk") != Some("no"))
+        matches!(&self.source, BrokerSource::Recipe(recipe) if recipe.metadata_value("slow-disk") != Some("no"))
     }
 
-    pub(crate) fn has_program(&self) -> bool {
-        matches!(&self.source, Source::Recipe(recipe) if recipe.program.is_some())
+    pub(crate) fn has_known_executable(&self) -> bool {
+        matches!(&self.source, BrokerSource::Recipe(recipe) if recipe.program.is_some())
     }
 
-    pub(crate) fn reports_checkpoints(&self) -> bool {
-        matches!(&self.source, Source::Recipe(recipe) if recipe.metadata_value("checkpoints-metric").is_some())
+    pub(crate) fn has_checkpoints_metric(&self) -> bool {
+        matches!(&self.source, BrokerSource::Recipe(recipe) if recipe.metadata_value("checkpoints-metric").is_some())
     }
 
-    pub(crate) fn reports_leader(&self) -> bool {
-        matches!(&self.source, Source::Recipe(recipe) if recipe.metadata_value("leader-metric").is_some())
+    pub(crate) fn has_leader_metric(&self) -> bool {
+        matches!(&self.source, BrokerSource::Recipe(recipe) if recipe.metadata_value("leader-metric").is_some())
     }
 
     /// Prepares the broker for one run, with its data in a new subdirectory of `directory`.
     pub(crate) fn start(&self, setup: Setup, conditions: RunConditions, directory: &Path) -> Result<Instance, Fault> {
         match &self.source {
-            Source::Recipe(_) if self.failed_setups.borrow().contains(&setup) => {
+            BrokerSource::Recipe(_) if self.failed_setups.borrow().contains(&setup) => {
                 Err(Fault::Process { what: "did not listen on $PORT in an earlier row", output_tail: String::new() })
             }
-            Source::Recipe(recipe) => Instance::start(recipe, setup, conditions, directory).inspect_err(|fault| {
-                if !conditions.slow_disk && matches!(fault, Fault::Process { what: NOT_LISTENING_MESSAGE, .. }) {
-                    self.failed_setups.borrow_mut().push(setup);
-                }
-            }),
-            Source::Running { address, process } => Ok(Instance::already_running(*address, *process)),
+            BrokerSource::Recipe(recipe) => {
+                Instance::start(recipe, setup, conditions, directory).inspect_err(|fault| {
+                    if !conditions.slow_disk && matches!(fault, Fault::Process { what: NOT_LISTENING_MESSAGE, .. }) {
+                        self.failed_setups.borrow_mut().push(setup);
+                    }
+                })
+            }
+            BrokerSource::Running { address, process } => Ok(Instance::already_running(*address, *process)),
         }
     }
 }

@@ -10,7 +10,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// How long a broker may take to start listening or to stop. It may have many sessions to load or save.
+/// How long a broker may take to start listening or to stop. The limit is generous, because the broker may have many
+/// sessions to load or save.
 pub(super) const START_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The polling interval while waiting for a broker.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -24,8 +25,8 @@ const WATCHDOG_SCRIPT: &str = r#"read -r _; kill -s KILL -- "-$1"; sleep 1; rm -
 
 /// The parameters for starting or restarting a node.
 pub(super) struct LaunchConfig {
-    pub(super) script: String,
-    pub(super) variables: Vec<(&'static str, String)>,
+    pub(super) start_script: String,
+    pub(super) environment_variables: Vec<(&'static str, String)>,
     pub(super) port: u16,
     pub(super) admin_port: u16,
     pub(super) slow_disk: bool,
@@ -36,7 +37,7 @@ pub(super) struct LaunchConfig {
 
 pub(super) struct Node {
     /// The leader of the node's process group. It is reaped last, so that its process ID cannot be reused until then.
-    group_leader: Child,
+    process_group_leader: Child,
     watchdog: Child,
     port: u16,
     log_path: PathBuf,
@@ -45,46 +46,46 @@ pub(super) struct Node {
 impl Node {
     pub(super) fn start(launch: &LaunchConfig) -> io::Result<Self> {
         let shell = |script: &str, is_slow: bool| {
-            let mut command = if is_slow { slow_disk::command("sh") } else { Command::new("sh") };
+            let mut command = if is_slow { slow_disk::command_with_delayed_syncs("sh") } else { Command::new("sh") };
             command.args(["-c", script, "sh"]).process_group(0);
             command
         };
         fs::create_dir_all(&launch.directory)?;
         let log = launch.directory.join("output.log");
         let output = File::create(&log)?;
-        let mut recipe = shell(&launch.script, launch.slow_disk);
+        let mut recipe = shell(&launch.start_script, launch.slow_disk);
         recipe
             .current_dir(&launch.directory)
-            .envs(launch.variables.iter().cloned())
+            .envs(launch.environment_variables.iter().cloned())
             .env("PORT", launch.port.to_string());
         let mut leader = recipe.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn()?;
 
         let mut watchdog = shell(WATCHDOG_SCRIPT, false);
         watchdog.arg(leader.id().to_string()).arg(&launch.run_directory);
         match watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
-            Ok(watchdog) => Ok(Self { group_leader: leader, watchdog, port: launch.port, log_path: log }),
+            Ok(watchdog) => Ok(Self { process_group_leader: leader, watchdog, port: launch.port, log_path: log }),
             Err(error) => leader.kill().and(leader.wait()).and(Err(error)),
         }
     }
 
     pub(super) fn process_id(&self) -> u32 {
-        self.group_leader.id()
+        self.process_group_leader.id()
     }
 
-    pub(super) fn listens(&self) -> bool {
-        port::is_held_by(self.port, self.group_leader.id())
+    pub(super) fn is_listening(&self) -> bool {
+        port::is_held_by(self.port, self.process_group_leader.id())
     }
 
     pub(super) fn wait_until_listening(&self, timeout: Duration) -> Result<(), Fault> {
         self.wait_until(NOT_LISTENING_MESSAGE, timeout, || {
             self.check_alive()?;
-            Ok(self.listens())
+            Ok(self.is_listening())
         })
     }
 
     /// Sends SIGTERM, and waits until the node has exited.
     pub(super) fn stop(&self) -> Result<(), Fault> {
-        kill_process_group(Pid::from_child(&self.group_leader), Signal::TERM)?;
+        kill_process_group(Pid::from_child(&self.process_group_leader), Signal::TERM)?;
         self.wait_until("does not stop", START_STOP_TIMEOUT, || Ok(self.has_exited()))
     }
 
@@ -94,7 +95,7 @@ impl Node {
 
     fn has_exited(&self) -> bool {
         let without_reaping = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        !matches!(waitid(WaitId::Pid(Pid::from_child(&self.group_leader)), without_reaping), Ok(None))
+        !matches!(waitid(WaitId::Pid(Pid::from_child(&self.process_group_leader)), without_reaping), Ok(None))
     }
 
     fn wait_until(
@@ -126,10 +127,10 @@ impl Node {
 }
 
 impl Drop for Node {
-    /// Sends SIGKILL. Errors are ignored, because they mean that the process has already exited.
+    /// Kills the node with SIGKILL. Errors are ignored, because they mean that the process has already exited.
     fn drop(&mut self) {
-        let _ = kill_process_group(Pid::from_child(&self.group_leader), Signal::KILL);
+        let _ = kill_process_group(Pid::from_child(&self.process_group_leader), Signal::KILL);
         let _ = self.watchdog.kill().and_then(|()| self.watchdog.wait());
-        let _ = self.group_leader.wait();
+        let _ = self.process_group_leader.wait();
     }
 }

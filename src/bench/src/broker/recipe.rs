@@ -12,7 +12,7 @@ use tempfile::NamedTempFile;
 
 /// How long a program may take to print its version. A wrapper script that does not pass on the version option would
 /// run forever.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
+const VERSION_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 const BUILT_IN_RECIPES: [(&str, &str); 6] = [
     ("nightjar", include_str!("../../recipes/nightjar.sh")),
@@ -32,7 +32,8 @@ pub(crate) enum Setup {
     Restart,
     /// Three nodes.
     Cluster,
-    /// Like `Cluster`, and a node that restarts with an empty data directory can take its old place in the cluster.
+    /// Like `Cluster`, but the broker also lets a node with an empty data directory rejoin the cluster in its old
+    /// place.
     Replace,
     /// Like `Restart`, with a bridge to `$REMOTE_PORT`.
     Bridge,
@@ -123,10 +124,10 @@ impl Recipe {
     }
 
     pub(super) fn name_and_version(&self) -> String {
-        self.version().map_or_else(|| self.name.clone(), |version| format!("{} {version}", self.name))
+        self.query_program_version().map_or_else(|| self.name.clone(), |version| format!("{} {version}", self.name))
     }
 
-    fn version(&self) -> Option<String> {
+    fn query_program_version(&self) -> Option<String> {
         let program = self.program.as_deref()?;
         let (runner, arguments) = match self.metadata_value("version-command") {
             Some(line) => (Path::new("sh"), vec!["-c", line]),
@@ -137,7 +138,7 @@ impl Recipe {
         command.stdin(Stdio::null()).stdout(output.reopen().ok()?).stderr(Stdio::null());
         let mut child = command.process_group(0).spawn().ok()?;
         while child.try_wait().ok()?.is_none() {
-            if started_at.elapsed() > VERSION_TIMEOUT {
+            if started_at.elapsed() > VERSION_COMMAND_TIMEOUT {
                 kill_process_group(Pid::from_child(&child), Signal::KILL).ok()?;
             }
             thread::sleep(POLL_INTERVAL);
@@ -146,12 +147,12 @@ impl Recipe {
     }
 }
 
-/// The value of the line `# key: value`.
+/// The value that the script's header comment `# key: value` gives for `key`.
 fn metadata_value<'s>(script: &'s str, key: &str) -> Option<&'s str> {
     script.lines().find_map(|line| line.strip_prefix("# ")?.strip_prefix(key)?.strip_prefix(':')).map(str::trim)
 }
 
-/// The first word that looks like a version.
+/// Finds the first word in `text` that looks like a version number.
 fn find_version(text: &str) -> Option<&str> {
     let mut words = text.split_whitespace().map(|word| word.trim_start_matches('v'));
     words.find(|word| word.starts_with(|first: char| first.is_ascii_digit()) && word.contains('.'))

@@ -6,7 +6,7 @@ use std::time::Duration;
 pub(crate) const SYNC_DELAY: Duration = Duration::from_millis(20);
 
 /// A command that runs `program` and its descendants with delayed syncs.
-pub(super) fn command(program: &str) -> Command {
+pub(super) fn command_with_delayed_syncs(program: &str) -> Command {
     let mut command = Command::new("strace");
     // With -D, the tracer is not among the broker's processes, so its CPU time is not counted.
     command.args(["-D", "-f", "--seccomp-bpf", "-o", "/dev/null", "-e", "trace=fsync,fdatasync", "-e"]);
@@ -14,7 +14,7 @@ pub(super) fn command(program: &str) -> Command {
     command
 }
 
-/// Whether strace is installed and may trace.
+/// Whether strace is installed, and the system permits it to trace processes.
 pub(crate) fn is_available() -> bool {
-    command("true").output().is_ok_and(|output| output.status.success() && output.stderr.is_empty())
+    command_with_delayed_syncs("true").output().is_ok_and(|output| output.status.success() && output.stderr.is_empty())
 }

@@ -57,7 +57,7 @@ impl Connection {
 
     /// Flushes `output`, followed by the TLS `close_notify` alert. Without the alert, OpenSSL does not resume the
     /// session.
-    pub(super) fn finish(&mut self) -> Result<(), Fault> {
+    pub(super) fn flush_and_close_tls(&mut self) -> Result<(), Fault> {
         if let Some(tls) = &mut self.tls {
             tls.writer().write_all(&self.output)?;
             self.output.clear();
@@ -66,7 +66,7 @@ impl Connection {
         self.flush()
     }
 
-    pub(super) fn is_resumed(&self) -> bool {
+    pub(super) fn has_resumed_tls_session(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.handshake_kind() == Some(HandshakeKind::Resumed))
     }
 }

@@ -31,7 +31,7 @@ pub(crate) enum Packet<'b> {
     Publish(Message<'b>),
     /// A PUBLISH with the RETAIN flag set.
     Retained(Message<'b>),
-    /// PUBACK for QoS 1, PUBCOMP for QoS 2.
+    /// The final acknowledgement of a sent message: PUBACK for QoS 1, or PUBCOMP for QoS 2.
     Acknowledged {
         qos: u8,
         id: u16,
@@ -41,7 +41,7 @@ pub(crate) enum Packet<'b> {
 
 impl Packet<'_> {
     /// The fault to report if the load did not expect this packet.
-    pub(crate) fn unexpected_fault(&self) -> Fault {
+    pub(crate) fn unexpected_packet_fault(&self) -> Fault {
         if matches!(self, Self::Retained(_)) { Fault::LeftoverRetained } else { Fault::UnexpectedMessage }
     }
 }
@@ -61,12 +61,12 @@ pub(crate) struct Publish<'t> {
     pub(crate) qos: u8,
     pub(crate) retain: bool,
     /// The message's sequence number on its connection, from which the packet identifier is derived.
-    pub(crate) number: u32,
+    pub(crate) sequence_number: u32,
 }
 
 impl Publish<'_> {
     pub(crate) fn id(self) -> u16 {
-        (self.number % u32::from(u16::MAX) + 1) as u16
+        (self.sequence_number % u32::from(u16::MAX) + 1) as u16
     }
 }
 
@@ -114,8 +114,8 @@ fn write_string(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-/// Removes the next packet from `input`, if it is complete. Returns its first byte and its body.
-pub(super) fn split_packet<'b>(input: &mut &'b [u8]) -> Result<Option<(u8, &'b [u8])>, Fault> {
+/// Removes the next packet from `input` if the packet is complete. Returns the packet's first byte and its body.
+pub(super) fn take_next_packet<'b>(input: &mut &'b [u8]) -> Result<Option<(u8, &'b [u8])>, Fault> {
     let mut length = 0;
     for index in 1..=4 {
         let Some(&byte) = input.get(index) else { return Ok(None) };
@@ -180,7 +180,7 @@ mod tests {
 
     fn encoded_publish(topic: &str, size: usize) -> Vec<u8> {
         let mut out = Vec::new();
-        write_publish(&mut out, Publish { topic, qos: 1, retain: false, number: 65_535 }, b"x", 0, size);
+        write_publish(&mut out, Publish { topic, qos: 1, retain: false, sequence_number: 65_535 }, b"x", 0, size);
         out
     }
 
@@ -188,12 +188,12 @@ mod tests {
     fn split_packet_returns_only_complete_packets() {
         let bytes = encoded_publish("bench/a", 20_000);
         for length in [0, 1, 2, 3, 4, bytes.len() - 1] {
-            assert!(matches!(split_packet(&mut &bytes[..length]), Ok(None)), "{length}");
+            assert!(matches!(take_next_packet(&mut &bytes[..length]), Ok(None)), "{length}");
         }
         let mut input = &bytes[..];
-        assert!(matches!(split_packet(&mut input), Ok(Some((0x32, body))) if body.len() == 20_011));
+        assert!(matches!(take_next_packet(&mut input), Ok(Some((0x32, body))) if body.len() == 20_011));
         assert!(input.is_empty());
-        assert!(matches!(split_packet(&mut &[0x30, 0xFF, 0xFF, 0xFF, 0xFF][..]), Err(Fault::Malformed)));
+        assert!(matches!(take_next_packet(&mut &[0x30, 0xFF, 0xFF, 0xFF, 0xFF][..]), Err(Fault::Malformed)));
     }
 
     #[test]

@@ -15,7 +15,7 @@ const SOURCE_ADDRESS_COUNT: u32 = 250;
 const FIRST_SOURCE_PORT: u32 = 61_000;
 const SOURCE_ENDPOINT_COUNT: u32 = SOURCE_ADDRESS_COUNT * (65_536 - FIRST_SOURCE_PORT);
 
-/// Starts a non-blocking connect.
+/// Starts a non-blocking TCP connection to `address`.
 pub(super) fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     if !(address.is_ipv4() && address.ip().is_loopback()) {
         return connect_from(None, address);

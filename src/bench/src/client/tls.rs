@@ -16,7 +16,7 @@ const TICKET_CACHE_SIZE: usize = 32;
 /// A self-signed ECDSA P-256 certificate, generated for one run.
 pub(crate) struct Certificate {
     pub(crate) pem: String,
-    pub(crate) key: String,
+    pub(crate) private_key_pem: String,
     client_config: ClientConfig,
 }
 
@@ -29,27 +29,27 @@ impl Certificate {
         let mut client_config =
             builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
         client_config.resumption = Resumption::disabled();
-        Ok(Self { pem: made.cert.pem(), key: made.signing_key.serialize_pem(), client_config })
+        Ok(Self { pem: made.cert.pem(), private_key_pem: made.signing_key.serialize_pem(), client_config })
     }
 }
 
 /// Creates the TLS state of each client connection.
 pub(super) struct Connector {
-    without_resumption: Arc<ClientConfig>,
+    config_without_resumption: Arc<ClientConfig>,
     /// With session resumption, each client has its own ticket cache, so that other clients cannot consume its tickets.
     pub(super) resumption_configs: Option<HashMap<u32, Arc<ClientConfig>>>,
 }
 
 impl Connector {
     pub(super) fn new(certificate: &Certificate) -> Self {
-        Self { without_resumption: Arc::new(certificate.client_config.clone()), resumption_configs: None }
+        Self { config_without_resumption: Arc::new(certificate.client_config.clone()), resumption_configs: None }
     }
 
     pub(super) fn connect(&mut self, client: u32) -> Result<ClientConnection, Fault> {
         let config = match &mut self.resumption_configs {
-            None => &self.without_resumption,
+            None => &self.config_without_resumption,
             Some(configs) => configs.entry(client).or_insert_with(|| {
-                let mut config = ClientConfig::clone(&self.without_resumption);
+                let mut config = ClientConfig::clone(&self.config_without_resumption);
                 config.resumption = Resumption::in_memory_sessions(TICKET_CACHE_SIZE);
                 Arc::new(config)
             }),

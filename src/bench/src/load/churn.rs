@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 /// The TLS handshake that each connection performs.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Handshake {
+pub(crate) enum TlsHandshake {
     None,
     Full,
     Resumed,
 }
 
-impl fmt::Display for Handshake {
+impl fmt::Display for TlsHandshake {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
             Self::None => "",
@@ -29,14 +29,14 @@ impl fmt::Display for Handshake {
 pub(super) fn run(
     broker: &Instance,
     concurrency: u32,
-    handshake: Handshake,
+    handshake: TlsHandshake,
     duration: Duration,
 ) -> Result<Measurement, Fault> {
     let mut network = broker.new_network()?;
-    if handshake == Handshake::Resumed {
+    if handshake == TlsHandshake::Resumed {
         network.enable_tls_resumption();
     }
-    // Each connection uses a new client ID, so that it never takes over one that is still closing.
+    // Each connection uses a new client ID, so that it never takes over a connection that is still closing.
     let mut devices = 0..;
     // Connect once from each of the `concurrency` clients first, so that each has a TLS session ticket.
     visits::run(&mut network, Action::Echo, concurrency, devices.by_ref().take(concurrency as usize))?;
@@ -45,7 +45,7 @@ pub(super) fn run(
     let (meter, resumed_before) = (Meter::start(broker), network.resumed_tls_count);
     let latencies = visits::run(&mut network, Action::Echo, concurrency, take_for_duration(duration, &mut devices))?;
     let measurement = meter.stop(broker, "visit", latencies.count() as f64).with_latencies(&latencies);
-    if handshake == Handshake::Resumed && u64::from(network.resumed_tls_count - resumed_before) < latencies.count() {
+    if handshake == TlsHandshake::Resumed && u64::from(network.resumed_tls_count - resumed_before) < latencies.count() {
         return Err(Fault::NotResumed);
     }
     Ok(measurement)

@@ -8,7 +8,7 @@ use std::ops::Range;
 pub(super) const MAX_CONCURRENT_HANDSHAKES: u32 = 64;
 
 /// The client ID of a subscriber, which also identifies its session.
-pub(super) fn subscriber_id(number: u32) -> String {
+pub(super) fn subscriber_client_id(number: u32) -> String {
     format!("bench-s{number}")
 }
 
@@ -18,7 +18,7 @@ pub(super) fn connect(network: &mut Network, clients: Range<u32>) -> Result<(), 
 }
 
 /// Connects the clients `0..count`, and subscribes each to the filters that `filters` returns for it.
-pub(super) fn subscribe(
+pub(super) fn connect_and_subscribe(
     network: &mut Network,
     count: u32,
     persistent: bool,
@@ -29,7 +29,7 @@ pub(super) fn subscribe(
         packet::write_subscribe(out, &filters(client), qos);
         true
     };
-    perform_handshakes(network, 0..count, |client| (subscriber_id(client), !persistent), subscribe)
+    perform_handshakes(network, 0..count, |client| (subscriber_client_id(client), !persistent), subscribe)
 }
 
 /// Connects `clients`, a limited number at a time. `identity` returns a client's ID and Clean Session flag. `subscribe`
@@ -47,11 +47,11 @@ fn perform_handshakes(
             packet::write_connect(network.open(client)?, &id, clean_session);
             unfinished += 1;
         }
-        network.wait(|client, received, reply| {
+        network.poll_with_silence_timeout(|client, received, reply| {
             match received {
                 Packet::ConnAck { .. } if subscribe(client, reply) => {}
                 Packet::ConnAck { .. } | Packet::SubAck if unfinished > 0 => unfinished -= 1,
-                _ => return Err(received.unexpected_fault()),
+                _ => return Err(received.unexpected_packet_fault()),
             }
             Ok(())
         })?;

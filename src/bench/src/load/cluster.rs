@@ -1,12 +1,12 @@
 //! The workloads for a three-node cluster. They also count disk syncs and measure PUBACK latency.
 
-use super::churn::{self, Handshake};
+use super::churn::{self, TlsHandshake};
 use super::meter::Measurement;
 use super::traffic::{Pace, Traffic};
 use super::{Load, downloads};
-use crate::broker::{Instance, Role, slow_disk};
+use crate::broker::{Instance, RaftRole, slow_disk};
 use crate::fault::Fault;
-use crate::units::count;
+use crate::units::format_count;
 use std::fmt;
 use std::time::Duration;
 
@@ -18,9 +18,9 @@ const MAX_WARM_UP: Duration = Duration::from_secs(60);
 pub(crate) enum Cluster {
     /// Traffic with clients on all nodes.
     Spread(Traffic),
-    /// Traffic with all clients on one node.
-    At(Role, Traffic),
-    /// Like `Spread`, with delayed syncs.
+    /// Traffic with all clients connected to one node, which has the given Raft role.
+    At(RaftRole, Traffic),
+    /// Like `Spread`, but the broker's disk syncs are delayed.
     SlowDisk(Traffic),
     /// Clean sessions that connect, subscribe, publish and disconnect.
     Churn { concurrency: u32 },
@@ -40,7 +40,7 @@ impl Cluster {
                 let warm_up = MAX_WARM_UP.min(duration * factor);
                 traffic.measure(broker, network, flow.with_acknowledgement_timing(), warm_up, duration)
             }
-            Self::Churn { concurrency } => churn::run(broker, concurrency, Handshake::None, duration),
+            Self::Churn { concurrency } => churn::run(broker, concurrency, TlsHandshake::None, duration),
             Self::Downloads { clients, clean, traffic } => downloads::run(broker, clients, clean, traffic),
         }
     }
@@ -68,21 +68,21 @@ impl fmt::Display for Cluster {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Spread(traffic) => write!(formatter, "{traffic}"),
-            Self::At(Role::Leader, traffic) => write!(formatter, "{traffic}; at the leader"),
-            Self::At(Role::Follower, traffic) => write!(formatter, "{traffic}; at a follower"),
+            Self::At(RaftRole::Leader, traffic) => write!(formatter, "{traffic}; at the leader"),
+            Self::At(RaftRole::Follower, traffic) => write!(formatter, "{traffic}; at a follower"),
             Self::SlowDisk(traffic) => {
                 write!(formatter, "{traffic}; syncs delayed by {} ms", slow_disk::SYNC_DELAY.as_millis())
             }
             Self::Churn { concurrency } => {
-                write!(formatter, "{}", Load::Churn { concurrency, handshake: Handshake::None })
+                write!(formatter, "{}", Load::Churn { concurrency, handshake: TlsHandshake::None })
             }
             Self::Downloads { clients, clean, traffic } => {
                 let kind = if clean { "clean" } else { "persistent" };
                 write!(
                     formatter,
                     "{traffic}; {} {kind} sessions fetch {} MB each",
-                    count(clients),
-                    downloads::PAYLOAD_BYTES / 1_000_000
+                    format_count(clients),
+                    downloads::LARGE_DOWNLOAD_BYTES / 1_000_000
                 )
             }
         }

@@ -9,17 +9,17 @@ use super::{Traffic, storage};
 use crate::broker::Instance;
 use crate::client::packet::Publish;
 use crate::fault::Fault;
-use crate::units::count;
+use crate::units::format_count;
 use std::fmt;
 use std::time::{Duration, Instant};
 
 const PAYLOAD_BYTES: usize = 100;
 const MAX_IN_FLIGHT: u32 = 1_000;
-const SEEK_COUNT: u32 = 200;
+const SEEK_QUERY_COUNT: u32 = 200;
 /// The number of messages to scan while other traffic runs, regardless of the stream's size.
-const SCANNED_MESSAGES: u32 = 10_000_000;
+const MESSAGES_TO_SCAN: u32 = 10_000_000;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// No message has this topic, so a query reads the whole stream.
+/// A query whose filter matches no message, so that the broker has to read the whole stream.
 const SCAN_QUERY_PATH: &str = "/api/v1/stream-messages?filter=bench/history/none";
 
 #[derive(Clone, Copy)]
@@ -45,9 +45,9 @@ impl History {
         match self {
             Self::Queue { messages } => {
                 visits::run(&mut broker.new_network()?, Action::Subscribe, 1, 0..1)?;
-                Ok(vec![measure_storing(broker, &visits::topic(0), "queued message", messages, settle)?])
+                Ok(vec![measure_storing(broker, &visits::device_topic(0), "queued message", messages, settle)?])
             }
-            Self::Stream { messages, traffic } => run_stream(broker, messages, traffic, settle),
+            Self::Stream { messages, traffic } => run_stream_load(broker, messages, traffic, settle),
             Self::Full { messages } => ["message, part 1", "message, part 2", "message, part 3", "message, part 4"]
                 .into_iter()
                 .map(|unit| measure_storing(broker, "bench/capped/0", unit, messages, settle))
@@ -75,26 +75,26 @@ fn measure_storing(
 ) -> Result<Measurement, Fault> {
     let (mut batch, meter) = (Batch::connect(broker, 1, MAX_IN_FLIGHT)?, Meter::start(broker));
     for number in 0..messages {
-        let head = Publish { topic, qos: 1, retain: false, number };
-        Stamp::untimed(0, number).publish(batch.wait_for_slot(0, head)?, head, PAYLOAD_BYTES);
+        let head = Publish { topic, qos: 1, retain: false, sequence_number: number };
+        Stamp::untimed(0, number).write_publish(batch.wait_for_slot(0, head)?, head, PAYLOAD_BYTES);
     }
-    batch.finish()?;
+    batch.wait_until_all_acknowledged()?;
     Ok(meter.stop_after_settling(broker, unit, messages.into(), settle))
 }
 
-fn query(broker: &Instance, path: &str) -> Result<String, Fault> {
-    broker.admin_response(path).ok_or(Fault::Refused("a query"))
+fn query_admin_api(broker: &Instance, path: &str) -> Result<String, Fault> {
+    broker.query_admin_api(path).ok_or(Fault::Refused("a query"))
 }
 
 fn scan_stream(broker: &Instance) -> Result<(), Fault> {
-    let mut response = query(broker, SCAN_QUERY_PATH)?;
+    let mut response = query_admin_api(broker, SCAN_QUERY_PATH)?;
     while let Some((cursor, _)) = response.split_once(r#""next":""#).and_then(|(_, rest)| rest.split_once('"')) {
-        response = query(broker, &format!("{SCAN_QUERY_PATH}&cursor={cursor}"))?;
+        response = query_admin_api(broker, &format!("{SCAN_QUERY_PATH}&cursor={cursor}"))?;
     }
     Ok(())
 }
 
-fn run_stream(
+fn run_stream_load(
     broker: &mut Instance,
     messages: u32,
     traffic: Traffic,
@@ -108,25 +108,30 @@ fn run_stream(
     broker.start_nodes()?;
 
     let meter = Meter::start(broker);
-    for seek in 0..SEEK_COUNT {
-        let ago =
-            started_at.elapsed().saturating_sub(recording * (seek * 73 % SEEK_COUNT) / (SEEK_COUNT + 10)).as_millis();
-        if !query(broker, &format!("/api/v1/stream-messages?stream=history&from=-{ago}ms"))?.contains("\"offset\"") {
+    for seek in 0..SEEK_QUERY_COUNT {
+        let ago = started_at
+            .elapsed()
+            .saturating_sub(recording * (seek * 73 % SEEK_QUERY_COUNT) / (SEEK_QUERY_COUNT + 10))
+            .as_millis();
+        if !query_admin_api(broker, &format!("/api/v1/stream-messages?stream=history&from=-{ago}ms"))?
+            .contains("\"offset\"")
+        {
             return Err(Fault::Refused("to return recorded messages"));
         }
     }
-    let seeks = meter.stop_with_elapsed(broker, "first page", SEEK_COUNT.into());
+    let seeks = meter.stop_with_elapsed(broker, "first page", SEEK_QUERY_COUNT.into());
 
     let meter = Meter::start(broker);
     scan_stream(broker)?;
     let scanned = meter.stop_with_elapsed(broker, "scanned message", messages.into());
 
     let (mut background, scans) =
-        (BackgroundTraffic::connect(broker, traffic, STALL_TIMEOUT)?, SCANNED_MESSAGES.div_ceil(messages));
-    let busy = background
-        .measure(broker, "scan beside traffic", scans, |broker| (0..scans).try_for_each(|_| scan_stream(broker)))?;
+        (BackgroundTraffic::connect(broker, traffic, STALL_TIMEOUT)?, MESSAGES_TO_SCAN.div_ceil(messages));
+    let busy = background.measure_work(broker, "scan beside traffic", scans, |broker| {
+        (0..scans).try_for_each(|_| scan_stream(broker))
+    })?;
     let pause = Duration::from_secs_f64(busy.elapsed_seconds.unwrap_or_default());
-    let idle = background.measure(broker, "pause beside traffic", 1, |_| {
+    let idle = background.measure_work(broker, "pause beside traffic", 1, |_| {
         std::thread::sleep(pause);
         Ok(())
     })?;
@@ -137,17 +142,17 @@ impl fmt::Display for History {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Queue { messages } => {
-                write!(formatter, "an offline session gets {} × {PAYLOAD_BYTES} B", count(messages))
+                write!(formatter, "an offline session gets {} × {PAYLOAD_BYTES} B", format_count(messages))
             }
             Self::Stream { messages, .. } => {
                 write!(
                     formatter,
                     "a stream records {} × {PAYLOAD_BYTES} B, and is searched and scanned",
-                    count(messages)
+                    format_count(messages)
                 )
             }
             Self::Full { messages } => {
-                write!(formatter, "a stream of 64 MiB gets 4 × {} × {PAYLOAD_BYTES} B", count(messages))
+                write!(formatter, "a stream of 64 MiB gets 4 × {} × {PAYLOAD_BYTES} B", format_count(messages))
             }
             Self::Home => write!(formatter, "{}, recorded in a stream", storage::Storage::Home { qos: 0 }),
         }

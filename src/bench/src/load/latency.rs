@@ -6,9 +6,9 @@ use std::time::Duration;
 const PRECISION_BITS: u32 = 6;
 const BUCKET_COUNT: usize = 64 << PRECISION_BITS;
 
-pub(super) struct Latencies(Vec<u64>);
+pub(super) struct LatencyHistogram(Vec<u64>);
 
-impl Latencies {
+impl LatencyHistogram {
     pub(super) fn new() -> Self {
         Self(vec![0; BUCKET_COUNT])
     }
@@ -23,7 +23,7 @@ impl Latencies {
         self.0.iter().sum()
     }
 
-    /// The latency, in seconds, that this fraction of the samples did not exceed.
+    /// The latency, in seconds, that the fraction `share` of the samples did not exceed.
     pub(super) fn quantile(&self, share: f64) -> Option<f64> {
         let (rank, mut below) = (((self.count() as f64 * share).ceil() as u64).max(1), 0);
         let bucket = self.0.iter().position(|count| {
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn quantiles_are_within_one_percent() {
-        let mut latencies = Latencies::new();
+        let mut latencies = LatencyHistogram::new();
         assert_eq!(latencies.quantile(0.5), None);
         (1..=10_000).for_each(|micros| latencies.add(Duration::from_micros(micros)));
         for (share, seconds) in [(0.0001, 1e-6), (0.5, 5e-3), (0.99, 9.9e-3), (1.0, 1e-2)] {

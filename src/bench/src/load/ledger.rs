@@ -8,27 +8,28 @@ use std::time::Instant;
 /// of a stream that one subscriber receives, which must stay in order [MQTT-4.6.0-6].
 #[derive(Default)]
 pub(super) struct Ledger {
-    /// For each stream, a bitmap of the received sequence numbers.
+    /// For each message sequence (stream), a bitmap of the received sequence numbers.
     received_bitmaps: Vec<Vec<u64>>,
-    /// For each lane, the highest received sequence number.
+    /// The highest sequence number received in each lane, which is one subscriber's part of a message stream.
     highest_per_lane: Vec<u32>,
     /// The number of distinct messages received.
-    pub(super) distinct_received: u64,
-    repeated: u64,
-    reordered: u64,
-    /// The latest value of `distinct_received`, and when it last changed. Tracked only after the first duplicate.
+    pub(super) distinct_message_count: u64,
+    duplicate_count: u64,
+    reordered_count: u64,
+    /// The latest value of `distinct_message_count`, and the time at which that value last changed. Tracked only after
+    /// the first duplicate.
     last_progress: Option<(u64, Instant)>,
 }
 
 impl Ledger {
     /// Records a message that may arrive in any order. Returns false for a duplicate.
     #[inline]
-    pub(super) fn record(&mut self, stream: u32, number: u32) -> bool {
+    pub(super) fn record_arrival(&mut self, stream: u32, number: u32) -> bool {
         let (word, bit) =
             (get_or_grow(get_or_grow(&mut self.received_bitmaps, stream), number / 64), 1 << (number % 64));
         let is_new = *word & bit == 0;
         *word |= bit;
-        *if is_new { &mut self.distinct_received } else { &mut self.repeated } += 1;
+        *if is_new { &mut self.distinct_message_count } else { &mut self.duplicate_count } += 1;
         is_new
     }
 
@@ -36,23 +37,24 @@ impl Ledger {
     /// duplicate.
     #[inline]
     pub(super) fn record_in_order(&mut self, stream: u32, lane: u32, number: u32) -> bool {
-        let is_new = self.record(stream, number);
+        let is_new = self.record_arrival(stream, number);
         let highest = get_or_grow(&mut self.highest_per_lane, lane);
-        self.reordered += u64::from(is_new && number < *highest);
+        self.reordered_count += u64::from(is_new && number < *highest);
         *highest = number.max(*highest);
         is_new
     }
 
-    /// Times out if the broker sends only duplicates, which the network's silence timeout does not detect.
+    /// Fails with a timeout if the broker keeps sending only duplicates, which the network's silence timeout does not
+    /// detect.
     pub(super) fn check_progress(&mut self) -> Result<(), Fault> {
         match self.last_progress {
-            _ if self.repeated == 0 => {}
-            Some((arrived, since)) if arrived == self.distinct_received => {
+            _ if self.duplicate_count == 0 => {}
+            Some((arrived, since)) if arrived == self.distinct_message_count => {
                 if since.elapsed() > RESPONSE_TIMEOUT {
                     return Err(Fault::ResponseTimeout);
                 }
             }
-            _ => self.last_progress = Some((self.distinct_received, Instant::now())),
+            _ => self.last_progress = Some((self.distinct_message_count, Instant::now())),
         }
         Ok(())
     }
@@ -60,8 +62,8 @@ impl Ledger {
     /// Checks the deliveries after a load has waited for `expected` messages. After a timeout, missing messages count
     /// as lost.
     pub(super) fn check_deliveries(&self, expected: u64, wait_result: Result<(), Fault>) -> Result<(), Fault> {
-        let Self { repeated, reordered, .. } = *self;
-        let lost = expected.saturating_sub(self.distinct_received);
+        let Self { duplicate_count: repeated, reordered_count: reordered, .. } = *self;
+        let lost = expected.saturating_sub(self.distinct_message_count);
         match wait_result {
             Ok(()) | Err(Fault::ResponseTimeout) if lost + repeated + reordered > 0 => {
                 Err(Fault::Delivery { expected, lost, repeated, reordered })

@@ -26,18 +26,18 @@ mod traffic;
 mod visits;
 
 pub(crate) use broadcast::Broadcast;
-pub(crate) use churn::Handshake;
+pub(crate) use churn::TlsHandshake;
 pub(crate) use cluster::Cluster;
 pub(crate) use history::History;
 pub(crate) use meter::Measurement;
 pub(crate) use queues::{Interruption, Queues};
-pub(crate) use shape::Shape;
+pub(crate) use shape::Topology;
 pub(crate) use storage::{MAX_REFILL_BYTES, Storage};
 pub(crate) use traffic::{Pace, Traffic};
 
 use crate::broker::{Instance, Setup};
 use crate::fault::Fault;
-use crate::units::count;
+use crate::units::format_count;
 use meter::Meter;
 use std::time::Duration;
 use std::{fmt, thread};
@@ -50,7 +50,7 @@ pub(crate) enum Load {
     Idle,
     Traffic(Traffic),
     Cluster(Cluster),
-    Churn { concurrency: u32, handshake: Handshake },
+    Churn { concurrency: u32, handshake: TlsHandshake },
     Pings { clients: u32 },
     Queues(Queues),
     Storage(Storage),
@@ -83,12 +83,12 @@ impl Load {
             Self::Retained { topics } => retained::run(broker, topics, settle),
             Self::Filters { clients } => filters::run(broker, clients),
             Self::Broadcast(broadcast) => broadcast.run(broker),
-            Self::Firmware { clients } => downloads::run_firmware(broker, clients, settle),
+            Self::Firmware { clients } => downloads::measure_firmware_downloads(broker, clients, settle),
             Self::Outage { messages } => outage::run(broker, messages),
         }
     }
 
-    /// Multiplies the number of clients or topics by `factor`, with the same work for each.
+    /// Multiplies the number of clients or topics by `factor`. The work per client or topic stays the same.
     pub(crate) fn scaled(self, factor: f64) -> Self {
         let times = |number: u32| ((f64::from(number) * factor).round() as u32).max(1);
         match self {
@@ -123,14 +123,14 @@ impl Load {
         }
     }
 
-    pub(crate) fn setup(self) -> Setup {
+    pub(crate) fn required_setup(self) -> Setup {
         match self {
             Self::Cluster(_) | Self::Firmware { .. } => Setup::Cluster,
             Self::Broadcast(broadcast) => broadcast.setup,
             Self::Outage { .. } => Setup::Bridge,
             Self::History(_) => Setup::Streams,
             Self::Storage(Storage::Snapshot { .. }) => Setup::Replace,
-            Self::Churn { handshake: Handshake::Full | Handshake::Resumed, .. } => Setup::Tls,
+            Self::Churn { handshake: TlsHandshake::Full | TlsHandshake::Resumed, .. } => Setup::Tls,
             Self::Queues(Queues { interruption: Interruption::Stop | Interruption::Kill, .. }) | Self::Storage(_) => {
                 Setup::Restart
             }
@@ -149,7 +149,7 @@ impl Load {
             Self::Traffic(traffic) | Self::Storage(Storage::Warm(traffic)) => traffic.connection_count(),
             Self::Churn { concurrency: clients, .. } | Self::Pings { clients } | Self::Filters { clients } => clients,
             Self::Queues(_) => clients::MAX_CONCURRENT_HANDSHAKES,
-            Self::Broadcast(broadcast) => broadcast.concurrency() + broadcast.traffic.connection_count(),
+            Self::Broadcast(broadcast) => broadcast.concurrent_connections() + broadcast.traffic.connection_count(),
             Self::Firmware { clients } => clients,
             Self::Idle | Self::Retained { .. } | Self::Outage { .. } | Self::Storage(_) | Self::History(_) => 0,
         })
@@ -163,10 +163,19 @@ impl fmt::Display for Load {
             Self::Traffic(traffic) => write!(formatter, "{traffic}"),
             Self::Cluster(cluster) => write!(formatter, "three nodes: {cluster}"),
             Self::Churn { concurrency, handshake } => {
-                write!(formatter, "connect, subscribe, publish, leave; {} at once{handshake}", count(concurrency))
+                write!(
+                    formatter,
+                    "connect, subscribe, publish, leave; {} at once{handshake}",
+                    format_count(concurrency)
+                )
             }
             Self::Pings { clients } => {
-                write!(formatter, "{} connections that ping every {} s", count(clients), pings::PING_INTERVAL_SECONDS)
+                write!(
+                    formatter,
+                    "{} connections that ping every {} s",
+                    format_count(clients),
+                    pings::PING_INTERVAL_SECONDS
+                )
             }
             Self::Queues(queues) => write!(formatter, "{queues}"),
             Self::Storage(storage) => write!(formatter, "{storage}"),
@@ -174,19 +183,23 @@ impl fmt::Display for Load {
             Self::Broadcast(broadcast) => write!(formatter, "{broadcast}"),
             Self::Firmware { clients } => {
                 let megabytes = downloads::FIRMWARE_SIZE / 1_000_000;
-                write!(formatter, "three nodes: {} persistent sessions fetch a retained {megabytes} MB", count(clients))
+                write!(
+                    formatter,
+                    "three nodes: {} persistent sessions fetch a retained {megabytes} MB",
+                    format_count(clients)
+                )
             }
             Self::Outage { messages } => write!(
                 formatter,
                 "a bridge queues {} × {} B and delivers them after kill -9; memory is the peak",
-                count(messages),
+                format_count(messages),
                 outage::PAYLOAD_BYTES
             ),
             Self::Retained { topics } => {
-                write!(formatter, "{} retained topics, {} B", count(topics), retained::PAYLOAD_BYTES)
+                write!(formatter, "{} retained topics, {} B", format_count(topics), retained::PAYLOAD_BYTES)
             }
             Self::Filters { clients } => {
-                write!(formatter, "{} clients with {} filters each", count(clients), filters::FILTERS_PER_CLIENT)
+                write!(formatter, "{} clients with {} filters each", format_count(clients), filters::FILTERS_PER_CLIENT)
             }
         }
     }
@@ -196,5 +209,5 @@ fn measure_idle(broker: &Instance, duration: Duration) -> Measurement {
     thread::sleep(WARM_UP);
     let meter = Meter::start(broker);
     thread::sleep(duration);
-    Measurement { per_second: None, ..meter.stop(broker, "second", duration.as_secs_f64()) }
+    Measurement { units_per_second: None, ..meter.stop(broker, "second", duration.as_secs_f64()) }
 }

@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 pub(super) struct Schedule {
     started_at: Instant,
-    per_second: f64,
-    taken_events: u64,
+    events_per_second: f64,
+    consumed_event_count: u64,
 }
 
 impl Schedule {
     pub(super) fn new(per_second: f64) -> Self {
-        Self { started_at: Instant::now(), per_second, taken_events: 0 }
+        Self { started_at: Instant::now(), events_per_second: per_second, consumed_event_count: 0 }
     }
 
     pub(super) fn postpone(&mut self, by: Duration) {
@@ -19,13 +19,13 @@ impl Schedule {
 
     /// When the next event is due.
     pub(super) fn next_due_at(&self) -> Instant {
-        self.started_at + Duration::from_secs_f64(self.taken_events as f64 / self.per_second)
+        self.started_at + Duration::from_secs_f64(self.consumed_event_count as f64 / self.events_per_second)
     }
 
     /// If an event is due at `now`, consumes it and returns the next of `clients` in round-robin order.
     pub(super) fn take_due_client(&mut self, now: Instant, clients: u32) -> Option<u32> {
-        let client = (self.next_due_at() <= now).then_some((self.taken_events % u64::from(clients)) as u32)?;
-        self.taken_events += 1;
+        let client = (self.next_due_at() <= now).then_some((self.consumed_event_count % u64::from(clients)) as u32)?;
+        self.consumed_event_count += 1;
         Some(client)
     }
 }

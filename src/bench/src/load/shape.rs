@@ -1,7 +1,7 @@
 //! The topology of publishers and subscribers. Each publisher has its own topic.
 
 #[derive(Clone, Copy)]
-pub(crate) enum Shape {
+pub(crate) enum Topology {
     /// Each publisher has one subscriber.
     Pairs,
     /// Like `Pairs`, with an additional subscriber of `#`.
@@ -14,11 +14,11 @@ pub(crate) enum Shape {
     Shared { members: u32 },
 }
 
-pub(super) fn topic(publisher: u32) -> String {
+pub(super) fn publisher_topic(publisher: u32) -> String {
     format!("bench/{publisher}/data")
 }
 
-impl Shape {
+impl Topology {
     pub(super) fn subscriber_count(self, publishers: u32) -> u32 {
         match self {
             Self::Pairs => publishers,
@@ -28,12 +28,12 @@ impl Shape {
         }
     }
 
-    pub(super) fn filter(self, publishers: u32, subscriber: u32) -> String {
+    pub(super) fn subscriber_filter(self, publishers: u32, subscriber: u32) -> String {
         match self {
             Self::Dashboard if subscriber == publishers => "#".to_owned(),
-            Self::Pairs | Self::Dashboard => topic(subscriber),
+            Self::Pairs | Self::Dashboard => publisher_topic(subscriber),
             Self::FanIn => "bench/+/data".to_owned(),
-            Self::FanOut { .. } => topic(0),
+            Self::FanOut { .. } => publisher_topic(0),
             Self::Shared { .. } => "$share/group/bench/+/data".to_owned(),
         }
     }
@@ -47,8 +47,9 @@ impl Shape {
         }
     }
 
-    /// The sequence in which [`Ledger`](super::ledger::Ledger) checks a delivery for completeness (stream), and the one
-    /// in which it checks order (lane). `None` if the message is not for this subscriber.
+    /// Returns the two indexes under which [`Ledger`](super::ledger::Ledger) records a delivery: the stream, which is
+    /// checked for missing messages, and the lane, which is checked for order. Returns `None` if the message is not for
+    /// this subscriber.
     pub(super) fn stream_and_lane(self, publishers: u32, publisher: u32, subscriber: u32) -> Option<(u32, u32)> {
         let stream = match self {
             Self::Dashboard if subscriber == publishers => publishers + publisher,
@@ -68,9 +69,9 @@ mod tests {
 
     #[test]
     fn each_copy_of_a_message_has_its_own_stream() {
-        let (fan_out, shared) = (Shape::FanOut { subscribers: 4 }, Shape::Shared { members: 4 });
+        let (fan_out, shared) = (Topology::FanOut { subscribers: 4 }, Topology::Shared { members: 4 });
         for (shape, publishers) in
-            [(Shape::Pairs, 3), (Shape::Dashboard, 3), (Shape::FanIn, 3), (fan_out, 1), (shared, 3)]
+            [(Topology::Pairs, 3), (Topology::Dashboard, 3), (Topology::FanIn, 3), (fan_out, 1), (shared, 3)]
         {
             let routes =
                 (0..publishers).flat_map(|from| (0..shape.subscriber_count(publishers)).map(move |to| (from, to)));
@@ -83,6 +84,6 @@ mod tests {
 
     #[test]
     fn a_message_for_another_pair_has_no_stream() {
-        assert_eq!(Shape::Pairs.stream_and_lane(3, 0, 1), None);
+        assert_eq!(Topology::Pairs.stream_and_lane(3, 0, 1), None);
     }
 }

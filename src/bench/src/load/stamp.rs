@@ -12,34 +12,35 @@ use std::time::{Duration, Instant};
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Stamp {
     /// The ID of the message sequence that this message belongs to, for example its publisher's number.
-    pub(super) source: u32,
+    pub(super) sequence_id: u32,
     /// The sequence number, starting at 0.
-    pub(super) number: u32,
+    pub(super) sequence_number: u32,
     /// The send time, according to [`now`].
-    pub(super) sent: Duration,
+    pub(super) sent_at: Duration,
 }
 
-/// The size of the header, and so the minimum payload size.
-pub(super) const SIZE: usize = 16;
+/// The size of the stamp at the start of each payload, which is also the minimum payload size.
+pub(super) const STAMP_BYTES: usize = 16;
 
-const TIME_MASK: u64 = (1 << 48) - 1;
+const TIMESTAMP_MASK: u64 = (1 << 48) - 1;
 
-/// The time since the first call. It wraps around after 78 hours.
+/// The time since this function was first called. The value wraps around after 78 hours.
 pub(super) fn now() -> Duration {
     static FIRST_CALL_AT: LazyLock<Instant> = LazyLock::new(Instant::now);
-    Duration::from_nanos(FIRST_CALL_AT.elapsed().as_nanos() as u64 & TIME_MASK)
+    Duration::from_nanos(FIRST_CALL_AT.elapsed().as_nanos() as u64 & TIMESTAMP_MASK)
 }
 
 impl Stamp {
     /// Creates a stamp for a message whose latency is not measured.
     pub(super) fn untimed(source: u32, number: u32) -> Self {
-        Self { source, number, sent: Duration::ZERO }
+        Self { sequence_id: source, sequence_number: number, sent_at: Duration::ZERO }
     }
 
     /// Writes a PUBLISH with this stamp, and a payload of `size` bytes.
     #[inline]
-    pub(super) fn publish(self, out: &mut Vec<u8>, head: Publish<'_>, size: usize) {
-        let (position, time) = (u64::from(self.source) << 32 | u64::from(self.number), self.sent.as_nanos() as u64);
+    pub(super) fn write_publish(self, out: &mut Vec<u8>, head: Publish<'_>, size: usize) {
+        let (position, time) =
+            (u64::from(self.sequence_id) << 32 | u64::from(self.sequence_number), self.sent_at.as_nanos() as u64);
         let sum = checksum(head.topic.as_bytes(), position, time);
         let bits = u128::from(position) << 64 | u128::from(time << 16 | u64::from(sum));
         packet::write_publish(out, head, &bits.to_be_bytes(), padding_byte(sum), size);
@@ -47,8 +48,8 @@ impl Stamp {
 
     /// Validates the QoS, size and checksum of a message, and returns its stamp.
     #[inline]
-    pub(super) fn read(message: Message<'_>, qos: u8, size: usize) -> Result<Self, Fault> {
-        let (stamp, rest) = message.payload.split_first_chunk::<SIZE>().ok_or(Fault::UnexpectedMessage)?;
+    pub(super) fn parse_and_validate(message: Message<'_>, qos: u8, size: usize) -> Result<Self, Fault> {
+        let (stamp, rest) = message.payload.split_first_chunk::<STAMP_BYTES>().ok_or(Fault::UnexpectedMessage)?;
         let bits = u128::from_be_bytes(*stamp);
         let (position, time, sum) = ((bits >> 64) as u64, bits as u64 >> 16, bits as u16);
         // No early exit, so that the compiler can vectorize the loop.
@@ -59,7 +60,11 @@ impl Stamp {
         if message.qos != qos {
             return Err(Fault::MessageAltered("the QoS"));
         }
-        Ok(Self { source: (position >> 32) as u32, number: position as u32, sent: Duration::from_nanos(time) })
+        Ok(Self {
+            sequence_id: (position >> 32) as u32,
+            sequence_number: position as u32,
+            sent_at: Duration::from_nanos(time),
+        })
     }
 }
 
@@ -88,23 +93,23 @@ mod tests {
     use super::*;
 
     const TOPIC: &str = "bench/7/data";
-    const STAMP: Stamp = Stamp { source: 7, number: 9, sent: Duration::from_secs(5) };
+    const STAMP: Stamp = Stamp { sequence_id: 7, sequence_number: 9, sent_at: Duration::from_secs(5) };
 
-    fn payload(stamp: Stamp, size: usize) -> Vec<u8> {
+    fn stamped_payload(stamp: Stamp, size: usize) -> Vec<u8> {
         let mut out = Vec::new();
-        stamp.publish(&mut out, Publish { topic: TOPIC, qos: 0, retain: false, number: 0 }, size);
+        stamp.write_publish(&mut out, Publish { topic: TOPIC, qos: 0, retain: false, sequence_number: 0 }, size);
         out.split_off(out.len() - size)
     }
 
-    fn read(topic: &[u8], payload: &[u8], size: usize) -> Option<Stamp> {
-        Stamp::read(Message { topic, qos: 0, payload }, 0, size).ok()
+    fn parse_stamp(topic: &[u8], payload: &[u8], size: usize) -> Option<Stamp> {
+        Stamp::parse_and_validate(Message { topic, qos: 0, payload }, 0, size).ok()
     }
 
     #[test]
     fn any_flipped_bit_in_topic_or_payload_is_detected() {
-        for size in [SIZE, 64] {
-            let whole = [TOPIC.as_bytes(), &payload(STAMP, size)].concat();
-            let read = |bytes: &[u8]| read(&bytes[..TOPIC.len()], &bytes[TOPIC.len()..], size);
+        for size in [STAMP_BYTES, 64] {
+            let whole = [TOPIC.as_bytes(), &stamped_payload(STAMP, size)].concat();
+            let read = |bytes: &[u8]| parse_stamp(&bytes[..TOPIC.len()], &bytes[TOPIC.len()..], size);
             assert_eq!(read(&whole), Some(STAMP));
             for bit in 0..whole.len() * 8 {
                 let mut damaged = whole.clone();
@@ -116,9 +121,9 @@ mod tests {
 
     #[test]
     fn truncated_or_wrong_padding_is_rejected() {
-        let (own, other) = (payload(STAMP, 64), payload(Stamp { number: 10, ..STAMP }, 64));
+        let (own, other) = (stamped_payload(STAMP, 64), stamped_payload(Stamp { sequence_number: 10, ..STAMP }, 64));
         for end in [&own[32..63], &[0; 32], &other[32..]] {
-            assert_eq!(read(TOPIC.as_bytes(), &[&own[..32], end].concat(), 64), None);
+            assert_eq!(parse_stamp(TOPIC.as_bytes(), &[&own[..32], end].concat(), 64), None);
         }
     }
 }

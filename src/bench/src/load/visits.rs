@@ -1,7 +1,7 @@
 //! Short-lived connections, called visits: a client connects, performs one action, and disconnects.
 
-use super::clients::{self, subscriber_id};
-use super::latency::Latencies;
+use super::clients::{self, subscriber_client_id};
+use super::latency::LatencyHistogram;
 use super::ledger::Ledger;
 use super::stamp::{self, Stamp};
 use crate::broker::Instance;
@@ -13,13 +13,13 @@ use std::time::Instant;
 /// What a short-lived client does between connecting and disconnecting.
 #[derive(Clone, Copy)]
 pub(super) enum Action {
-    /// Subscribes to its topic, publishes to it at QoS 0, and gets the message.
+    /// The client subscribes to its own topic, publishes to that topic at QoS 0, and receives the message.
     Echo,
     /// Creates a persistent session that is subscribed to the client's topic at QoS 1.
     Subscribe,
     /// Resumes the session that `Subscribe` created, and receives this many queued messages of this size.
     Collect { messages: u32, size: usize },
-    /// Like `Subscribe`, with [`BROADCAST_TOPIC`].
+    /// Like `Subscribe`, but subscribes to [`BROADCAST_TOPIC`] instead of the client's own topic.
     SubscribeToBroadcast,
     /// Like `Collect`, for the broadcast messages that all sessions receive.
     CollectBroadcast { messages: u32, size: usize },
@@ -29,13 +29,13 @@ pub(super) enum Action {
 
 pub(super) const BROADCAST_TOPIC: &str = "bench/broadcast";
 
-pub(super) fn topic(device: u32) -> String {
+pub(super) fn device_topic(device: u32) -> String {
     format!("bench/device/{device}")
 }
 
 /// A short-lived connection in progress.
 struct Visit {
-    device: u32,
+    device_number: u32,
     started_at: Instant,
     received_count: u32,
     is_done: bool,
@@ -48,10 +48,10 @@ pub(super) fn run(
     action: Action,
     concurrency: u32,
     devices: impl Iterator<Item = u32>,
-) -> Result<Latencies, Fault> {
+) -> Result<LatencyHistogram, Fault> {
     let mut devices = devices.fuse();
     let mut slots: Vec<Option<Visit>> = (0..concurrency).map(|_| None).collect();
-    let (mut ledger, mut latencies, mut expected) = (Ledger::default(), Latencies::new(), 0);
+    let (mut ledger, mut latencies, mut expected) = (Ledger::default(), LatencyHistogram::new(), 0);
     loop {
         for (client, slot) in (0..).zip(&mut slots) {
             if let Some(visit) = slot.take_if(|visit| visit.is_done) {
@@ -61,16 +61,21 @@ pub(super) fn run(
             if slot.is_none()
                 && let Some(device) = devices.next()
             {
-                *slot = Some(Visit { device, started_at: Instant::now(), received_count: 0, is_done: false });
+                *slot = Some(Visit {
+                    device_number: device,
+                    started_at: Instant::now(),
+                    received_count: 0,
+                    is_done: false,
+                });
                 let clean_session = matches!(action, Action::Echo | Action::DeleteSession);
-                packet::write_connect(network.open(client)?, &subscriber_id(device), clean_session);
-                expected += u64::from(action.expected_messages());
+                packet::write_connect(network.open(client)?, &subscriber_client_id(device), clean_session);
+                expected += u64::from(action.expected_message_count());
             }
         }
         if slots.iter().all(Option::is_none) {
             return ledger.check_deliveries(expected, Ok(())).map(|()| latencies);
         }
-        let wait_result = network.wait(|client, received, reply| {
+        let wait_result = network.poll_with_silence_timeout(|client, received, reply| {
             let visit = slots[client as usize].as_mut().expect("a connected client has a slot");
             visit.handle_packet(action, received, reply, &mut ledger)
         });
@@ -81,8 +86,8 @@ pub(super) fn run(
     }
 }
 
-/// Deletes the sessions of the clients `0..count` if the broker is external. Called before a run, it removes the
-/// leftovers of an interrupted run.
+/// Deletes the sessions of the clients `0..count` if the broker is external. Calling this before a run removes the
+/// sessions that an interrupted run left behind.
 pub(super) fn delete_sessions(broker: &Instance, count: u32) -> Result<(), Fault> {
     if broker.is_external() {
         run(&mut broker.new_network()?, Action::DeleteSession, clients::MAX_CONCURRENT_HANDSHAKES, 0..count)?;
@@ -91,7 +96,7 @@ pub(super) fn delete_sessions(broker: &Instance, count: u32) -> Result<(), Fault
 }
 
 impl Action {
-    fn expected_messages(self) -> u32 {
+    fn expected_message_count(self) -> u32 {
         match self {
             Self::Echo => 1,
             Self::Collect { messages, .. } | Self::CollectBroadcast { messages, .. } => messages,
@@ -109,16 +114,21 @@ impl Visit {
         ledger: &mut Ledger,
     ) -> Result<(), Fault> {
         match (action, received) {
-            (Action::Echo, Packet::ConnAck { .. }) => packet::write_subscribe(reply, &[topic(self.device)], 0),
+            (Action::Echo, Packet::ConnAck { .. }) => {
+                packet::write_subscribe(reply, &[device_topic(self.device_number)], 0)
+            }
             (Action::Echo, Packet::SubAck) => {
-                let head = Publish { topic: &topic(self.device), qos: 0, retain: false, number: 0 };
-                Stamp::untimed(self.device, 0).publish(reply, head, stamp::SIZE);
+                let head =
+                    Publish { topic: &device_topic(self.device_number), qos: 0, retain: false, sequence_number: 0 };
+                Stamp::untimed(self.device_number, 0).write_publish(reply, head, stamp::STAMP_BYTES);
             }
             (Action::Echo, Packet::Publish(message)) => {
-                self.record_delivery(Stamp::read(message, 0, stamp::SIZE)?, 1, ledger)?
+                self.record_delivery(Stamp::parse_and_validate(message, 0, stamp::STAMP_BYTES)?, 1, ledger)?
             }
 
-            (Action::Subscribe, Packet::ConnAck { .. }) => packet::write_subscribe(reply, &[topic(self.device)], 1),
+            (Action::Subscribe, Packet::ConnAck { .. }) => {
+                packet::write_subscribe(reply, &[device_topic(self.device_number)], 1)
+            }
             (Action::SubscribeToBroadcast, Packet::ConnAck { .. }) => {
                 packet::write_subscribe(reply, &[BROADCAST_TOPIC.to_owned()], 1)
             }
@@ -130,14 +140,14 @@ impl Visit {
                 return Err(Fault::SessionLost);
             }
             (Action::Collect { messages, size }, Packet::Publish(message)) => {
-                self.record_delivery(Stamp::read(message, 1, size)?, messages, ledger)?;
+                self.record_delivery(Stamp::parse_and_validate(message, 1, size)?, messages, ledger)?;
             }
             (Action::CollectBroadcast { messages, size }, Packet::Publish(message)) => {
-                let stamp = Stamp::read(message, 1, size)?;
-                if stamp.source != 0 {
+                let stamp = Stamp::parse_and_validate(message, 1, size)?;
+                if stamp.sequence_id != 0 {
                     return Err(Fault::UnexpectedMessage);
                 }
-                self.record_delivery(Stamp { source: self.device, ..stamp }, messages, ledger)?;
+                self.record_delivery(Stamp { sequence_id: self.device_number, ..stamp }, messages, ledger)?;
             }
             _ => return Err(Fault::UnexpectedMessage),
         }
@@ -145,10 +155,11 @@ impl Visit {
     }
 
     fn record_delivery(&mut self, stamp: Stamp, expected_count: u32, ledger: &mut Ledger) -> Result<(), Fault> {
-        if stamp.source != self.device || stamp.number >= expected_count {
+        if stamp.sequence_id != self.device_number || stamp.sequence_number >= expected_count {
             return Err(Fault::UnexpectedMessage);
         }
-        self.received_count += u32::from(ledger.record_in_order(self.device, self.device, stamp.number));
+        self.received_count +=
+            u32::from(ledger.record_in_order(self.device_number, self.device_number, stamp.sequence_number));
         self.is_done = self.received_count == expected_count;
         Ok(())
     }

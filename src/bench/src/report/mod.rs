@@ -19,7 +19,7 @@ pub(crate) struct Report {
     /// Describes the measurement settings and the machine.
     caption: String,
     counts_instructions: bool,
-    rows: Vec<Results>,
+    benchmark_results: Vec<Results>,
 }
 
 impl Report {
@@ -36,26 +36,26 @@ impl Report {
                 describe_setting_overrides()
             ),
             counts_instructions: options.instructions,
-            rows: Vec::new(),
+            benchmark_results: Vec::new(),
         }
     }
 
     pub(crate) fn add(&mut self, results: Results) {
-        self.rows.push(results);
+        self.benchmark_results.push(results);
     }
 
     pub(crate) fn first_broker_failed(&self) -> bool {
-        self.rows.iter().any(|row| matches!(row.series[0].outcome, Outcome::Invalid(_)))
+        self.benchmark_results.iter().any(|row| matches!(row.series_per_broker[0].outcome, Outcome::Invalid(_)))
     }
 
-    pub(crate) fn table(&self) -> String {
-        table::markdown(&self.caption, &self.rows, self.counts_instructions)
+    pub(crate) fn markdown_table(&self) -> String {
+        table::format_markdown(&self.caption, &self.benchmark_results, self.counts_instructions)
     }
 
     pub(crate) fn save(&self, directory: &Path) -> io::Result<()> {
-        fs::write(directory.join("results.md"), self.table())?;
-        fs::write(directory.join("cpu.svg"), picture::svg(&self.caption, &self.rows))?;
-        fs::write(directory.join("runs.tsv"), runs::tsv(&self.rows))
+        fs::write(directory.join("results.md"), self.markdown_table())?;
+        fs::write(directory.join("cpu.svg"), picture::render_svg(&self.caption, &self.benchmark_results))?;
+        fs::write(directory.join("runs.tsv"), runs::format_tsv(&self.benchmark_results))
     }
 }
 
@@ -70,12 +70,12 @@ fn describe_setting_overrides() -> String {
 }
 
 /// Summarizes a run for the progress output.
-pub(crate) fn summary(parts: &[Measurement]) -> String {
-    let part = |part: &Measurement| match (part.cpu_seconds_each, part.per_second) {
-        (Some(cpu), _) => format!("{} a {}", units::time(cpu), part.unit),
-        (None, Some(rate)) => format!("{}/s", units::rounded(rate)),
-        (None, None) => match part.instructions_each {
-            Some(each) => format!("{} instructions per {}", units::whole(each), part.unit),
+pub(crate) fn summarize_run(parts: &[Measurement]) -> String {
+    let part = |part: &Measurement| match (part.cpu_seconds_per_unit, part.units_per_second) {
+        (Some(cpu), _) => format!("{} a {}", units::format_duration(cpu), part.unit),
+        (None, Some(rate)) => format!("{}/s", units::format_three_digits(rate)),
+        (None, None) => match part.instructions_per_unit {
+            Some(each) => format!("{} instructions per {}", units::format_as_integer(each), part.unit),
             None => "done".to_owned(),
         },
     };

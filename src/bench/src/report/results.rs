@@ -7,15 +7,15 @@ use crate::rows::Goal;
 pub(crate) struct Results {
     pub(crate) name: &'static str,
     /// The description of the load.
-    pub(crate) load: String,
+    pub(crate) load_description: String,
     pub(crate) goal: Option<Goal>,
-    /// One series per broker. The first is compared with the others.
-    pub(crate) series: Vec<Series>,
+    /// One series of runs per broker. The first broker is compared with the others.
+    pub(crate) series_per_broker: Vec<Series>,
 }
 
 /// The runs of one broker.
 pub(crate) struct Series {
-    pub(crate) broker: String,
+    pub(crate) broker_name: String,
     pub(crate) outcome: Outcome,
 }
 
@@ -32,9 +32,9 @@ pub(crate) enum Outcome {
 pub(super) struct Ratio {
     /// The ratio of the two medians that the table prints. Goals are checked against this value.
     pub(super) of_medians: f64,
-    /// The lowest ratio in a single round.
+    /// The lowest cost ratio of any single round.
     pub(super) min: f64,
-    /// The highest ratio in a single round.
+    /// The highest cost ratio of any single round.
     pub(super) max: f64,
 }
 
@@ -58,25 +58,27 @@ impl Series {
 impl Results {
     /// The unit of work, such as "message", of each part of the load. If no broker was measured, returns one empty
     /// string.
-    pub(super) fn units(&self) -> Vec<&'static str> {
-        let run = self.series.iter().find_map(|series| series.runs().first());
+    pub(super) fn work_units(&self) -> Vec<&'static str> {
+        let run = self.series_per_broker.iter().find_map(|series| series.runs().first());
         run.map_or(vec![""], |parts| parts.iter().map(|part| part.unit).collect())
     }
 
     /// Compares the first broker with `other`. `None` if a cost is unknown, or if `other` had zero cost in a round.
-    pub(super) fn ratio(&self, part: usize, other: &Series) -> Option<Ratio> {
-        let first = &self.series[0];
-        let of_medians = first.median(part, Measurement::cost_each)? / other.median(part, Measurement::cost_each)?;
+    pub(super) fn cost_ratio(&self, part: usize, other: &Series) -> Option<Ratio> {
+        let first = &self.series_per_broker[0];
+        let of_medians =
+            first.median(part, Measurement::cost_per_unit)? / other.median(part, Measurement::cost_per_unit)?;
         let rounds = first.runs().iter().zip(other.runs());
-        let per_round = rounds.filter_map(|(first, other)| Some(first[part].cost_each()? / other[part].cost_each()?));
+        let per_round =
+            rounds.filter_map(|(first, other)| Some(first[part].cost_per_unit()? / other[part].cost_per_unit()?));
         let (min, max) = (per_round.clone().min_by(f64::total_cmp)?, per_round.max_by(f64::total_cmp)?);
         (min.is_finite() && max.is_finite()).then_some(Ratio { of_medians, min, max })
     }
 
     /// The highest acceptable cost ratio to the broker `other`, if the benchmark sets one for this part of the load.
-    pub(super) fn goal(&self, part: usize, other: &Series) -> Option<f64> {
+    pub(super) fn max_cost_ratio(&self, part: usize, other: &Series) -> Option<f64> {
         let goal = self.goal.filter(|_| part == 0)?;
-        goal.baselines.iter().any(|name| other.broker.starts_with(name)).then_some(goal.ratio)
+        goal.baseline_broker_names.iter().any(|name| other.broker_name.starts_with(name)).then_some(goal.max_cpu_ratio)
     }
 }
 
@@ -88,34 +90,35 @@ pub(super) mod tests {
     pub(in crate::report) fn example() -> Results {
         let measured = |broker: &str, micros: &[f64]| {
             let run = |micros| {
-                vec![Measurement { unit: "message", cpu_seconds_each: Some(micros / 1e6), ..Default::default() }]
+                vec![Measurement { unit: "message", cpu_seconds_per_unit: Some(micros / 1e6), ..Default::default() }]
             };
-            Series { broker: broker.to_owned(), outcome: Outcome::Measured(micros.iter().map(run).collect()) }
+            Series { broker_name: broker.to_owned(), outcome: Outcome::Measured(micros.iter().map(run).collect()) }
         };
-        let void = Series { broker: "<a|b>".to_owned(), outcome: Outcome::Invalid("1 lost".to_owned()) };
+        let void = Series { broker_name: "<a|b>".to_owned(), outcome: Outcome::Invalid("1 lost".to_owned()) };
         let series = vec![measured("Nightjar", &[1.0, 8.0, 3.0]), measured("other 2.1", &[4.0, 4.0, 2.0]), void];
         Results {
             name: "steady",
-            load: "20 pairs".to_owned(),
-            goal: Some(Goal { ratio: 0.8, baselines: &["other"] }),
-            series,
+            load_description: "20 pairs".to_owned(),
+            goal: Some(Goal { max_cpu_ratio: 0.8, baseline_broker_names: &["other"] }),
+            series_per_broker: series,
         }
     }
 
     #[test]
     fn ratio_to_a_zero_cost_is_none() {
         let mut results = example();
-        let Outcome::Measured(runs) = &mut results.series[1].outcome else { panic!("it was measured") };
-        runs[0][0].cpu_seconds_each = Some(0.0);
-        assert_eq!(results.ratio(0, &results.series[1]), None);
+        let Outcome::Measured(runs) = &mut results.series_per_broker[1].outcome else { panic!("it was measured") };
+        runs[0][0].cpu_seconds_per_unit = Some(0.0);
+        assert_eq!(results.cost_ratio(0, &results.series_per_broker[1]), None);
     }
 
     #[test]
     fn ratio_divides_the_medians_and_keeps_the_per_round_range() {
         // The medians are 3 and 4. The per-round ratios are 0.25, 2 and 1.5, so their median would be 1.5.
         let results = example();
-        let Ratio { of_medians, min, max } = results.ratio(0, &results.series[1]).expect("both were measured");
-        assert_eq!([of_medians, min, max].map(crate::units::rounded), ["0.75", "0.25", "2.00"]);
+        let Ratio { of_medians, min, max } =
+            results.cost_ratio(0, &results.series_per_broker[1]).expect("both were measured");
+        assert_eq!([of_medians, min, max].map(crate::units::format_three_digits), ["0.75", "0.25", "2.00"]);
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub(crate) enum InjectedFault {
     SlowDown,
 }
 
-/// Starts the broker. It runs until the publisher disconnects.
+/// Starts the faulty broker, which runs until the publisher disconnects.
 pub(crate) fn start(fault: InjectedFault) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -37,18 +37,18 @@ pub(crate) fn start(fault: InjectedFault) -> SocketAddr {
 fn serve(listener: &TcpListener, fault: InjectedFault) -> Option<()> {
     let _probe = accept_subscriber(listener)?;
     let mut subscriber = accept_subscriber(listener)?;
-    let mut publisher = accept(listener)?;
+    let mut publisher = accept_and_send_connack(listener)?;
 
     for number in 1.. {
         let mut message = read_packet(&mut publisher)?;
         if message[0] & 6 != 0 {
-            acknowledge(&mut publisher, &message)?;
+            send_puback(&mut publisher, &message)?;
         }
         let last_of_topic = end_of_topic(&message) - 1;
         match (fault, number) {
             (InjectedFault::Lose | InjectedFault::LoseAndResend, 3) => message.clear(),
             (InjectedFault::Repeat, 3) => message = message.repeat(2),
-            (InjectedFault::LoseAndResend, 4) => resend(&subscriber, &message),
+            (InjectedFault::LoseAndResend, 4) => resend_until_disconnected(&subscriber, &message),
             (InjectedFault::Reorder, 3) => message = [read_packet(&mut publisher)?, message].concat(),
             (InjectedFault::Lengthen, 3) => {
                 message[1] += 1;
@@ -56,7 +56,7 @@ fn serve(listener: &TcpListener, fault: InjectedFault) -> Option<()> {
             }
             (InjectedFault::FlipLastBit, 3) => *message.last_mut()? ^= 1,
             (InjectedFault::ChangeTopic, 3) => message[last_of_topic] = b'x',
-            (InjectedFault::LowerQos, 3) => lower_qos(&mut message),
+            (InjectedFault::LowerQos, 3) => downgrade_to_qos0(&mut message),
             (InjectedFault::SlowDown, 3..) => thread::sleep(Duration::from_millis(50)),
             _ => {}
         }
@@ -66,7 +66,7 @@ fn serve(listener: &TcpListener, fault: InjectedFault) -> Option<()> {
 }
 
 /// Resends `message` every second until the subscriber disconnects.
-fn resend(subscriber: &BufReader<TcpStream>, message: &[u8]) {
+fn resend_until_disconnected(subscriber: &BufReader<TcpStream>, message: &[u8]) {
     let (mut socket, message) = (subscriber.get_ref().try_clone().unwrap(), message.to_vec());
     thread::spawn(move || {
         while socket.write_all(&message).is_ok() {
@@ -82,7 +82,7 @@ pub(crate) fn start_retaining_broker(first_bytes: &'static [u8]) -> SocketAddr {
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {
         let _probe = accept_subscriber(&listener)?;
-        let mut publisher = accept(&listener)?;
+        let mut publisher = accept_and_send_connack(&listener)?;
         let mut stored = Vec::new();
         while stored.len() < RETAINED_TOPIC_COUNT {
             stored.push(receive_and_downgrade(&mut publisher)?);
@@ -102,17 +102,17 @@ pub(crate) fn start_retaining_broker(first_bytes: &'static [u8]) -> SocketAddr {
 /// Reads and acknowledges a QoS 1 message, and returns it downgraded to QoS 0.
 fn receive_and_downgrade(publisher: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
     let mut message = read_packet(publisher)?;
-    acknowledge(publisher, &message)?;
-    lower_qos(&mut message);
+    send_puback(publisher, &message)?;
+    downgrade_to_qos0(&mut message);
     Some(message)
 }
 
-fn acknowledge(publisher: &mut BufReader<TcpStream>, message: &[u8]) -> Option<()> {
+fn send_puback(publisher: &mut BufReader<TcpStream>, message: &[u8]) -> Option<()> {
     let id = &message[end_of_topic(message)..];
     publisher.get_mut().write_all(&[0x40, 2, id[0], id[1]]).ok()
 }
 
-fn lower_qos(message: &mut Vec<u8>) {
+fn downgrade_to_qos0(message: &mut Vec<u8>) {
     let id = end_of_topic(message);
     message.drain(id..id + 2);
     (message[0], message[1]) = (0x30, message[1] - 2);
@@ -123,13 +123,13 @@ fn end_of_topic(message: &[u8]) -> usize {
 }
 
 fn accept_subscriber(listener: &TcpListener) -> Option<BufReader<TcpStream>> {
-    let mut client = accept(listener)?;
+    let mut client = accept_and_send_connack(listener)?;
     let subscribe = read_packet(&mut client)?;
     client.get_mut().write_all(&[0x90, 3, subscribe[2], subscribe[3], *subscribe.last()?]).ok()?;
     Some(client)
 }
 
-fn accept(listener: &TcpListener) -> Option<BufReader<TcpStream>> {
+fn accept_and_send_connack(listener: &TcpListener) -> Option<BufReader<TcpStream>> {
     let mut client = BufReader::new(listener.accept().ok()?.0);
     read_packet(&mut client)?;
     client.get_mut().write_all(&CONNACK).ok()?;

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 use tempfile::TempDir;
 
-const BENCH: &str = env!("CARGO_BIN_EXE_nightjar-bench");
+const BENCH_EXECUTABLE: &str = env!("CARGO_BIN_EXE_nightjar-bench");
 
 /// The command for one short round at a small scale, with its output in `directory`.
 fn bench_command(directory: &TempDir, arguments: &[&str]) -> Command {
-    let mut command = Command::new(BENCH);
+    let mut command = Command::new(BENCH_EXECUTABLE);
     command.args(["--rounds", "1", "--out"]).arg(directory.path()).args(arguments);
     for (option, value) in [("--scale", "0.02"), ("--seconds", "0.1"), ("--settle", "0")] {
         if !arguments.contains(&option) {
@@ -34,7 +34,8 @@ fn run_to_end(mut command: Command) -> (i32, String) {
 
 /// The argument of `--broker` for the Nightjar that was built with these tests.
 fn nightjar_broker_argument() -> String {
-    let program = env::var_os("NIGHTJAR_BIN").map_or(Path::new(BENCH).with_file_name("nightjar"), PathBuf::from);
+    let program =
+        env::var_os("NIGHTJAR_BIN").map_or(Path::new(BENCH_EXECUTABLE).with_file_name("nightjar"), PathBuf::from);
     assert!(program.is_file(), "{} is missing: run `cargo build` first", program.display());
     format!("nightjar={}", program.display())
 }
@@ -148,7 +149,7 @@ fn rows_that_cannot_count_instructions_are_skipped() {
 }
 
 /// Runs one benchmark against Nightjar at the smallest scale, and returns the output directory.
-fn run_smallest(row: &str) -> TempDir {
+fn run_at_smallest_scale(row: &str) -> TempDir {
     let directory = TempDir::new().unwrap();
     let (code, printed) =
         run_to_end(bench_command(&directory, &[row, "--scale", "0.001", "--broker", &nightjar_broker_argument()]));
@@ -159,7 +160,7 @@ fn run_smallest(row: &str) -> TempDir {
 
 #[test]
 fn a_broadcast_times_other_publishers() {
-    let directory = run_smallest("broadcast");
+    let directory = run_at_smallest_scale("broadcast");
     assert_eq!(read_tsv_column(&directory, "count"), [200.0; 2]);
     assert_eq!(read_tsv_column(&directory, "puback_max_seconds").len(), 1);
     assert_eq!(read_tsv_column(&directory, "failed_readiness_checks"), [0.0]);
@@ -167,36 +168,36 @@ fn a_broadcast_times_other_publishers() {
 
 #[test]
 fn a_replaced_node_delivers_the_broadcast() {
-    let directory = run_smallest("cluster-fleet");
+    let directory = run_at_smallest_scale("cluster-fleet");
     assert_eq!(read_tsv_column(&directory, "count"), [1_000.0; 3]);
     assert_eq!(read_tsv_column(&directory, "puback_max_seconds").len(), 2);
 }
 
 #[test]
 fn restarts_report_their_reads() {
-    let reads = read_tsv_column(&run_smallest("backlog-restarts"), "read_bytes_each");
+    let reads = read_tsv_column(&run_at_smallest_scale("backlog-restarts"), "read_bytes_each");
     assert!(reads.len() == 2 && reads[0] > 300.0, "{reads:?}");
 }
 
 #[test]
 fn a_replaced_node_delivers_the_backlog() {
-    assert_eq!(read_tsv_column(&run_smallest("cluster-snapshot"), "count"), [500.0]);
+    assert_eq!(read_tsv_column(&run_at_smallest_scale("cluster-snapshot"), "count"), [500.0]);
 }
 
 #[test]
 fn firmware_downloads_report_journal_writes() {
-    assert!(read_tsv_column(&run_smallest("cluster-firmware"), "written_bytes_each").pop().unwrap() > 0.0);
+    assert!(read_tsv_column(&run_at_smallest_scale("cluster-firmware"), "written_bytes_each").pop().unwrap() > 0.0);
 }
 
 #[test]
 fn a_bridge_delivers_its_backlog_after_a_kill() {
-    let directory = run_smallest("weekend");
+    let directory = run_at_smallest_scale("weekend");
     assert_eq!(read_tsv_column(&directory, "count"), [20_000.0; 3]);
     assert!(read_tsv_column(&directory, "memory_bytes")[2] > 1e6);
 }
 
 /// Runs the benchmark program against the broker at `address`. Returns its exit code and output.
-fn run_against(address: SocketAddr, arguments: &[&str]) -> (i32, String) {
+fn run_against_broker(address: SocketAddr, arguments: &[&str]) -> (i32, String) {
     run_to_end(bench_command(
         &TempDir::new().unwrap(),
         &[arguments, &["--broker", &format!("mqtt://{address}")]].concat(),
@@ -214,7 +215,7 @@ fn a_correct_broker_has_a_valid_result() {
         (faulty::start(InjectedFault::None), "steady"),
         (faulty::start_retaining_broker(&[0x31]), "retained"),
     ] {
-        let (code, printed) = run_against(address, &[row]);
+        let (code, printed) = run_against_broker(address, &[row]);
         assert!(code == 0 && !printed.contains("void"), "{printed}");
     }
 }
@@ -230,19 +231,19 @@ fn one_fault_invalidates_the_row() {
         (InjectedFault::ChangeTopic, "pairs-qos0", "a message arrived damaged"),
         (InjectedFault::LowerQos, "pairs-qos1", "changed the QoS"),
     ] {
-        assert_invalid_run(run_against(faulty::start(fault), &[row]), why);
+        assert_invalid_run(run_against_broker(faulty::start(fault), &[row]), why);
     }
 }
 
 #[test]
 fn duplicates_do_not_prolong_the_wait_for_a_lost_message() {
-    assert_invalid_run(run_against(faulty::start(InjectedFault::LoseAndResend), &["steady"]), "1 lost");
+    assert_invalid_run(run_against_broker(faulty::start(InjectedFault::LoseAndResend), &["steady"]), "1 lost");
 }
 
 #[test]
 fn a_broker_that_falls_behind_a_rate_is_void() {
     assert_invalid_run(
-        run_against(faulty::start(InjectedFault::SlowDown), &["steady", "--seconds", "0.5"]),
+        run_against_broker(faulty::start(InjectedFault::SlowDown), &["steady", "--seconds", "0.5"]),
         "does not keep up",
     );
 }
@@ -250,10 +251,10 @@ fn a_broker_that_falls_behind_a_rate_is_void() {
 #[test]
 fn retained_messages_must_arrive_once_with_the_retain_flag() {
     assert_invalid_run(
-        run_against(faulty::start_retaining_broker(&[0x31, 0x31]), &["retained"]),
+        run_against_broker(faulty::start_retaining_broker(&[0x31, 0x31]), &["retained"]),
         "of 2000 messages, 0 lost",
     );
-    assert_invalid_run(run_against(faulty::start_retaining_broker(&[0x30]), &["retained"]), "the flag RETAIN");
+    assert_invalid_run(run_against_broker(faulty::start_retaining_broker(&[0x30]), &["retained"]), "the flag RETAIN");
 }
 
 #[test]
@@ -275,7 +276,7 @@ fn an_external_broker_must_respond_and_match_the_given_pid() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     thread::spawn(move || drop(listener.accept()));
-    let (code, printed) = run_against(address, &["idle"]);
+    let (code, printed) = run_against_broker(address, &["idle"]);
     assert!(code == 2 && printed.contains("closed a connection"), "{printed}");
 }
 

@@ -1,46 +1,49 @@
 //! Packet identifiers that are tracked in a table instead of by position in `slots`. They belong to messages that are
 //! long unacknowledged, were sent on an earlier connection, or come from shared subscriptions.
 
-use super::{Acked, Outbound, SharedMessage, Slot};
+use super::{Acked, DeliveryState, Outbound, SharedMessage};
 use crate::packet_id::{packet_id, sequence_of};
 use nightjar_mqtt::QoS;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A newly allocated packet identifier is at least this far ahead of the one that the session's next message would use.
+/// The minimum distance between a newly allocated packet identifier and the identifier that the session's next queued
+/// message would use.
 pub(super) const MIN_ALLOCATION_DISTANCE: u64 = 16_384;
 /// The maximum number of messages that get new packet identifiers in one call of `rename`.
 const MAX_RENAMED_PER_CALL: u64 = 256;
 
-/// What an explicit packet identifier is used for.
+/// The purpose of a packet identifier that is tracked in the table of explicit identifiers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum IdUse {
-    /// Reserved for a future message of a shared subscription. The value identifies the subscription.
+pub(super) enum PacketIdUse {
+    /// The packet identifier is reserved for a future message of a shared subscription. The value identifies the
+    /// subscription.
     Reserved(u64),
-    /// Set aside for the queued message with this sequence, which this connection has not sent yet. The message uses no
-    /// slot in the send window.
+    /// The packet identifier is set aside for the queued message with this sequence, which this connection has not sent
+    /// yet. The message uses no slot in the send window.
     Kept(u64),
-    /// Used by an in-flight message, which occupies a slot in the send window only if this connection sent its PUBLISH.
-    Sent { owner: Owner, slot: Slot, uses_slot: bool },
+    /// The packet identifier belongs to an in-flight message. The message occupies a slot in the send window only if
+    /// this connection sent its PUBLISH.
+    Sent { owner: SourceQueue, slot: DeliveryState, uses_slot: bool },
 }
 
 /// The queue that stores an in-flight message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Owner {
-    /// The session's own queue, at this sequence.
+pub(super) enum SourceQueue {
+    /// The message is in the session's own queue, at this sequence.
     Queue(u64),
     Shared(SharedMessage),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct ExplicitPacketIds {
-    uses: BTreeMap<u16, IdUse>,
-    /// The identifiers of the messages from the session's own queue, by sequence.
+    uses_by_packet_id: BTreeMap<u16, PacketIdUse>,
+    /// The packet identifiers of the messages from the session's own queue, by sequence.
     by_sequence: BTreeMap<u64, u16>,
-    /// The number of send window slots that these identifiers use.
+    /// The number of send window slots that the messages and reservations in this table occupy.
     used_slots: usize,
     /// The number of send window slots that are reserved for shared subscriptions but not yet used.
     reserved_slots: usize,
-    /// The sequences that the client acknowledged before they were resent.
+    /// The sequences of the messages that the client acknowledged before this connection resent them.
     pub(super) acknowledged_before_resend: BTreeSet<u64>,
     /// The number of the session's QoS 2 messages that got a PUBREC for a PUBLISH of an earlier connection.
     pub(super) resumed_pubrec_count: usize,
@@ -48,12 +51,13 @@ pub(super) struct ExplicitPacketIds {
     /// be durable yet, so after a crash the upcoming message could be resent under a different identifier. These
     /// messages therefore get explicit identifiers, which become durable only after the release.
     sequences_with_freed_ids: BTreeSet<u64>,
-    /// The sequence whose packet identifier is tried first in the next search for a free identifier.
+    /// Where the next search for a free packet identifier starts, given as the sequence that maps to the first
+    /// candidate.
     next_search_sequence: u64,
 }
 
-impl IdUse {
-    fn slot_count(self) -> usize {
+impl PacketIdUse {
+    fn window_slot_count(self) -> usize {
         match self {
             Self::Reserved(_) | Self::Sent { uses_slot: true, .. } => 1,
             Self::Kept(_) | Self::Sent { uses_slot: false, .. } => 0,
@@ -63,7 +67,7 @@ impl IdUse {
     /// The message's sequence, if it is from the session's own queue.
     fn sequence(self) -> Option<u64> {
         match self {
-            Self::Kept(sequence) | Self::Sent { owner: Owner::Queue(sequence), .. } => Some(sequence),
+            Self::Kept(sequence) | Self::Sent { owner: SourceQueue::Queue(sequence), .. } => Some(sequence),
             Self::Reserved(_) | Self::Sent { .. } => None,
         }
     }
@@ -71,19 +75,19 @@ impl IdUse {
 
 impl ExplicitPacketIds {
     pub(super) fn len(&self) -> usize {
-        self.uses.len()
+        self.uses_by_packet_id.len()
     }
 
     pub(super) fn used_slots(&self) -> usize {
         self.used_slots
     }
 
-    pub(super) fn has_reserved(&self) -> bool {
+    pub(super) fn has_reserved_slots(&self) -> bool {
         self.reserved_slots > 0
     }
 
-    pub(super) fn uses(&self) -> impl Iterator<Item = (u16, IdUse)> {
-        self.uses.iter().map(|(packet_id, id_use)| (*packet_id, *id_use))
+    pub(super) fn packet_id_uses(&self) -> impl Iterator<Item = (u16, PacketIdUse)> {
+        self.uses_by_packet_id.iter().map(|(packet_id, id_use)| (*packet_id, *id_use))
     }
 }
 
@@ -91,7 +95,7 @@ impl Outbound {
     /// Assigns `packet_id` to the unsent message with `sequence`, instead of its sequence-derived identifier.
     pub fn keep(&mut self, sequence: u64, packet_id: u16) {
         if sequence >= self.next() {
-            self.insert_explicit_id(packet_id, IdUse::Kept(sequence));
+            self.insert_explicit_id(packet_id, PacketIdUse::Kept(sequence));
         }
     }
 
@@ -104,7 +108,7 @@ impl Outbound {
             {
                 break;
             }
-            let packet_id = self.allocate_identifier();
+            let packet_id = self.allocate_packet_id();
             self.keep(sequence, packet_id);
             renamed.push((sequence, packet_id));
         }
@@ -118,7 +122,7 @@ impl Outbound {
     }
 
     /// Allocates a free packet identifier far from the identifiers that the session uses next.
-    pub(super) fn allocate_identifier(&mut self) -> u16 {
+    pub(super) fn allocate_packet_id(&mut self) -> u16 {
         let nearest = self.next() + MIN_ALLOCATION_DISTANCE;
         let mut next = self.explicit_ids.get_or_insert_default().next_search_sequence;
         if !(nearest..nearest + 2 * MIN_ALLOCATION_DISTANCE).contains(&next) {
@@ -139,20 +143,21 @@ impl Outbound {
     }
 
     pub(super) fn is_explicit_id(&self, packet_id: u16) -> bool {
-        self.id_use(packet_id).is_some()
+        self.explicit_id_use(packet_id).is_some()
     }
 
-    pub(super) fn id_use(&self, packet_id: u16) -> Option<IdUse> {
-        self.explicit_ids.as_ref()?.uses.get(&packet_id).copied()
+    pub(super) fn explicit_id_use(&self, packet_id: u16) -> Option<PacketIdUse> {
+        self.explicit_ids.as_ref()?.uses_by_packet_id.get(&packet_id).copied()
     }
 
     pub(super) fn is_packet_id_in_use(&self, packet_id: u16) -> bool {
         let slot = sequence_of(packet_id, self.base_sequence)
             .and_then(|sequence| self.slots.get(usize::try_from(sequence - self.base_sequence).ok()?));
-        self.is_explicit_id(packet_id) || slot.is_some_and(|slot| *slot != Slot::Done)
+        self.is_explicit_id(packet_id) || slot.is_some_and(|slot| *slot != DeliveryState::Done)
     }
 
-    /// Whether the packet identifier that `sequence` maps to is in use or was only just freed.
+    /// Whether the packet identifier that `sequence` maps to is in use, or was freed so recently that it must not be
+    /// reused.
     pub(super) fn needs_other_identifier(&self, sequence: u64) -> bool {
         self.is_packet_id_in_use(packet_id(sequence))
             || self
@@ -172,9 +177,9 @@ impl Outbound {
     fn record_freed_id(&mut self, packet_id: u16) {
         let next = self.next();
         let soon = sequence_of(packet_id, next)
-            .filter(|&sequence| sequence < next + (self.window as u64).min(MIN_ALLOCATION_DISTANCE / 2));
-        // A message that may have been sent must keep its identifier.
-        let soon = soon.filter(|&sequence| sequence >= self.sent_before);
+            .filter(|&sequence| sequence < next + (self.window_size as u64).min(MIN_ALLOCATION_DISTANCE / 2));
+        // A message that may have been sent must keep its packet identifier.
+        let soon = soon.filter(|&sequence| sequence >= self.maybe_sent_before_sequence);
         let Some(explicit_ids) = &mut self.explicit_ids else { return };
         while explicit_ids.sequences_with_freed_ids.first().is_some_and(|&first| first < next) {
             explicit_ids.sequences_with_freed_ids.pop_first();
@@ -199,29 +204,30 @@ impl Outbound {
 
     /// Whether the queued message with `sequence` is in flight under an explicit identifier.
     pub(super) fn is_in_flight_explicitly(&self, sequence: u64) -> bool {
-        self.has_explicit_id(sequence) && matches!(self.id_use(self.packet_id_of(sequence)), Some(IdUse::Sent { .. }))
+        self.has_explicit_id(sequence)
+            && matches!(self.explicit_id_use(self.packet_id_of(sequence)), Some(PacketIdUse::Sent { .. }))
     }
 
-    pub(super) fn insert_explicit_id(&mut self, packet_id: u16, id_use: IdUse) {
+    pub(super) fn insert_explicit_id(&mut self, packet_id: u16, id_use: PacketIdUse) {
         self.remove_explicit_id(packet_id);
         let explicit_ids = self.explicit_ids.get_or_insert_default();
-        explicit_ids.used_slots += id_use.slot_count();
-        explicit_ids.reserved_slots += usize::from(matches!(id_use, IdUse::Reserved(_)));
+        explicit_ids.used_slots += id_use.window_slot_count();
+        explicit_ids.reserved_slots += usize::from(matches!(id_use, PacketIdUse::Reserved(_)));
         explicit_ids.by_sequence.extend(id_use.sequence().map(|sequence| (sequence, packet_id)));
-        explicit_ids.uses.insert(packet_id, id_use);
+        explicit_ids.uses_by_packet_id.insert(packet_id, id_use);
     }
 
     pub(super) fn remove_explicit_id(&mut self, packet_id: u16) {
         let Some(explicit_ids) = &mut self.explicit_ids else { return };
-        let Some(id_use) = explicit_ids.uses.remove(&packet_id) else { return };
-        explicit_ids.used_slots -= id_use.slot_count();
-        explicit_ids.reserved_slots -= usize::from(matches!(id_use, IdUse::Reserved(_)));
+        let Some(id_use) = explicit_ids.uses_by_packet_id.remove(&packet_id) else { return };
+        explicit_ids.used_slots -= id_use.window_slot_count();
+        explicit_ids.reserved_slots -= usize::from(matches!(id_use, PacketIdUse::Reserved(_)));
         if let Some(sequence) = id_use.sequence() {
             explicit_ids.by_sequence.remove(&sequence);
         }
     }
 
-    /// Releases the identifier kept for `sequence`, because the message is being sent or skipped.
+    /// Releases the packet identifier that was set aside for `sequence`, because the message is being sent or skipped.
     pub(super) fn release_unsent_explicit_id(&mut self, sequence: u64) {
         if self.has_unsent_explicit_id(sequence) {
             self.remove_explicit_id(self.packet_id_of(sequence));
@@ -239,66 +245,69 @@ impl Outbound {
         passed.into_iter().for_each(|sequence| self.release_unsent_explicit_id(sequence));
     }
 
-    fn owner_and_slot_mut(&mut self, packet_id: u16) -> Option<(Owner, &mut Slot)> {
-        match self.explicit_ids.as_mut()?.uses.get_mut(&packet_id)? {
-            IdUse::Sent { owner, slot, .. } => Some((*owner, slot)),
-            IdUse::Reserved(_) | IdUse::Kept(_) => None,
+    fn owner_and_slot_mut(&mut self, packet_id: u16) -> Option<(SourceQueue, &mut DeliveryState)> {
+        match self.explicit_ids.as_mut()?.uses_by_packet_id.get_mut(&packet_id)? {
+            PacketIdUse::Sent { owner, slot, .. } => Some((*owner, slot)),
+            PacketIdUse::Reserved(_) | PacketIdUse::Kept(_) => None,
         }
     }
 
     /// The state of the queued message with `sequence`, if it is in flight under an explicit identifier.
-    pub(super) fn explicit_slot(&mut self, sequence: u64) -> Option<&mut Slot> {
+    pub(super) fn explicit_delivery_state(&mut self, sequence: u64) -> Option<&mut DeliveryState> {
         let packet_id = self.explicit_ids.as_ref()?.by_sequence.get(&sequence).copied()?;
         self.owner_and_slot_mut(packet_id).map(|(_, slot)| slot)
     }
 
-    /// The state of a message of a shared subscription.
-    pub(super) fn slot_of_shared(&mut self, packet_id: u16) -> Option<&mut Slot> {
-        self.owner_and_slot_mut(packet_id).filter(|(owner, _)| matches!(owner, Owner::Shared(_))).map(|(_, slot)| slot)
+    /// The delivery state of the shared subscription's message that has `packet_id`.
+    pub(super) fn slot_of_shared(&mut self, packet_id: u16) -> Option<&mut DeliveryState> {
+        self.owner_and_slot_mut(packet_id)
+            .filter(|(owner, _)| matches!(owner, SourceQueue::Shared(_)))
+            .map(|(_, slot)| slot)
     }
 
-    fn complete_explicit(&mut self, packet_id: u16, expected: Slot) -> Acked {
+    fn complete_by_explicit_id(&mut self, packet_id: u16, expected: DeliveryState) -> Acked {
         match self.owner_and_slot_mut(packet_id) {
             Some((owner, slot)) if *slot == expected => {
                 self.remove_explicit_id(packet_id);
                 self.record_freed_id(packet_id);
                 match owner {
-                    Owner::Queue(sequence) => Acked::Complete(sequence),
-                    Owner::Shared(message) => Acked::CompleteShared(message),
+                    SourceQueue::Queue(sequence) => Acked::Complete(sequence),
+                    SourceQueue::Shared(message) => Acked::CompleteShared(message),
                 }
             }
-            Some((_, Slot::Sent(_) | Slot::Received)) => Acked::Misplaced,
+            Some((_, DeliveryState::Sent(_) | DeliveryState::Received)) => Acked::Misplaced,
             _ => Acked::Unknown,
         }
     }
 
     pub(super) fn handle_explicit_id_puback(&mut self, packet_id: u16) -> Acked {
-        self.complete_explicit(packet_id, Slot::Sent(QoS::AtLeastOnce))
+        self.complete_by_explicit_id(packet_id, DeliveryState::Sent(QoS::AtLeastOnce))
     }
 
     pub(super) fn handle_explicit_id_refusal(&mut self, packet_id: u16) -> Acked {
-        self.complete_explicit(packet_id, Slot::Sent(QoS::ExactlyOnce))
+        self.complete_by_explicit_id(packet_id, DeliveryState::Sent(QoS::ExactlyOnce))
     }
 
     pub(super) fn handle_explicit_id_pubcomp(&mut self, packet_id: u16) -> Acked {
-        self.complete_explicit(packet_id, Slot::Released)
+        self.complete_by_explicit_id(packet_id, DeliveryState::Released)
     }
 
     pub(super) fn handle_explicit_id_pubrec(&mut self, packet_id: u16) -> Acked {
         let Some((owner, slot)) = self.owner_and_slot_mut(packet_id) else { return Acked::Unknown };
         match (*slot, owner) {
-            (Slot::Sent(QoS::ExactlyOnce), Owner::Queue(sequence)) => {
-                *slot = Slot::Received;
+            (DeliveryState::Sent(QoS::ExactlyOnce), SourceQueue::Queue(sequence)) => {
+                *slot = DeliveryState::Received;
                 Acked::Received(sequence)
             }
-            (Slot::Sent(QoS::ExactlyOnce), Owner::Shared(message)) => {
-                *slot = Slot::Received;
+            (DeliveryState::Sent(QoS::ExactlyOnce), SourceQueue::Shared(message)) => {
+                *slot = DeliveryState::Received;
                 Acked::ReceivedShared(message)
             }
-            (Slot::Released, Owner::Queue(sequence) | Owner::Shared(SharedMessage { sequence, .. })) => {
-                Acked::Again(sequence)
-            }
-            (Slot::Received, _) => Acked::Awaited,
+            (
+                DeliveryState::Released,
+                SourceQueue::Queue(sequence) | SourceQueue::Shared(SharedMessage { sequence, .. }),
+            ) => Acked::Again(sequence),
+            (DeliveryState::Received, _) => Acked::Awaited,
             _ => Acked::Misplaced,
         }
     }

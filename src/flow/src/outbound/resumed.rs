@@ -1,8 +1,8 @@
 //! Messages of the session's queue that were in flight when an earlier connection ended. The client may acknowledge
 //! them at any time after CONNACK, even before they are resent.
 
-use super::explicit_ids::{ExplicitPacketIds, IdUse, MIN_ALLOCATION_DISTANCE, Owner};
-use super::{Outbound, Slot};
+use super::explicit_ids::{ExplicitPacketIds, MIN_ALLOCATION_DISTANCE, PacketIdUse, SourceQueue};
+use super::{DeliveryState, Outbound};
 use crate::packet_id::{PacketIdSet, packet_id, sequence_of};
 use nightjar_mqtt::QoS;
 
@@ -10,7 +10,8 @@ impl Outbound {
     /// Protects the packet identifiers of messages that may have been sent on an earlier connection, until the messages
     /// are offered. Messages that will be offered soon need no table entry. `sequences` must be ascending.
     ///
-    /// Some of the messages may never have been sent. If two have the same identifier, the earlier one gets it.
+    /// Some of the messages may never have been sent. If two messages map to the same packet identifier, the earlier
+    /// message gets the identifier.
     pub fn keep_sent(&mut self, sequences: impl Iterator<Item = u64>) {
         let (mut given, base) = (PacketIdSet::default(), self.base_sequence);
         for sequence in sequences.filter(|&sequence| sequence >= base) {
@@ -20,12 +21,17 @@ impl Outbound {
             }
             if sequence >= self.next() + MIN_ALLOCATION_DISTANCE {
                 self.keep(sequence, packet_id);
-            } else if sequence < self.sent_before {
-                self.resumed_before = sequence + 1;
+            } else if sequence < self.maybe_sent_before_sequence {
+                self.resumed_before_sequence = sequence + 1;
             }
         }
-        let kept: Vec<u16> =
-            self.explicit_ids.as_deref().into_iter().flat_map(ExplicitPacketIds::uses).map(|(id, _)| id).collect();
+        let kept: Vec<u16> = self
+            .explicit_ids
+            .as_deref()
+            .into_iter()
+            .flat_map(ExplicitPacketIds::packet_id_uses)
+            .map(|(id, _)| id)
+            .collect();
         kept.into_iter().for_each(|packet_id| self.record_id_collision(packet_id));
     }
 
@@ -33,13 +39,13 @@ impl Outbound {
     /// acknowledgement must then not complete the queued message.
     pub(super) fn record_id_collision(&mut self, packet_id: u16) {
         if let Some(sequence) = self.unsent_sequence_for(packet_id) {
-            self.resumed_before = self.resumed_before.min(sequence);
+            self.resumed_before_sequence = self.resumed_before_sequence.min(sequence);
         }
     }
 
     /// The sequence of the message that has `packet_id` by default, if this connection has not sent that message yet.
     fn unsent_sequence_for(&self, packet_id: u16) -> Option<u64> {
-        let is_to_come = |&sequence: &u64| sequence >= self.next() && !self.is_acknowledged(sequence);
+        let is_to_come = |&sequence: &u64| sequence >= self.next() && !self.was_acknowledged_before_resend(sequence);
         sequence_of(packet_id, self.base_sequence)
             .filter(is_to_come)
             .filter(|&sequence| !self.has_explicit_id(sequence))
@@ -50,15 +56,17 @@ impl Outbound {
     /// acknowledgement.
     #[cold]
     pub(super) fn adopt_from_earlier_connection(&mut self, packet_id: u16, qos: QoS) -> bool {
-        let sequence = match self.id_use(packet_id) {
-            Some(IdUse::Kept(sequence)) => Some(sequence).filter(|&sequence| sequence < self.sent_before),
+        let sequence = match self.explicit_id_use(packet_id) {
+            Some(PacketIdUse::Kept(sequence)) => {
+                Some(sequence).filter(|&sequence| sequence < self.maybe_sent_before_sequence)
+            }
             Some(_) => None,
-            None => self.unsent_sequence_for(packet_id).filter(|&sequence| sequence < self.resumed_before),
+            None => self.unsent_sequence_for(packet_id).filter(|&sequence| sequence < self.resumed_before_sequence),
         };
         let Some(sequence) = sequence else { return false };
         self.insert_explicit_id(
             packet_id,
-            IdUse::Sent { owner: Owner::Queue(sequence), slot: Slot::Sent(qos), uses_slot: false },
+            PacketIdUse::Sent { owner: SourceQueue::Queue(sequence), slot: DeliveryState::Sent(qos), uses_slot: false },
         );
         let explicit_ids = self.explicit_ids.get_or_insert_default();
         explicit_ids.acknowledged_before_resend.insert(sequence);
@@ -71,19 +79,23 @@ impl Outbound {
     /// unless `packet_id` belongs to a queued message that only an earlier connection sent.
     #[must_use]
     pub fn window_beside(&self, packet_id: u16) -> Option<u16> {
-        let is_left = matches!(self.id_use(packet_id)?, IdUse::Sent { owner: Owner::Queue(_), uses_slot: false, .. });
-        let window = self.window + self.explicit_ids.as_ref()?.resumed_pubrec_count;
+        let is_left = matches!(
+            self.explicit_id_use(packet_id)?,
+            PacketIdUse::Sent { owner: SourceQueue::Queue(_), uses_slot: false, .. }
+        );
+        let window = self.window_size + self.explicit_ids.as_ref()?.resumed_pubrec_count;
         is_left.then(|| u16::try_from(window).unwrap_or(u16::MAX))
     }
 
-    /// Whether an unsent message with this identifier may already have reached the client. After a crash, the client
-    /// may have more messages than were recorded as in flight.
+    /// Whether the message with `packet_id` is yet to be sent on this connection, but may have reached the client on an
+    /// earlier one. After a crash, the client may have more messages than were recorded as in flight.
     pub(super) fn may_be_sent_again(&self, packet_id: u16) -> bool {
-        self.unsent_sequence_for(packet_id)
-            .is_some_and(|sequence| sequence < self.sent_before.min(self.next() + MIN_ALLOCATION_DISTANCE))
+        self.unsent_sequence_for(packet_id).is_some_and(|sequence| {
+            sequence < self.maybe_sent_before_sequence.min(self.next() + MIN_ALLOCATION_DISTANCE)
+        })
     }
 
-    pub(super) fn is_acknowledged(&self, sequence: u64) -> bool {
+    pub(super) fn was_acknowledged_before_resend(&self, sequence: u64) -> bool {
         self.explicit_ids
             .as_ref()
             .is_some_and(|explicit_ids| explicit_ids.acknowledged_before_resend.contains(&sequence))

@@ -2,8 +2,8 @@
 //!
 //! They are stored in their group's queue, which has its own sequences, so they need explicit packet identifiers.
 
-use super::explicit_ids::{IdUse, Owner};
-use super::{Outbound, Slot};
+use super::explicit_ids::{PacketIdUse, SourceQueue};
+use super::{DeliveryState, Outbound};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
 
@@ -20,8 +20,8 @@ impl Outbound {
     /// Reserves a slot in the send window for a message of the shared subscription numbered `group`, and returns its
     /// packet identifier. Call only if [`Self::has_room`].
     pub fn reserve_shared(&mut self, group: u64) -> u16 {
-        let packet_id = self.allocate_identifier();
-        self.insert_explicit_id(packet_id, IdUse::Reserved(group));
+        let packet_id = self.allocate_packet_id();
+        self.insert_explicit_id(packet_id, PacketIdUse::Reserved(group));
         packet_id
     }
 
@@ -30,18 +30,22 @@ impl Outbound {
         let uses = self
             .explicit_ids
             .iter()
-            .filter(|explicit_ids| explicit_ids.has_reserved())
-            .flat_map(|explicit_ids| explicit_ids.uses());
+            .filter(|explicit_ids| explicit_ids.has_reserved_slots())
+            .flat_map(|explicit_ids| explicit_ids.packet_id_uses());
         let reserved: Vec<u16> =
-            uses.filter(|(_, id_use)| *id_use == IdUse::Reserved(group)).map(|(id, _)| id).collect();
+            uses.filter(|(_, id_use)| *id_use == PacketIdUse::Reserved(group)).map(|(id, _)| id).collect();
         reserved.into_iter().for_each(|packet_id| self.remove_explicit_id(packet_id));
     }
 
-    /// Resumes a message that was sent on an earlier connection. `received` means that its PUBREC has arrived. The
-    /// client may acknowledge the message immediately, but it uses a slot only once it is resent.
+    /// Resumes a shared subscription's message that was sent on an earlier connection. `received` means that its PUBREC
+    /// has arrived. The client may acknowledge the message immediately, but the message uses a slot in the send window
+    /// only once it is resent.
     pub fn keep_shared(&mut self, packet_id: u16, message: SharedMessage, qos: QoS, received: bool) {
-        let slot = if received { Slot::Released } else { Slot::Sent(qos) };
-        self.insert_explicit_id(packet_id, IdUse::Sent { owner: Owner::Shared(message), slot, uses_slot: false });
+        let slot = if received { DeliveryState::Released } else { DeliveryState::Sent(qos) };
+        self.insert_explicit_id(
+            packet_id,
+            PacketIdUse::Sent { owner: SourceQueue::Shared(message), slot, uses_slot: false },
+        );
         self.record_id_collision(packet_id);
         // Avoid reusing the identifier soon, because a duplicate acknowledgement would complete the wrong message.
         self.start_search_after(packet_id);
@@ -54,14 +58,18 @@ impl Outbound {
     }
 
     fn unresent_shared_message(&self, packet_id: u16) -> Option<SharedMessage> {
-        match self.id_use(packet_id)? {
-            IdUse::Sent { owner: Owner::Shared(message), slot: Slot::Sent(_), uses_slot: false } => Some(message),
+        match self.explicit_id_use(packet_id)? {
+            PacketIdUse::Sent {
+                owner: SourceQueue::Shared(message),
+                slot: DeliveryState::Sent(_),
+                uses_slot: false,
+            } => Some(message),
             _ => None,
         }
     }
 
     fn is_reserved(&self, packet_id: u16) -> bool {
-        matches!(self.id_use(packet_id), Some(IdUse::Reserved(_)))
+        matches!(self.explicit_id_use(packet_id), Some(PacketIdUse::Reserved(_)))
     }
 
     /// Records that the message is being sent. If `received`, only its PUBREL is sent, which uses no slot. Returns
@@ -70,12 +78,16 @@ impl Outbound {
         if !self.is_reserved(packet_id) && !self.is_left(packet_id, message) {
             return false;
         }
-        let slot = if received { Slot::Released } else { Slot::Sent(qos) };
-        self.insert_explicit_id(packet_id, IdUse::Sent { owner: Owner::Shared(message), slot, uses_slot: !received });
+        let slot = if received { DeliveryState::Released } else { DeliveryState::Sent(qos) };
+        self.insert_explicit_id(
+            packet_id,
+            PacketIdUse::Sent { owner: SourceQueue::Shared(message), slot, uses_slot: !received },
+        );
         true
     }
 
-    /// Releases the identifier of a message that will not be sent. Does nothing if this connection has already sent it.
+    /// Releases the packet identifier of a shared subscription's message that will not be sent. Does nothing if this
+    /// connection has already sent the message.
     pub fn cancel_shared(&mut self, packet_id: u16) {
         if self.is_reserved(packet_id) || self.unresent_shared_message(packet_id).is_some() {
             self.remove_explicit_id(packet_id);
@@ -85,8 +97,8 @@ impl Outbound {
     /// Records that the message's PUBREC is durable. Returns whether PUBREL should be sent.
     pub fn released_shared(&mut self, packet_id: u16) -> bool {
         match self.slot_of_shared(packet_id) {
-            Some(slot) if *slot == Slot::Received => {
-                *slot = Slot::Released;
+            Some(slot) if *slot == DeliveryState::Received => {
+                *slot = DeliveryState::Released;
                 true
             }
             _ => false,
@@ -95,9 +107,9 @@ impl Outbound {
 
     /// The messages of shared subscriptions that were sent, on this or an earlier connection, and are not complete.
     pub fn shared(&self) -> impl Iterator<Item = SharedMessage> {
-        let uses = self.explicit_ids.iter().flat_map(|explicit_ids| explicit_ids.uses());
+        let uses = self.explicit_ids.iter().flat_map(|explicit_ids| explicit_ids.packet_id_uses());
         uses.filter_map(|(_, id_use)| match id_use {
-            IdUse::Sent { owner: Owner::Shared(message), .. } => Some(message),
+            PacketIdUse::Sent { owner: SourceQueue::Shared(message), .. } => Some(message),
             _ => None,
         })
     }

@@ -87,7 +87,7 @@ fn a_resumed_message_can_be_acknowledged_before_it_is_resent() {
     assert_eq!((out.under_way(), out.pubrec_refused(1)), (1, Acked::Complete(1)));
     assert_eq!([2, 3].map(|sequence| out.offer(sequence, QoS::ExactlyOnce)), [Offer::Known; 2]);
     assert_eq!(out.offer(4, QoS::AtLeastOnce), Offer::Publish { packet_id: 4, dup: true });
-    assert!(!out.is_acknowledged(2) && !out.is_acknowledged(3), "their state is dropped");
+    assert!(!out.was_acknowledged_before_resend(2) && !out.was_acknowledged_before_resend(3), "their state is dropped");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn after_a_crash_pubrel_waits_until_the_message_is_resent() {
 
 #[test]
 fn a_duplicate_ack_of_a_shared_message_completes_no_session_message() {
-    let (mut out, job) = (Outbound::new(5, 1, 9), SharedMessage { queue: GROUP, sequence: 7 });
+    let (mut out, job) = (Outbound::new(5, 1, 9), SharedMessage { queue: SHARED_QUEUE, sequence: 7 });
     out.keep_sent(1..=5);
     out.keep_shared(3, job, QoS::AtLeastOnce, false);
     assert_eq!((out.puback(3), out.puback(3)), (Acked::CompleteShared(job), Acked::Unknown));
@@ -110,7 +110,7 @@ fn a_duplicate_ack_of_a_shared_message_completes_no_session_message() {
 
 #[test]
 fn reserved_slots_are_cancelled_by_group() {
-    let (mut out, job) = (Outbound::new(2, 1, 0), SharedMessage { queue: GROUP, sequence: 7 });
+    let (mut out, job) = (Outbound::new(2, 1, 0), SharedMessage { queue: SHARED_QUEUE, sequence: 7 });
     let (one, other) = (out.reserve_shared(1), out.reserve_shared(2));
     assert!(!out.has_room() && !out.is_full());
     out.cancel_reserved(1);
@@ -169,7 +169,7 @@ enum Step {
     Shared {
         qos2: bool,
     },
-    /// Acknowledges a message, usually a recent one, so that some stay in flight for long.
+    /// Acknowledges a message, usually a recent one, so that some older messages stay in flight for a long time.
     Ack {
         age: usize,
         refuses: bool,
@@ -180,7 +180,7 @@ enum Step {
     },
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step_strategy() -> impl Strategy<Value = Step> {
     let gap = prop_oneof![20 => 0..3u64, 1 => 0..1_000u64, 1 => 10_000..70_000u64];
     prop_oneof![
         8 => (gap, any::<bool>()).prop_map(|(gap, qos2)| Step::Offer { gap, qos2 }),
@@ -193,11 +193,11 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// A message that is in flight on this connection or an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Exchange {
+struct InFlightMessage {
     /// The sequence in the session's or the group's queue.
     sequence: u64,
-    shared: bool,
-    state: Slot,
+    is_from_shared_subscription: bool,
+    state: DeliveryState,
     /// Whether this connection sent the message, which then occupies a slot in the send window.
     uses_slot: bool,
     /// Whether the message still has to be resent.
@@ -207,16 +207,16 @@ struct Exchange {
 /// A model of the client and the store. It tracks which message has each packet identifier.
 #[derive(Default)]
 struct Model {
-    by_id: BTreeMap<u16, Exchange>,
+    by_id: BTreeMap<u16, InFlightMessage>,
     /// The packet identifiers in sending order.
     send_order: Vec<u16>,
-    renamed: BTreeMap<u64, u16>,
+    reassigned_packet_ids: BTreeMap<u64, u16>,
     next_sequence: u64,
     next_shared_sequence: u64,
     window: usize,
 }
 
-const GROUP: (ShardId, SessionId) = (ShardId(1), SessionId(1));
+const SHARED_QUEUE: (ShardId, SessionId) = (ShardId(1), SessionId(1));
 
 impl Model {
     fn used_slots(&self) -> usize {
@@ -224,12 +224,18 @@ impl Model {
     }
 
     fn record_sent(&mut self, packet_id: u16, sequence: u64, shared: bool, qos: QoS) {
-        let exchange = Exchange { sequence, shared, state: Slot::Sent(qos), uses_slot: true, needs_resend: false };
+        let exchange = InFlightMessage {
+            sequence,
+            is_from_shared_subscription: shared,
+            state: DeliveryState::Sent(qos),
+            uses_slot: true,
+            needs_resend: false,
+        };
         let before = self.by_id.insert(packet_id, exchange);
         assert!(
             before.is_none_or(|message_state| message_state.needs_resend
                 && message_state.sequence == sequence
-                && message_state.shared == shared),
+                && message_state.is_from_shared_subscription == shared),
             "{before:?}"
         );
         assert!(self.used_slots() <= self.window, "beyond the window");
@@ -241,14 +247,14 @@ impl Model {
     fn offer(&mut self, out: &mut Outbound, sequence: u64, qos: QoS) -> bool {
         let offer = match out.offer(sequence, qos) {
             Offer::Taken => {
-                self.renamed.extend(out.rename(sequence));
+                self.reassigned_packet_ids.extend(out.rename(sequence));
                 out.offer(sequence, qos)
             }
             offer => offer,
         };
         assert_eq!(offer == Offer::Later, self.used_slots() >= self.window, "a slow message blocks no other");
         let Offer::Publish { packet_id, .. } = offer else { return false };
-        assert_eq!(packet_id, self.renamed.get(&sequence).copied().unwrap_or(super::packet_id(sequence)));
+        assert_eq!(packet_id, self.reassigned_packet_ids.get(&sequence).copied().unwrap_or(super::packet_id(sequence)));
         self.record_sent(packet_id, sequence, false, qos);
         true
     }
@@ -256,10 +262,12 @@ impl Model {
     /// Resumes the session on a new connection.
     fn resume(&mut self, window: u16) -> Outbound {
         self.window = window.into();
-        let own = |shared: bool| self.by_id.values().filter(move |message_state| message_state.shared == shared);
+        let own = |shared: bool| {
+            self.by_id.values().filter(move |message_state| message_state.is_from_shared_subscription == shared)
+        };
         let head = own(false).map(|message_state| message_state.sequence).min().unwrap_or(self.next_sequence);
         let mut out = Outbound::new(window, head, self.next_sequence);
-        self.renamed.iter().for_each(|(&sequence, &packet_id)| out.keep(sequence, packet_id));
+        self.reassigned_packet_ids.iter().for_each(|(&sequence, &packet_id)| out.keep(sequence, packet_id));
         // The store treats all messages that fit in the window as sent.
         let mut sent: Vec<u64> = own(false)
             .map(|message_state| message_state.sequence)
@@ -268,13 +276,13 @@ impl Model {
         sent.sort_unstable();
         out.keep_sent(sent.into_iter());
         for (&packet_id, message_state) in &mut self.by_id {
-            message_state.needs_resend = message_state.state != Slot::Released;
+            message_state.needs_resend = message_state.state != DeliveryState::Released;
             message_state.uses_slot = false;
-            let message = SharedMessage { queue: GROUP, sequence: message_state.sequence };
-            match (message_state.shared, message_state.state) {
-                (true, Slot::Sent(qos)) => out.keep_shared(packet_id, message, qos, false),
+            let message = SharedMessage { queue: SHARED_QUEUE, sequence: message_state.sequence };
+            match (message_state.is_from_shared_subscription, message_state.state) {
+                (true, DeliveryState::Sent(qos)) => out.keep_shared(packet_id, message, qos, false),
                 (true, _) => out.keep_shared(packet_id, message, QoS::ExactlyOnce, true),
-                (false, Slot::Sent(_)) => {}
+                (false, DeliveryState::Sent(_)) => {}
                 (false, _) => assert_eq!(out.release_again(message_state.sequence), packet_id),
             }
         }
@@ -283,21 +291,24 @@ impl Model {
 
     /// Resends pending messages while the window has room. Returns whether all were sent.
     fn resend_pending(&mut self, out: &mut Outbound) -> bool {
-        let mut needs_resend: Vec<(u16, Exchange)> = self
+        let mut needs_resend: Vec<(u16, InFlightMessage)> = self
             .by_id
             .iter()
             .filter(|(_, message_state)| message_state.needs_resend)
             .map(|(id, message_state)| (*id, *message_state))
             .collect();
-        needs_resend.sort_by_key(|(_, message_state)| (message_state.shared, message_state.sequence));
+        needs_resend
+            .sort_by_key(|(_, message_state)| (message_state.is_from_shared_subscription, message_state.sequence));
         for (packet_id, message_state) in needs_resend {
-            let Slot::Sent(qos) = message_state.state else { panic!("only unacknowledged messages are resent") };
-            if !message_state.shared {
+            let DeliveryState::Sent(qos) = message_state.state else {
+                panic!("only unacknowledged messages are resent")
+            };
+            if !message_state.is_from_shared_subscription {
                 if !self.offer(out, message_state.sequence, qos) {
                     return false;
                 }
             } else if out.has_room() {
-                let message = SharedMessage { queue: GROUP, sequence: message_state.sequence };
+                let message = SharedMessage { queue: SHARED_QUEUE, sequence: message_state.sequence };
                 assert!(out.send_shared(packet_id, message, qos, false));
                 self.record_sent(packet_id, message_state.sequence, true, qos);
             } else {
@@ -307,45 +318,51 @@ impl Model {
         true
     }
 
-    fn ack(&mut self, out: &mut Outbound, age: usize, refuses: bool) {
+    fn acknowledge_message(&mut self, out: &mut Outbound, age: usize, refuses: bool) {
         let Some(&packet_id) = self.send_order.iter().rev().nth(age) else { return };
         let Some(message_state) = self.by_id.get_mut(&packet_id) else { return };
         // After an identifier collision, the broker cannot tell which message an early acknowledgement is for.
         if message_state.needs_resend
-            && !message_state.shared
+            && !message_state.is_from_shared_subscription
             && !out.has_unsent_explicit_id(message_state.sequence)
-            && message_state.sequence >= out.resumed_before
+            && message_state.sequence >= out.resumed_before_sequence
         {
             return assert_eq!(out.puback(packet_id), Acked::Unknown);
         }
-        let is_early = std::mem::take(&mut message_state.needs_resend) && !message_state.shared;
-        let shared = SharedMessage { queue: GROUP, sequence: message_state.sequence };
-        let received =
-            if message_state.shared { Acked::ReceivedShared(shared) } else { Acked::Received(message_state.sequence) };
-        let complete =
-            if message_state.shared { Acked::CompleteShared(shared) } else { Acked::Complete(message_state.sequence) };
+        let is_early = std::mem::take(&mut message_state.needs_resend) && !message_state.is_from_shared_subscription;
+        let shared = SharedMessage { queue: SHARED_QUEUE, sequence: message_state.sequence };
+        let received = if message_state.is_from_shared_subscription {
+            Acked::ReceivedShared(shared)
+        } else {
+            Acked::Received(message_state.sequence)
+        };
+        let complete = if message_state.is_from_shared_subscription {
+            Acked::CompleteShared(shared)
+        } else {
+            Acked::Complete(message_state.sequence)
+        };
         match message_state.state {
-            Slot::Sent(QoS::ExactlyOnce) if refuses => assert_eq!(out.pubrec_refused(packet_id), complete),
-            Slot::Sent(QoS::ExactlyOnce) => {
+            DeliveryState::Sent(QoS::ExactlyOnce) if refuses => assert_eq!(out.pubrec_refused(packet_id), complete),
+            DeliveryState::Sent(QoS::ExactlyOnce) => {
                 assert_eq!(out.pubrec(packet_id), received);
                 assert_eq!(out.puback(packet_id), Acked::Misplaced);
                 assert_eq!(out.pubrec(packet_id), Acked::Awaited);
-                let released = if message_state.shared {
+                let released = if message_state.is_from_shared_subscription {
                     out.released_shared(packet_id)
                 } else {
                     out.released(message_state.sequence).is_some()
                 };
                 assert!(released);
-                message_state.state = Slot::Released;
+                message_state.state = DeliveryState::Released;
                 return;
             }
-            Slot::Released => assert_eq!(out.pubcomp(packet_id), complete),
+            DeliveryState::Released => assert_eq!(out.pubcomp(packet_id), complete),
             _ => assert_eq!(out.puback(packet_id), complete),
         }
-        if !message_state.shared {
+        if !message_state.is_from_shared_subscription {
             let sequence = message_state.sequence;
             assert!(!is_early || out.offer(sequence, QoS::AtLeastOnce) == Offer::Known);
-            self.renamed.remove(&sequence);
+            self.reassigned_packet_ids.remove(&sequence);
         }
         self.by_id.remove(&packet_id);
         self.send_order.retain(|id| *id != packet_id);
@@ -358,7 +375,7 @@ proptest! {
     /// Despite slow acknowledgements and reconnects, packet identifiers are unique, each message keeps its identifier
     /// until it completes, and the window is enforced exactly.
     #[test]
-    fn each_message_keeps_one_identifier_and_one_slot(start in 1..200_000u64, steps in prop::collection::vec(step(), 1..300)) {
+    fn each_message_keeps_one_identifier_and_one_slot(start in 1..200_000u64, steps in prop::collection::vec(step_strategy(), 1..300)) {
         let mut model = Model { next_sequence: start, window: 10, ..Model::default() };
         let mut out = Outbound::new(10, start, 0);
         for step in steps {
@@ -374,18 +391,18 @@ proptest! {
                     let qos = if qos2 { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
                     let packet_id = out.reserve_shared(1);
                     model.next_shared_sequence += 1;
-                    let message = SharedMessage { queue: GROUP, sequence: model.next_shared_sequence };
+                    let message = SharedMessage { queue: SHARED_QUEUE, sequence: model.next_shared_sequence };
                     prop_assert!(out.send_shared(packet_id, message, qos, false));
                     model.record_sent(packet_id, model.next_shared_sequence, true, qos);
                 }
                 Step::Shared { .. } => {}
-                Step::Ack { age, refuses } => model.ack(&mut out, age, refuses),
+                Step::Ack { age, refuses } => model.acknowledge_message(&mut out, age, refuses),
                 Step::Resume { window } => out = model.resume(window),
             }
             prop_assert_eq!(out.under_way(), model.used_slots());
             prop_assert_eq!(out.has_room(), model.used_slots() < model.window);
             let shared: BTreeSet<u64> = out.shared().map(|message| message.sequence).collect();
-            let held = model.by_id.values().filter(|message_state| message_state.shared).map(|message_state| message_state.sequence);
+            let held = model.by_id.values().filter(|message_state| message_state.is_from_shared_subscription).map(|message_state| message_state.sequence);
             prop_assert_eq!(shared, held.collect());
         }
     }

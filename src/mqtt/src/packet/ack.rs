@@ -30,10 +30,10 @@ impl AckProperties {
         let mut found = Self::default();
         property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| match id {
             id::REASON_STRING => {
-                found.reason_string = Some(cursor.string()?.to_owned());
+                found.reason_string = Some(cursor.read_string()?.to_owned());
                 Ok(())
             }
-            id::USER => property::read_user(cursor, &mut found.user_properties),
+            id::USER_PROPERTY => property::read_user_property(cursor, &mut found.user_properties),
             _ => Err(property::not_allowed_error()),
         })?;
         Ok(found)
@@ -59,15 +59,15 @@ impl Ack {
     }
 
     pub(super) fn decode(kind: PacketType, mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
-        let mut ack = Self::new(body.packet_id("MQTT-2.2.1-5")?, ReasonCode::Success);
+        let mut ack = Self::new(body.read_packet_id("MQTT-2.2.1-5")?, ReasonCode::Success);
         // In v5, the packet may end before the reason code or before the property length (section 3.4.2.1).
         if version == Version::V5 && !body.is_empty() {
             ack.reason = read_reason_code(kind, &mut body)?;
             if !body.is_empty() {
-                ack.properties = AckProperties::decode(body.properties()?)?;
+                ack.properties = AckProperties::decode(body.read_property_block()?)?;
             }
         }
-        body.finish()?;
+        body.require_end()?;
         Ok(ack)
     }
 

@@ -32,10 +32,10 @@ impl AuthProperties {
         let mut found = Self::default();
         property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| {
             match id {
-                id::AUTH_METHOD => found.authentication_method = Some(cursor.string()?.to_owned()),
-                id::AUTH_DATA => found.authentication_data = Some(cursor.binary()?.to_vec()),
-                id::REASON_STRING => found.reason_string = Some(cursor.string()?.to_owned()),
-                id::USER => property::read_user(cursor, &mut found.user_properties)?,
+                id::AUTH_METHOD => found.authentication_method = Some(cursor.read_string()?.to_owned()),
+                id::AUTH_DATA => found.authentication_data = Some(cursor.read_binary()?.to_vec()),
+                id::REASON_STRING => found.reason_string = Some(cursor.read_string()?.to_owned()),
+                id::USER_PROPERTY => property::read_user_property(cursor, &mut found.user_properties)?,
                 _ => return Err(property::not_allowed_error()),
             }
             Ok(())
@@ -57,7 +57,7 @@ impl AuthProperties {
 /// Rejects authentication data without an authentication method (v5 section 3.1.2.11.10).
 pub(super) fn check_auth_method(method: Option<&str>, data: Option<&[u8]>) -> Result<(), DecodeError> {
     if method.is_none() && data.is_some() {
-        return Err(DecodeError::protocol("authentication data without a method", "v5 3.1.2.11.10"));
+        return Err(DecodeError::protocol_violation("authentication data without a method", "v5 3.1.2.11.10"));
     }
     Ok(())
 }
@@ -68,9 +68,9 @@ impl Auth {
         // The reason code and the properties may be omitted, but only together (section 3.15.2.1).
         if !body.is_empty() {
             auth.reason = read_reason_code(PacketType::Auth, &mut body)?;
-            auth.properties = AuthProperties::decode(body.properties()?)?;
+            auth.properties = AuthProperties::decode(body.read_property_block()?)?;
         }
-        body.finish()?;
+        body.require_end()?;
         Ok(auth)
     }
 

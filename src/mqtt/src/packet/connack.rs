@@ -48,7 +48,7 @@ pub struct ConnAckProperties {
     pub server_keep_alive: Option<u16>,
     /// Information from which the client builds response topics.
     pub response_information: Option<String>,
-    /// Another server to use.
+    /// The address of another server that the client should use.
     pub server_reference: Option<String>,
     /// The authentication method's name.
     pub authentication_method: Option<String>,
@@ -68,26 +68,28 @@ impl ConnAckProperties {
 
     fn read_property(&mut self, id: u8, cursor: &mut Cursor<'_>) -> Result<(), DecodeError> {
         match id {
-            id::SESSION_EXPIRY => self.session_expiry = Some(cursor.u32()?),
+            id::SESSION_EXPIRY => self.session_expiry = Some(cursor.read_u32()?),
             id::RECEIVE_MAXIMUM => self.receive_maximum = Some(read_receive_maximum(cursor)?),
             id::MAXIMUM_QOS => {
-                let above_0 = cursor.flag("maximum QoS is neither 0 nor 1", "v5 3.2.2.3.4")?;
+                let above_0 = cursor.read_flag("maximum QoS is neither 0 nor 1", "v5 3.2.2.3.4")?;
                 self.maximum_qos = Some(if above_0 { QoS::AtLeastOnce } else { QoS::AtMostOnce });
             }
-            id::RETAIN_AVAILABLE => self.retain_available = Some(read_availability(cursor)?),
+            id::RETAIN_AVAILABLE => self.retain_available = Some(read_feature_available_flag(cursor)?),
             id::MAXIMUM_PACKET_SIZE => self.maximum_packet_size = Some(read_maximum_packet_size(cursor)?),
-            id::ASSIGNED_CLIENT_ID => self.assigned_client_id = Some(cursor.string()?.to_owned()),
-            id::TOPIC_ALIAS_MAXIMUM => self.topic_alias_maximum = Some(cursor.u16()?),
-            id::REASON_STRING => self.reason_string = Some(cursor.string()?.to_owned()),
-            id::USER => property::read_user(cursor, &mut self.user_properties)?,
-            id::WILDCARD_AVAILABLE => self.wildcard_available = Some(read_availability(cursor)?),
-            id::IDENTIFIERS_AVAILABLE => self.identifiers_available = Some(read_availability(cursor)?),
-            id::SHARED_AVAILABLE => self.shared_available = Some(read_availability(cursor)?),
-            id::SERVER_KEEP_ALIVE => self.server_keep_alive = Some(cursor.u16()?),
-            id::RESPONSE_INFORMATION => self.response_information = Some(cursor.string()?.to_owned()),
-            id::SERVER_REFERENCE => self.server_reference = Some(cursor.string()?.to_owned()),
-            id::AUTH_METHOD => self.authentication_method = Some(cursor.string()?.to_owned()),
-            id::AUTH_DATA => self.authentication_data = Some(cursor.binary()?.to_vec()),
+            id::ASSIGNED_CLIENT_ID => self.assigned_client_id = Some(cursor.read_string()?.to_owned()),
+            id::TOPIC_ALIAS_MAXIMUM => self.topic_alias_maximum = Some(cursor.read_u16()?),
+            id::REASON_STRING => self.reason_string = Some(cursor.read_string()?.to_owned()),
+            id::USER_PROPERTY => property::read_user_property(cursor, &mut self.user_properties)?,
+            id::WILDCARD_SUBSCRIPTION_AVAILABLE => self.wildcard_available = Some(read_feature_available_flag(cursor)?),
+            id::SUBSCRIPTION_IDENTIFIERS_AVAILABLE => {
+                self.identifiers_available = Some(read_feature_available_flag(cursor)?)
+            }
+            id::SHARED_SUBSCRIPTION_AVAILABLE => self.shared_available = Some(read_feature_available_flag(cursor)?),
+            id::SERVER_KEEP_ALIVE => self.server_keep_alive = Some(cursor.read_u16()?),
+            id::RESPONSE_INFORMATION => self.response_information = Some(cursor.read_string()?.to_owned()),
+            id::SERVER_REFERENCE => self.server_reference = Some(cursor.read_string()?.to_owned()),
+            id::AUTH_METHOD => self.authentication_method = Some(cursor.read_string()?.to_owned()),
+            id::AUTH_DATA => self.authentication_data = Some(cursor.read_binary()?.to_vec()),
             _ => return Err(property::not_allowed_error()),
         }
         Ok(())
@@ -108,9 +110,9 @@ impl ConnAckProperties {
             property::put_u32(out, id::MAXIMUM_PACKET_SIZE, self.maximum_packet_size);
             property::put_string(out, id::REASON_STRING, self.reason_string.as_deref());
             property::put_user_properties(out, &self.user_properties);
-            property::put_flag(out, id::WILDCARD_AVAILABLE, self.wildcard_available);
-            property::put_flag(out, id::IDENTIFIERS_AVAILABLE, self.identifiers_available);
-            property::put_flag(out, id::SHARED_AVAILABLE, self.shared_available);
+            property::put_flag(out, id::WILDCARD_SUBSCRIPTION_AVAILABLE, self.wildcard_available);
+            property::put_flag(out, id::SUBSCRIPTION_IDENTIFIERS_AVAILABLE, self.identifiers_available);
+            property::put_flag(out, id::SHARED_SUBSCRIPTION_AVAILABLE, self.shared_available);
             property::put_u16(out, id::SERVER_KEEP_ALIVE, self.server_keep_alive);
             property::put_string(out, id::RESPONSE_INFORMATION, self.response_information.as_deref());
             property::put_string(out, id::SERVER_REFERENCE, self.server_reference.as_deref());
@@ -120,16 +122,16 @@ impl ConnAckProperties {
     }
 }
 
-fn read_availability(cursor: &mut Cursor<'_>) -> Result<bool, DecodeError> {
-    cursor.flag("availability is neither 0 nor 1", "v5 3.2.2.3")
+fn read_feature_available_flag(cursor: &mut Cursor<'_>) -> Result<bool, DecodeError> {
+    cursor.read_flag("availability is neither 0 nor 1", "v5 3.2.2.3")
 }
 
 pub(super) fn read_receive_maximum(cursor: &mut Cursor<'_>) -> Result<u16, DecodeError> {
-    property::require_nonzero(cursor.u16()?, "receive maximum 0", "v5 3.1.2.11.3")
+    property::require_nonzero(cursor.read_u16()?, "receive maximum 0", "v5 3.1.2.11.3")
 }
 
 pub(super) fn read_maximum_packet_size(cursor: &mut Cursor<'_>) -> Result<u32, DecodeError> {
-    property::require_nonzero(cursor.u32()?, "maximum packet size 0", "v5 3.1.2.11.4")
+    property::require_nonzero(cursor.read_u32()?, "maximum packet size 0", "v5 3.1.2.11.4")
 }
 
 impl ConnAck {
@@ -140,7 +142,7 @@ impl ConnAck {
     }
 
     pub(super) fn decode(mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
-        let flags = body.u8()?;
+        let flags = body.read_u8()?;
         if flags & 0xfe != 0 && version != Version::V31 {
             return Err(DecodeError::malformed("reserved bits in the acknowledge flags", "MQTT-3.2.2-1"));
         }
@@ -149,12 +151,12 @@ impl ConnAck {
         let mut connack = Self::new(session_present, ReasonCode::Success);
         if version == Version::V5 {
             connack.reason = read_reason_code(PacketType::ConnAck, &mut body)?;
-            connack.properties = ConnAckProperties::decode(body.properties()?)?;
+            connack.properties = ConnAckProperties::decode(body.read_property_block()?)?;
         } else {
-            connack.reason = ReasonCode::from_connack_v3(body.u8()?)
+            connack.reason = ReasonCode::from_connack_v3(body.read_u8()?)
                 .ok_or_else(|| DecodeError::malformed("unknown return code in CONNACK", "3.1.1 3.2.2.3"))?;
         }
-        body.finish()?;
+        body.require_end()?;
         Ok(connack)
     }
 

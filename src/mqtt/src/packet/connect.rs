@@ -19,7 +19,7 @@ pub struct Connect {
     pub clean_start: bool,
     /// The keep alive in seconds, or 0 to disable it.
     pub keep_alive: u16,
-    /// The client identifier; may be empty.
+    /// The client identifier, which may be empty.
     pub client_id: String,
     /// The message to publish if the connection ends without DISCONNECT.
     pub will: Option<Will>,
@@ -34,7 +34,7 @@ pub struct Connect {
 /// The will: a message that the server publishes when the client disconnects unexpectedly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Will {
-    /// A valid topic name.
+    /// The will's topic, which is a valid topic name.
     pub topic: String,
     /// The payload.
     pub payload: Vec<u8>,
@@ -42,9 +42,9 @@ pub struct Will {
     pub qos: QoS,
     /// The retain flag with which the will is published.
     pub retain: bool,
-    /// Seconds between the end of the connection and the publication (v5).
+    /// The seconds between the end of the connection and the publication of the will (v5).
     pub delay: u32,
-    /// The seconds after its publication at which the will expires (v5).
+    /// The lifetime of the will message in seconds, counted from its publication (v5).
     pub message_expiry: Option<u32>,
     /// The encoded v5 properties to forward, without a length prefix.
     pub properties: Vec<u8>,
@@ -92,31 +92,31 @@ impl Default for ConnectProperties {
 /// The protocol version of a CONNECT, if it is recognizable. Use it for the reply when [`decode_connect`] fails.
 #[must_use]
 pub fn connect_version(frame: &Frame<'_>) -> Option<Version> {
-    read_protocol(&mut Cursor::new(frame.body)).ok().map(|(version, _)| version)
+    read_protocol_version(&mut Cursor::new(frame.body)).ok().map(|(version, _)| version)
 }
 
 /// Decodes a CONNECT, which contains its own protocol version.
 pub fn decode_connect(frame: &Frame<'_>) -> Result<Connect, DecodeError> {
     let mut body = Cursor::new(frame.body);
-    let (version, bridge) = read_protocol(&mut body)?;
+    let (version, bridge) = read_protocol_version(&mut body)?;
     if frame.flags != 0 && version != Version::V31 {
         return Err(invalid_flags_error(frame.kind));
     }
-    let flags = Flags::decode(body.u8()?, version)?;
-    let keep_alive = body.u16()?;
+    let flags = Flags::decode(body.read_u8()?, version)?;
+    let keep_alive = body.read_u16()?;
     let properties = if version == Version::V5 {
-        ConnectProperties::decode(body.properties()?)?
+        ConnectProperties::decode(body.read_property_block()?)?
     } else {
         ConnectProperties::default()
     };
-    let client_id = body.string()?.to_owned();
-    let will = if flags.will { Some(Will::decode(&mut body, version, flags)?) } else { None };
+    let client_id = body.read_string()?.to_owned();
+    let will = if flags.has_will { Some(Will::decode(&mut body, version, flags)?) } else { None };
     // In MQTT 3.1 "the remaining length takes precedence" over the user name and password flags, so either field may be
     // missing although its flag is set.
     let missing = |body: &Cursor<'_>| version == Version::V31 && body.is_empty();
-    let username = if flags.username && !missing(&body) { Some(body.string()?.to_owned()) } else { None };
-    let password = if flags.password && !missing(&body) { Some(body.binary()?.to_vec()) } else { None };
-    body.finish()?;
+    let username = if flags.has_username && !missing(&body) { Some(body.read_string()?.to_owned()) } else { None };
+    let password = if flags.has_password && !missing(&body) { Some(body.read_binary()?.to_vec()) } else { None };
+    body.require_end()?;
     Ok(Connect {
         version,
         bridge,
@@ -131,16 +131,16 @@ pub fn decode_connect(frame: &Frame<'_>) -> Result<Connect, DecodeError> {
 }
 
 /// Reads the protocol name and level, and returns the version and the bridge flag [MQTT-3.1.2-1], [MQTT-3.1.2-2].
-fn read_protocol(body: &mut Cursor<'_>) -> Result<(Version, bool), DecodeError> {
-    const BRIDGE: u8 = 0x80;
-    let name = body.binary()?;
+fn read_protocol_version(body: &mut Cursor<'_>) -> Result<(Version, bool), DecodeError> {
+    const BRIDGE_FLAG_BIT: u8 = 0x80;
+    let name = body.read_binary()?;
     if name != b"MQTT" && name != b"MQIsdp" {
         return Err(DecodeError::malformed("unknown protocol name", "MQTT-3.1.2-1"));
     }
-    let level = body.u8()?;
-    match (name, level & !BRIDGE) {
-        (b"MQIsdp", 3) => Ok((Version::V31, level & BRIDGE != 0)),
-        (b"MQTT", 4) => Ok((Version::V311, level & BRIDGE != 0)),
+    let level = body.read_u8()?;
+    match (name, level & !BRIDGE_FLAG_BIT) {
+        (b"MQIsdp", 3) => Ok((Version::V31, level & BRIDGE_FLAG_BIT != 0)),
+        (b"MQTT", 4) => Ok((Version::V311, level & BRIDGE_FLAG_BIT != 0)),
         (b"MQTT", 5) if level == 5 => Ok((Version::V5, false)),
         _ => Err(DecodeError::unsupported_version()),
     }
@@ -150,11 +150,11 @@ fn read_protocol(body: &mut Cursor<'_>) -> Result<(Version, bool), DecodeError> 
 #[derive(Clone, Copy)]
 struct Flags {
     clean_start: bool,
-    will: bool,
+    has_will: bool,
     will_qos: QoS,
     will_retain: bool,
-    password: bool,
-    username: bool,
+    has_password: bool,
+    has_username: bool,
 }
 
 impl Flags {
@@ -166,14 +166,14 @@ impl Flags {
             QoS::from_bits(bits >> 3).ok_or_else(|| DecodeError::malformed("will with QoS 3", "MQTT-3.1.2-12"))?;
         let flags = Self {
             clean_start: bits & 0x02 != 0,
-            will: bits & 0x04 != 0,
+            has_will: bits & 0x04 != 0,
             will_qos,
             will_retain: bits & 0x20 != 0,
-            password: bits & 0x40 != 0,
-            username: bits & 0x80 != 0,
+            has_password: bits & 0x40 != 0,
+            has_username: bits & 0x80 != 0,
         };
-        // 3.1 does not restrict the will flags when there is no will.
-        if !flags.will && version != Version::V31 {
+        // MQTT 3.1 does not restrict the will flags when there is no will.
+        if !flags.has_will && version != Version::V31 {
             if will_qos != QoS::AtMostOnce {
                 return Err(DecodeError::malformed("will QoS without a will", "MQTT-3.1.2-11"));
             }
@@ -181,7 +181,7 @@ impl Flags {
                 return Err(DecodeError::malformed("will retain without a will", "MQTT-3.1.2-13"));
             }
         }
-        if flags.password && !flags.username && version == Version::V311 {
+        if flags.has_password && !flags.has_username && version == Version::V311 {
             return Err(DecodeError::malformed("password without a user name", "3.1.1 MQTT-3.1.2-22"));
         }
         Ok(flags)
@@ -192,10 +192,10 @@ impl Will {
     fn decode(body: &mut Cursor<'_>, version: Version, flags: Flags) -> Result<Self, DecodeError> {
         let mut will = Self { qos: flags.will_qos, retain: flags.will_retain, ..Self::default() };
         if version == Version::V5 {
-            will.decode_properties(body.properties()?)?;
+            will.decode_properties(body.read_property_block()?)?;
         }
-        topic::validate_name(body.binary()?)?.clone_into(&mut will.topic);
-        will.payload = body.binary()?.to_vec();
+        topic::validate_name(body.read_binary()?)?.clone_into(&mut will.topic);
+        will.payload = body.read_binary()?.to_vec();
         Ok(will)
     }
 
@@ -204,9 +204,9 @@ impl Will {
     fn decode_properties(&mut self, block: &[u8]) -> Result<(), DecodeError> {
         property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| {
             match id {
-                id::WILL_DELAY => self.delay = cursor.u32()?,
-                id::MESSAGE_EXPIRY => self.message_expiry = Some(cursor.u32()?),
-                _ => match property::read_forwarded(id, cursor)? {
+                id::WILL_DELAY => self.delay = cursor.read_u32()?,
+                id::MESSAGE_EXPIRY => self.message_expiry = Some(cursor.read_u32()?),
+                _ => match property::read_forwarded_property(id, cursor)? {
                     Some(property) => property.encode(&mut self.properties),
                     None => return Err(property::not_allowed_error()),
                 },
@@ -233,21 +233,21 @@ impl ConnectProperties {
         let mut found = Self::default();
         property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| {
             match id {
-                id::SESSION_EXPIRY => found.session_expiry = cursor.u32()?,
+                id::SESSION_EXPIRY => found.session_expiry = cursor.read_u32()?,
                 id::RECEIVE_MAXIMUM => found.receive_maximum = read_receive_maximum(cursor)?,
                 id::MAXIMUM_PACKET_SIZE => found.maximum_packet_size = Some(read_maximum_packet_size(cursor)?),
-                id::TOPIC_ALIAS_MAXIMUM => found.topic_alias_maximum = cursor.u16()?,
+                id::TOPIC_ALIAS_MAXIMUM => found.topic_alias_maximum = cursor.read_u16()?,
                 id::REQUEST_RESPONSE_INFORMATION => {
                     found.request_response_information =
-                        cursor.flag("request response information is neither 0 nor 1", "v5 3.1.2.11.6")?;
+                        cursor.read_flag("request response information is neither 0 nor 1", "v5 3.1.2.11.6")?;
                 }
                 id::REQUEST_PROBLEM_INFORMATION => {
                     found.request_problem_information =
-                        cursor.flag("request problem information is neither 0 nor 1", "v5 3.1.2.11.7")?;
+                        cursor.read_flag("request problem information is neither 0 nor 1", "v5 3.1.2.11.7")?;
                 }
-                id::USER => property::read_user(cursor, &mut found.user_properties)?,
-                id::AUTH_METHOD => found.authentication_method = Some(cursor.string()?.to_owned()),
-                id::AUTH_DATA => found.authentication_data = Some(cursor.binary()?.to_vec()),
+                id::USER_PROPERTY => property::read_user_property(cursor, &mut found.user_properties)?,
+                id::AUTH_METHOD => found.authentication_method = Some(cursor.read_string()?.to_owned()),
+                id::AUTH_DATA => found.authentication_data = Some(cursor.read_binary()?.to_vec()),
                 _ => return Err(property::not_allowed_error()),
             }
             Ok(())
@@ -293,7 +293,7 @@ impl Connect {
         }
     }
 
-    fn flags(&self) -> u8 {
+    fn connect_flags_byte(&self) -> u8 {
         let will = self.will.as_ref().map_or(0, |will| 0x04 | (will.qos as u8) << 3 | u8::from(will.retain) << 5);
         u8::from(self.clean_start) << 1
             | will
@@ -304,7 +304,7 @@ impl Connect {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         wire::put_string(out, if self.version == Version::V31 { "MQIsdp" } else { "MQTT" });
         let bridge = self.bridge && self.version != Version::V5;
-        out.extend_from_slice(&[self.version as u8 | u8::from(bridge) << 7, self.flags()]);
+        out.extend_from_slice(&[self.version as u8 | u8::from(bridge) << 7, self.connect_flags_byte()]);
         wire::put_u16(out, self.keep_alive);
         if self.version == Version::V5 {
             self.properties.encode(out);

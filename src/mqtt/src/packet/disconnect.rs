@@ -21,7 +21,7 @@ pub struct DisconnectProperties {
     pub session_expiry: Option<u32>,
     /// A human-readable description of the reason.
     pub reason_string: Option<String>,
-    /// Another server to use.
+    /// The address of another server that the client should use.
     pub server_reference: Option<String>,
     /// User properties.
     pub user_properties: UserProperties,
@@ -32,10 +32,10 @@ impl DisconnectProperties {
         let mut found = Self::default();
         property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| {
             match id {
-                id::SESSION_EXPIRY => found.session_expiry = Some(cursor.u32()?),
-                id::REASON_STRING => found.reason_string = Some(cursor.string()?.to_owned()),
-                id::SERVER_REFERENCE => found.server_reference = Some(cursor.string()?.to_owned()),
-                id::USER => property::read_user(cursor, &mut found.user_properties)?,
+                id::SESSION_EXPIRY => found.session_expiry = Some(cursor.read_u32()?),
+                id::REASON_STRING => found.reason_string = Some(cursor.read_string()?.to_owned()),
+                id::SERVER_REFERENCE => found.server_reference = Some(cursor.read_string()?.to_owned()),
+                id::USER_PROPERTY => property::read_user_property(cursor, &mut found.user_properties)?,
                 _ => return Err(property::not_allowed_error()),
             }
             Ok(())
@@ -66,10 +66,10 @@ impl Disconnect {
         if version == Version::V5 && !body.is_empty() {
             disconnect.reason = read_reason_code(PacketType::Disconnect, &mut body)?;
             if !body.is_empty() {
-                disconnect.properties = DisconnectProperties::decode(body.properties()?)?;
+                disconnect.properties = DisconnectProperties::decode(body.read_property_block()?)?;
             }
         }
-        body.finish()?;
+        body.require_end()?;
         Ok(disconnect)
     }
 

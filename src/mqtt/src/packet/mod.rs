@@ -85,7 +85,7 @@ impl Packet {
 
 /// Decodes the packet in `frame`. The caller must check that the peer is allowed to send this packet type.
 ///
-/// `version` is ignored for CONNECT, which contains its own.
+/// `version` is ignored for CONNECT, which contains its own protocol version.
 pub fn decode(frame: &Frame<'_>, version: Version) -> Result<Packet, DecodeError> {
     let body = Cursor::new(frame.body);
     Ok(match frame.kind {
@@ -100,8 +100,8 @@ pub fn decode(frame: &Frame<'_>, version: Version) -> Result<Packet, DecodeError
         PacketType::SubAck => Packet::SubAck(SubAck::decode(body, version)?),
         PacketType::Unsubscribe => Packet::Unsubscribe(Unsubscribe::decode(body, version)?),
         PacketType::UnsubAck => Packet::UnsubAck(UnsubAck::decode(body, version)?),
-        PacketType::PingReq => body.finish().map(|()| Packet::PingReq)?,
-        PacketType::PingResp => body.finish().map(|()| Packet::PingResp)?,
+        PacketType::PingReq => body.require_end().map(|()| Packet::PingReq)?,
+        PacketType::PingResp => body.require_end().map(|()| Packet::PingResp)?,
         PacketType::Disconnect => Packet::Disconnect(Disconnect::decode(body, version)?),
         PacketType::Auth => Packet::Auth(Auth::decode(body)?),
     })
@@ -131,7 +131,7 @@ pub fn encode(packet: &Packet, version: Version, out: &mut Vec<u8>) {
 
 /// Reads a v5 reason code, and checks that a packet of type `kind` may carry it.
 fn read_reason_code(kind: PacketType, cursor: &mut Cursor<'_>) -> Result<ReasonCode, DecodeError> {
-    ReasonCode::from_u8(cursor.u8()?)
+    ReasonCode::from_u8(cursor.read_u8()?)
         .filter(|code| code.is_allowed_in(kind))
         .ok_or_else(|| DecodeError::malformed("reason code not allowed in this packet", "v5 2.4"))
 }

@@ -11,7 +11,7 @@ pub struct SubAck {
     pub packet_id: u16,
     /// The v5 properties.
     pub properties: AckProperties,
-    /// One code for each filter, in order [MQTT-3.8.4-6]. Before v5 every failure is written as 0x80.
+    /// One reason code for each filter, in order [MQTT-3.8.4-6]. Before v5 every failure is written as 0x80.
     pub codes: Vec<ReasonCode>,
 }
 
@@ -22,13 +22,13 @@ pub struct UnsubAck {
     pub packet_id: u16,
     /// The v5 properties.
     pub properties: AckProperties,
-    /// One code for each filter, in order [MQTT-3.11.3-1]; there are none before v5.
+    /// One reason code for each filter, in order [MQTT-3.11.3-1]. Empty before v5.
     pub codes: Vec<ReasonCode>,
 }
 
 impl SubAck {
     pub(super) fn decode(mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
-        let packet_id = body.packet_id("MQTT-2.2.1-6")?;
+        let packet_id = body.read_packet_id("MQTT-2.2.1-6")?;
         let properties = read_properties(&mut body, version)?;
         let codes = if version == Version::V5 {
             read_reason_codes(PacketType::SubAck, body)?
@@ -52,12 +52,12 @@ impl SubAck {
 
 impl UnsubAck {
     pub(super) fn decode(mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
-        let packet_id = body.packet_id("MQTT-2.2.1-6")?;
+        let packet_id = body.read_packet_id("MQTT-2.2.1-6")?;
         let properties = read_properties(&mut body, version)?;
         let codes = if version == Version::V5 {
             read_reason_codes(PacketType::UnsubAck, body)?
         } else {
-            body.finish()?;
+            body.require_end()?;
             Vec::new()
         };
         Ok(Self { packet_id, properties, codes })
@@ -73,11 +73,15 @@ impl UnsubAck {
 }
 
 fn read_properties(body: &mut Cursor<'_>, version: Version) -> Result<AckProperties, DecodeError> {
-    if version == Version::V5 { AckProperties::decode(body.properties()?) } else { Ok(AckProperties::default()) }
+    if version == Version::V5 {
+        AckProperties::decode(body.read_property_block()?)
+    } else {
+        Ok(AckProperties::default())
+    }
 }
 
 fn read_reason_codes(kind: PacketType, mut body: Cursor<'_>) -> Result<Vec<ReasonCode>, DecodeError> {
-    let mut codes = Vec::with_capacity(body.remaining());
+    let mut codes = Vec::with_capacity(body.remaining_len());
     while !body.is_empty() {
         codes.push(read_reason_code(kind, &mut body)?);
     }

@@ -22,7 +22,7 @@ pub struct Subscribe {
 /// The properties of SUBSCRIBE.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscribeProperties {
-    /// The subscription identifier of all filters of the packet: 1 to 268,435,455.
+    /// The subscription identifier (1 to 268,435,455), which applies to all filters of the packet.
     pub identifier: Option<u32>,
     /// User properties.
     pub user_properties: UserProperties,
@@ -34,7 +34,7 @@ impl SubscribeProperties {
         property::for_each_property(block, property::ONLY_USER_PROPERTY_REPEATS, |id, cursor| {
             match id {
                 id::SUBSCRIPTION_IDENTIFIER => found.identifier = Some(property::read_subscription_identifier(cursor)?),
-                id::USER => property::read_user(cursor, &mut found.user_properties)?,
+                id::USER_PROPERTY => property::read_user_property(cursor, &mut found.user_properties)?,
                 _ => return Err(property::not_allowed_error()),
             }
             Ok(())
@@ -52,24 +52,24 @@ impl SubscribeProperties {
 
 impl Subscribe {
     pub(super) fn decode(mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
-        let packet_id = body.packet_id("MQTT-2.2.1-3")?;
+        let packet_id = body.read_packet_id("MQTT-2.2.1-3")?;
         let properties = if version == Version::V5 {
-            SubscribeProperties::decode(body.properties()?)?
+            SubscribeProperties::decode(body.read_property_block()?)?
         } else {
             SubscribeProperties::default()
         };
         let mut filters = Vec::new();
         while !body.is_empty() {
-            let filter = topic::require_nonempty(body.string()?)?;
-            let mut options = decode_options(body.u8()?, version)?;
+            let filter = topic::require_nonempty(body.read_string()?)?;
+            let mut options = decode_options(body.read_u8()?, version)?;
             options.identifier = properties.identifier;
             if options.no_local && topic::is_shared(filter) {
-                return Err(DecodeError::protocol("no local on a shared subscription", "MQTT-3.8.3-4"));
+                return Err(DecodeError::protocol_violation("no local on a shared subscription", "MQTT-3.8.3-4"));
             }
             filters.push((filter.to_owned(), options));
         }
         if filters.is_empty() {
-            return Err(DecodeError::protocol("SUBSCRIBE without a filter", "MQTT-3.8.3-2"));
+            return Err(DecodeError::protocol_violation("SUBSCRIBE without a filter", "MQTT-3.8.3-2"));
         }
         Ok(Self { packet_id, properties, filters })
     }
@@ -99,7 +99,7 @@ fn decode_options(bits: u8, version: Version) -> Result<SubscriptionOptions, Dec
         return Err(DecodeError::malformed("reserved bits in the subscription options", "MQTT-3.8.3-5"));
     }
     let qos = QoS::from_bits(bits).ok_or_else(|| match version {
-        Version::V5 => DecodeError::protocol("SUBSCRIBE with QoS 3", "v5 3.8.3.1"),
+        Version::V5 => DecodeError::protocol_violation("SUBSCRIBE with QoS 3", "v5 3.8.3.1"),
         _ => DecodeError::malformed("SUBSCRIBE with QoS 3", "3.1.1 MQTT-3-8.3-4"),
     })?;
     if version != Version::V5 {
@@ -109,7 +109,7 @@ fn decode_options(bits: u8, version: Version) -> Result<SubscriptionOptions, Dec
         0 => RetainHandling::Always,
         1 => RetainHandling::IfNew,
         2 => RetainHandling::Never,
-        _ => return Err(DecodeError::protocol("retain handling 3", "v5 3.8.3.1")),
+        _ => return Err(DecodeError::protocol_violation("retain handling 3", "v5 3.8.3.1")),
     };
     Ok(SubscriptionOptions {
         qos,

@@ -17,24 +17,24 @@ pub struct Unsubscribe {
 
 impl Unsubscribe {
     pub(super) fn decode(mut body: Cursor<'_>, version: Version) -> Result<Self, DecodeError> {
-        let packet_id = body.packet_id("MQTT-2.2.1-3")?;
+        let packet_id = body.read_packet_id("MQTT-2.2.1-3")?;
         let mut user_properties = UserProperties::new();
         if version == Version::V5 {
             property::for_each_property(
-                body.properties()?,
+                body.read_property_block()?,
                 property::ONLY_USER_PROPERTY_REPEATS,
                 |id, cursor| match id {
-                    id::USER => property::read_user(cursor, &mut user_properties),
+                    id::USER_PROPERTY => property::read_user_property(cursor, &mut user_properties),
                     _ => Err(property::not_allowed_error()),
                 },
             )?;
         }
         let mut filters = Vec::new();
         while !body.is_empty() {
-            filters.push(topic::require_nonempty(body.string()?)?.to_owned());
+            filters.push(topic::require_nonempty(body.read_string()?)?.to_owned());
         }
         if filters.is_empty() {
-            return Err(DecodeError::protocol("UNSUBSCRIBE without a filter", "MQTT-3.10.3-2"));
+            return Err(DecodeError::protocol_violation("UNSUBSCRIBE without a filter", "MQTT-3.10.3-2"));
         }
         Ok(Self { packet_id, user_properties, filters })
     }

@@ -24,7 +24,7 @@ pub struct PublishDetails {
 /// A shared subscription that gets a message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupTarget {
-    /// `$share/group/filter`.
+    /// The shared subscription's full filter, `$share/group/filter`.
     pub share: Arc<str>,
     /// The QoS at which the message was published.
     pub qos: QoS,
@@ -71,7 +71,8 @@ pub struct Subscription {
     pub filter: Arc<str>,
     /// The subscription's options.
     pub options: SubscriptionOptions,
-    /// Whether to send the matching retained messages. If they are already being sent, that starts over.
+    /// Whether to send the matching retained messages. If they are already being sent, the sending restarts from the
+    /// first topic.
     pub replay: bool,
 }
 
@@ -90,7 +91,7 @@ pub struct Target {
     pub share: Option<Arc<str>>,
 }
 
-/// One retained message for a session that subscribed; its retain flag is set.
+/// A retained message to queue for a session that has subscribed. It is delivered with the retain flag set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetainedDelivery {
     /// The message.
@@ -113,6 +114,6 @@ pub struct QueueLimits {
 }
 
 impl QueueLimits {
-    /// No bounds.
+    /// Limits that never restrict a queue.
     pub const UNLIMITED: Self = Self { messages: u64::MAX, bytes: u64::MAX, policy: Overflow::DropNewest };
 }

@@ -9,68 +9,68 @@ impl Op {
     /// The approximate memory use of the operation, in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
-        const BASE_BYTES: usize = size_of::<Op>() + 16;
+        const FIXED_OP_BYTES: usize = size_of::<Op>() + 16;
         match self {
-            Self::Enqueue { message, targets, .. } => BASE_BYTES + enqueue_weight(message, targets),
+            Self::Enqueue { message, targets, .. } => FIXED_OP_BYTES + enqueue_memory_bytes(message, targets),
             Self::EnqueueOnce { message, targets, variants, .. } => {
-                let variants = variants.iter().map(|(message, targets)| enqueue_weight(message, targets));
-                BASE_BYTES + enqueue_weight(message, targets) + variants.sum::<usize>()
+                let variants = variants.iter().map(|(message, targets)| enqueue_memory_bytes(message, targets));
+                FIXED_OP_BYTES + enqueue_memory_bytes(message, targets) + variants.sum::<usize>()
             }
             Self::Publish { message, targets, details, .. } => {
-                let variants = details.variants.iter().map(|(message, targets)| enqueue_weight(message, targets));
-                BASE_BYTES
-                    + enqueue_weight(message, targets)
+                let variants = details.variants.iter().map(|(message, targets)| enqueue_memory_bytes(message, targets));
+                FIXED_OP_BYTES
+                    + enqueue_memory_bytes(message, targets)
                     + variants.sum::<usize>()
                     + (details.groups.len() + 1) * 128
             }
             Self::SetDelayedAside { delayed, .. } | Self::Delay { delayed, .. } | Self::DelayFor { delayed, .. } => {
-                BASE_BYTES + delayed.message.size() + 64
+                FIXED_OP_BYTES + delayed.message.size() + 64
             }
             Self::SetAside { entries, .. }
             | Self::Requeue { entries, .. }
             | Self::QueueFromStream { entries, .. }
             | Self::RequeueIf { entries, .. } => {
-                BASE_BYTES + entries.iter().map(|entry| entry.message.size() + 256).sum::<usize>()
+                FIXED_OP_BYTES + entries.iter().map(|entry| entry.message.size() + 256).sum::<usize>()
             }
             Self::Discard { sequences, .. } | Self::RemoveDeadLetters { sequences, .. } => {
-                BASE_BYTES + sequences.len() * 8
+                FIXED_OP_BYTES + sequences.len() * 8
             }
             Self::ChangeRecords { changes, .. } => {
                 let values = changes.iter().filter_map(|change| change.record.as_ref());
-                BASE_BYTES + changes.len() * 128 + values.map(|record| record.value.len()).sum::<usize>()
+                FIXED_OP_BYTES + changes.len() * 128 + values.map(|record| record.value.len()).sum::<usize>()
             }
             Self::KeepUnmatched { messages, .. } | Self::AppendToLog { messages, .. } => {
-                BASE_BYTES + messages.iter().map(|message| message.size()).sum::<usize>()
+                FIXED_OP_BYTES + messages.iter().map(|message| message.size()).sum::<usize>()
             }
-            Self::RemoveDelayed { ids } => BASE_BYTES + ids.len() * 16,
-            Self::Take { entries, .. } => BASE_BYTES + entries.len() * 16,
-            Self::SetPacketIds { packet_ids, .. } => BASE_BYTES + packet_ids.len() * 16,
-            Self::SetLimits { sessions, .. } => BASE_BYTES + sessions.len() * 8,
+            Self::RemoveDelayed { ids } => FIXED_OP_BYTES + ids.len() * 16,
+            Self::Take { entries, .. } => FIXED_OP_BYTES + entries.len() * 16,
+            Self::SetPacketIds { packet_ids, .. } => FIXED_OP_BYTES + packet_ids.len() * 16,
+            Self::SetLimits { sessions, .. } => FIXED_OP_BYTES + sessions.len() * 8,
             Self::Retain { message, .. }
             | Self::RetainOnce { message, .. }
             | Self::Pin { message, .. }
-            | Self::RecordUnacknowledged { message, .. } => BASE_BYTES + message.size(),
+            | Self::RecordUnacknowledged { message, .. } => FIXED_OP_BYTES + message.size(),
             Self::QueueRetained { entries, .. } => {
-                BASE_BYTES + entries.iter().map(|entry| entry.message.size() + 64).sum::<usize>()
+                FIXED_OP_BYTES + entries.iter().map(|entry| entry.message.size() + 64).sum::<usize>()
             }
-            Self::ForgetPublications { numbers, .. } => BASE_BYTES + numbers.len() * 8,
+            Self::ForgetPublications { numbers, .. } => FIXED_OP_BYTES + numbers.len() * 8,
             Self::Subscribe { subscriptions, .. } => {
-                BASE_BYTES + subscriptions.iter().map(|subscription| subscription.filter.len() + 128).sum::<usize>()
+                FIXED_OP_BYTES + subscriptions.iter().map(|subscription| subscription.filter.len() + 128).sum::<usize>()
             }
-            Self::ChangeUsers { commands, .. } => BASE_BYTES + commands.iter().map(Command::weight).sum::<usize>(),
+            Self::ChangeUsers { commands, .. } => FIXED_OP_BYTES + commands.iter().map(Command::weight).sum::<usize>(),
             Self::Attach { client_id, will, .. } => {
-                BASE_BYTES + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
+                FIXED_OP_BYTES + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
             }
             Self::AttachFrom { client_id, will, .. } | Self::AttachOwn { client_id, will, .. } => {
-                BASE_BYTES + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
+                FIXED_OP_BYTES + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
             }
-            _ => BASE_BYTES,
+            _ => FIXED_OP_BYTES,
         }
     }
 }
 
-fn enqueue_weight(message: &Message, targets: &[Target]) -> usize {
-    // A checkpoint copies a small message into each queue.
+fn enqueue_memory_bytes(message: &Message, targets: &[Target]) -> usize {
+    // Add the copies that a checkpoint makes: a small message is written once per recipient's queue.
     let written = if message.size() <= MAX_INLINE_BYTES { message.size() * targets.len() } else { 0 };
     message.size().max(written.min(MAX_COPIED_BYTES)) + targets.len() * 64
 }

@@ -1,12 +1,13 @@
 //! A queue's list of stored pages, and the handover of its in-memory entries to a freeze.
 
-use super::{Queue, shrink};
+use super::{Queue, shrink_if_mostly_empty};
 use crate::frozen_tail::FrozenTail;
 use crate::page::PageRef;
 use std::mem::replace;
 
 impl Queue {
-    /// Appends a page. Most queues never have a second one, so the first gets no spare capacity.
+    /// Appends a page to the queue's list of pages. The list starts without spare capacity, because most queues never
+    /// have a second page.
     pub(crate) fn add_page(&mut self, page: PageRef) {
         if self.pages.is_empty() {
             self.pages.reserve_exact(1);
@@ -27,30 +28,30 @@ impl Queue {
     }
 
     /// The pages whose entries have all been removed.
-    fn consumed_pages(&self) -> impl Iterator<Item = &PageRef> {
+    fn fully_consumed_pages(&self) -> impl Iterator<Item = &PageRef> {
         self.pages.iter().take_while(|page| page.end_sequence() <= self.head).filter(|page| self.is_page_consumed(page))
     }
 
     /// Removes and returns the pages whose entries have all left the queue.
     pub(crate) fn take_consumed_pages(&mut self) -> Vec<PageRef> {
-        let passed: Vec<PageRef> = self.consumed_pages().copied().collect();
+        let passed: Vec<PageRef> = self.fully_consumed_pages().copied().collect();
         if !passed.is_empty() {
             let mut pages = std::mem::take(&mut self.pages);
             pages.retain(|page| !self.is_page_consumed(page));
             self.pages = pages;
-            shrink(&mut self.pages);
+            shrink_if_mostly_empty(&mut self.pages);
         }
         passed
     }
 
     /// Moves the in-memory entries before the sequence `end` to a freeze, which packs them into pages. The tail is
     /// moved as a whole; only stragglers are moved one by one.
-    pub(crate) fn freeze_tail(&mut self, end: u64) -> FrozenTail {
+    pub(crate) fn take_tail_for_freeze(&mut self, end: u64) -> FrozenTail {
         let stragglers = self.stragglers.iter_mut().filter_map(|(&at, straggler)| Some((at, straggler.entry.take()?)));
         let stragglers = stragglers.collect();
-        let later = self.tail.split_off((end - self.tail_start) as usize);
-        let (start, entries) = (replace(&mut self.tail_start, end), replace(&mut self.tail, later));
-        self.unfrozen_bytes = self.live_from(end).map(|(_, weight)| weight.bytes()).sum();
+        let later = self.tail.split_off((end - self.tail_start_sequence) as usize);
+        let (start, entries) = (replace(&mut self.tail_start_sequence, end), replace(&mut self.tail, later));
+        self.unfrozen_bytes = self.entry_weights_from(end).map(|(_, weight)| weight.bytes()).sum();
         FrozenTail { stragglers, start_sequence: start, entries }
     }
 }

@@ -30,10 +30,10 @@ impl Queue {
 
     /// Records a PUBREC and removes the entry at `sequence`, if there is one.
     pub(crate) fn release_on_pubrec(&mut self, sequence: u64) -> Option<ReleasedEntry> {
-        self.weight(sequence)?;
+        self.entry_weight(sequence)?;
         // Record the PUBREC before the release, so that no other entry takes the slot in the send window.
         self.record_pubrec(sequence);
-        self.release(sequence)
+        self.remove_and_refill_window(sequence)
     }
 
     /// Adds `sequence` to the `awaiting_pubcomp` set. Returns false if the sequence was never assigned.

@@ -22,10 +22,10 @@ impl Queue {
             straggler.weight = weight;
         } else {
             let at = (sequence - self.head) as usize;
-            while self.weights.len() < at {
-                self.weights.push_back(Weight::REMOVED);
+            while self.entry_weights.len() < at {
+                self.entry_weights.push_back(Weight::REMOVED);
             }
-            self.weights.push_back(weight);
+            self.entry_weights.push_back(weight);
         }
         self.len += 1;
         self.bytes += weight.bytes();
@@ -33,12 +33,12 @@ impl Queue {
             self.in_flight.message_count += 1;
             self.in_flight.bytes += weight.bytes();
         }
-        self.expiring.extend(expires.map(|at| (at, sequence)));
+        self.expiry_times.extend(expires.map(|at| (at, sequence)));
     }
 
     /// Finishes a load by dropping the entries that the pages still contain, but that the queue's row lists as removed.
-    pub(crate) fn restore_removed(&mut self, removed: &[u64]) {
-        self.weights.resize((self.next_sequence - self.head) as usize, Weight::REMOVED);
+    pub(crate) fn drop_removed_entries(&mut self, removed: &[u64]) {
+        self.entry_weights.resize((self.next_sequence - self.head) as usize, Weight::REMOVED);
         for &sequence in removed {
             self.remove_entry(sequence);
         }

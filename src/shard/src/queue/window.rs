@@ -14,8 +14,9 @@ impl Queue {
         if window == 0 && messages == 0 && end != FIRST_SEQUENCE { (0, 0) } else { (window, end) }
     }
 
-    /// If no entry is in flight, sets the end of the in-flight range to the first sequence. An end of 0 would be
-    /// ambiguous, because older releases stored no in-flight state.
+    /// If no entry is in flight, records that explicitly by setting the end of the in-flight range to the first
+    /// sequence. An end of 0 would be ambiguous, because it is also the value for older releases, which stored no
+    /// in-flight state.
     pub(crate) fn record_nothing_in_flight(&mut self) {
         if self.in_flight.message_count == 0 {
             self.in_flight.end_sequence = FIRST_SEQUENCE;
@@ -24,7 +25,7 @@ impl Queue {
 
     /// Marks all entries before `end` as in flight.
     pub(crate) fn extend_in_flight(&mut self, end: u64) {
-        let added = self.live_from(self.in_flight.end_sequence).take_while(|(at, _)| *at < end);
+        let added = self.entry_weights_from(self.in_flight.end_sequence).take_while(|(at, _)| *at < end);
         let (messages, bytes) =
             added.fold((0, 0), |(messages, bytes), (_, weight)| (messages + 1, bytes + weight.bytes()));
         self.in_flight.message_count += messages;
@@ -38,12 +39,12 @@ impl Queue {
     }
 
     /// The sequence of the oldest entry that is not in flight yet.
-    pub(crate) fn oldest_waiting(&self) -> Option<u64> {
-        self.live_from(self.in_flight.end_sequence).next().map(|(sequence, _)| sequence)
+    pub(crate) fn oldest_waiting_sequence(&self) -> Option<u64> {
+        self.entry_weights_from(self.in_flight.end_sequence).next().map(|(sequence, _)| sequence)
     }
 
     /// Starts later searches for a waiting entry after `sequence`. Called when the oldest waiting entry is removed.
-    pub(crate) fn advance_past(&mut self, sequence: u64) {
+    pub(crate) fn start_waiting_search_after(&mut self, sequence: u64) {
         self.in_flight.end_sequence = self.in_flight.end_sequence.max(sequence + 1);
     }
 
@@ -70,7 +71,7 @@ impl Queue {
         let end = self.in_flight.end_sequence;
         if first_unsent < end {
             let returned: Vec<u64> = self
-                .live_from(first_unsent)
+                .entry_weights_from(first_unsent)
                 .take_while(|(at, _)| *at < end)
                 .map(|(_, weight)| weight.bytes())
                 .collect();
@@ -83,11 +84,11 @@ impl Queue {
         }
     }
 
-    /// Moves waiting entries into the window, as far as it has room.
+    /// Marks waiting entries as in flight until the send window is full.
     pub(super) fn fill_window(&mut self) {
         while self.free_window_slots() > 0 {
             let waiting = if self.len > self.in_flight.message_count {
-                self.live_from(self.in_flight.end_sequence).next()
+                self.entry_weights_from(self.in_flight.end_sequence).next()
             } else {
                 None
             };

@@ -14,7 +14,7 @@ pub(super) enum MatchResult {
 }
 
 /// A lower bound for the topics that match `filter`.
-pub(super) fn lower_bound(filter: &str) -> &str {
+pub(super) fn topic_lower_bound(filter: &str) -> &str {
     let wildcard = filter.find(['+', '#']).unwrap_or(filter.len());
     // "a/#" matches "a" as well [MQTT-4.7.1-2].
     if filter[wildcard..].starts_with('#') { filter[..wildcard].trim_end_matches('/') } else { &filter[..wildcard] }
@@ -125,7 +125,7 @@ mod tests {
                     assert!(!matches(filter, other), "{filter}: {other} was lost behind {topic}");
                 }
                 if matches(filter, topic) {
-                    assert!(topic.as_str() >= lower_bound(filter), "{filter} {topic}");
+                    assert!(topic.as_str() >= topic_lower_bound(filter), "{filter} {topic}");
                 }
             }
         }

@@ -19,7 +19,8 @@ pub struct RetainedMessage {
     pub at: Wall,
 }
 
-/// The number of message bytes after which a page of retained messages ends.
+/// The limit on the message bytes that one call of `retained_page` returns. The message that exceeds the limit is the
+/// last one.
 const RETAINED_PAGE_BYTES: usize = 256 * 1024;
 
 impl Shard {
@@ -29,7 +30,7 @@ impl Shard {
     /// When the tables cannot be read or are damaged.
     pub fn retained(&self, tables: &dyn Tables, topic: &str) -> Result<Option<(Arc<Message>, u64)>, TablesError> {
         let Some(found) = self.retained.get(topic) else { return Ok(None) };
-        let (index, reader) = (found.index, self.reader(tables));
+        let (index, reader) = (found.log_index, self.row_reader(tables));
         LocatedMessage::prefetch(std::slice::from_ref(&found), self.id, &reader)?;
         Ok(Some((found.load_message(self.id, &self.retained, &reader)?, index)))
     }
@@ -50,15 +51,15 @@ impl Shard {
         out: &mut Vec<RetainedMessage>,
     ) -> Result<Option<Arc<str>>, TablesError> {
         let (mut bytes, mut page) = (0, Vec::new());
-        let last = self.retained.scan(filter, after, max_scanned, max_found, &mut |found| {
+        let last = self.retained.scan_matching_topics(filter, after, max_scanned, max_found, &mut |found| {
             bytes += found.bytes;
             page.push(found);
             bytes >= RETAINED_PAGE_BYTES
         });
-        let reader = self.reader(tables);
+        let reader = self.row_reader(tables);
         LocatedMessage::prefetch(&page, self.id, &reader)?;
         for found in page {
-            let (present_since_index, at) = (found.present_since_index, found.at);
+            let (present_since_index, at) = (found.present_since_index, found.retained_at);
             let message = found.load_message(self.id, &self.retained, &reader)?;
             out.push(RetainedMessage { message, present_since_index, at });
         }
@@ -78,13 +79,13 @@ impl Shard {
     /// The timestamps of a topic's retained message.
     #[must_use]
     pub fn retained_age(&self, topic: &str) -> Option<RetainedAge<'_>> {
-        self.retained.age_of(topic)
+        self.retained.timestamps_of(topic)
     }
 
     /// Whether retaining `message` would add a topic or use substantially more memory than the topic's current message.
     #[must_use]
     pub fn grows_retained(&self, message: &Message) -> bool {
-        self.retained.would_grow(message)
+        self.retained.would_use_more_memory(message)
     }
 
     /// Whether `message` is larger than its topic's current retained message by any amount.

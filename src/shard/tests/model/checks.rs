@@ -130,7 +130,7 @@ impl Replica {
         assert_eq!(got.len(), wanted.len());
         for (entry, (sequence, wanted)) in got.iter().zip(&wanted) {
             assert_eq!(entry.sequence, *sequence);
-            assert_entry(entry, *wanted);
+            assert_entry_matches_model(entry, *wanted);
         }
     }
 
@@ -200,7 +200,7 @@ impl Replica {
     }
 }
 
-fn assert_entry(entry: &Entry, wanted: Option<&NaiveEntry>) {
+fn assert_entry_matches_model(entry: &Entry, wanted: Option<&NaiveEntry>) {
     assert_eq!(entry.pubrec_received, wanted.is_none());
     let Some(wanted) = wanted else { return };
     assert_eq!(entry.message, wanted.message);
@@ -209,13 +209,13 @@ fn assert_entry(entry: &Entry, wanted: Option<&NaiveEntry>) {
 }
 
 fn matches(filter: &str, topic: &str) -> bool {
-    fn levels(filter: &[&str], topic: &[&str]) -> bool {
+    fn levels_match(filter: &[&str], topic: &[&str]) -> bool {
         match (filter.first(), topic.first()) {
             (Some(&"#"), _) | (None, None) => true,
-            (Some(want), Some(level)) => (*want == "+" || want == level) && levels(&filter[1..], &topic[1..]),
+            (Some(want), Some(level)) => (*want == "+" || want == level) && levels_match(&filter[1..], &topic[1..]),
             _ => false,
         }
     }
     !(topic.starts_with('$') && filter.starts_with(['+', '#']))
-        && levels(&filter.split('/').collect::<Vec<_>>(), &topic.split('/').collect::<Vec<_>>())
+        && levels_match(&filter.split('/').collect::<Vec<_>>(), &topic.split('/').collect::<Vec<_>>())
 }

@@ -21,17 +21,17 @@ struct Fixture {
     rng: Rng,
     replicas: [Replica; 2],
     model: NaiveShard,
-    index: u64,
+    log_index: u64,
     now: u64,
 }
 
 impl Fixture {
     fn new(seed: u64) -> Self {
         let replicas = [Replica::new(), Replica::new()];
-        Self { rng: Rng(seed | 1), replicas, model: NaiveShard::default(), index: 0, now: 1_000 }
+        Self { rng: Rng(seed | 1), replicas, model: NaiveShard::default(), log_index: 0, now: 1_000 }
     }
 
-    fn step(&mut self) {
+    fn run_random_step(&mut self) {
         self.now += self.rng.below(300);
         let replica = &mut self.replicas[self.rng.below(2) as usize];
         match self.rng.below(60) {
@@ -42,32 +42,32 @@ impl Fixture {
             6..=12 => replica.run_freeze_step(1 + self.rng.below(40) as usize),
             _ => {
                 let batch = random::random_batch(&mut self.rng, &self.model, Wall(self.now));
-                self.index += 1;
-                let outcome = self.model.apply_batch(self.index, &batch);
-                assert_eq!(self.apply(&batch), outcome);
+                self.log_index += 1;
+                let outcome = self.model.apply_batch(self.log_index, &batch);
+                assert_eq!(self.apply_to_both_replicas(&batch), outcome);
             }
         }
     }
 
     /// Applies the batch to both replicas, and asserts that their results are equal.
-    fn apply(&mut self, batch: &Batch) -> BatchOutcome {
-        let [one, other] = self.replicas.each_mut().map(|replica| replica.apply(self.index, batch));
+    fn apply_to_both_replicas(&mut self, batch: &Batch) -> BatchOutcome {
+        let [one, other] = self.replicas.each_mut().map(|replica| replica.apply(self.log_index, batch));
         assert_eq!(one, other);
         one.0
     }
 
-    fn check_all(&mut self) {
+    fn check_all_replicas(&mut self) {
         for replica in &self.replicas {
             replica.check_all(&self.model, &mut self.rng);
         }
     }
 
-    fn finish(mut self) {
-        self.check_all();
+    fn check_crash_and_recheck(mut self) {
+        self.check_all_replicas();
         for replica in &mut self.replicas {
             replica.crash(&self.model, &mut self.rng);
         }
-        self.check_all();
+        self.check_all_replicas();
     }
 }
 
@@ -78,9 +78,9 @@ proptest! {
     fn short_runs_match_the_model(seed in any::<u64>(), steps in 20_usize..120) {
         let mut fixture = Fixture::new(seed);
         for _ in 0..steps {
-            fixture.step();
+            fixture.run_random_step();
         }
-        fixture.finish();
+        fixture.check_crash_and_recheck();
     }
 
     /// A batch that is resent, early or late is applied exactly once. The model receives each batch once, in order.
@@ -90,7 +90,7 @@ proptest! {
         let mut proposers = [(7, 0, Vec::new()), (u64::MAX, 0, Vec::new()), (1 << 40, 0, Vec::new())];
         for _ in 0..steps {
             fixture.now += fixture.rng.below(300);
-            fixture.index += 1;
+            fixture.log_index += 1;
             let (incarnation, applied, made) = &mut proposers[fixture.rng.below(3) as usize];
             if made.len() < *applied + 3 {
                 let mut ops = random::random_batch(&mut fixture.rng, &fixture.model, Wall(fixture.now)).ops;
@@ -103,10 +103,10 @@ proptest! {
             let next = at == *applied;
             if next {
                 *applied += 1;
-                made[at].iter().for_each(|op| fixture.model.apply(fixture.index, op));
+                made[at].iter().for_each(|op| fixture.model.apply(fixture.log_index, op));
                 fixture.model.last_batch_sequences.insert(*incarnation, batch.sequence);
             }
-            prop_assert_eq!(fixture.apply(&batch) == BatchOutcome::Applied, next);
+            prop_assert_eq!(fixture.apply_to_both_replicas(&batch) == BatchOutcome::Applied, next);
             let replica = &mut fixture.replicas[fixture.rng.below(2) as usize];
             match fixture.rng.below(20) {
                 0 => replica.freeze(),
@@ -116,7 +116,7 @@ proptest! {
                 _ => {}
             }
         }
-        fixture.finish();
+        fixture.check_crash_and_recheck();
     }
 }
 
@@ -124,10 +124,10 @@ proptest! {
 fn a_long_run_matches_the_model() {
     let mut fixture = Fixture::new(0x5eed);
     for _ in 0..180_000 {
-        fixture.step();
+        fixture.run_random_step();
     }
     assert_eq!(fixture.model.fenced.len(), 1000, "it is long enough for some to be forgotten");
-    fixture.finish();
+    fixture.check_crash_and_recheck();
 }
 
 /// After all sessions and retained messages are removed, only the shard's metadata row and its records of fenced broker
@@ -136,7 +136,7 @@ fn a_long_run_matches_the_model() {
 fn removing_all_state_leaves_only_meta_and_fencing_rows() {
     let mut fixture = Fixture::new(77);
     for _ in 0..20_000 {
-        fixture.step();
+        fixture.run_random_step();
     }
     let mut ops: Vec<Op> = fixture.model.sessions.keys().map(|&id| Op::End { session: SessionId(id) }).collect();
     ops.extend(
@@ -156,8 +156,8 @@ fn removing_all_state_leaves_only_meta_and_fencing_rows() {
             .map(|&incarnation| Op::DetachIncarnation { incarnation, now: Wall(fixture.now) }),
     );
     let incarnations = fixture.model.fenced.len() + fixture.model.last_batch_sequences.len();
-    fixture.index += 1;
-    let _ = fixture.apply(&Batch { incarnation: STANDALONE, sequence: 0, ops });
+    fixture.log_index += 1;
+    let _ = fixture.apply_to_both_replicas(&Batch { incarnation: STANDALONE, sequence: 0, ops });
     for replica in &mut fixture.replicas {
         replica.freeze();
         replica.write();

@@ -23,7 +23,7 @@ pub struct Replica {
     has_merged_changes: bool,
     journal: Vec<(u64, Batch)>,
     /// The last applied log index that the checkpoint in progress includes.
-    freezing_index: Option<u64>,
+    checkpoint_log_index: Option<u64>,
 }
 
 impl Replica {
@@ -39,17 +39,17 @@ impl Replica {
             unwritten_changes,
             has_merged_changes: false,
             journal: Vec::new(),
-            freezing_index: None,
+            checkpoint_log_index: None,
         }
     }
 
     pub fn apply(&mut self, index: u64, batch: &Batch) -> (BatchOutcome, Vec<Effect>) {
         self.journal.push((index, batch.clone()));
-        apply(&mut self.shard, index, batch)
+        apply_batch_to_shard(&mut self.shard, index, batch)
     }
 
     pub fn freeze(&mut self) {
-        if self.freezing_index.is_some() {
+        if self.checkpoint_log_index.is_some() {
             self.run_freeze_step(usize::MAX);
         }
         self.run_freeze_step(usize::MAX);
@@ -57,16 +57,16 @@ impl Replica {
 
     /// Runs one step of collecting the changes for a checkpoint (a freeze). Batches may be applied between steps.
     pub fn run_freeze_step(&mut self, work: usize) {
-        if self.freezing_index.is_none() {
+        if self.checkpoint_log_index.is_none() {
             while !self.shard.prepare_freeze(work) {}
             self.shard.begin_freeze();
         }
-        let frozen_index = *self.freezing_index.get_or_insert(self.shard.applied());
+        let frozen_index = *self.checkpoint_log_index.get_or_insert(self.shard.applied());
         if let Some(rows) = self.shard.continue_freeze(&self.tables, work).unwrap() {
             self.has_merged_changes = !self.unwritten_changes.is_empty();
             self.unwritten_changes = Arc::new(rows.to_changes());
             self.journal.retain(|&(index, _)| index > frozen_index);
-            self.freezing_index = None;
+            self.checkpoint_log_index = None;
         }
     }
 
@@ -92,24 +92,24 @@ impl Replica {
     /// Simulates a crash. Recovery completes a checkpoint whose record was synced.
     pub fn crash(&mut self, model: &NaiveShard, rng: &mut Rng) {
         self.write();
-        self.reload();
+        self.reload_and_replay_journal();
         self.check_all(model, rng);
         self.drain_and_check_deadlines(model);
         // Reload to restore the deadlines that `drain_and_check_deadlines` drained.
-        self.reload();
+        self.reload_and_replay_journal();
     }
 
-    fn reload(&mut self) {
+    fn reload_and_replay_journal(&mut self) {
         self.shard = Shard::load(SHARD_ID, &self.tables).unwrap();
-        self.freezing_index = None;
+        self.checkpoint_log_index = None;
         for (index, batch) in &self.journal {
             assert!(*index > self.shard.applied());
-            let _ = apply(&mut self.shard, *index, batch);
+            let _ = apply_batch_to_shard(&mut self.shard, *index, batch);
         }
     }
 }
 
-fn apply(shard: &mut Shard, index: u64, batch: &Batch) -> (BatchOutcome, Vec<Effect>) {
+fn apply_batch_to_shard(shard: &mut Shard, index: u64, batch: &Batch) -> (BatchOutcome, Vec<Effect>) {
     let mut effects = Vec::new();
     let outcome = shard.apply_ops(index, batch.incarnation, batch.sequence, batch.ops.iter().cloned(), &mut effects);
     (outcome, effects)

@@ -62,8 +62,8 @@ fn a_restored_long_queue_gets_no_sequence_gap() {
     assert_eq!((head.first_unsent(), head.next_sequence()), (5_001, 5_001));
 }
 
-/// Without this record, a starting broker would assume that an older version, which stored no in-flight state, wrote
-/// the queue.
+/// If a restore did not record this, a starting broker would assume that the queue was written by an older version,
+/// which stored no in-flight state.
 #[test]
 fn a_restore_records_that_nothing_was_in_flight() {
     let mut fixture = Fixture::new();

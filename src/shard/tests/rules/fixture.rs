@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 pub type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A shard, its tables, and the log index of the last applied operation.
+/// A shard under test, together with its tables and the log index of the last applied operation.
 pub struct Fixture {
     pub shard: Shard,
     pub tables: Rows,

@@ -45,7 +45,7 @@ fn attach_is_ignored_while_another_incarnation_has_the_session() {
         assert_eq!(effects, not_attached_effects(NODE_B, 5));
     }
     assert_eq!(fixture.shard.session(session).unwrap().epoch(), 4);
-    // An incarnation may take over its own connection.
+    // A new connection may take over the session from a connection of the same broker process (incarnation).
     assert_eq!(fixture.attach(Attach { incarnation: NODE_A, epoch: 6, ..Attach::default() }), (session, true));
     fixture.detach(session, 6, 0);
     assert_eq!(fixture.attach(Attach { incarnation: NODE_B, epoch: 7, ..Attach::default() }), (session, true));
@@ -135,8 +135,8 @@ fn standalone_sessions_must_be_detached_before_a_cluster_attach() {
     let (session, _) = fixture.attach(Attach { epoch: 3, ..Attach::default() });
     assert_eq!(fixture.shard.session(session).unwrap().incarnation(), STANDALONE);
     assert_eq!(fixture.shard.sessions_at(STANDALONE).count(), 1);
-    // When the node joins a cluster, the sessions of the `STANDALONE` incarnation must be detached first, like those of
-    // any other.
+    // When a standalone node joins a cluster, its connected sessions must be detached first, like the sessions of any
+    // other broker process.
     let effects = fixture.attach_effects(Attach { incarnation: NODE_A, epoch: 4, ..Attach::default() });
     assert_eq!(effects, not_attached_effects(NODE_A, 4));
     assert!(fixture.apply(Op::DetachIncarnation { incarnation: STANDALONE, now: Wall(0) }).is_empty(), "no effects");

@@ -181,15 +181,15 @@ fn the_refuse_policy_keeps_accepted_messages_beyond_the_limit() {
 
 #[test]
 fn dropping_the_oldest_entry_takes_constant_time() {
-    const LIMIT: u64 = 50_000;
+    const MAX_QUEUED_MESSAGES: u64 = 50_000;
     let mut fixture = Fixture::new();
-    let limits = QueueLimits { messages: LIMIT, bytes: u64::MAX, policy: Overflow::DropOldest };
+    let limits = QueueLimits { messages: MAX_QUEUED_MESSAGES, bytes: u64::MAX, policy: Overflow::DropOldest };
     let (session, _) = fixture.attach(Attach { limits, ..Attach::default() });
     // With a window of 1, the first message is in flight, so it is never dropped.
     fixture.apply(Op::SetWindow { client_id: "client".into(), epoch: 1, window: 1 });
     let before = thread_processor_time();
-    (0..5 * LIMIT).for_each(|_| drop(fixture.enqueue(session, b"x")));
-    assert_eq!(fixture.shard.session(session).unwrap().waiting().0, LIMIT);
+    (0..5 * MAX_QUEUED_MESSAGES).for_each(|_| drop(fixture.enqueue(session, b"x")));
+    assert_eq!(fixture.shard.session(session).unwrap().waiting().0, MAX_QUEUED_MESSAGES);
     let used = thread_processor_time() - before;
     assert!(used < Duration::from_secs(10), "{used:?}");
 }

@@ -100,18 +100,18 @@ fn a_short_queue_of_large_messages_is_written_and_deleted_in_steps() {
 
 #[test]
 fn a_freeze_packs_a_snapshot_of_long_queues_while_reads_see_changes() {
-    const LENGTH: u64 = 4_000;
+    const QUEUE_LENGTH: u64 = 4_000;
     let mut fixture = Fixture::new();
     let sessions = ["gaps", "ends", "drains"].map(|client| fixture.attach(Attach { client, ..Attach::default() }).0);
     let [gaps, ends, drains] = sessions;
     let payload = |sequence: u64| sequence.to_string().repeat(if sequence % 100 == 1 { 1_000 } else { 1 }).into_bytes();
-    (1..=LENGTH).for_each(|sequence| drop(fixture.apply(enqueue_op(&sessions, &payload(sequence)))));
+    (1..=QUEUE_LENGTH).for_each(|sequence| drop(fixture.apply(enqueue_op(&sessions, &payload(sequence)))));
     // Remove most of the early entries, so that the remaining ones are far apart in the queue.
     fixture.apply(Op::RemoveEntries { session: gaps, sequences: (1..3_600).filter(|at| at % 10 != 1).collect() });
     let before = sessions.map(|session| fixture.entries(session, 0));
     assert!(fixture.shard.prepare_freeze(WORK_PER_STEP), "nothing needs writing in advance");
     fixture.shard.begin_freeze();
-    let (mut left, mut next) = ([gaps, drains].map(|session| (session, fixture.sequences(session))), LENGTH + 1);
+    let (mut left, mut next) = ([gaps, drains].map(|session| (session, fixture.sequences(session))), QUEUE_LENGTH + 1);
     let (tables, steps) = finish_freeze(&mut fixture, |fixture| {
         fixture.apply(Op::End { session: ends });
         fixture.apply(enqueue_op(&[gaps, drains], &payload(next)));
@@ -132,7 +132,7 @@ fn a_freeze_packs_a_snapshot_of_long_queues_while_reads_see_changes() {
         }
         next += 1;
     });
-    assert!(steps as u64 > LENGTH / WORK_PER_STEP as u64, "{steps}");
+    assert!(steps as u64 > QUEUE_LENGTH / WORK_PER_STEP as u64, "{steps}");
     let frozen = Fixture { shard: Shard::load(ShardId(0), &tables).unwrap(), tables, ..Fixture::new() };
     assert!(sessions.map(|session| frozen.entries(session, 0)) == before);
     fixture.reload();
@@ -144,18 +144,18 @@ fn a_freeze_packs_a_snapshot_of_long_queues_while_reads_see_changes() {
 
 #[test]
 fn many_filters_of_one_session_are_written_ahead_while_they_change() {
-    const FILTERS: usize = 10_000;
+    const FILTER_COUNT: usize = 10_000;
     let mut fixture = Fixture::new();
     let (session, _) = fixture.attach(Attach::default());
-    (0..FILTERS).for_each(|number| drop(fixture.apply(subscribe_op(session, &format!("f/{number}"), false))));
+    (0..FILTER_COUNT).for_each(|number| drop(fixture.apply(subscribe_op(session, &format!("f/{number}"), false))));
     // Subscriptions are written last to first, so these changes affect rows that were already written.
-    let mut left = FILTERS;
+    let mut left = FILTER_COUNT;
     let (ahead, _) = checkpoint_in_steps(&mut fixture, |fixture| {
         left -= 1;
         fixture.apply(Op::Unsubscribe { session, filters: vec![format!("f/{left}").into()] });
         fixture.apply(subscribe_op(session, &format!("f/{}", left - 1), true));
     });
-    assert!(ahead > FILTERS / WORK_PER_STEP / 2, "{ahead}");
+    assert!(ahead > FILTER_COUNT / WORK_PER_STEP / 2, "{ahead}");
     let session = fixture.shard.session(session).unwrap();
     assert_eq!(session.subscription_count(), left);
     assert!(session.subscription(&format!("f/{}", left - 1)).unwrap().replay.is_some());

@@ -61,7 +61,8 @@ fn reads_see_frozen_changes_before_they_reach_the_tables() {
     let mut out = Vec::new();
     assert_eq!(fixture.shard.read_queue_from_memory(session, 0, 10, 1 << 20, &mut out), None);
     assert_eq!(fixture.shard.retained(&fixture.tables, "big").unwrap().unwrap().0.payload(), [2; 20_000]);
-    // If the shard is frozen again before the first changes are written, it returns both sets, so none are lost.
+    // If the shard is frozen again before the first changes are written, the second freeze returns both sets of
+    // changes, so that none are lost.
     fixture.enqueue(session, b"small");
     fixture.reload();
     assert_eq!(fixture.sequences(session), [1, 2]);
@@ -69,14 +70,14 @@ fn reads_see_frozen_changes_before_they_reach_the_tables() {
 
 #[test]
 fn a_freeze_runs_in_small_steps() {
-    const SESSIONS: usize = 3000;
+    const SESSION_COUNT: usize = 3000;
     let mut fixture = Fixture::new();
-    for number in 0..SESSIONS {
+    for number in 0..SESSION_COUNT {
         let (session, _) = fixture.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() });
         fixture.enqueue(session, b"before");
     }
     let (long, _) = fixture.attach(Attach { client: "long", ..Attach::default() });
-    (0..SESSIONS).for_each(|_| drop(fixture.enqueue(long, b"before")));
+    (0..SESSION_COUNT).for_each(|_| drop(fixture.enqueue(long, b"before")));
     fixture.shard.begin_freeze();
     let frozen_index = fixture.shard.applied();
     let mut steps = 0;
@@ -86,13 +87,13 @@ fn a_freeze_runs_in_small_steps() {
         }
         steps += 1;
         // Operations applied during a checkpoint's freeze belong to the next checkpoint.
-        fixture.enqueue(SessionId(1 + steps * 7 % SESSIONS as u64), b"after");
+        fixture.enqueue(SessionId(1 + steps * 7 % SESSION_COUNT as u64), b"after");
     };
-    assert!(steps > SESSIONS as u64 / 50, "{steps}");
+    assert!(steps > SESSION_COUNT as u64 / 50, "{steps}");
     let tables: Rows = rows.to_changes().into_iter().map(|row| (row.key, row.value.unwrap())).collect();
     let frozen = Shard::load(ShardId(0), &tables).unwrap();
-    assert_eq!((frozen.applied(), frozen.queued_messages()), (frozen_index, 2 * SESSIONS as u64));
-    assert_eq!(fixture.shard.queued_messages(), 2 * SESSIONS as u64 + steps);
+    assert_eq!((frozen.applied(), frozen.queued_messages()), (frozen_index, 2 * SESSION_COUNT as u64));
+    assert_eq!(fixture.shard.queued_messages(), 2 * SESSION_COUNT as u64 + steps);
 }
 
 #[test]
