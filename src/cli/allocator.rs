@@ -8,7 +8,7 @@ use nightjar_platform::memory;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// Hosts with at most this much memory get the settings below.
+/// Hosts with at most this much memory use the allocator settings that save memory.
 const SMALL_HOST_BYTES: u64 = 1 << 30;
 /// Makes glibc use one arena, and map large buffers separately so that they return to the system when they are freed.
 const GLIBC_SETTINGS: &[(&str, &str)] =
@@ -16,13 +16,13 @@ const GLIBC_SETTINGS: &[(&str, &str)] =
 /// Makes jemalloc use one arena and release freed pages at once. Transparent huge pages are disabled, because they
 /// would keep freed pages resident.
 const JEMALLOC_SETTINGS: &[(&str, &str)] = &[("_RJEM_MALLOC_CONF", "narenas:1,dirty_decay_ms:0,thp:never")];
-/// Marks the re-executed process. The settings cannot serve as the marker, because glibc removes them for a program
-/// with capabilities.
+/// The environment variable that marks the re-executed process. The allocator settings cannot serve as the marker,
+/// because glibc removes them for a program with capabilities.
 const REEXEC_MARKER: &str = "MALLOC_SET_BY_NIGHTJAR";
 
 /// On a host with little memory, re-executes the program with the allocator settings that the user has not set. Without
 /// `unsafe`, they can only be passed in the environment at startup. Must run before anything is read or opened.
-pub(super) fn configure() {
+pub(super) fn configure_for_small_host() {
     let is_unset = |name: &str| std::env::var_os(name).is_none();
     let is_configurable = memory::has_glibc_allocator() || memory::has_jemalloc();
     if !is_configurable || !is_unset(REEXEC_MARKER) || memory::available_bytes() > SMALL_HOST_BYTES {

@@ -1,6 +1,6 @@
 //! `nightjar cert`: issues, revokes and shows certificates for servers, devices and cluster nodes.
 
-use super::{Failure, input_path};
+use super::{Failure, input_path_parser};
 use clap::Subcommand;
 use nightjar_base::Wall;
 use nightjar_config::is_host;
@@ -50,13 +50,13 @@ pub(super) enum Command {
         /// The directory with ca.crt and ca.key
         dir: PathBuf,
         /// The certificate to revoke
-        #[arg(value_parser = input_path())]
+        #[arg(value_parser = input_path_parser())]
         file: PathBuf,
     },
     /// Show the subject, issuer, names and expiry of each certificate in a file
     Show {
         /// The PEM file; - for standard input
-        #[arg(value_parser = input_path())]
+        #[arg(value_parser = input_path_parser())]
         file: PathBuf,
     },
 }
@@ -81,7 +81,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                 (existing, client) => issue_dev_certificates(dir, existing, name, client.as_deref(), *force),
             }
         }
-        Command::Revoke { dir, file } => revoke(dir, file),
+        Command::Revoke { dir, file } => revoke_certificate(dir, file),
         Command::Dev { dir, node, dns, force, new_authority, .. } => {
             issue_node_certificates(dir, node, dns.as_deref(), *new_authority, *force)
         }
@@ -90,7 +90,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
 }
 
 /// The loopback host name and addresses.
-const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// The file name of the cluster CA, without the extension.
 const CLUSTER_CA_NAME: &str = "cluster-ca";
 
@@ -106,8 +106,8 @@ fn parse_host(text: &str) -> Result<String, String> {
 /// A file to write: its name, text and mode.
 type OutputFile = (String, String, u32);
 
-/// Issues a server and a client certificate. With an existing CA, new host names and no `client`, issues only the
-/// server certificate.
+/// Issues a server and a client certificate. Issues only the server certificate if the CA already exists, host names
+/// are given and `client` is not.
 fn issue_dev_certificates(
     dir: &Path,
     existing: Option<Authority>,
@@ -116,7 +116,7 @@ fn issue_dev_certificates(
     force: bool,
 ) -> Result<(), Failure> {
     let needs_client = existing.is_none() || names.is_empty() || client.is_some();
-    let local = LOCAL_NAMES.iter().filter(|local| !names.iter().any(|name| name == *local));
+    let local = LOOPBACK_NAMES.iter().filter(|local| !names.iter().any(|name| name == *local));
     let names: Vec<String> = names.iter().cloned().chain(local.map(|&name| name.to_owned())).collect();
     let mut files = Vec::new();
     let authority =
@@ -154,7 +154,7 @@ fn issue_client_certificate(dir: &Path, authority: &Authority, name: &str, force
     super::print(&format!("Created {file}.crt and {file}.key in {}, signed by its ca.crt.\n", dir.display()))
 }
 
-fn revoke(dir: &Path, file: &Path) -> Result<(), Failure> {
+fn revoke_certificate(dir: &Path, file: &Path) -> Result<(), Failure> {
     let missing = || Failure::Other(format!("{}: expected ca.crt and ca.key in this directory", dir.display()).into());
     let authority = load_authority(dir, "ca", "crt")?.ok_or_else(missing)?;
     let path = dir.join("ca.crl");
@@ -180,7 +180,7 @@ fn create_authority(
     Ok(authority)
 }
 
-/// Issues certificates for cluster nodes. They have a separate CA, because nodes trust every certificate that it signs.
+/// Issues certificates for cluster nodes. A separate CA signs them, because nodes trust every certificate from that CA.
 fn issue_node_certificates(
     dir: &Path,
     nodes: &[String],
@@ -188,14 +188,15 @@ fn issue_node_certificates(
     new_authority: bool,
     force: bool,
 ) -> Result<(), Failure> {
-    const NAME: &str = "Nightjar development cluster CA";
+    const CA_COMMON_NAME: &str = "Nightjar development cluster CA";
     let nodes: BTreeSet<&str> = nodes.iter().map(String::as_str).collect();
     let mut files = Vec::new();
     let existing = if new_authority { None } else { load_authority(dir, CLUSTER_CA_NAME, "pem")? };
-    let authority = existing.map_or_else(|| create_authority(NAME, CLUSTER_CA_NAME, "pem", &mut files), Ok)?;
+    let authority =
+        existing.map_or_else(|| create_authority(CA_COMMON_NAME, CLUSTER_CA_NAME, "pem", &mut files), Ok)?;
     for node in &nodes {
         // The local names are included, so that a whole cluster can be tried on one machine.
-        let local = LOCAL_NAMES.iter().filter(|local| *local != node);
+        let local = LOOPBACK_NAMES.iter().filter(|local| *local != node);
         let names = [node].into_iter().chain(local).chain(&dns).map(|name| (*name).to_owned()).collect::<Vec<String>>();
         let signed = authority.node(node, &names).map_err(generation_failure)?;
         files.extend(certificate_files(node, "pem", signed.certificate, signed.key));
@@ -210,7 +211,7 @@ fn issue_node_certificates(
          [cluster]\n  ca = \"{dir}/{CLUSTER_CA_NAME}.pem\"\n  certificate = \"{dir}/{first}.pem\"\n  \
          key = \"{dir}/{first}.key\"\n\n\
          No node needs {CLUSTER_CA_NAME}.key: keep it secret, because it can sign new node certificates.\n",
-        LOCAL_NAMES.join(", ")
+        LOOPBACK_NAMES.join(", ")
     ))
 }
 

@@ -12,7 +12,7 @@ const DAMAGE_ADVICE: &str =
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     /// The configuration is invalid; nothing was started.
-    #[error("{mistakes}\nnothing was started: {} in the configuration", count_errors(mistakes))]
+    #[error("{mistakes}\nnothing was started: {} in the configuration", format_error_count(mistakes))]
     Config {
         /// All errors.
         mistakes: ConfigErrors,
@@ -102,7 +102,7 @@ impl From<node::Error> for Failure {
     }
 }
 
-fn count_errors(mistakes: &ConfigErrors) -> String {
+fn format_error_count(mistakes: &ConfigErrors) -> String {
     match mistakes.0.len() {
         1 => "1 error".to_owned(),
         number => format!("{number} errors"),

@@ -21,7 +21,7 @@ pub(super) struct Health {
 /// Prints each check of the broker; fails if one of them fails.
 pub(super) fn run(health: Health, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
     let path = if health.live { "/livez" } else { "/readyz" };
-    let (status, body) = health.broker.connect(environment)?.exchange(Method::GET, path, None)?;
+    let (status, body) = health.broker.connect(environment)?.request_status_and_body(Method::GET, path, None)?;
     let response: Value = serde_json::from_slice(&body).unwrap_or(Value::Null);
     let mut text = String::new();
     for check in response["checks"].as_array().into_iter().flatten() {

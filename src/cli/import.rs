@@ -1,6 +1,6 @@
 //! `nightjar import`: migrates the configuration and data of another broker.
 
-use super::{Failure, import_service, named_path, print};
+use super::{Failure, import_service, non_stdin_path_parser, print};
 use crate::node;
 use clap::{Args, Subcommand};
 use nightjar_config::Sources;
@@ -37,7 +37,7 @@ mosquitto's files. The report marks each option as honoured, changed (with the r
 Exit codes: 0 success, 1 the import is blocked or the output cannot be written, 2 invalid mosquitto files.";
 
 /// The configuration file of Debian's mosquitto package.
-const DEBIAN_CONF: &str = "/etc/mosquitto/mosquitto.conf";
+const DEBIAN_MOSQUITTO_CONF: &str = "/etc/mosquitto/mosquitto.conf";
 
 #[derive(Debug, Args)]
 pub(super) struct Mosquitto {
@@ -45,13 +45,13 @@ pub(super) struct Mosquitto {
     #[arg(
         long,
         value_name = "FILE",
-        value_parser = named_path(),
+        value_parser = non_stdin_path_parser(),
         required_unless_present = "service",
-        default_value_if("service", "true", DEBIAN_CONF)
+        default_value_if("service", "true", DEBIAN_MOSQUITTO_CONF)
     )]
     conf: Option<PathBuf>,
     /// The mosquitto database, if it is not at the configured location
-    #[arg(long, value_name = "FILE", value_parser = named_path())]
+    #[arg(long, value_name = "FILE", value_parser = non_stdin_path_parser())]
     db: Option<PathBuf>,
     /// The output directory for nightjar.toml and the data [default: nightjar, or nightjar-imported if nightjar is a file]
     #[arg(long, value_name = "DIR")]
@@ -86,7 +86,7 @@ impl From<ImportError> for Failure {
 pub(super) fn run(command: Command) -> Result<(), Failure> {
     let Command::Mosquitto(Mosquitto { conf, db, out, dry_run, force, service, stop_mosquitto, accept_losses }) =
         command;
-    let conf = conf.unwrap_or_else(|| DEBIAN_CONF.into());
+    let conf = conf.unwrap_or_else(|| DEBIAN_MOSQUITTO_CONF.into());
     if service {
         return import_service::run(
             conf,
@@ -102,7 +102,7 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
     if !dry_run && !obstacles.is_empty() {
         return Err(ImportError::OutputExists(obstacles).into());
     }
-    print(&format!("{}{}{}", plan.report, summary(&plan), losses(&plan)))?;
+    print(&format!("{}{}{}", plan.report, format_import_counts(&plan), describe_losses(&plan)))?;
     if dry_run {
         print(&validate_planned_config(&plan)?)?;
         let obstacles: String = obstacles.iter().map(|line| format!("conflict: {line}\n")).collect();
@@ -115,7 +115,7 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
 }
 
 /// Lists the differences from mosquitto that affect clients or messages. Empty if there are none.
-pub(super) fn losses(plan: &ImportPlan) -> String {
+pub(super) fn describe_losses(plan: &ImportPlan) -> String {
     let lines: String = plan.report.losses.iter().map(|line| format!("- {line}\n")).collect();
     if lines.is_empty() {
         lines
@@ -124,7 +124,8 @@ pub(super) fn losses(plan: &ImportPlan) -> String {
     }
 }
 
-/// Validates the planned configuration in a temporary file, and returns the errors that a start would report.
+/// Validates the planned configuration in a temporary file, and returns the errors that the broker would report at
+/// startup.
 pub(super) fn validate_planned_config(plan: &ImportPlan) -> Result<String, Failure> {
     let path = std::env::temp_dir().join(format!("nightjar-import-{:016x}.toml", entropy::u64()));
     let failed = |error: std::io::Error| Failure::Other(format!("{}: {error}", path.display()).into());
@@ -136,8 +137,8 @@ pub(super) fn validate_planned_config(plan: &ImportPlan) -> Result<String, Failu
     result.map_err(failed)
 }
 
-/// The numbers of imported items.
-pub(super) fn summary(plan: &ImportPlan) -> String {
+/// Formats how many items of each kind the plan imports.
+pub(super) fn format_import_counts(plan: &ImportPlan) -> String {
     let Some((path, version)) = &plan.database else { return "database: none\n".to_owned() };
     let Counts { sessions, subscriptions, queued, in_flight, to_release, from_clients, retained, .. } = plan.counts();
     let format = if *version == 0 { "SQLite".to_owned() } else { version.to_string() };
@@ -156,7 +157,7 @@ pub(super) fn summary(plan: &ImportPlan) -> String {
     text
 }
 
-/// Returns the errors that a start with the configuration at `path` would report.
+/// Returns the errors that the broker would report if it started with the configuration at `path`.
 fn validate_config(plan: &ImportPlan, path: &Path) -> String {
     let (sources, clock) = (Sources { file: Some(path.to_owned()), ..Sources::default() }, Clock::machine());
     let result = node::build::load(&sources, &clock)

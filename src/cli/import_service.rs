@@ -15,17 +15,17 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use undo::Undo;
-use user::{Copies, ServiceUser};
+use undo::UndoLog;
+use user::{PlannedFileCopies, ServiceUser};
 
 /// The configuration and data directories of the package.
 const CONFIG_DIR: &str = "/etc/nightjar";
 const DATA_DIR: &str = "/var/lib/nightjar";
 /// The directory for copies of those mosquitto files that the service's user cannot read.
-const COPIES_DIR: &str = "/etc/nightjar/mosquitto";
+const COPIED_FILES_DIR: &str = "/etc/nightjar/mosquitto";
 /// The only directory in which the systemd unit lets the broker create sockets.
 const SOCKET_DIR: &str = "/run/nightjar";
-const SERVICE: &str = "nightjar";
+const SERVICE_NAME: &str = "nightjar";
 
 const ROLLBACK_HINT: &str =
     "To go back: sudo systemctl disable --now nightjar && sudo systemctl enable --now mosquitto\n";
@@ -59,30 +59,30 @@ struct ServicePlan {
 
 pub(super) fn run(conf: PathBuf, db: Option<PathBuf>, options: &Options) -> Result<(), Failure> {
     let working_dir = nightjar_import::working_folder_of(&conf).unwrap_or_default();
-    // Force is needed because the package has installed a configuration file. That file is kept under another name.
+    // Set `force`, because the package has installed a configuration file. That file is kept under another name.
     let request = Request { conf, db, out: CONFIG_DIR.into(), data: Some(DATA_DIR.into()), force: true };
     let migration = Migration { request, working_dir, options };
     if options.dry_run {
         return migration.dry_run();
     }
     let user = ServiceUser::find()?;
-    migration.check(&migration.plan(Some(&user))?)?;
+    migration.check_plan(&migration.plan(Some(&user))?)?;
     if let Some(process) = process_of(&migration.request.conf).filter(|_| !options.stop_mosquitto) {
         return Err(abort_failure(format!(
             "mosquitto is running (process {process}) and saves its data at shutdown: use --stop-mosquitto to stop and disable it"
         )));
     }
-    let (interrupted, mut undo) = (interrupt::catch_signals()?, Undo::default());
+    let (interrupted, mut undo) = (interrupt::catch_signals()?, UndoLog::default());
     match migration.replace_service(&user, &interrupted, &mut undo) {
         Ok(plan) => {
             let at_boot = migration.switch_boot_service();
             let runs = format!(
-                "The {SERVICE} service is running with configuration {} and data in {DATA_DIR}.",
+                "The {SERVICE_NAME} service is running with configuration {} and data in {DATA_DIR}.",
                 plan.import.config_path().display()
             );
             print(&format!(
                 "{}\n{runs}\n{}{}{ROLLBACK_HINT}",
-                plan.report(),
+                plan.format_report(),
                 undo.describe_kept_files(),
                 plan.remaining_steps(at_boot)
             ))
@@ -100,7 +100,7 @@ impl Migration<'_> {
         let mut import = ImportPlan::with_working_folder(&self.request, &self.working_dir, Clock::machine().now())?;
         // Validate before replacing the paths, because the copies do not exist yet.
         let config_errors = import::validate_planned_config(&import)?;
-        let mut copies = Copies::default();
+        let mut copies = PlannedFileCopies::default();
         import.replace_paths(|path| copies.plan_copy(path, user?));
         let mut sockets = Vec::new();
         import.replace_sockets(|path| {
@@ -112,11 +112,11 @@ impl Migration<'_> {
     }
 
     /// Fails if the plan has configuration errors, or losses that the user has not accepted.
-    fn check(&self, plan: &ServicePlan) -> Result<(), Failure> {
+    fn check_plan(&self, plan: &ServicePlan) -> Result<(), Failure> {
         if !plan.config_errors.is_empty() {
             return Err(Failure::Input(format!("{}nothing was imported", plan.config_errors).into()));
         }
-        let losses = import::losses(&plan.import);
+        let losses = import::describe_losses(&plan.import);
         if losses.is_empty() || self.options.accept_losses {
             return Ok(());
         }
@@ -126,17 +126,17 @@ impl Migration<'_> {
     fn dry_run(&self) -> Result<(), Failure> {
         let user = ServiceUser::find();
         let plan = self.plan(user.as_ref().ok())?;
-        print(&format!("{}{}", plan.report(), plan.remaining_steps(Vec::new())))?;
+        print(&format!("{}{}", plan.format_report(), plan.remaining_steps(Vec::new())))?;
         if let Err(why) = user {
             print(&format!("the service user's file access was not checked: {why}\n"))?;
         }
         // The store is not inspected, because opening it would modify it, and the service may have it open.
-        if !self.options.force && has_store() {
+        if !self.options.force && data_dir_has_store() {
             print(&format!(
                 "{DATA_DIR} already contains a store: if it holds client data, the import needs --force\n"
             ))?;
         }
-        self.check(&plan)?;
+        self.check_plan(&plan)?;
         print("nothing was written (--dry-run)\n")
     }
 
@@ -145,19 +145,19 @@ impl Migration<'_> {
         &self,
         user: &ServiceUser,
         interrupted: &AtomicBool,
-        undo: &mut Undo,
+        undo: &mut UndoLog,
     ) -> Result<ServicePlan, Failure> {
         let check_interrupt = || match interrupted.load(Ordering::Relaxed) {
             true => Err(abort_failure("interrupted: nothing was imported".to_owned())),
             false => Ok(()),
         };
-        // Also stop a service that is restarting because mosquitto has its port. It is not `active`, but would bind the
-        // port with the package's configuration once mosquitto stops.
-        let state = systemctl(&["show", "--property=ActiveState", "--value", SERVICE])?;
+        // Also stop the Nightjar service if it keeps restarting because mosquitto holds its port. The service is then
+        // not `active`, but would bind the port with the package's configuration once mosquitto stops.
+        let state = systemctl(&["show", "--property=ActiveState", "--value", SERVICE_NAME])?;
         if !matches!(&*state, "inactive" | "failed") {
-            undo.commands.push(&["--no-block", "start", SERVICE]);
+            undo.systemctl_commands.push(&["--no-block", "start", SERVICE_NAME]);
         }
-        systemctl(&["stop", SERVICE])?;
+        systemctl(&["stop", SERVICE_NAME])?;
         if let Some(what) = if self.options.force { None } else { describe_existing_data()? } {
             let text = format!("{DATA_DIR} already contains {what}: use --force to move the existing data aside");
             return Err(abort_failure(text));
@@ -168,18 +168,18 @@ impl Migration<'_> {
         }
         // Plan again, because mosquitto saves its database at shutdown.
         let plan = self.plan(Some(user))?;
-        self.check(&plan)?;
+        self.check_plan(&plan)?;
         check_interrupt()?;
         plan.write(user, undo)?;
         check_interrupt()?;
-        systemctl(&["start", SERVICE])
-            .map_err(|error| Failure::Other(format!("{error}: see `journalctl -u {SERVICE}`").into()))?;
+        systemctl(&["start", SERVICE_NAME])
+            .map_err(|error| Failure::Other(format!("{error}: see `journalctl -u {SERVICE_NAME}`").into()))?;
         Ok(plan)
     }
 
-    fn stop_mosquitto(&self, undo: &mut Undo) -> Result<(), Failure> {
+    fn stop_mosquitto(&self, undo: &mut UndoLog) -> Result<(), Failure> {
         if systemctl(&["is-active", "--quiet", "mosquitto"]).is_ok() {
-            undo.commands.push(&["start", "mosquitto"]);
+            undo.systemctl_commands.push(&["start", "mosquitto"]);
         }
         let stopped = systemctl(&["stop", "mosquitto"]);
         // mosquitto may still be running if it was started without systemd, or by another unit.
@@ -188,11 +188,11 @@ impl Migration<'_> {
         Err(abort_failure(format!("mosquitto is still running (process {process}){why}: stop it, and import again")))
     }
 
-    /// Makes Nightjar start at boot instead of mosquitto. Clients are already being served, so a failure is not fatal.
-    /// It is returned as a step for the operator to complete.
+    /// Makes Nightjar start at boot instead of mosquitto. A failure is not fatal, because clients are already being
+    /// served. Returns the failed steps, for the operator to complete.
     fn switch_boot_service(&self) -> Vec<String> {
         let mut steps = Vec::new();
-        if let Err(error) = systemctl(&["enable", SERVICE]) {
+        if let Err(error) = systemctl(&["enable", SERVICE_NAME]) {
             steps.push(format!("the service will not start at the next boot: {error}"));
         }
         if self.options.stop_mosquitto {
@@ -209,27 +209,28 @@ impl Migration<'_> {
 }
 
 impl ServicePlan {
-    fn report(&self) -> String {
-        format!("{}{}", self.import.report, import::summary(&self.import))
+    fn format_report(&self) -> String {
+        format!("{}{}", self.import.report, import::format_import_counts(&self.import))
     }
 
-    /// Writes the configuration, the copies and the data, and gives the service's user access to only these files.
-    fn write(&self, user: &ServiceUser, undo: &mut Undo) -> Result<(), Failure> {
+    /// Writes the configuration, the copied mosquitto files and the data. Gives the service's user access to only these
+    /// files.
+    fn write(&self, user: &ServiceUser, undo: &mut UndoLog) -> Result<(), Failure> {
         let (data, config) = (Path::new(DATA_DIR), self.import.config_path());
         undo.set_aside(&config)?;
         undo.empty_data_dir(data)?;
         let mut written: Vec<PathBuf> = self.import.new_files().filter(|file| !file.exists()).collect();
-        undo.created.extend(written.iter().cloned());
+        undo.created_paths.extend(written.iter().cloned());
         for file in self.import.converted_files() {
             undo.set_aside(&file)?;
             written.push(file);
         }
         if !self.copies.is_empty() {
-            undo.set_aside(Path::new(COPIES_DIR))?;
-            written.push(COPIES_DIR.into());
+            undo.set_aside(Path::new(COPIED_FILES_DIR))?;
+            written.push(COPIED_FILES_DIR.into());
         }
         for (from, to) in &self.copies {
-            user::copy(from, to).map_err(|error| io_failure("copy", from, &error))?;
+            user::copy_with_restricted_mode(from, to).map_err(|error| io_failure("copy", from, &error))?;
         }
         self.import.write()?;
         written.iter().chain([&config]).try_for_each(|path| user.grant_read_access(path))?;
@@ -273,13 +274,13 @@ fn io_failure(action: &str, path: &Path, error: &std::io::Error) -> Failure {
     Failure::Other(format!("cannot {action} {}: {error}", path.display()).into())
 }
 
-fn has_store() -> bool {
+fn data_dir_has_store() -> bool {
     Path::new(DATA_DIR).join("sled").exists()
 }
 
 /// Describes the client data in the data directory of the service, if there is any.
 fn describe_existing_data() -> Result<Option<String>, Failure> {
-    if !has_store() {
+    if !data_dir_has_store() {
         return Ok(None);
     }
     let directory = Path::new(DATA_DIR);

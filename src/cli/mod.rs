@@ -172,7 +172,7 @@ enum Command {
 #[derive(Debug, Default, Args)]
 struct Settings {
     /// The TOML configuration file [default: $NIGHTJAR_CONFIG, or the built-in settings]
-    #[arg(short, long, value_name = "FILE", value_parser = named_path())]
+    #[arg(short, long, value_name = "FILE", value_parser = non_stdin_path_parser())]
     config: Option<PathBuf>,
     /// The data directory
     #[arg(long, value_name = "DIR")]
@@ -199,7 +199,7 @@ impl Settings {
         let Self { config: file, data, mut listen, port, anonymous, mut set, verbose } = self;
         listen.extend(port.iter().map(|port| format!("127.0.0.1:{port}")));
         if verbose {
-            // Inserted first, so that an explicit `--set log.level` takes precedence.
+            // Insert this setting first, so that an explicit `--set log.level` takes precedence.
             set.insert(0, "log.level=debug".to_owned());
         }
         Sources { file, environment, set, data, listen, anonymous, overrides: None }
@@ -210,12 +210,12 @@ impl Settings {
 const STDIN_PATH: &str = "/dev/stdin";
 
 /// Parses the path of an input file. `-` selects standard input, which gets the same size and encoding checks as a file.
-fn input_path() -> impl TypedValueParser<Value = PathBuf> {
+fn input_path_parser() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().map(|path| if path.as_os_str() == "-" { PathBuf::from(STDIN_PATH) } else { path })
 }
 
 /// Parses the path of a file that is rewritten, reloaded or used to locate other files, and therefore cannot be `-`.
-fn named_path() -> impl TypedValueParser<Value = PathBuf> {
+fn non_stdin_path_parser() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path: PathBuf| {
         if path.as_os_str() == "-" { Err("this file cannot be standard input; specify a path") } else { Ok(path) }
     })
@@ -268,7 +268,7 @@ fn report_failure(failure: &Failure) -> ExitCode {
 fn report_usage_error(error: &clap::Error) -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(|argument| argument.to_str().unwrap_or_default()).collect();
-    match usage_hints::for_error(error, &arguments) {
+    match usage_hints::hint_for_error(error, &arguments) {
         Some(hint) => report_failure(&Failure::Input(hint.into())),
         None => error.exit(),
     }

@@ -13,13 +13,13 @@ pub(super) fn start() -> io::Result<()> {
     let mut events = subscribe(TraceFilter::default());
     let log_all = async move {
         while let Some(event) = poll_fn(|context| events.poll_next(context)).await {
-            log(&event);
+            log_packet_event(&event);
         }
     };
     task::thread("packet-log", move || runtime.block_on(log_all)).map(drop)
 }
 
-fn log(event: &Event) {
+fn log_packet_event(event: &Event) {
     if event.missed > 0 {
         tracing::debug!(count = event.missed, "packets omitted from the log because they arrived too fast");
     }

@@ -1,6 +1,6 @@
 //! `nightjar passwd`: manages the users in a password file.
 
-use super::{Failure, named_path};
+use super::{Failure, non_stdin_path_parser};
 use clap::{Args, Subcommand};
 use nightjar_auth::file::{PasswordFile, parse_line};
 use nightjar_auth::hash::{Hash, StoredHash};
@@ -20,7 +20,7 @@ pub(super) enum Command {
     /// Remove a user
     Remove {
         /// The password file
-        #[arg(value_parser = named_path())]
+        #[arg(value_parser = non_stdin_path_parser())]
         file: PathBuf,
         /// The user name
         user: String,
@@ -28,7 +28,7 @@ pub(super) enum Command {
     /// Verify a password; exit with code 0 if it is correct and 1 otherwise
     Check {
         /// The password file
-        #[arg(value_parser = named_path())]
+        #[arg(value_parser = non_stdin_path_parser())]
         file: PathBuf,
         /// The user name
         user: String,
@@ -38,7 +38,7 @@ pub(super) enum Command {
     /// List the users and their hash algorithms
     List {
         /// The password file
-        #[arg(value_parser = named_path())]
+        #[arg(value_parser = non_stdin_path_parser())]
         file: PathBuf,
     },
 }
@@ -47,7 +47,7 @@ pub(super) enum Command {
 #[derive(Debug, Args)]
 pub(super) struct UserArgs {
     /// The password file
-    #[arg(value_parser = named_path())]
+    #[arg(value_parser = non_stdin_path_parser())]
     file: PathBuf,
     /// The user name
     user: String,
@@ -114,7 +114,7 @@ pub(super) fn warn_about_whitespace(password: &str) {
 pub(super) fn run(command: &Command) -> Result<(), Failure> {
     match command {
         Command::Add(args) => {
-            let lines = read_lines(&args.file, true)?;
+            let lines = read_password_file(&args.file, true)?;
             if user_names(&lines).any(|name| name == args.user) {
                 return Err(Failure::Other(
                     format!("user {:?} already exists; use `nightjar passwd change` to set a new password", args.user)
@@ -124,20 +124,20 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
             save_user(args, lines)
         }
         Command::Change(args) => {
-            let lines = remove_user(read_lines(&args.file, false)?, &args.user, &args.file)?;
+            let lines = remove_user(read_password_file(&args.file, false)?, &args.user, &args.file)?;
             save_user(args, lines)
         }
         Command::Remove { file, user } => {
-            let lines = remove_user(read_lines(file, false)?, user, file)?;
-            save(file, &lines)
+            let lines = remove_user(read_password_file(file, false)?, user, file)?;
+            save_password_file(file, &lines)
         }
         Command::Check { file, user, from } => {
-            let lines = read_lines(file, false)?;
+            let lines = read_password_file(file, false)?;
             let password = from.read(false)?;
             let hashes = lines.iter().filter_map(|line| parse_line(line)).filter(|(name, _)| name == user);
             let mut hashes = hashes.filter_map(|(_, hash)| StoredHash::parse(hash).ok()).peekable();
             if hashes.peek().is_none() {
-                return Err(unknown_user(user, file));
+                return Err(unknown_user_failure(user, file));
             }
             if hashes.all(|hash| hash.verify(password.as_bytes())) {
                 // Do not change this output, because scripts may compare it.
@@ -145,7 +145,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
             }
             Err(Failure::Other("wrong password".into()))
         }
-        Command::List { file } => list_users(&read_lines(file, false)?),
+        Command::List { file } => list_users(&read_password_file(file, false)?),
     }
 }
 
@@ -165,8 +165,8 @@ fn list_users(lines: &[String]) -> Result<(), Failure> {
     super::print(&text)
 }
 
-/// The lines of a valid password file. A missing file is empty if `may_be_missing`.
-fn read_lines(path: &Path, may_be_missing: bool) -> Result<Vec<String>, Failure> {
+/// Reads and validates a password file, and returns its lines. With `may_be_missing`, a missing file counts as empty.
+fn read_password_file(path: &Path, may_be_missing: bool) -> Result<Vec<String>, Failure> {
     if may_be_missing && !path.exists() {
         return Ok(Vec::new());
     }
@@ -183,14 +183,14 @@ fn user_names(lines: &[String]) -> impl Iterator<Item = &str> {
     lines.iter().filter_map(|line| parse_line(line)).map(|(name, _)| name)
 }
 
-fn unknown_user(user: &str, path: &Path) -> Failure {
+fn unknown_user_failure(user: &str, path: &Path) -> Failure {
     Failure::Other(format!("{} has no user {user:?}", path.display()).into())
 }
 
 fn remove_user(mut lines: Vec<String>, user: &str, path: &Path) -> Result<Vec<String>, Failure> {
     let count = lines.len();
     lines.retain(|line| parse_line(line).is_none_or(|(name, _)| name != user));
-    if lines.len() == count { Err(unknown_user(user, path)) } else { Ok(lines) }
+    if lines.len() == count { Err(unknown_user_failure(user, path)) } else { Ok(lines) }
 }
 
 fn save_user(args: &UserArgs, mut lines: Vec<String>) -> Result<(), Failure> {
@@ -205,10 +205,10 @@ fn save_user(args: &UserArgs, mut lines: Vec<String>) -> Result<(), Failure> {
     if args.scram {
         lines.push(format!("{name}:{}", Hash::make_scram(password.as_bytes()).to_text()));
     }
-    save(&args.file, &lines)
+    save_password_file(&args.file, &lines)
 }
 
-fn save(path: &Path, lines: &[String]) -> Result<(), Failure> {
+fn save_password_file(path: &Path, lines: &[String]) -> Result<(), Failure> {
     let text: String = lines.iter().flat_map(|line| [line, "\n"]).collect();
     // Symbolic links are followed, so that the target is replaced and not the link.
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
@@ -247,7 +247,8 @@ fn replace_atomically(path: &Path, text: &str) -> io::Result<()> {
         .inspect_err(|_| drop(fs::remove_file(&new_path)))
 }
 
-/// Writes the file in place. The file grows first, so that a full disk leaves the existing users intact.
+/// Writes the file in place. The file is extended before it is overwritten, so that a full disk leaves the existing
+/// users intact.
 fn overwrite_in_place(path: &Path, text: &str) -> io::Result<()> {
     let file = fs::OpenOptions::new().write(true).open(path)?;
     let (old_size, new_size) = (file.metadata()?.len(), text.len() as u64);
@@ -262,7 +263,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn args(directory: &Path, user: &str, password: &str, scram: bool) -> UserArgs {
+    fn user_args(directory: &Path, user: &str, password: &str, scram: bool) -> UserArgs {
         let source = directory.join("password");
         fs::write(&source, format!("{password}\n")).unwrap();
         let from = PasswordSource { stdin: false, password_file: Some(source) };
@@ -273,17 +274,17 @@ mod tests {
     fn users_can_be_added_changed_and_removed() {
         let directory = tempfile::tempdir().unwrap();
         let (path, file) = (directory.path(), directory.path().join("users"));
-        run(&Command::Add(args(path, "ann", "one", true))).unwrap();
-        run(&Command::Add(args(path, "bob", "two", false))).unwrap();
-        assert!(run(&Command::Add(args(path, "ann", "x", false))).is_err());
-        assert!(run(&Command::Add(args(path, "a:b", "x", false))).is_err());
+        run(&Command::Add(user_args(path, "ann", "one", true))).unwrap();
+        run(&Command::Add(user_args(path, "bob", "two", false))).unwrap();
+        assert!(run(&Command::Add(user_args(path, "ann", "x", false))).is_err());
+        assert!(run(&Command::Add(user_args(path, "a:b", "x", false))).is_err());
         assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o640);
         let check = |user: &str, password: &str| {
-            let UserArgs { file, user, from, .. } = args(path, user, password, false);
+            let UserArgs { file, user, from, .. } = user_args(path, user, password, false);
             run(&Command::Check { file, user, from }).is_ok()
         };
         assert!(check("ann", "one") && !check("ann", "two") && check("bob", "two") && !check("eve", "one"));
-        run(&Command::Change(args(path, "ann", "three", false))).unwrap();
+        run(&Command::Change(user_args(path, "ann", "three", false))).unwrap();
         assert!(check("ann", "three") && !check("ann", "one"));
         run(&Command::Remove { file: file.clone(), user: "bob".into() }).unwrap();
         assert!(run(&Command::Remove { file: file.clone(), user: "bob".into() }).is_err());
@@ -297,7 +298,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("users");
         fs::write(&file, "ann:nonsense\n").unwrap();
-        assert!(run(&Command::Add(args(directory.path(), "bob", "two", false))).is_err());
+        assert!(run(&Command::Add(user_args(directory.path(), "bob", "two", false))).is_err());
         assert_eq!(fs::read_to_string(&file).unwrap(), "ann:nonsense\n");
     }
 }

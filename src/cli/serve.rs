@@ -9,7 +9,7 @@ use tracing::{error, info, warn};
 
 /// Runs the broker until it is stopped.
 pub(super) fn serve(sources: &Sources, log_packets: bool) -> Result<(), Failure> {
-    allocator::configure();
+    allocator::configure_for_small_host();
     run(sources, log_packets).inspect_err(|failure| node::notify_failed(&failure.to_string()))
 }
 

@@ -73,36 +73,38 @@ impl Command {
     }
 }
 
-/// Runs a command. Afterwards, also on an error or interrupt, new files are given to the directory's owner, so that the
-/// broker can start even if root ran the command.
+/// Runs a command, and then changes the owner of any new files to that of the data directory, even after an error or
+/// interrupt. The broker can then start even if root ran the command.
 pub(super) fn run(command: &Command) -> Result<(), Failure> {
-    let Some(directory) = command.directory() else { return dispatch(command) };
+    let Some(directory) = command.directory() else { return run_subcommand(command) };
     let interrupted = directory.to_owned();
     on_interrupt(move || drop(Store::give_to_owner(&interrupted)))?;
-    let done = dispatch(command);
+    let done = run_subcommand(command);
     let restored = Store::give_to_owner(directory);
     done?;
     restored.map_err(|source| StoreError::io("cannot restore the ownership of the files in", directory, source).into())
 }
 
-fn dispatch(command: &Command) -> Result<(), Failure> {
+fn run_subcommand(command: &Command) -> Result<(), Failure> {
     match command {
         Command::Export(export) => lines::export(export),
         Command::Import(import) => lines::import(import),
         Command::Restore(restore) => restore::restore(restore),
-        Command::SetAside { data, yes } => set_aside(data, *yes),
-        Command::Recover { data, i_may_lose_acknowledged_messages } => recover(data, *i_may_lose_acknowledged_messages),
+        Command::SetAside { data, yes } => quarantine_data_directory(data, *yes),
+        Command::Recover { data, i_may_lose_acknowledged_messages } => {
+            recover_as_single_node(data, *i_may_lose_acknowledged_messages)
+        }
     }
 }
 
 /// Prints a note to standard error, because standard output may be redirected to a file.
-fn note(text: &str) {
+fn print_note(text: &str) {
     // A write error cannot be reported anywhere.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-fn set_aside(directory: &Path, even_if_undamaged: bool) -> Result<(), Failure> {
-    // Check for the lock file first, because opening any other directory would create a store in it.
+fn quarantine_data_directory(directory: &Path, even_if_undamaged: bool) -> Result<(), Failure> {
+    // Check for the lock file first, because opening a directory that is not a store would create a store in it.
     if !even_if_undamaged && directory.join("lock").exists() && Store::open(StoreConfig::new(directory)).is_ok() {
         let directory = directory.display();
         let text = format!("{directory} is not damaged, and the broker can use it. Use --yes to quarantine it anyway.");
@@ -146,7 +148,7 @@ fn format_log_positions(opened: &RecoveredStore) -> String {
     text
 }
 
-fn recover(directory: &Path, is_confirmed: bool) -> Result<(), Failure> {
+fn recover_as_single_node(directory: &Path, is_confirmed: bool) -> Result<(), Failure> {
     let opened = Store::open(StoreConfig::new(directory))?;
     if !is_confirmed {
         if opened.is_replicated() {

@@ -6,14 +6,14 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 const DAEMON_HINT: &str = "Nightjar has no daemon mode (-d): start the service with `sudo systemctl start nightjar`, \
     or run `nightjar` in the background from your shell";
-const BATCH_HINT: &str = "mosquitto_passwd's -b is not supported: pipe the password to \
+const PASSWD_BATCH_HINT: &str = "mosquitto_passwd's -b is not supported: pipe the password to \
     `nightjar passwd add --stdin FILE USER`, or use `passwd change` for an existing user";
-const CREATE_HINT: &str = "mosquitto_passwd's -c is not needed: `nightjar passwd add FILE USER` creates a missing file, \
+const PASSWD_CREATE_HINT: &str = "mosquitto_passwd's -c is not needed: `nightjar passwd add FILE USER` creates a missing file, \
     and keeps the users of an existing file";
-const DELETE_HINT: &str = "mosquitto_passwd's -D is not supported: use `nightjar passwd remove FILE USER`";
-const UPGRADE_HINT: &str = "mosquitto_passwd's -U is not supported: add each user to a new file with \
+const PASSWD_DELETE_HINT: &str = "mosquitto_passwd's -D is not supported: use `nightjar passwd remove FILE USER`";
+const PASSWD_UPGRADE_HINT: &str = "mosquitto_passwd's -U is not supported: add each user to a new file with \
     `nightjar passwd add FILE USER`";
-const HASH_HINT: &str =
+const PASSWD_HASH_HINT: &str =
     "mosquitto_passwd's -H and -I are not supported: `nightjar passwd add FILE USER` always uses Argon2id";
 const NO_COMMAND_HINT: &str = "expected a command after `passwd`: use `nightjar passwd add FILE USER` for a new user, \
     or `nightjar passwd change FILE USER` for an existing user";
@@ -21,17 +21,17 @@ const EXTRA_ARGUMENT_HINT: &str = "unexpected argument: passwords are not accept
     enter the password at the prompt, or use --stdin or --password-file";
 
 /// The flags of `mosquitto_passwd`. If several are given, the first in this list selects the hint.
-const PASSWD_FLAGS: [(char, &str); 6] = [
-    ('D', DELETE_HINT),
-    ('U', UPGRADE_HINT),
-    ('b', BATCH_HINT),
-    ('c', CREATE_HINT),
-    ('H', HASH_HINT),
-    ('I', HASH_HINT),
+const PASSWD_FLAG_HINTS: [(char, &str); 6] = [
+    ('D', PASSWD_DELETE_HINT),
+    ('U', PASSWD_UPGRADE_HINT),
+    ('b', PASSWD_BATCH_HINT),
+    ('c', PASSWD_CREATE_HINT),
+    ('H', PASSWD_HASH_HINT),
+    ('I', PASSWD_HASH_HINT),
 ];
 
 /// Returns the hint that replaces `error`, if there is one. `arguments` excludes the program name.
-pub(super) fn for_error(error: &clap::Error, arguments: &[&str]) -> Option<&'static str> {
+pub(super) fn hint_for_error(error: &clap::Error, arguments: &[&str]) -> Option<&'static str> {
     let unknown = match (error.kind(), error.get(ContextKind::InvalidArg)) {
         (ErrorKind::UnknownArgument, Some(ContextValue::String(argument))) => Some(argument.as_str()),
         _ => None,
@@ -52,10 +52,10 @@ pub(super) fn for_error(error: &clap::Error, arguments: &[&str]) -> Option<&'sta
 }
 
 fn passwd_flag_hint(arguments: &[&str]) -> Option<&'static str> {
-    let is_known = |letter: char| PASSWD_FLAGS.iter().any(|(flag, _)| *flag == letter);
+    let is_known = |letter: char| PASSWD_FLAG_HINTS.iter().any(|(flag, _)| *flag == letter);
     let short_options = arguments.iter().filter_map(|argument| argument.strip_prefix('-'));
     let given: String = short_options.filter(|letters| letters.chars().all(is_known)).collect();
-    PASSWD_FLAGS.into_iter().find(|(flag, _)| given.contains(*flag)).map(|(_, hint)| hint)
+    PASSWD_FLAG_HINTS.into_iter().find(|(flag, _)| given.contains(*flag)).map(|(_, hint)| hint)
 }
 
 fn sets_user_password(arguments: &[&str]) -> bool {

@@ -20,58 +20,58 @@ macro_rules! asset {
     };
 }
 
-const HTML: &str = "text/html; charset=utf-8";
-const STYLE: &str = "text/css; charset=utf-8";
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-const IMAGE: &str = "image/svg+xml";
+const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
+const CSS_CONTENT_TYPE: &str = "text/css; charset=utf-8";
+const JS_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
+const SVG_CONTENT_TYPE: &str = "image/svg+xml";
 
-/// All files. They work with the content security policy `default-src 'self'`.
+/// All files of the dashboard. They work with the content security policy `default-src 'self'`.
 pub const ASSETS: &[Asset] = &[
-    asset!(HTML, "index.html", "/"),
-    asset!(STYLE, "style.css"),
-    asset!(IMAGE, "icon.svg"),
-    asset!(SCRIPT, "accounts.js"),
-    asset!(SCRIPT, "alerts.js"),
-    asset!(SCRIPT, "api.js"),
-    asset!(SCRIPT, "app.js"),
-    asset!(SCRIPT, "attention.js"),
-    asset!(SCRIPT, "audit.js"),
-    asset!(SCRIPT, "bridge-form.js"),
-    asset!(SCRIPT, "bridge-kinds.js"),
-    asset!(SCRIPT, "bridge-test.js"),
-    asset!(SCRIPT, "bridges.js"),
-    asset!(SCRIPT, "client.js"),
-    asset!(SCRIPT, "config.js"),
-    asset!(SCRIPT, "console.js"),
-    asset!(SCRIPT, "csv.js"),
-    asset!(SCRIPT, "dead-letters.js"),
-    asset!(SCRIPT, "devices.js"),
-    asset!(SCRIPT, "format.js"),
-    asset!(SCRIPT, "forms.js"),
-    asset!(SCRIPT, "history.js"),
-    asset!(SCRIPT, "lists.js"),
-    asset!(SCRIPT, "local-node.js"),
-    asset!(SCRIPT, "login.js"),
-    asset!(SCRIPT, "mqtt.js"),
-    asset!(SCRIPT, "nodes.js"),
-    asset!(SCRIPT, "notifications.js"),
-    asset!(SCRIPT, "overview.js"),
-    asset!(SCRIPT, "payload.js"),
-    asset!(SCRIPT, "plot.js"),
-    asset!(SCRIPT, "queues.js"),
-    asset!(SCRIPT, "range.js"),
-    asset!(SCRIPT, "reload.js"),
-    asset!(SCRIPT, "replays.js"),
-    asset!(SCRIPT, "retained.js"),
-    asset!(SCRIPT, "story.js"),
-    asset!(SCRIPT, "stream-form.js"),
-    asset!(SCRIPT, "streams.js"),
-    asset!(SCRIPT, "topic-history.js"),
-    asset!(SCRIPT, "topic.js"),
-    asset!(SCRIPT, "trace.js"),
-    asset!(SCRIPT, "tree.js"),
-    asset!(SCRIPT, "ui.js"),
-    asset!(SCRIPT, "users.js"),
+    asset!(HTML_CONTENT_TYPE, "index.html", "/"),
+    asset!(CSS_CONTENT_TYPE, "style.css"),
+    asset!(SVG_CONTENT_TYPE, "icon.svg"),
+    asset!(JS_CONTENT_TYPE, "accounts.js"),
+    asset!(JS_CONTENT_TYPE, "alerts.js"),
+    asset!(JS_CONTENT_TYPE, "api.js"),
+    asset!(JS_CONTENT_TYPE, "app.js"),
+    asset!(JS_CONTENT_TYPE, "attention.js"),
+    asset!(JS_CONTENT_TYPE, "audit.js"),
+    asset!(JS_CONTENT_TYPE, "bridge-form.js"),
+    asset!(JS_CONTENT_TYPE, "bridge-kinds.js"),
+    asset!(JS_CONTENT_TYPE, "bridge-test.js"),
+    asset!(JS_CONTENT_TYPE, "bridges.js"),
+    asset!(JS_CONTENT_TYPE, "client.js"),
+    asset!(JS_CONTENT_TYPE, "config.js"),
+    asset!(JS_CONTENT_TYPE, "console.js"),
+    asset!(JS_CONTENT_TYPE, "csv.js"),
+    asset!(JS_CONTENT_TYPE, "dead-letters.js"),
+    asset!(JS_CONTENT_TYPE, "devices.js"),
+    asset!(JS_CONTENT_TYPE, "format.js"),
+    asset!(JS_CONTENT_TYPE, "forms.js"),
+    asset!(JS_CONTENT_TYPE, "history.js"),
+    asset!(JS_CONTENT_TYPE, "lists.js"),
+    asset!(JS_CONTENT_TYPE, "local-node.js"),
+    asset!(JS_CONTENT_TYPE, "login.js"),
+    asset!(JS_CONTENT_TYPE, "mqtt.js"),
+    asset!(JS_CONTENT_TYPE, "nodes.js"),
+    asset!(JS_CONTENT_TYPE, "notifications.js"),
+    asset!(JS_CONTENT_TYPE, "overview.js"),
+    asset!(JS_CONTENT_TYPE, "payload.js"),
+    asset!(JS_CONTENT_TYPE, "plot.js"),
+    asset!(JS_CONTENT_TYPE, "queues.js"),
+    asset!(JS_CONTENT_TYPE, "range.js"),
+    asset!(JS_CONTENT_TYPE, "reload.js"),
+    asset!(JS_CONTENT_TYPE, "replays.js"),
+    asset!(JS_CONTENT_TYPE, "retained.js"),
+    asset!(JS_CONTENT_TYPE, "story.js"),
+    asset!(JS_CONTENT_TYPE, "stream-form.js"),
+    asset!(JS_CONTENT_TYPE, "streams.js"),
+    asset!(JS_CONTENT_TYPE, "topic-history.js"),
+    asset!(JS_CONTENT_TYPE, "topic.js"),
+    asset!(JS_CONTENT_TYPE, "trace.js"),
+    asset!(JS_CONTENT_TYPE, "tree.js"),
+    asset!(JS_CONTENT_TYPE, "ui.js"),
+    asset!(JS_CONTENT_TYPE, "users.js"),
 ];
 
 #[cfg(test)]
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    fn file(asset: &Asset) -> &'static str {
+    fn asset_file_name(asset: &Asset) -> &'static str {
         asset.path.strip_prefix("/page/").unwrap_or("index.html")
     }
 
@@ -89,7 +89,7 @@ mod tests {
         let directory = "src/page";
         let on_disk: BTreeSet<String> =
             std::fs::read_dir(directory).unwrap().map(|f| f.unwrap().file_name().into_string().unwrap()).collect();
-        let served: BTreeSet<String> = ASSETS.iter().map(|a| file(a).to_owned()).collect();
+        let served: BTreeSet<String> = ASSETS.iter().map(|a| asset_file_name(a).to_owned()).collect();
         assert_eq!(on_disk, served);
         assert_eq!(served.len(), ASSETS.len());
     }
@@ -101,7 +101,7 @@ mod tests {
             let before = if asset.path == "/" { "\"page/" } else { "from './" };
             for rest in asset.text.split(before).skip(1) {
                 let name = rest.split(['"', '\'']).next().unwrap();
-                assert!(ASSETS.iter().any(|a| file(a) == name), "{} names {name}", asset.path);
+                assert!(ASSETS.iter().any(|a| asset_file_name(a) == name), "{} names {name}", asset.path);
                 named += 1;
             }
         }
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn every_bridge_state_has_an_icon() {
-        let script = ASSETS.iter().find(|asset| file(asset) == "bridges.js").unwrap().text;
+        let script = ASSETS.iter().find(|asset| asset_file_name(asset) == "bridges.js").unwrap().text;
         let (_, icons) = script.split_once("const STATES = {").unwrap();
         let icons = icons.split_once("};").unwrap().0;
         for state in crate::model::BRIDGE_STATES {

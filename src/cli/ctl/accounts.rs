@@ -18,7 +18,7 @@ Examples:
 
 These accounts are for people who use the dashboard. For MQTT clients, see `nightjar ctl user`.";
 
-pub(super) const KEY_EXAMPLES: &str = "\
+pub(super) const API_KEY_EXAMPLES: &str = "\
 Examples:
   nightjar ctl api-key add grafana --role viewer --expires 90d > grafana.key
   nightjar ctl --url https://mqtt.example:9883 --token-file grafana.key status";
@@ -35,7 +35,7 @@ const ACCOUNT_COLUMNS: &[(&str, &str)] = &[
     ("CREATED AT", "/created_at"),
     ("CREATED BY", "/created_by"),
 ];
-const KEY_COLUMNS: &[(&str, &str)] = &[
+const API_KEY_COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),
     ("ROLE", "/role"),
     ("EXPIRES", "/expires_at"),
@@ -130,7 +130,7 @@ impl AdminSession {
         };
         let change = |name: &str, body| send(Method::PATCH, &account_path(name), body);
         match command {
-            Account::List => self.list(ACCOUNTS_PATH, ACCOUNT_COLUMNS),
+            Account::List => self.fetch_and_print_list(ACCOUNTS_PATH, ACCOUNT_COLUMNS),
             Account::Add { name, role, password } => {
                 send(Method::POST, ACCOUNTS_PATH, json!({"name": name, "role": role, "password": password.read(true)?}))
             }
@@ -138,7 +138,7 @@ impl AdminSession {
             Account::Password { name, password } => change(&name, json!({"password": password.read(true)?})),
             Account::Disable { name } => change(&name, json!({"disabled": true})),
             Account::Enable { name } => change(&name, json!({"disabled": false})),
-            Account::Logout { name } => self.delete(&(account_path(&name) + "/logins"), "logged out"),
+            Account::Logout { name } => self.delete_and_print(&(account_path(&name) + "/logins"), "logged out"),
             Account::Remove { name } => {
                 let response = self.client.call(Method::DELETE, &account_path(&name), None)?;
                 self.print(&response, |response| match response["api_keys"][0].is_null() {
@@ -154,14 +154,16 @@ impl AdminSession {
 
     pub(super) fn run_api_key_command(&self, command: ApiKey) -> Result<(), Failure> {
         match command {
-            ApiKey::List => self.list(API_KEYS_PATH, KEY_COLUMNS),
+            ApiKey::List => self.fetch_and_print_list(API_KEYS_PATH, API_KEY_COLUMNS),
             ApiKey::Add { name, role, expires } => {
                 let body =
                     json!({"name": name, "role": role, "expires_in_seconds": expires.map(|time| time.as_secs())});
                 let created = self.client.call(Method::POST, API_KEYS_PATH, Some(&body))?;
                 self.print(&created, |created| format!("{}\n", table::cell(&created["key"])))
             }
-            ApiKey::Remove { name } => self.delete(&format!("{API_KEYS_PATH}/{}", percent_encode(&name)), "removed"),
+            ApiKey::Remove { name } => {
+                self.delete_and_print(&format!("{API_KEYS_PATH}/{}", percent_encode(&name)), "removed")
+            }
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `nightjar ctl acl`: tests an action against the access rules.
 
-use super::{AdminSession, query, table};
+use super::{AdminSession, path_with_query, table};
 use crate::cli::Failure;
 use clap::Subcommand;
 use hyper::Method;
@@ -41,7 +41,7 @@ impl AdminSession {
         let Acl::Test { user, client, action, topic, qos, retain, group, from, listener } = test;
         let user = (user != "-").then_some(user);
         let groups = (!group.is_empty()).then(|| group.join(","));
-        let path = query(
+        let path = path_with_query(
             "/api/v1/rules/test",
             &[
                 ("user", user),

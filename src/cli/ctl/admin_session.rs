@@ -7,10 +7,10 @@ use hyper::Method;
 use nightjar_telemetry::percent_encode;
 use serde_json::{Value, json};
 
-pub(super) type Parameters = Vec<(&'static str, Option<String>)>;
+pub(super) type QueryParameters = Vec<(&'static str, Option<String>)>;
 
 /// Appends the parameters that have a value to `path`, as a query string.
-pub(super) fn query(path: &str, parameters: &[(&str, Option<String>)]) -> String {
+pub(super) fn path_with_query(path: &str, parameters: &[(&str, Option<String>)]) -> String {
     let set = |(name, value): &(&str, Option<String>)| Some(format!("{name}={}", percent_encode(value.as_ref()?)));
     let set: Vec<String> = parameters.iter().filter_map(set).collect();
     if set.is_empty() { path.to_owned() } else { format!("{path}?{}", set.join("&")) }
@@ -20,7 +20,8 @@ pub(super) fn queue_path(name: &str) -> String {
     format!("/api/v1/queues/{}", percent_encode(name))
 }
 
-/// Prints the nodes that are missing from a response to standard error. Fails instead if `must_be_complete` is set.
+/// Prints to standard error which nodes did not contribute to a response. If `must_be_complete` is set, returns an
+/// error instead.
 pub(super) fn report_missing_nodes(response: &Value, must_be_complete: bool) -> Result<(), Failure> {
     let describe = |node: &Value| {
         format!("the result excludes {}, which {}", table::cell(&node["node"]), table::cell(&node["why"]))
@@ -28,13 +29,13 @@ pub(super) fn report_missing_nodes(response: &Value, must_be_complete: bool) -> 
     let text = response["missing"].as_array().into_iter().flatten().map(describe).collect::<Vec<_>>().join("\n");
     match (text.is_empty(), must_be_complete) {
         (true, _) => {}
-        (false, true) => return Err(Failure::Answered { code: client::UNREACHABLE, text }),
+        (false, true) => return Err(Failure::Answered { code: client::EXIT_UNREACHABLE, text }),
         (false, false) => eprintln!("{text}"),
     }
     Ok(())
 }
 
-/// A client of the admin API with its output format. Each command adds its own methods.
+/// An admin API client together with the chosen output format. Each `ctl` command adds its own methods to this type.
 pub(super) struct AdminSession {
     pub(super) client: Client,
     /// Whether to print responses as JSON (`--json`).
@@ -46,24 +47,24 @@ impl AdminSession {
         crate::cli::print(&if self.json { format!("{response}\n") } else { to_text(response) })
     }
 
-    pub(super) fn show(&self, path: &str) -> Result<(), Failure> {
+    pub(super) fn fetch_and_print(&self, path: &str) -> Result<(), Failure> {
         let response = self.client.call(Method::GET, path, None)?;
-        self.print(&response, table::lines)
+        self.print(&response, table::format_fields)
     }
 
-    pub(super) fn delete(&self, path: &str, done: &str) -> Result<(), Failure> {
+    pub(super) fn delete_and_print(&self, path: &str, done: &str) -> Result<(), Failure> {
         let response = self.client.call(Method::DELETE, path, None)?;
         self.print(&response, |_| format!("{done}\n"))
     }
 
-    /// The number of messages in a queue. Returns `None` if the queue does not exist, or if a node runs a release from
-    /// before dead letters.
+    /// Returns the number of messages in a queue. Returns `None` if the queue does not exist, or if a node runs an
+    /// older release that lacks queue counts.
     pub(super) fn queue_length(&self, name: &str) -> Option<u64> {
         self.client.call(Method::GET, &queue_path(name), None).ok()?["queued"].as_u64()
     }
 
     /// Fetches all pages of a list, and prints them as a table.
-    pub(super) fn list(&self, path: &str, columns: &[(&str, &str)]) -> Result<(), Failure> {
+    pub(super) fn fetch_and_print_list(&self, path: &str, columns: &[(&str, &str)]) -> Result<(), Failure> {
         self.list_across_nodes(false, path, columns)
     }
 
@@ -73,7 +74,7 @@ impl AdminSession {
         ("nodes", (all || !self.json).then(|| "all".to_owned()))
     }
 
-    /// Like [`Self::list`], but if `must_be_complete` is set and a node is missing, fails after printing the partial
+    /// Like [`Self::fetch_and_print_list`], but if `must_be_complete` is set and a node is missing, fails after printing the partial
     /// list.
     pub(super) fn list_across_nodes(
         &self,
@@ -92,12 +93,12 @@ impl AdminSession {
         &self,
         method: &Method,
         path: &str,
-        parameters: &Parameters,
+        parameters: &QueryParameters,
         mut handle: impl FnMut(&Value) -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
         let mut cursor = None;
         loop {
-            let path = query(path, &[&parameters[..], &[("cursor", cursor)]].concat());
+            let path = path_with_query(path, &[&parameters[..], &[("cursor", cursor)]].concat());
             let response = self.client.call(method.clone(), &path, None)?;
             cursor = response["next"].as_str().map(str::to_owned);
             if !handle(&response)? || cursor.is_none() {
@@ -110,7 +111,7 @@ impl AdminSession {
     pub(super) fn fetch_first_items(
         &self,
         path: &str,
-        mut parameters: Parameters,
+        mut parameters: QueryParameters,
         limit: usize,
     ) -> Result<(Value, bool), Failure> {
         parameters.push(("limit", Some(limit.saturating_add(1).to_string())));

@@ -5,7 +5,7 @@ use super::{
     accounts, acl, audit, bridge, clients, cluster, config, dead_letters, delayed, history, log_level, queue, retained,
     sessions, store, streams, subscriptions, trace, users, webhooks,
 };
-use crate::cli::{Failure, Settings, input_path, named_path};
+use crate::cli::{Failure, Settings, input_path_parser, non_stdin_path_parser};
 use clap::{Args, Parser, Subcommand};
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -65,7 +65,7 @@ pub(in crate::cli) struct Ctl {
 #[derive(Debug, Args)]
 pub(in crate::cli) struct BrokerArgs {
     /// The broker's configuration file
-    #[arg(short, long, value_name = "FILE", global = true, value_parser = named_path())]
+    #[arg(short, long, value_name = "FILE", global = true, value_parser = non_stdin_path_parser())]
     pub(super) config: Option<PathBuf>,
     /// The broker's data directory, which contains the admin socket
     #[arg(long, value_name = "DIR", global = true)]
@@ -74,10 +74,10 @@ pub(in crate::cli) struct BrokerArgs {
     #[arg(long, value_name = "http[s]://HOST:PORT", global = true)]
     url: Option<String>,
     /// Verify an https:// URL with the CA certificates in this file instead of the system's
-    #[arg(long, value_name = "FILE", global = true, value_parser = named_path())]
+    #[arg(long, value_name = "FILE", global = true, value_parser = non_stdin_path_parser())]
     ca: Option<PathBuf>,
     /// Read the admin token or API key from this file instead of $NIGHTJAR_ADMIN_TOKEN; - for standard input
-    #[arg(long, value_name = "FILE", global = true, value_parser = input_path())]
+    #[arg(long, value_name = "FILE", global = true, value_parser = input_path_parser())]
     token_file: Option<PathBuf>,
 }
 
@@ -207,7 +207,7 @@ pub(super) enum Command {
         command: Option<accounts::Account>,
     },
     /// List and manage the API keys of programs
-    #[command(after_help = accounts::KEY_EXAMPLES, visible_alias = "api-keys")]
+    #[command(after_help = accounts::API_KEY_EXAMPLES, visible_alias = "api-keys")]
     ApiKey {
         #[command(subcommand)]
         command: Option<accounts::ApiKey>,

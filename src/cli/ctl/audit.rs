@@ -4,7 +4,7 @@ use super::{AdminSession, table};
 use crate::cli::Failure;
 use clap::Args;
 
-const COLUMNS: &[(&str, &str)] = &[
+const AUDIT_COLUMNS: &[(&str, &str)] = &[
     ("AT", "/at"),
     ("ACCOUNT", "/account"),
     ("METHOD", "/method"),
@@ -31,7 +31,7 @@ impl AdminSession {
     pub(super) fn show_audit_log(&self, Audit { words, account, limit }: Audit) -> Result<(), Failure> {
         let parameters = vec![("account", account), ("search", Some(words.join(" ")))];
         let (items, has_more) = self.fetch_first_items("/api/v1/audit", parameters, limit)?;
-        self.print(&items, |items| table::table_with_nodes(COLUMNS, items))?;
+        self.print(&items, |items| table::table_with_nodes(AUDIT_COLUMNS, items))?;
         if has_more {
             eprintln!("note: there are older entries: raise --limit");
         }

@@ -10,11 +10,11 @@ use std::fs;
 use std::io::{self, IsTerminal as _, Write};
 use std::path::Path;
 
-const PATH: &str = "/api/v1/backup";
+const BACKUP_API_PATH: &str = "/api/v1/backup";
 const EXPECTED_BYTES_HEADER: &str = "nightjar-expected-bytes";
 
 impl AdminSession {
-    pub(super) fn backup(&self, path: &Path) -> Result<(), Failure> {
+    pub(super) fn download_backup(&self, path: &Path) -> Result<(), Failure> {
         let failed = |error: io::Error| Failure::Other(format!("{}: {error}", path.display()).into());
         if path == Path::new("-") {
             if io::stdout().is_terminal() {
@@ -33,7 +33,7 @@ impl AdminSession {
         let part = file.part().to_owned();
         on_interrupt(move || drop(fs::remove_file(part)))?;
         let (progress, mut done) = (Progress::bytes("backup"), 0);
-        let downloaded = self.client.download(PATH, EXPECTED_BYTES_HEADER, |bytes, expected| {
+        let downloaded = self.client.download(BACKUP_API_PATH, EXPECTED_BYTES_HEADER, |bytes, expected| {
             done += bytes.len() as u64;
             progress.set(done, expected.max(done));
             file.write_all(bytes).map_err(failed)
@@ -51,17 +51,18 @@ impl AdminSession {
             error => error.into(),
         })?;
         file.finish().map_err(failed)?;
-        let response = to_json(path, &summary);
+        let response = backup_summary_json(path, &summary);
         self.print(&response, |_| format!("{}: a backup {summary}\n", path.display()))
     }
 
     fn stream_backup(&self, out: &mut dyn Write, failed: &dyn Fn(io::Error) -> Failure) -> Result<(), Failure> {
-        self.client.download(PATH, EXPECTED_BYTES_HEADER, |bytes, _| out.write_all(bytes).map_err(failed))?;
+        self.client
+            .download(BACKUP_API_PATH, EXPECTED_BYTES_HEADER, |bytes, _| out.write_all(bytes).map_err(failed))?;
         out.flush().map_err(failed)
     }
 }
 
-fn to_json(path: &Path, summary: &Summary) -> Value {
+fn backup_summary_json(path: &Path, summary: &Summary) -> Value {
     let totals = summary.totals;
     json!({
         "file": path.display().to_string(),

@@ -1,6 +1,6 @@
 //! `nightjar ctl bridge`: shows and changes bridges and sinks.
 
-use super::client::NOT_FOUND;
+use super::client::EXIT_NOT_FOUND;
 use super::dead_letters::bridge_destination;
 use super::{AdminSession, table};
 use crate::cli::Failure;
@@ -29,7 +29,7 @@ const MAP_EXAMPLES: &str = "\
 Examples:
   nightjar ctl bridge map hub sensors/7";
 
-const COLUMNS: &[(&str, &str)] = &[
+const BRIDGE_COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),
     ("STATE", "/state"),
     ("SINCE", "/since"),
@@ -42,7 +42,7 @@ const COLUMNS: &[(&str, &str)] = &[
 
 /// Formats a table of bridges. Long texts are printed below the table, so that it fits a terminal.
 fn format_bridges(bridges: &Value) -> String {
-    let mut text = table::table_with_nodes(COLUMNS, bridges);
+    let mut text = table::table_with_nodes(BRIDGE_COLUMNS, bridges);
     for bridge in bridges.as_array().into_iter().flatten() {
         let error = &bridge["last_error"];
         let repeated_error = format!(": {}", error.as_str().unwrap_or_default());
@@ -161,8 +161,8 @@ pub(super) struct Secrets {
 }
 
 impl Secrets {
-    /// Adds the secrets to `settings`.
-    pub(super) fn read(self, settings: Vec<(String, Value)>) -> Result<Map<String, Value>, Failure> {
+    /// Reads the requested secrets from standard input, and returns `settings` with those secrets added.
+    pub(super) fn read_and_add_to(self, settings: Vec<(String, Value)>) -> Result<Map<String, Value>, Failure> {
         let mut all = Map::from_iter(settings);
         for key in self.stdin {
             let line = match std::io::stdin().is_terminal() {
@@ -193,18 +193,18 @@ impl AdminSession {
             Bridge::List { all } => self.list_bridges(all),
             Bridge::Show { name, all } => self.show_bridge(&name, all),
             Bridge::Add { name, address, topic, settings, secrets } => {
-                let mut all = secrets.read(settings)?;
+                let mut all = secrets.read_and_add_to(settings)?;
                 all.insert("address".to_owned(), address.into());
                 all.insert("topics".to_owned(), topic.into());
                 self.change_bridge(Method::PUT, &name, "", Some(&Value::Object(all)))
             }
             Bridge::Set { name, settings, secrets } => {
-                self.change_bridge(Method::PATCH, &name, "", Some(&Value::Object(secrets.read(settings)?)))
+                self.change_bridge(Method::PATCH, &name, "", Some(&Value::Object(secrets.read_and_add_to(settings)?)))
             }
             Bridge::Reset { name, keys } if keys.is_empty() => {
                 self.change_bridge(Method::DELETE, &name, "/settings", None)
             }
-            // Use one request, because some settings can only be reset together.
+            // Reset all keys in one request, because some settings can only be reset together.
             Bridge::Reset { name, keys } => {
                 let null_settings = Map::from_iter(keys.into_iter().map(|key| (key, Value::Null)));
                 self.change_bridge(Method::PATCH, &name, "", Some(&Value::Object(null_settings)))
@@ -229,12 +229,12 @@ impl AdminSession {
     fn show_bridge(&self, name: &str, all: bool) -> Result<(), Failure> {
         let queries_owner = (all || !self.json) && self.client.node.is_none();
         if queries_owner && let Some(status) = self.fetch_bridge_from_owner(name) {
-            return self.print(&self.add_bridge_details(status), table::lines);
+            return self.print(&self.add_bridge_details(status), table::format_fields);
         }
         // Report unresponsive nodes, because one of them may be running the bridge.
         self.report_unresponsive_nodes(all)?;
-        let status = self.call_bridge(Method::GET, name, "", None)?;
-        self.print(&status, table::lines)?;
+        let status = self.call_bridge_endpoint(Method::GET, name, "", None)?;
+        self.print(&status, table::format_fields)?;
         self.print_bridge_owner(&status);
         Ok(())
     }
@@ -255,7 +255,7 @@ impl AdminSession {
     fn map_topic(&self, name: &str, topic: &str) -> Result<(), Failure> {
         let path = format!("{}/map?topic={}", bridge_path(name), percent_encode(topic));
         let response = match self.client.call(Method::GET, &path, None) {
-            Err(unknown) if unknown.code() == NOT_FOUND && self.client.node.is_none() => {
+            Err(unknown) if unknown.code() == EXIT_NOT_FOUND && self.client.node.is_none() => {
                 self.client.get_from_node(self.fetch_bridge_from_owner(name).ok_or(unknown)?["node"].as_str(), &path)?
             }
             response => response?,
@@ -263,7 +263,7 @@ impl AdminSession {
         self.print(&response, format_mapping)
     }
 
-    pub(super) fn call_bridge(
+    pub(super) fn call_bridge_endpoint(
         &self,
         method: Method,
         name: &str,
@@ -275,7 +275,7 @@ impl AdminSession {
     }
 
     fn change_bridge(&self, method: Method, name: &str, suffix: &str, body: Option<&Value>) -> Result<(), Failure> {
-        let mut status = self.call_bridge(method, name, suffix, body)?;
+        let mut status = self.call_bridge_endpoint(method, name, suffix, body)?;
         let rules: Vec<_> =
             status["rules"].as_array().into_iter().flatten().filter_map(|rule| rule["line"].as_str()).collect();
         let filter = body.and_then(|settings| settings["filter"].as_str()).filter(|filter| *filter != "none");
@@ -299,14 +299,17 @@ impl AdminSession {
     fn remove_bridge(&self, name: &str, yes: bool) -> Result<(), Failure> {
         let (queued, fate) = match self.queue_length(&bridge_destination(name)) {
             Some(queued) => (queued, "kept as dead letters"),
-            None => (self.call_bridge(Method::GET, name, "", None)?["queue"]["messages"].as_u64().unwrap_or(0), "lost"),
+            None => (
+                self.call_bridge_endpoint(Method::GET, name, "", None)?["queue"]["messages"].as_u64().unwrap_or(0),
+                "lost",
+            ),
         };
         if queued > 0 && !yes {
             let text =
                 format!("the backlog would be {fate} (messages: {queued}): use `drain` to forward it first, or --yes");
             return Err(Failure::Answered { code: 1, text });
         }
-        let response = self.call_bridge(Method::DELETE, name, "", None)?;
+        let response = self.call_bridge_endpoint(Method::DELETE, name, "", None)?;
         let backlog = if queued > 0 { format!("; the backlog is {fate} (messages: {queued})") } else { String::new() };
         self.print(&response, |_| format!("removed{backlog}\n"))
     }
@@ -315,7 +318,7 @@ impl AdminSession {
     /// and can be repeated.
     fn rename_bridge(&self, old: &str, new: &str) -> Result<(), Failure> {
         self.move_messages(&(bridge_path(old) + "/rename"), &vec![("to", Some(new.to_owned()))], "moved")?;
-        self.call_bridge(Method::DELETE, old, "", None).map(drop)
+        self.call_bridge_endpoint(Method::DELETE, old, "", None).map(drop)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Finds the node that runs a bridge. Only that node knows the bridge's state, errors and counters.
 
-use super::client::NOT_FOUND;
+use super::client::EXIT_NOT_FOUND;
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use nightjar_platform::clock::Clock;
@@ -12,7 +12,7 @@ const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CHANGE_TIMEOUT_MS: u64 = 3_000;
 
 impl AdminSession {
-    /// The status of a bridge at the node that runs it, with that node's name in `node`.
+    /// Fetches a bridge's status from the node that runs the bridge. The field `node` of the result names that node.
     pub(super) fn fetch_bridge_from_owner(&self, name: &str) -> Option<Value> {
         let all = self.client.get_from_node(None, "/api/v1/bridges?nodes=all").ok()?;
         all.as_array()?.iter().find(|bridge| bridge["name"] == name && bridge["node"].is_string()).cloned()
@@ -32,7 +32,7 @@ impl AdminSession {
         self.fetch_bridge_from_owner(name)
     }
 
-    /// Prints which node runs a bridge whose state is `elsewhere`.
+    /// If the bridge's state is `elsewhere`, prints which node runs the bridge.
     pub(super) fn print_bridge_owner(&self, bridge: &Value) {
         let Some(name) = bridge["name"].as_str().filter(|_| !self.json && bridge["state"] == "elsewhere") else {
             return;
@@ -44,12 +44,12 @@ impl AdminSession {
     }
 
     /// If only other nodes have the bridge in their configuration, extends the "not found" error with the name of the
-    /// node that runs it.
+    /// node that runs the bridge.
     pub(super) fn add_bridge_owner_to_error(&self, name: &str, failure: Failure) -> Failure {
-        let Failure::Answered { code: NOT_FOUND, text } = &failure else { return failure };
+        let Failure::Answered { code: EXIT_NOT_FOUND, text } = &failure else { return failure };
         let Some(status) = self.fetch_bridge_from_owner(name) else { return failure };
         let text = format!("{text} on this node: run the command on node {}", table::cell(&status["node"]));
-        Failure::Answered { code: NOT_FOUND, text }
+        Failure::Answered { code: EXIT_NOT_FOUND, text }
     }
 }
 

@@ -54,7 +54,7 @@ impl AdminSession {
             std::fs::read(&path).map_err(|error| Failure::Input(format!("{}: {error}", path.display()).into()))
         };
         let request = json!({
-            "settings": test.secrets.read(test.settings)?,
+            "settings": test.secrets.read_and_add_to(test.settings)?,
             "topic": test.topic,
             "payload": test.message,
             "payload_base64": test.file.map(read).transpose()?.map(|bytes| STANDARD.encode(bytes)),
@@ -63,16 +63,16 @@ impl AdminSession {
             "dead_letter": test.dead_letter,
             "send": test.send,
         });
-        let result = self.call_bridge(Method::POST, &test.name, "/test", Some(&request))?;
-        self.print(&result, describe)?;
+        let result = self.call_bridge_endpoint(Method::POST, &test.name, "/test", Some(&request))?;
+        self.print(&result, format_test_result)?;
         let is_invalid = matches!(result["outcome"].as_str(), Some("unmatched" | "expression" | "rejected"));
         let failure = result["error"].as_str().or(is_invalid.then_some("the bridge cannot write this message"));
-        failure.map_or(Ok(()), |text| Err(Failure::Answered { code: 1, text: printable(text) }))
+        failure.map_or(Ok(()), |text| Err(Failure::Answered { code: 1, text: escape_control_characters(text) }))
     }
 }
 
-fn describe(result: &Value) -> String {
-    let preview = printable(result["preview"].as_str().unwrap_or_default());
+fn format_test_result(result: &Value) -> String {
+    let preview = escape_control_characters(result["preview"].as_str().unwrap_or_default());
     let message = match result["outcome"].as_str() {
         None => String::new(),
         Some("written") => format!("{preview}\n\n"),
@@ -88,7 +88,7 @@ fn describe(result: &Value) -> String {
 }
 
 /// Escapes control characters, so that a device's payload cannot control the terminal.
-fn printable(text: &str) -> String {
+fn escape_control_characters(text: &str) -> String {
     let escape = |character: char| {
         if character.is_control() && character != '\n' {
             character.escape_default().to_string()

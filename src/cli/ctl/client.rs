@@ -21,9 +21,9 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::TlsConnector;
 
 /// The exit code when the requested object does not exist.
-pub(super) const NOT_FOUND: u8 = 5;
-pub(super) const REFUSED: u8 = 6;
-pub(super) const UNREACHABLE: u8 = 7;
+pub(super) const EXIT_NOT_FOUND: u8 = 5;
+pub(super) const EXIT_REFUSED: u8 = 6;
+pub(super) const EXIT_UNREACHABLE: u8 = 7;
 
 /// The timeout for a complete response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,10 +33,10 @@ const USER_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum length of a line in a streamed response.
 const MAX_LINE_BYTES: usize = 1 << 20;
-/// The configuration file and admin socket of the Debian package. The socket is tried unless the arguments name another
-/// broker.
-const PACKAGE_CONFIG: &str = "/etc/nightjar/nightjar.toml";
-const PACKAGE_SOCKET: &str = "/var/lib/nightjar/admin.sock";
+/// The Debian package's configuration file, followed by its admin socket. That socket is tried unless the arguments
+/// name another broker.
+const DEBIAN_CONFIG_PATH: &str = "/etc/nightjar/nightjar.toml";
+const DEBIAN_SOCKET_PATH: &str = "/var/lib/nightjar/admin.sock";
 
 /// The address of the admin API.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ struct Url {
     host: String,
     /// The host with its port.
     authority: String,
-    /// The path below which a reverse proxy serves the API, without a final slash.
+    /// The path prefix under which a reverse proxy serves the API, without a trailing slash.
     prefix: String,
     tls: Option<(DialTls, ServerName<'static>)>,
 }
@@ -60,7 +60,7 @@ struct Url {
 impl Url {
     fn parse(text: &str, ca: Option<&Path>) -> Result<Self, Failure> {
         let invalid = || {
-            failure(
+            failure_with_exit_code(
                 2,
                 format!("--url: expected http://HOST:PORT or https://HOST:PORT, found {:?}", shown_address(text)),
             )
@@ -75,12 +75,15 @@ impl Url {
         let authority = format!("{}:{}", host.host(), port.ok_or_else(invalid)?);
         let tls = match (is_https, ca) {
             (false, None) => None,
-            (false, Some(_)) => return Err(failure(2, "--ca: the URL must begin with https://")),
+            (false, Some(_)) => return Err(failure_with_exit_code(2, "--ca: the URL must begin with https://")),
             (true, _) => {
                 let name =
                     ServerName::try_from(host.host().trim_matches(['[', ']']).to_owned()).map_err(|_| invalid())?;
                 let settings = DialTlsSettings { ca: ca.map(Path::to_owned), ..DialTlsSettings::default() };
-                Some((DialTls::new(&settings).map_err(|problem| failure(2, format!("--ca: {problem}")))?, name))
+                Some((
+                    DialTls::new(&settings).map_err(|problem| failure_with_exit_code(2, format!("--ca: {problem}")))?,
+                    name,
+                ))
             }
         };
         Ok(Self { host: host.to_string(), authority, prefix: uri.path().trim_end_matches('/').to_owned(), tls })
@@ -103,7 +106,7 @@ pub(crate) struct AdminEndpoint<'a> {
     pub(crate) token: Option<String>,
 }
 
-fn failure(code: u8, text: impl Into<String>) -> Failure {
+fn failure_with_exit_code(code: u8, text: impl Into<String>) -> Failure {
     Failure::Answered { code, text: text.into() }
 }
 
@@ -122,29 +125,34 @@ impl Client {
 
     /// Like [`call`](Self::call), with a body that is already JSON text.
     pub(super) fn call_raw(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<Value, Failure> {
-        read_json(self.exchange_raw(method, &with_node_parameter(self.node.as_deref(), path), body)?)
+        parse_json_response(self.send_and_read_body(method, &with_node_parameter(self.node.as_deref(), path), body)?)
     }
 
     /// Fetches JSON from `node`, ignoring `--node`. With `None`, the node that receives the request answers it.
     pub(super) fn get_from_node(&self, node: Option<&str>, path: &str) -> Result<Value, Failure> {
-        read_json(self.exchange_raw(Method::GET, &with_node_parameter(node, path), None)?)
+        parse_json_response(self.send_and_read_body(Method::GET, &with_node_parameter(node, path), None)?)
     }
 
     /// Sends a request and returns the status and body of the response, even for an error status.
-    pub(crate) fn exchange(
+    pub(crate) fn request_status_and_body(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, Bytes), Failure> {
-        self.exchange_raw(
+        self.send_and_read_body(
             method,
             &with_node_parameter(self.node.as_deref(), path),
             body.map(|body| body.to_string().into()),
         )
     }
 
-    fn exchange_raw(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<(StatusCode, Bytes), Failure> {
+    fn send_and_read_body(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Bytes>,
+    ) -> Result<(StatusCode, Bytes), Failure> {
         let changes_users = path.starts_with("/api/v1/dynsec") && body.is_some();
         let limit = if changes_users { USER_CHANGE_TIMEOUT } else { RESPONSE_TIMEOUT };
         self.runtime.block_on(async {
@@ -156,7 +164,7 @@ impl Client {
             };
             task::timeout(limit, round_trip)
                 .await
-                .unwrap_or_else(|_| Err(failure(UNREACHABLE, "the request timed out")))
+                .unwrap_or_else(|_| Err(failure_with_exit_code(EXIT_UNREACHABLE, "the request timed out")))
         })
     }
 
@@ -174,7 +182,7 @@ impl Client {
                 let frame = frame.map_err(|error| self.incomplete_response(&error))?;
                 pending.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
                 if pending.len() > MAX_LINE_BYTES {
-                    return Err(failure(1, "the broker's response contains an unterminated line"));
+                    return Err(failure_with_exit_code(1, "the broker's response contains an unterminated line"));
                 }
                 while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {
                     let line: Vec<u8> = pending.drain(..=end).collect();
@@ -199,8 +207,9 @@ impl Client {
             let expected = expected.unwrap_or_default();
             loop {
                 let frame = task::timeout(STREAM_IDLE_TIMEOUT, response.body_mut().frame()).await;
-                let Some(frame) =
-                    frame.map_err(|_| failure(UNREACHABLE, "timed out waiting for more data from the broker"))?
+                let Some(frame) = frame.map_err(|_| {
+                    failure_with_exit_code(EXIT_UNREACHABLE, "timed out waiting for more data from the broker")
+                })?
                 else {
                     return Ok(());
                 };
@@ -218,7 +227,7 @@ impl Client {
         }
         let status = response.status();
         let bytes = response.into_body().collect().await.map_err(|error| self.incomplete_response(&error))?.to_bytes();
-        Err(error_response(status, &serde_json::from_slice(&bytes).unwrap_or(Value::Null)))
+        Err(failure_from_response(status, &serde_json::from_slice(&bytes).unwrap_or(Value::Null)))
     }
 
     async fn send(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<Response<Incoming>, Failure> {
@@ -243,18 +252,24 @@ impl Client {
         match &self.address {
             AdminAddress::Unix(path) => {
                 let stream = net::connect_unix(path).await.map_err(|error| self.connect_failure(&error))?;
-                self.send_over(TokioIo::new(stream), request).await
+                self.send_over_connection(TokioIo::new(stream), request).await
             }
             AdminAddress::Tcp(Url { authority, tls, .. }, _) => {
                 let stream = net::connect(authority).await.map_err(|error| self.connect_failure(&error))?;
-                let Some((tls, name)) = tls else { return self.send_over(TokioIo::new(stream), request).await };
+                let Some((tls, name)) = tls else {
+                    return self.send_over_connection(TokioIo::new(stream), request).await;
+                };
                 let stream = TlsConnector::from(tls.client_config()).connect(name.clone(), stream).await;
-                self.send_over(TokioIo::new(stream.map_err(|error| tls_failure(authority, &error))?), request).await
+                self.send_over_connection(
+                    TokioIo::new(stream.map_err(|error| tls_failure(authority, &error))?),
+                    request,
+                )
+                .await
             }
         }
     }
 
-    async fn send_over<I>(&self, io: I, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, Failure>
+    async fn send_over_connection<I>(&self, io: I, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, Failure>
     where
         I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
     {
@@ -277,11 +292,11 @@ impl Client {
                 "is the broker running? Specify its data directory with --data or --config, or its admin address with --url"
             }
         };
-        failure(UNREACHABLE, format!("cannot reach the broker at {address}: {error}; {hint}"))
+        failure_with_exit_code(EXIT_UNREACHABLE, format!("cannot reach the broker at {address}: {error}; {hint}"))
     }
 
     fn incomplete_response(&self, error: &dyn std::error::Error) -> Failure {
-        failure(UNREACHABLE, format!("the broker's response is incomplete: {error}"))
+        failure_with_exit_code(EXIT_UNREACHABLE, format!("the broker's response is incomplete: {error}"))
     }
 }
 
@@ -290,7 +305,7 @@ fn tls_failure(authority: &str, error: &io::Error) -> Failure {
         true => "name the server's CA with --ca, and use a host name that is in its certificate",
         false => "if the broker has no admin.certificate, use http://",
     };
-    failure(UNREACHABLE, format!("the TLS handshake with {authority} failed: {error}; {hint}"))
+    failure_with_exit_code(EXIT_UNREACHABLE, format!("the TLS handshake with {authority} failed: {error}; {hint}"))
 }
 
 /// Adds the query parameter that forwards the request to `node`.
@@ -299,13 +314,13 @@ fn with_node_parameter(node: Option<&str>, path: &str) -> String {
     node.map_or_else(|| path.to_owned(), |node| format!("{path}{separator}node={}", percent_encode(node)))
 }
 
-fn read_json((status, bytes): (StatusCode, Bytes)) -> Result<Value, Failure> {
+fn parse_json_response((status, bytes): (StatusCode, Bytes)) -> Result<Value, Failure> {
     let value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
-    if status.is_success() { Ok(value) } else { Err(error_response(status, &value)) }
+    if status.is_success() { Ok(value) } else { Err(failure_from_response(status, &value)) }
 }
 
 /// Converts an error response to a failure with its exit code.
-fn error_response(status: StatusCode, value: &Value) -> Failure {
+fn failure_from_response(status: StatusCode, value: &Value) -> Failure {
     let mut text = value.get("error").and_then(Value::as_str).unwrap_or_default().to_owned();
     for mistake in value.get("mistakes").and_then(Value::as_array).into_iter().flatten() {
         text += &format!("\n{}", mistake.as_str().unwrap_or_default());
@@ -317,11 +332,11 @@ fn error_response(status: StatusCode, value: &Value) -> Failure {
         text += "\nPass an API key, or this node's admin token, with --token-file";
     }
     let code = match status {
-        StatusCode::NOT_FOUND => NOT_FOUND,
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => REFUSED,
+        StatusCode::NOT_FOUND => EXIT_NOT_FOUND,
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => EXIT_REFUSED,
         _ => 1,
     };
-    failure(code, text)
+    failure_with_exit_code(code, text)
 }
 
 fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<AdminAddress, Failure> {
@@ -329,12 +344,12 @@ fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<Adm
     if let Some(url) = url {
         return Ok(AdminAddress::Tcp(Url::parse(url, ca)?, token));
     }
-    // The file may have become invalid since the broker loaded it, so tolerate errors.
+    // Tolerate configuration errors, because the file may have become invalid since the broker loaded it.
     let (config, mistakes) = match Config::load_partly(sources) {
         Ok((loaded, mistakes)) => (Some(loaded.config), mistakes),
         Err(mistakes) => (None, mistakes),
     };
-    let sockets = possible_sockets(sources, config.as_ref());
+    let sockets = candidate_socket_paths(sources, config.as_ref());
     let mut forbidden = None;
     for socket in &sockets {
         match runtime.block_on(net::connect_unix(socket)).map_err(|error| error.kind()) {
@@ -350,7 +365,7 @@ fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<Adm
         let scheme = if admin.certificate.is_empty() { "http" } else { "https" };
         return Ok(AdminAddress::Tcp(Url::parse(&format!("{scheme}://{address}"), ca)?, Some(token)));
     }
-    // Return an unreachable socket, so that the first request fails with a specific error.
+    // No socket is reachable. Return one anyway, so that the first request fails with a specific error.
     let fallback_socket = forbidden.or(sockets.first().filter(|_| mistakes.0.is_empty()));
     let invalid_config =
         || Failure::Input(format!("{mistakes}\nthe configuration is invalid, and no running broker was found").into());
@@ -358,10 +373,10 @@ fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<Adm
 }
 
 /// The possible paths of the broker's admin socket, most likely first.
-fn possible_sockets(sources: &Sources, config: Option<&Config>) -> Vec<PathBuf> {
+fn candidate_socket_paths(sources: &Sources, config: Option<&Config>) -> Vec<PathBuf> {
     let configured = config.and_then(|config| config.admin.socket.as_deref()).filter(|path| *path != "off");
     let data = config.map(|config| &config.node.data).or(sources.data.as_ref());
-    let is_package = sources.data.is_none() && sources.file().is_none_or(|file| file == Path::new(PACKAGE_CONFIG));
+    let is_package = sources.data.is_none() && sources.file().is_none_or(|file| file == Path::new(DEBIAN_CONFIG_PATH));
     let all = [configured.map(PathBuf::from), data.map(|data| data.join("admin.sock"))];
-    all.into_iter().flatten().chain(is_package.then(|| PACKAGE_SOCKET.into())).collect()
+    all.into_iter().flatten().chain(is_package.then(|| DEBIAN_SOCKET_PATH.into())).collect()
 }

@@ -1,7 +1,7 @@
 //! `nightjar ctl clients`: connected, silent and disconnected clients.
 
 use super::duration::parse_duration;
-use super::{AdminSession, query, report_missing_nodes, table};
+use super::{AdminSession, path_with_query, report_missing_nodes, table};
 use crate::cli::Failure;
 use clap::{Args, Subcommand};
 use nightjar_telemetry::percent_encode;
@@ -103,12 +103,12 @@ impl AdminSession {
             Clients::List(list) => self.list_connected_clients(list),
             Clients::Disconnected { within, search } => {
                 let parameters = [("within_seconds", seconds_parameter(within)), ("search", search)];
-                let response = self.fetch_all_pages(&query("/api/v1/disconnected-clients", &parameters))?;
+                let response = self.fetch_all_pages(&path_with_query("/api/v1/disconnected-clients", &parameters))?;
                 self.print(&response["items"], |items| table::table_with_nodes(DISCONNECTED_COLUMNS, items))?;
                 report_missing_nodes(&response, false)
             }
-            Clients::Show { client } => self.show(&path(&client)),
-            Clients::Kick { client } => self.delete(&path(&client), "disconnected"),
+            Clients::Show { client } => self.fetch_and_print(&path(&client)),
+            Clients::Kick { client } => self.delete_and_print(&path(&client), "disconnected"),
         }
     }
 
@@ -125,7 +125,7 @@ impl AdminSession {
             ("silent_seconds", seconds_parameter(silent)),
             self.nodes_parameter(all || is_search),
         ];
-        let mut response = self.fetch_all_pages(&query("/api/v1/clients", &parameters))?;
+        let mut response = self.fetch_all_pages(&path_with_query("/api/v1/clients", &parameters))?;
         if let Some((order, clients)) = sort.zip(response["items"].as_array_mut()) {
             sort_clients(clients, &order);
         }

@@ -1,6 +1,6 @@
 //! `nightjar ctl cluster`: shows the cluster status and changes the membership.
 
-use super::table::printable;
+use super::table::strip_control_characters;
 use super::{AdminSession, shrink, table};
 use crate::cli::Failure;
 use clap::Subcommand;
@@ -27,7 +27,7 @@ Examples:
 The old node must be down. Its data is copied from the replicas on the other nodes. After the replacement,
 the cluster rejects the old node's data directory.";
 
-const COLUMNS: &[(&str, &str)] = &[
+const NODE_COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),
     ("ADDRESS", "/address"),
     ("CLIENT ADDRESS", "/clients"),
@@ -42,7 +42,7 @@ const COLUMNS: &[(&str, &str)] = &[
 ];
 
 /// How often a draining node is checked.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
@@ -114,7 +114,7 @@ impl AdminSession {
             Cluster::Drain { node, wait: true } => self.drain_and_wait(&node),
             Cluster::Resume { node } => self.post_cluster_command(&node_path(&node, "resume"), None, "drain cancelled"),
             Cluster::Leave { node } => self.post_cluster_command(&node_path(&node, "leave"), None, "node removed"),
-            Cluster::Shrink(options) => self.shrink(&options),
+            Cluster::Shrink(options) => self.shrink_cluster(&options),
             Cluster::Replicas { count } => self.post_cluster_command(
                 "/api/v1/cluster/replicas",
                 Some(&json!({"replicas": count})),
@@ -140,7 +140,7 @@ impl AdminSession {
     fn start_drain(&self, node: &str) -> Result<Value, Failure> {
         let response = self.client.call(Method::POST, &node_path(node, "drain"), None)?;
         for advice in response["advice"].as_array().into_iter().flatten().filter(|_| !self.json) {
-            eprintln!("note: {}", printable(advice));
+            eprintln!("note: {}", strip_control_characters(advice));
         }
         Ok(response)
     }
@@ -159,7 +159,7 @@ impl AdminSession {
             if found["stage"] == "active" {
                 return Err(failed("was resumed, so the drain is cancelled"));
             }
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(DRAIN_POLL_INTERVAL);
             response = self.client.call(Method::GET, "/api/v1/cluster", None)?;
         }
         self.print(&response, |response| format!("drained\n{}", node_table(response)))
@@ -189,7 +189,7 @@ pub(super) fn node_table(response: &Value) -> String {
     if nodes.is_empty() {
         String::new()
     } else {
-        table::table(&[COLUMNS, role.as_slice(), id.as_slice()].concat(), &nodes)
+        table::table(&[NODE_COLUMNS, role.as_slice(), id.as_slice()].concat(), &nodes)
     }
 }
 
@@ -205,7 +205,7 @@ fn has_unique_name(nodes: &[Value], node: &Value) -> bool {
     nodes.iter().filter(|other| other["name"] == node["name"]).count() == 1
 }
 
-/// The name of the node with this ID, or the ID if no name identifies the node.
+/// Returns the name of the node with this ID, or the ID itself if the node has no unique name.
 fn node_name<'a>(response: &'a Value, id: &'a Value) -> &'a Value {
     let nodes = response["nodes"].as_array().map_or(&[][..], Vec::as_slice);
     nodes.iter().find(|node| node["id"] == *id && has_unique_name(nodes, node)).map_or(id, |node| &node["name"])
@@ -238,7 +238,7 @@ fn format_status(response: &Value) -> String {
             status.insert(key.to_owned(), format_shards(&response[key], &response["shards"]).into());
         }
     }
-    let (status, nodes) = (table::lines(&status), node_table(response));
+    let (status, nodes) = (table::format_fields(&status), node_table(response));
     if nodes.is_empty() { status } else { format!("{status}\n{nodes}") }
 }
 

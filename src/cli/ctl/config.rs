@@ -26,16 +26,16 @@ pub(super) enum Config {
     Diff,
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
 fn join_cells(list: &Value) -> String {
-    items(list).map(table::cell).collect::<Vec<_>>().join(" ")
+    array_items(list).map(table::cell).collect::<Vec<_>>().join(" ")
 }
 
 /// Formats a text from the broker as one line, because client IDs and topics in it may contain control characters.
-fn one_line(text: &Value) -> String {
+fn format_as_one_line(text: &Value) -> String {
     text.as_str().unwrap_or_default().replace(char::is_control, " ")
 }
 
@@ -47,7 +47,7 @@ impl AdminSession {
         let path = if options.local { "/api/v1/reload" } else { "/api/v1/reload?nodes=all" };
         let response = self.client.call(Method::POST, path, None)?;
         self.print(&response, |response| describe_reload(response, !options.local))?;
-        if options.all && items(&response["others"]).any(|node| node["reloaded"] == false) {
+        if options.all && array_items(&response["others"]).any(|node| node["reloaded"] == false) {
             return Err(Failure::Other("some nodes did not reload their configuration".into()));
         }
         Ok(())
@@ -57,10 +57,10 @@ impl AdminSession {
         let response =
             self.client.call(Method::POST, &format!("/api/v1/reload/preview?local={}", options.local), None)?;
         self.print(&response, |response| {
-            BTreeSet::from_iter(items(&response["nodes"]).map(describe_preview)).into_iter().collect()
+            BTreeSet::from_iter(array_items(&response["nodes"]).map(describe_reload_preview)).into_iter().collect()
         })?;
         report_missing_nodes(&response, options.all || response["nodes"][0].is_null())?;
-        if items(&response["nodes"]).any(|node| !node["errors"][0].is_null()) {
+        if array_items(&response["nodes"]).any(|node| !node["errors"][0].is_null()) {
             return Err(Failure::Input("the reload would fail".into()));
         }
         Ok(())
@@ -68,7 +68,7 @@ impl AdminSession {
 
     pub(super) fn show_config_diff(&self) -> Result<(), Failure> {
         let response = self.client.call(Method::GET, "/api/v1/config/diff", None)?;
-        self.print(&response, describe_diff)?;
+        self.print(&response, describe_config_diff)?;
         report_missing_nodes(&response, false)
     }
 }
@@ -106,8 +106,9 @@ fn describe_reload(response: &Value, all: bool) -> String {
     text
 }
 
-fn describe_preview(node: &Value) -> String {
-    let mut lines: Vec<String> = items(&node["errors"]).map(|error| format!("error: {}", one_line(error))).collect();
+fn describe_reload_preview(node: &Value) -> String {
+    let mut lines: Vec<String> =
+        array_items(&node["errors"]).map(|error| format!("error: {}", format_as_one_line(error))).collect();
     for (key, label) in
         [("applied", "would change"), ("needs_restart", "needs a restart"), ("fixed", "cannot be changed")]
     {
@@ -116,41 +117,45 @@ fn describe_preview(node: &Value) -> String {
         );
     }
     let protections = node["protections"].as_object().into_iter().flatten();
-    lines.extend(protections.map(|(key, what)| format!("would turn off {} ({key})", one_line(what))));
+    lines.extend(protections.map(|(key, what)| format!("would turn off {} ({key})", format_as_one_line(what))));
     for (key, label) in [("clients", "clients that would lose access"), ("backlogs", "affected backlogs")] {
         let Some(examples) = node[key]["examples"].as_object().filter(|examples| !examples.is_empty()) else {
             continue;
         };
         lines.push(format!("{label}: {}", node[key]["count"]));
-        lines.extend(examples.iter().map(|(name, effect)| format!("  {} {}", name.escape_debug(), one_line(effect))));
+        lines.extend(
+            examples.iter().map(|(name, effect)| format!("  {} {}", name.escape_debug(), format_as_one_line(effect))),
+        );
     }
     if lines.is_empty() {
         lines.push("nothing would change".to_owned());
     }
-    lines.extend(items(&node["warnings"]).map(|warning| format!("warning: {}", one_line(warning))));
+    lines.extend(array_items(&node["warnings"]).map(|warning| format!("warning: {}", format_as_one_line(warning))));
     match &node["node"] {
         Value::Null => lines.join("\n") + "\n",
         name => format!("node {}:\n  {}\n", table::cell(name), lines.join("\n  ")),
     }
 }
 
-fn describe_diff(response: &Value) -> String {
+fn describe_config_diff(response: &Value) -> String {
     let mut lines = Vec::new();
-    for difference in items(&response["differences"]) {
+    for difference in array_items(&response["differences"]) {
         let note = if difference["deliberate"] == true { " (listed in cluster.may_differ)" } else { "" };
-        lines.push(format!("{}{note}", one_line(&difference["setting"])));
-        for (index, variant) in items(&difference["values"]).enumerate() {
-            let looks_alike = items(&difference["values"]).take(index).any(|other| other["value"] == variant["value"]);
-            let value = if variant["value"].is_null() { "not set".to_owned() } else { one_line(&variant["value"]) };
+        lines.push(format!("{}{note}", format_as_one_line(&difference["setting"])));
+        for (index, variant) in array_items(&difference["values"]).enumerate() {
+            let looks_alike =
+                array_items(&difference["values"]).take(index).any(|other| other["value"] == variant["value"]);
+            let value =
+                if variant["value"].is_null() { "not set".to_owned() } else { format_as_one_line(&variant["value"]) };
             let note = if looks_alike { " (different contents)" } else { "" };
             lines.push(format!("  {}: {value}{note}", join_cells(&variant["nodes"])));
         }
     }
-    for node in items(&response["nodes"]) {
+    for node in array_items(&response["nodes"]) {
         let place = node["node"].as_str().map(|name| format!("node {name}: ")).unwrap_or_default();
         let problems = [("error", "the last reload failed"), ("not_applied", "edited, but not in effect")];
         let first = problems.into_iter().find(|(key, _)| node[key].is_string());
-        lines.extend(first.map(|(key, label)| format!("{place}{label}: {}", one_line(&node[key]))));
+        lines.extend(first.map(|(key, label)| format!("{place}{label}: {}", format_as_one_line(&node[key]))));
     }
     if lines.is_empty() { "no differences\n".to_owned() } else { lines.join("\n") + "\n" }
 }

@@ -1,7 +1,7 @@
 //! `nightjar ctl dead-letters`: lists, exports, replays and discards dead letters.
 
-use super::client::NOT_FOUND;
-use super::{AdminSession, Parameters, query, table};
+use super::client::EXIT_NOT_FOUND;
+use super::{AdminSession, QueryParameters, path_with_query, table};
 use crate::cli::{Failure, print};
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -9,7 +9,7 @@ use nightjar_broker::BRIDGE_PREFIX;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-const PATH: &str = "/api/v1/dead-letters";
+const DEAD_LETTERS_PATH: &str = "/api/v1/dead-letters";
 const MESSAGES_PATH: &str = "/api/v1/dead-letters/messages";
 const REPLAY_PATH: &str = "/api/v1/dead-letters/replay";
 const QUEUE_COLUMNS: &[(&str, &str)] = &[
@@ -90,7 +90,7 @@ pub(super) fn bridge_destination(name: &str) -> String {
 }
 
 impl Queues {
-    fn parameters(self) -> Parameters {
+    fn parameters(self) -> QueryParameters {
         vec![
             ("id", self.id),
             ("destination", self.bridge.as_deref().map(bridge_destination).or(self.destination)),
@@ -100,7 +100,7 @@ impl Queues {
 }
 
 impl Selection {
-    fn parameters(self) -> Parameters {
+    fn parameters(self) -> QueryParameters {
         [self.queues.parameters(), vec![("filter", self.filter), ("all", self.all.then(|| "true".to_owned()))]].concat()
     }
 }
@@ -127,7 +127,9 @@ fn advice_for_unmoved(cause: &str) -> &str {
 impl AdminSession {
     pub(super) fn run_dead_letters_command(&self, command: Option<DeadLetters>) -> Result<(), Failure> {
         match command.unwrap_or_else(|| DeadLetters::List(Queues::default())) {
-            DeadLetters::List(queues) => self.list(&query(PATH, &queues.parameters()), QUEUE_COLUMNS),
+            DeadLetters::List(queues) => {
+                self.fetch_and_print_list(&path_with_query(DEAD_LETTERS_PATH, &queues.parameters()), QUEUE_COLUMNS)
+            }
             DeadLetters::Show { selection, limit } => self.show_dead_letters(&selection.parameters(), limit),
             DeadLetters::Export(selection) => {
                 let mut parameters = selection.parameters();
@@ -144,10 +146,15 @@ impl AdminSession {
             }
             DeadLetters::Discard(selection) => {
                 let mut discarded = 0;
-                self.for_each_response(&Method::DELETE, PATH, &self.validate_selection(selection)?, |response| {
-                    discarded += response["discarded"].as_u64().unwrap_or_default();
-                    Ok(true)
-                })?;
+                self.for_each_response(
+                    &Method::DELETE,
+                    DEAD_LETTERS_PATH,
+                    &self.validate_selection(selection)?,
+                    |response| {
+                        discarded += response["discarded"].as_u64().unwrap_or_default();
+                        Ok(true)
+                    },
+                )?;
                 self.print(&json!({"discarded": discarded}), |_| format!("{discarded} discarded\n"))
             }
         }
@@ -155,7 +162,7 @@ impl AdminSession {
 
     /// Returns the parameters for a replay or discard. Fails if the selection has no condition or matches nothing,
     /// unless `--all` is given.
-    fn validate_selection(&self, selection: Selection) -> Result<Parameters, Failure> {
+    fn validate_selection(&self, selection: Selection) -> Result<QueryParameters, Failure> {
         let is_all = selection.all;
         let parameters = selection.parameters();
         if parameters.iter().all(|(_, value)| value.is_none()) {
@@ -163,26 +170,30 @@ impl AdminSession {
                 "select the dead letters with an ID, --destination, --bridge, --reason, --filter or --all".into(),
             ));
         }
-        if !is_all && self.client.call(Method::GET, &query(PATH, &parameters), None)?["items"][0].is_null() {
+        if !is_all
+            && self.client.call(Method::GET, &path_with_query(DEAD_LETTERS_PATH, &parameters), None)?["items"][0]
+                .is_null()
+        {
             return Err(Failure::Answered {
-                code: NOT_FOUND,
+                code: EXIT_NOT_FOUND,
                 text: "no dead letters match: see `nightjar ctl dead-letters list`".to_owned(),
             });
         }
         Ok(parameters)
     }
 
-    fn show_dead_letters(&self, parameters: &Parameters, limit: usize) -> Result<(), Failure> {
+    fn show_dead_letters(&self, parameters: &QueryParameters, limit: usize) -> Result<(), Failure> {
         let (items, has_more) = self.fetch_first_items(MESSAGES_PATH, parameters.clone(), limit)?;
         let more = if has_more { "There are more messages: raise --limit, or use export.\n" } else { "" };
         self.print(&items, |items| match items.as_array().map_or(&[][..], Vec::as_slice) {
-            [only] => table::lines(only) + more,
+            [only] => table::format_fields(only) + more,
             items => table::table(MESSAGE_COLUMNS, items) + more,
         })
     }
 
-    /// Moves messages and prints the counts. Fails if any message stays behind, unless the destination already has it.
-    pub(super) fn move_messages(&self, path: &str, parameters: &Parameters, verb: &str) -> Result<(), Failure> {
+    /// Moves messages to another queue and prints the counts. Fails if any message was not moved, unless the
+    /// destination already has that message.
+    pub(super) fn move_messages(&self, path: &str, parameters: &QueryParameters, verb: &str) -> Result<(), Failure> {
         let mut replayed = 0;
         let mut kept: BTreeMap<String, u64> = BTreeMap::new();
         self.for_each_response(&Method::POST, path, parameters, |response| {

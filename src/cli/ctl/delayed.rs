@@ -1,6 +1,6 @@
 //! `nightjar ctl delayed`: lists and cancels delayed messages.
 
-use super::{AdminSession, query};
+use super::{AdminSession, path_with_query};
 use crate::cli::Failure;
 use clap::Subcommand;
 use hyper::Method;
@@ -27,8 +27,8 @@ pub(super) enum Delayed {
 impl AdminSession {
     pub(super) fn run_delayed_command(&self, command: Delayed) -> Result<(), Failure> {
         match command {
-            Delayed::List { filter } => self.list(
-                &query("/api/v1/delayed", &[("filter", filter)]),
+            Delayed::List { filter } => self.fetch_and_print_list(
+                &path_with_query("/api/v1/delayed", &[("filter", filter)]),
                 &[
                     ("ID", "/id"),
                     ("PUBLISH AT", "/publish_at"),
@@ -40,12 +40,13 @@ impl AdminSession {
                 ],
             ),
             Delayed::Cancel { id, all: false } => {
-                self.delete(&format!("/api/v1/delayed/{}", percent_encode(&id)), "cancelled")
+                self.delete_and_print(&format!("/api/v1/delayed/{}", percent_encode(&id)), "cancelled")
             }
             Delayed::Cancel { id: filter, all: true } => {
                 let (mut cancelled, mut after) = (0, None);
                 loop {
-                    let path = query("/api/v1/delayed", &[("filter", Some(filter.clone())), ("after", after)]);
+                    let path =
+                        path_with_query("/api/v1/delayed", &[("filter", Some(filter.clone())), ("after", after)]);
                     let response = self.client.call(Method::DELETE, &path, None)?;
                     cancelled += response["cancelled"].as_u64().unwrap_or_default();
                     after = response["next"].as_str().map(str::to_owned);

@@ -1,23 +1,26 @@
 //! `nightjar ctl explain`: diagnoses a client, user, address or topic.
 
-use super::table::{cell, printable};
-use super::{AdminSession, query};
+use super::table::{cell, strip_control_characters};
+use super::{AdminSession, path_with_query};
 use crate::cli::Failure;
 use hyper::Method;
 use serde_json::Value;
 
 impl AdminSession {
     pub(super) fn explain(&self, about: String, topic: Option<String>) -> Result<(), Failure> {
-        let get = |parameters: &[_]| self.client.call(Method::GET, &query("/api/v1/explain", parameters), None);
+        let get =
+            |parameters: &[_]| self.client.call(Method::GET, &path_with_query("/api/v1/explain", parameters), None);
         match topic {
-            Some(topic) => self.print(&get(&[("client", Some(about)), ("topic", Some(topic))])?, format_explanation),
-            None => self.print(&get(&[("about", Some(about))])?, format_answers),
+            Some(topic) => {
+                self.print(&get(&[("client", Some(about)), ("topic", Some(topic))])?, format_delivery_checks)
+            }
+            None => self.print(&get(&[("about", Some(about))])?, format_diagnoses),
         }
     }
 }
 
 /// Formats the delivery checks between a topic and a client.
-fn format_explanation(response: &Value) -> String {
+fn format_delivery_checks(response: &Value) -> String {
     let verdict = if response["receives"] == true { "yes" } else { "no" };
     let mut text = format!("{verdict}: {}\n", cell(&response["summary"]));
     for step in response["steps"].as_array().into_iter().flatten() {
@@ -40,8 +43,8 @@ fn format_explanation(response: &Value) -> String {
     text
 }
 
-/// Shows the verdict for each subject, followed by its findings.
-fn format_answers(response: &Value) -> String {
+/// Formats the verdict for each diagnosed client, user, address or topic, followed by its findings.
+fn format_diagnoses(response: &Value) -> String {
     let mut text = String::new();
     for subject in response["answers"].as_array().into_iter().flatten() {
         let state = match (subject["connected"].as_bool(), subject["node"].as_str()) {
@@ -51,7 +54,10 @@ fn format_answers(response: &Value) -> String {
             (None, _) => String::new(),
         };
         // Earlier releases send no summary.
-        let verdict = subject.get("summary").map(|summary| format!(": {}", printable(summary))).unwrap_or_default();
+        let verdict = subject
+            .get("summary")
+            .map(|summary| format!(": {}", strip_control_characters(summary)))
+            .unwrap_or_default();
         text += &format!("{} {}{state}{verdict}\n", cell(&subject["kind"]), cell(&subject["name"]));
         for sentence in subject["sentences"].as_array().into_iter().flatten() {
             let mark = match sentence["ok"].as_bool() {
@@ -59,7 +65,7 @@ fn format_answers(response: &Value) -> String {
                 Some(false) => "NO",
                 None => "--",
             };
-            let statement = printable(&sentence["text"]);
+            let statement = strip_control_characters(&sentence["text"]);
             let at = sentence["at"].as_str().filter(|at| !statement.contains(at));
             let at = at.map(|at| format!("{at}  ")).unwrap_or_default();
             let node = sentence["node"]

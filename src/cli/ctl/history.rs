@@ -107,7 +107,7 @@ fn message_table(items: &Value) -> String {
     table::table(MESSAGE_COLUMNS, &rows)
 }
 
-fn describe_preview(preview: &Value) -> String {
+fn describe_replay_preview(preview: &Value) -> String {
     let [stream, from, to] = ["stream", "from", "to"].map(|field| table::cell(&preview[field]));
     let about = if preview["is_estimate"] == true { "about " } else { "" };
     let mut text = format!("Messages to replay from {stream}, {from} to {to}: {about}{}\n", preview["messages"]);
@@ -153,7 +153,7 @@ impl AdminSession {
 
     pub(super) fn run_replay_command(&self, command: Replay) -> Result<(), Failure> {
         let (bridge, Selection { filter, from, to, stream }, dry_run, yes, no_wait) = match command {
-            Replay::List => return self.list(REPLAYS_PATH, REPLAY_COLUMNS),
+            Replay::List => return self.fetch_and_print_list(REPLAYS_PATH, REPLAY_COLUMNS),
             Replay::Cancel { id } => {
                 let replay =
                     self.client.call(Method::DELETE, &format!("{REPLAYS_PATH}/{}", percent_encode(&id)), None)?;
@@ -165,10 +165,10 @@ impl AdminSession {
         if dry_run || (!yes && prompt::is_interactive()) {
             let preview = self.client.call(Method::POST, &format!("{REPLAYS_PATH}/preview"), Some(&request))?;
             if dry_run || (preview["messages"] == 0 && preview["is_estimate"] == false) {
-                return self.print(&preview, describe_preview);
+                return self.print(&preview, describe_replay_preview);
             }
             prompt::confirm(
-                &(describe_preview(&preview) + "The receiver gets them again, even if it still has them.\n"),
+                &(describe_replay_preview(&preview) + "The receiver gets them again, even if it still has them.\n"),
             )?;
             ["stream", "from", "to"].into_iter().for_each(|field| request[field] = preview[field].clone());
         }

@@ -43,7 +43,7 @@ pub(super) use args::{BrokerArgs, Ctl};
 
 use super::{Failure, Settings};
 use crate::node;
-use admin_session::{AdminSession, Parameters, query, queue_path, report_missing_nodes};
+use admin_session::{AdminSession, QueryParameters, path_with_query, queue_path, report_missing_nodes};
 use args::Command;
 use config::warning_line;
 use hyper::Method;
@@ -70,13 +70,13 @@ pub(super) fn run(mut ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Resul
     let sources =
         Settings { config: ctl.broker.config.clone(), ..Settings::default() }.into_sources(environment.clone());
     match connect_and_execute(ctl, environment) {
-        Err(failure) if failure.code() == client::UNREACHABLE => reload_by_signal(&sources, service),
+        Err(failure) if failure.code() == client::EXIT_UNREACHABLE => reload_by_signal(&sources, service),
         done => done,
     }
 }
 
-/// Reloads a broker whose admin socket is unreachable. A signal has no response, so the configuration is validated here
-/// first.
+/// Reloads a broker by sending it a signal, for when its admin socket is unreachable. A signal has no response, so the
+/// configuration is validated here first.
 fn reload_by_signal(sources: &Sources, process: i32) -> Result<(), Failure> {
     let clock = Clock::machine();
     let checked = node::build::load(sources, &clock).and_then(|loaded| node::build::build_parts(&loaded, &clock, None));
@@ -92,15 +92,15 @@ fn connect_and_execute(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Resu
     let mut session = AdminSession { client: ctl.broker.connect(environment)?, json: ctl.json };
     session.client.node = ctl.at_node;
     let scope = scope::Scope::of(&ctl.command).filter(|_| !ctl.json);
-    let result = execute(&session, ctl.command);
-    let was_reachable = !result.as_ref().is_err_and(|failure| failure.code() == client::UNREACHABLE);
+    let result = execute_command(&session, ctl.command);
+    let was_reachable = !result.as_ref().is_err_and(|failure| failure.code() == client::EXIT_UNREACHABLE);
     if let Some(scope) = scope.filter(|_| was_reachable) {
         session.print_scope_note(scope);
     }
     result
 }
 
-fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
+fn execute_command(session: &AdminSession, command: Command) -> Result<(), Failure> {
     match command {
         Command::Status { figures } => session.show_status(figures),
         Command::Alerts { command: Some(webhooks::Alerts::Webhook { command }), .. } => {
@@ -147,7 +147,7 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
         Command::Role { command } => session.run_role_command(command.unwrap_or(users::Role::List)),
         Command::Publish { topic, message, qos, retain } => session.publish(&topic, &message, qos, retain),
         Command::Acl(test) => session.test_acl(test),
-        Command::Trace(trace) => trace::trace(session, &trace),
+        Command::Trace(trace) => trace::print_trace_events(session, &trace),
         Command::Explain { about, topic } => session.explain(about, topic),
         Command::Reload(reload) => session.reload(&reload),
         Command::Log(log_level::Log::Get) => session.request_log_level(Method::GET, None),
@@ -160,6 +160,6 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
             session.print(&response, |response| response["toml"].as_str().unwrap_or_default().to_owned())
         }
         Command::Store { command } => session.run_store_command(command.as_ref()),
-        Command::Backup { file } => session.backup(&file),
+        Command::Backup { file } => session.download_backup(&file),
     }
 }

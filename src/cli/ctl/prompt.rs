@@ -1,4 +1,4 @@
-//! Asks for confirmation before a command that is hard to undo. Scripts are never asked.
+//! Asks for confirmation before a command that is hard to undo. Without a terminal, there is no prompt.
 
 use crate::cli::Failure;
 use std::io::{self, IsTerminal as _};

@@ -1,6 +1,6 @@
 //! `nightjar ctl publish`: publishes a message.
 
-use super::client::REFUSED;
+use super::client::EXIT_REFUSED;
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use hyper::Method;
@@ -13,7 +13,9 @@ impl AdminSession {
         self.print(&response, |response| format!("{}\n", table::cell(&response["reason"])))?;
         // Reason codes from 0x80 are failures (MQTT 5, 2.4).
         match response["code"].as_u64() {
-            Some(0x80..) => Err(Failure::Answered { code: REFUSED, text: "the broker rejected the message".into() }),
+            Some(0x80..) => {
+                Err(Failure::Answered { code: EXIT_REFUSED, text: "the broker rejected the message".into() })
+            }
             _ => Ok(()),
         }
     }

@@ -5,7 +5,7 @@ use crate::cli::{Failure, print};
 use clap::Args;
 use hyper::Method;
 
-const COLUMNS: &[(&str, &str)] = &[
+const QUEUED_MESSAGE_COLUMNS: &[(&str, &str)] = &[
     ("SEQUENCE", "/sequence"),
     ("ARRIVED", "/arrived_at"),
     ("TOPIC", "/topic"),
@@ -40,10 +40,10 @@ impl AdminSession {
             });
         }
         if !messages {
-            return self.show(&queue_path(&name));
+            return self.fetch_and_print(&queue_path(&name));
         }
         let (items, has_more) = self.fetch_first_items(&path, Vec::new(), limit)?;
-        self.print(&items, |items| table::table_with_nodes(COLUMNS, items))?;
+        self.print(&items, |items| table::table_with_nodes(QUEUED_MESSAGE_COLUMNS, items))?;
         if has_more {
             eprintln!("note: there are more messages: raise --limit, or use --export");
         }

@@ -1,6 +1,6 @@
 //! `nightjar ctl retained`: lists, shows, edits and deletes retained messages.
 
-use super::{AdminSession, query, table};
+use super::{AdminSession, path_with_query, table};
 use crate::cli::Failure;
 use clap::Subcommand;
 use hyper::Method;
@@ -43,8 +43,8 @@ pub(super) enum Retained {
 impl AdminSession {
     pub(super) fn run_retained_command(&self, command: Retained) -> Result<(), Failure> {
         match command {
-            Retained::List { filter } => self.list(
-                &query("/api/v1/retained", &[("filter", Some(filter))]),
+            Retained::List { filter } => self.fetch_and_print_list(
+                &path_with_query("/api/v1/retained", &[("filter", Some(filter))]),
                 &[
                     ("TOPIC", "/topic"),
                     ("BYTES", "/bytes"),
@@ -54,7 +54,7 @@ impl AdminSession {
                     ("PAYLOAD", "/payload_preview"),
                 ],
             ),
-            Retained::Show { topic } => self.show(&format!("/api/v1/retained/{}", percent_encode(&topic))),
+            Retained::Show { topic } => self.fetch_and_print(&format!("/api/v1/retained/{}", percent_encode(&topic))),
             Retained::Edit { topic, message } => {
                 let path = format!("/api/v1/retained/{}", percent_encode(&topic));
                 let response = self.client.call(Method::PUT, &path, Some(&json!({"payload": message})))?;
@@ -62,7 +62,7 @@ impl AdminSession {
             }
             Retained::Delete { topic, all: false, notify } => {
                 let path = format!("/api/v1/retained/{}?notify={notify}", percent_encode(&topic));
-                self.delete(&path, "removed")
+                self.delete_and_print(&path, "removed")
             }
             Retained::Delete { topic: filter, all: true, notify } => {
                 let path = format!("/api/v1/retained?filter={}&notify={notify}", percent_encode(&filter));

@@ -1,7 +1,7 @@
 //! Reports which nodes a command's output covers. The notes go to standard error, so that standard output can still be
 //! piped.
 
-use super::{AdminSession, Command, query, report_missing_nodes, table, users};
+use super::{AdminSession, Command, path_with_query, report_missing_nodes, table, users};
 use crate::cli::Failure;
 use hyper::Method;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 /// The source of the data that a command shows.
 #[derive(Clone, Copy)]
 pub(super) enum Scope {
-    /// The queried node only. The text names the node-specific data, such as "log level".
+    /// The data comes from the queried node only. The string names that data, such as "log level".
     Node(&'static str),
     /// The node's copy of replicated state.
     Replica,
@@ -18,7 +18,7 @@ pub(super) enum Scope {
 }
 
 impl Scope {
-    /// Returns `None` for commands whose own output says which nodes it covers.
+    /// Returns the source of a command's data, or `None` if the command's own output says which nodes it covers.
     pub(super) fn of(command: &Command) -> Option<Self> {
         Some(match command {
             Command::Status { figures: true } => Self::Node("statistics"),
@@ -77,7 +77,7 @@ impl AdminSession {
 
     /// Fetches the listeners or the bridges, from the nodes that [`Self::nodes_parameter`] selects.
     pub(super) fn fetch_node_items(&self, path: &str, all: bool) -> Result<Value, Failure> {
-        self.client.call(Method::GET, &query(path, &[self.nodes_parameter(all)]), None)
+        self.client.call(Method::GET, &path_with_query(path, &[self.nodes_parameter(all)]), None)
     }
 
     /// Prints the nodes that do not respond, and fails if `all` is set. [`Self::fetch_node_items`] returns plain arrays,

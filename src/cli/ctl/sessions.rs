@@ -25,7 +25,7 @@ pub(super) enum Sessions {
 impl AdminSession {
     pub(super) fn run_sessions_command(&self, command: Sessions) -> Result<(), Failure> {
         match command {
-            Sessions::List => self.list(
+            Sessions::List => self.fetch_and_print_list(
                 "/api/v1/sessions",
                 &[
                     ("CLIENT", "/client_id"),
@@ -41,7 +41,7 @@ impl AdminSession {
             Sessions::Show { client } => {
                 let session =
                     self.client.call(Method::GET, &format!("/api/v1/sessions/{}", percent_encode(&client)), None)?;
-                self.print(&session, table::lines_with_limits)
+                self.print(&session, table::format_fields_with_limits)
             }
             Sessions::Delete { client } => {
                 let path = format!("/api/v1/sessions/{}", percent_encode(&client));
@@ -51,7 +51,7 @@ impl AdminSession {
                 };
                 let backlog =
                     if queued > 0 { format!("; the backlog is {fate} (messages: {queued})") } else { String::new() };
-                self.delete(&path, &format!("deleted{backlog}"))
+                self.delete_and_print(&path, &format!("deleted{backlog}"))
             }
         }
     }

@@ -1,6 +1,6 @@
 //! `nightjar ctl status`, `alerts`, `counts` and `nodes`: the health of the whole cluster.
 
-use super::table::printable;
+use super::table::strip_control_characters;
 use super::{AdminSession, report_missing_nodes, table};
 use crate::cli::Failure;
 use hyper::Method;
@@ -25,18 +25,20 @@ const NODE_COLUMNS: &[(&str, &str)] = &[
 impl AdminSession {
     pub(super) fn show_status(&self, figures: bool) -> Result<(), Failure> {
         if self.json {
-            return self.show("/api/v1/status");
+            return self.fetch_and_print("/api/v1/status");
         }
         let attention = match self.client.call(Method::GET, "/api/v1/alerts", None) {
             Ok(attention) => attention,
             // Older releases have no alerts endpoint.
-            Err(Failure::Answered { code: super::client::NOT_FOUND, .. }) => return self.show("/api/v1/status"),
+            Err(Failure::Answered { code: super::client::EXIT_NOT_FOUND, .. }) => {
+                return self.fetch_and_print("/api/v1/status");
+            }
             Err(failure) => return Err(failure),
         };
         super::super::print(&format_alerts(&attention, if figures { usize::MAX } else { MAX_STATUS_ALERTS }))?;
         if figures {
             super::super::print("\n")?;
-            self.show("/api/v1/status")?;
+            self.fetch_and_print("/api/v1/status")?;
         }
         Ok(())
     }
@@ -55,7 +57,7 @@ impl AdminSession {
             ("NODE", "/alert/node"),
             ("ALERT", "/alert/text"),
         ];
-        self.list("/api/v1/alerts/history", &columns)
+        self.fetch_and_print_list("/api/v1/alerts/history", &columns)
     }
 
     pub(super) fn show_counts(&self) -> Result<(), Failure> {
@@ -98,7 +100,7 @@ fn format_alerts(attention: &Value, max_alerts: usize) -> String {
     let (nodes, missing) =
         (attention["nodes"].as_u64().unwrap_or(1), attention["missing"].as_array().map_or(0, Vec::len));
     if alerts.is_empty() {
-        return format!("{}\n", printable(&attention["headline"]));
+        return format!("{}\n", strip_control_characters(&attention["headline"]));
     }
     let responded =
         if nodes > 1 { format!("; {} of {nodes} nodes responded", nodes - missing as u64) } else { String::new() };
@@ -109,9 +111,13 @@ fn format_alerts(attention: &Value, max_alerts: usize) -> String {
     for alert in alerts.iter().take(max_alerts) {
         let severity = if alert["severity"] == "critical" { "CRITICAL" } else { "warning " };
         let node = alert["node"].as_str().map(|node| format!("{node}: ")).unwrap_or_default();
-        text += &format!("{severity}  {node}{} {}", printable(&alert["text"]), printable(&alert["next"]));
+        text += &format!(
+            "{severity}  {node}{} {}",
+            strip_control_characters(&alert["text"]),
+            strip_control_characters(&alert["next"])
+        );
         if alert["command"].is_string() {
-            text += &format!(" [{}]", printable(&alert["command"]));
+            text += &format!(" [{}]", strip_control_characters(&alert["command"]));
         }
         text.push('\n');
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::time::Duration;
 
 const STATUS_PATH: &str = "/api/v1/store";
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Store {
@@ -21,16 +21,16 @@ pub(super) enum Store {
 impl AdminSession {
     pub(super) fn run_store_command(&self, command: Option<&Store>) -> Result<(), Failure> {
         match command {
-            None | Some(Store::Status) => self.show(STATUS_PATH),
-            Some(Store::Compact) => self.compact(),
+            None | Some(Store::Status) => self.fetch_and_print(STATUS_PATH),
+            Some(Store::Compact) => self.compact_and_wait(),
         }
     }
 
-    fn compact(&self) -> Result<(), Failure> {
+    fn compact_and_wait(&self) -> Result<(), Failure> {
         let before = self.client.call(Method::GET, STATUS_PATH, None)?;
         let mut status = self.client.call(Method::POST, "/api/v1/store/compact", None)?;
         while status["compacting"] == true {
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(COMPACTION_POLL_INTERVAL);
             status = self.client.call(Method::GET, STATUS_PATH, None)?;
         }
         if status["compactions"].as_u64() <= before["compactions"].as_u64() {

@@ -13,8 +13,8 @@ Examples:
   nightjar ctl history 'plant/+/temperature' --from -12h --to -8h
   mosquitto_sub -v -t '$stream/plant@-1h'";
 
-const PATH: &str = "/api/v1/streams";
-const COLUMNS: &[(&str, &str)] = &[
+const STREAMS_PATH: &str = "/api/v1/streams";
+const STREAM_COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),
     ("STATE", "/state"),
     ("TOPICS", "/topics"),
@@ -74,10 +74,10 @@ pub(super) enum Stream {
 }
 
 fn stream_path(name: &str) -> String {
-    format!("{PATH}/{}", percent_encode(name))
+    format!("{STREAMS_PATH}/{}", percent_encode(name))
 }
 
-/// A duration in its largest whole unit.
+/// Formats a number of seconds in the largest unit that divides it evenly.
 fn format_age(seconds: &Value) -> String {
     let Some(seconds) = seconds.as_u64() else { return "unlimited".to_owned() };
     let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
@@ -97,7 +97,7 @@ fn stream_table(streams: &[Value]) -> String {
             "{name}: messages beyond these limits will be deleted at {at}; `nightjar ctl stream trim {name}` deletes them now\n"
         ))
     };
-    table::table(COLUMNS, &streams.iter().map(with_age).collect::<Vec<_>>())
+    table::table(STREAM_COLUMNS, &streams.iter().map(with_age).collect::<Vec<_>>())
         + &streams.iter().filter_map(note).collect::<String>()
 }
 
@@ -113,16 +113,16 @@ impl AdminSession {
     pub(super) fn run_stream_command(&self, command: Stream) -> Result<(), Failure> {
         let changed = match command {
             Stream::List => {
-                let streams = self.client.call(Method::GET, PATH, None)?["items"].take();
+                let streams = self.client.call(Method::GET, STREAMS_PATH, None)?["items"].take();
                 return self.print(&streams, |streams| stream_table(streams.as_array().map_or(&[], Vec::as_slice)));
             }
-            Stream::Show { name } => return self.show(&stream_path(&name)),
+            Stream::Show { name } => return self.fetch_and_print(&stream_path(&name)),
             Stream::Remove { name, yes } => {
                 let stream = self.client.call(Method::GET, &stream_path(&name), None)?;
                 if !yes && stream["messages"] != 0 && stream["is_configured"] == false {
                     confirm_deletion(&format!("the stream's messages: {}", stream["messages"]))?;
                 }
-                return self.delete(&stream_path(&name), "removed");
+                return self.delete_and_print(&stream_path(&name), "removed");
             }
             Stream::Set { name, topics, max_age, max_bytes } => {
                 let topics = (!topics.is_empty()).then(|| json!(topics));

@@ -1,6 +1,6 @@
 //! `nightjar ctl subscriptions`: lists subscriptions.
 
-use super::{AdminSession, query};
+use super::{AdminSession, path_with_query};
 use crate::cli::Failure;
 use clap::Subcommand;
 
@@ -29,7 +29,10 @@ impl Default for Subscriptions {
 impl AdminSession {
     pub(super) fn list_subscriptions(&self, command: Subscriptions) -> Result<(), Failure> {
         let Subscriptions::List { client, topic, all } = command;
-        let path = query("/api/v1/subscriptions", &[("client", client), ("topic", topic), self.nodes_parameter(all)]);
+        let path = path_with_query(
+            "/api/v1/subscriptions",
+            &[("client", client), ("topic", topic), self.nodes_parameter(all)],
+        );
         self.list_across_nodes(
             all,
             &path,

@@ -6,7 +6,7 @@ use serde_json::Value;
 /// Maximum width of a cell.
 const MAX_CELL_CHARS: usize = 60;
 
-/// A value as one line without control characters.
+/// Formats a JSON value as one line without control characters.
 pub(super) fn cell(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
@@ -29,12 +29,13 @@ pub(super) fn cell(value: &Value) -> String {
     }
 }
 
-/// Removes control characters from a text in which the broker has already escaped the names.
-pub(super) fn printable(text: &Value) -> String {
+/// Removes control characters from a text. It does not escape them, because the broker has already escaped the names in
+/// the text.
+pub(super) fn strip_control_characters(text: &Value) -> String {
     text.as_str().unwrap_or_default().chars().filter(|character| !character.is_control()).collect()
 }
 
-fn shorten(text: String) -> String {
+fn truncate_cell(text: String) -> String {
     if text.chars().count() <= MAX_CELL_CHARS {
         return text;
     }
@@ -43,7 +44,7 @@ fn shorten(text: String) -> String {
 
 /// A table of `items`. Each column has a heading and the JSON pointer of its value.
 pub(super) fn table(columns: &[(&str, &str)], items: &[Value]) -> String {
-    let get = |item: &Value, key: &str| shorten(cell(item.pointer(key).unwrap_or(&Value::Null)));
+    let get = |item: &Value, key: &str| truncate_cell(cell(item.pointer(key).unwrap_or(&Value::Null)));
     let heading = columns.iter().map(|(heading, _)| (*heading).to_owned()).collect();
     let rows: Vec<Vec<String>> = std::iter::once(heading)
         .chain(items.iter().map(|item| columns.iter().map(|(_, key)| get(item, key)).collect()))
@@ -63,36 +64,38 @@ pub(super) fn table(columns: &[(&str, &str)], items: &[Value]) -> String {
     text
 }
 
-/// Like [`table`], with a last column `NODE` if the items name their nodes.
+/// Like [`table`], but appends a `NODE` column if the items have a `node` field.
 pub(super) fn table_with_nodes(columns: &[(&str, &str)], items: &Value) -> String {
     let items = items.as_array().map_or(&[][..], Vec::as_slice);
     let node = items.iter().any(|item| item["node"].is_string()).then_some(("NODE", "/node"));
     table(&[columns, node.as_slice()].concat(), items)
 }
 
-/// Every value of an object on a line of its own; nested values are named `outer.inner`.
-pub(super) fn lines(value: &Value) -> String {
+/// Formats each field of a JSON object on its own line. Nested fields are named `outer.inner`.
+pub(super) fn format_fields(value: &Value) -> String {
     let mut flat = Vec::new();
-    flatten("", value, &mut flat);
+    flatten_json_fields("", value, &mut flat);
     let width = flat.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     flat.iter().map(|(name, value)| format!("{name}{}  {value}\n", " ".repeat(width - name.chars().count()))).collect()
 }
 
-/// Like [`lines`], but labels `queue_messages` and `queue_bytes` as limits.
-pub(super) fn lines_with_limits(value: &Value) -> String {
+/// Like [`format_fields`], but labels `queue_messages` and `queue_bytes` as limits.
+pub(super) fn format_fields_with_limits(value: &Value) -> String {
     let label = |(name, value): (&String, &Value)| match name.as_str() {
         "queue_messages" | "queue_bytes" => (format!("{name} (limit)"), value.clone()),
         _ => (name.clone(), value.clone()),
     };
-    lines(&value.as_object().into_iter().flatten().map(label).collect())
+    format_fields(&value.as_object().into_iter().flatten().map(label).collect())
 }
 
-fn flatten(prefix: &str, value: &Value, flat: &mut Vec<(String, String)>) {
+fn flatten_json_fields(prefix: &str, value: &Value, flat: &mut Vec<(String, String)>) {
     let name = |key: &str| if prefix.is_empty() { key.to_owned() } else { format!("{prefix}.{key}") };
     match value {
-        Value::Object(map) => map.iter().for_each(|(key, value)| flatten(&name(key), value, flat)),
+        Value::Object(map) => map.iter().for_each(|(key, value)| flatten_json_fields(&name(key), value, flat)),
         Value::Array(list) if list.iter().any(Value::is_object) => {
-            list.iter().enumerate().for_each(|(index, value)| flatten(&name(&(index + 1).to_string()), value, flat));
+            list.iter()
+                .enumerate()
+                .for_each(|(index, value)| flatten_json_fields(&name(&(index + 1).to_string()), value, flat));
         }
         other => flat.push((prefix.to_owned(), cell(other))),
     }
@@ -116,7 +119,7 @@ mod tests {
 
     #[test]
     fn objects_are_flattened() {
-        let text = lines(&json!({"a": {"b": 1, "c": ["x", "y"]}, "d": [{"e": ""}]}));
+        let text = format_fields(&json!({"a": {"b": 1, "c": ["x", "y"]}, "d": [{"e": ""}]}));
         assert_eq!(text, "a.b    1\na.c    x, y\nd.1.e  -\n");
     }
 }

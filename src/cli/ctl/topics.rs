@@ -17,7 +17,7 @@ impl AdminSession {
         self.client.call(Method::GET, &path, None)?;
         std::thread::sleep(SAMPLE_PERIOD);
         let response = self.fetch_all_pages(&path)?;
-        self.print(&response, format_levels)?;
+        self.print(&response, format_topic_levels)?;
         if response["too_many"] == true {
             eprintln!("too many active topics to track: the least recently active topics are omitted");
         }
@@ -25,7 +25,7 @@ impl AdminSession {
     }
 }
 
-fn format_levels(response: &Value) -> String {
+fn format_topic_levels(response: &Value) -> String {
     let rate = |level: &Value| {
         let (messages, millis) = (level["messages"].as_f64().unwrap_or(0.0), level["since_ms"].as_f64().unwrap_or(0.0));
         // A rate is known only if some topic has had more than one message.
@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn a_rate_needs_a_second_message_and_covers_the_whole_sample() {
         let level = |topic, messages| json!({"topic": topic, "topics": 1, "messages": messages, "since_ms": 200});
-        let text = format_levels(&json!({"items": [level("slow", 1), level("burst", 6)]}));
+        let text = format_topic_levels(&json!({"items": [level("slow", 1), level("burst", 6)]}));
         let rates: Vec<_> = text.lines().skip(1).filter_map(|row| row.split_whitespace().nth(2)).collect();
         assert_eq!(rates, ["-", "2.0/s"], "{text}");
     }

@@ -1,9 +1,9 @@
 //! `nightjar ctl trace`: streams live events.
 
 use super::AdminSession;
-use super::client::UNREACHABLE;
+use super::client::EXIT_UNREACHABLE;
 use super::duration::parse_duration;
-use super::table::{cell, printable};
+use super::table::{cell, strip_control_characters};
 use crate::cli::Failure;
 use clap::{ArgGroup, Args};
 use nightjar_telemetry::percent_encode;
@@ -32,7 +32,7 @@ pub(super) struct Trace {
 }
 
 /// Prints events as they happen.
-pub(super) fn trace(session: &AdminSession, trace: &Trace) -> Result<(), Failure> {
+pub(super) fn print_trace_events(session: &AdminSession, trace: &Trace) -> Result<(), Failure> {
     let mut path = format!("/api/v1/trace?seconds={}", trace.span.unwrap_or(Duration::from_secs(86_400)).as_secs());
     for (name, value) in [("client", &trace.client), ("topic", &trace.topic), ("address", &trace.address)] {
         if let Some(value) = value {
@@ -59,7 +59,7 @@ pub(super) fn trace(session: &AdminSession, trace: &Trace) -> Result<(), Failure
         if session.json { crate::cli::print(&format!("{line}\n")) } else { print_event(&event) }
     })?;
     if !is_complete && (trace.all || has_named_node) {
-        return Err(Failure::Answered { code: UNREACHABLE, text: "the trace is incomplete".into() });
+        return Err(Failure::Answered { code: EXIT_UNREACHABLE, text: "the trace is incomplete".into() });
     }
     Ok(())
 }
@@ -68,7 +68,9 @@ fn print_event(event: &Value) -> Result<(), Failure> {
     let node = cell(&event["node"]);
     match event["event"].as_str() {
         Some("tracing") => eprintln!("note: tracing on node {node}"),
-        Some("not_tracing") => eprintln!("warning: not tracing on node {node}, which {}", printable(&event["detail"])),
+        Some("not_tracing") => {
+            eprintln!("warning: not tracing on node {node}, which {}", strip_control_characters(&event["detail"]))
+        }
         Some(_) => return crate::cli::print(&format_event(event)),
         // An empty line keeps the connection alive.
         None => {}

@@ -1,7 +1,7 @@
 //! `nightjar ctl alerts webhook`: manages the destinations of alert notifications.
 
 use super::{AdminSession, table};
-use crate::cli::{Failure, input_path};
+use crate::cli::{Failure, input_path_parser};
 use clap::Subcommand;
 use hyper::Method;
 use nightjar_platform::access::read_secret;
@@ -14,8 +14,8 @@ Examples:
   nightjar ctl alerts webhook set chat https://hooks.slack.com/services/T0/B0/XXXX --format slack
   nightjar ctl alerts webhook set phone https://ntfy.sh/my-secret-topic --format ntfy --severity critical";
 
-const PATH: &str = "/api/v1/alert-webhooks";
-const COLUMNS: &[(&str, &str)] = &[
+const WEBHOOKS_PATH: &str = "/api/v1/alert-webhooks";
+const WEBHOOK_COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),
     ("URL", "/url"),
     ("FORMAT", "/format"),
@@ -53,7 +53,7 @@ pub(super) enum Webhook {
         #[arg(long, default_value = "warning", value_parser = ["warning", "critical"])]
         severity: String,
         /// Read the value of the Authorization header from this file; - for standard input
-        #[arg(long, value_name = "FILE", value_parser = input_path())]
+        #[arg(long, value_name = "FILE", value_parser = input_path_parser())]
         authorization_file: Option<PathBuf>,
         /// Send no test notification
         #[arg(long)]
@@ -73,13 +73,13 @@ pub(super) enum Webhook {
 }
 
 fn webhook_path(name: &str) -> String {
-    format!("{PATH}/{}", percent_encode(name))
+    format!("{WEBHOOKS_PATH}/{}", percent_encode(name))
 }
 
 impl AdminSession {
     pub(super) fn run_webhook_command(&self, command: Webhook) -> Result<(), Failure> {
         match command {
-            Webhook::List => self.list(PATH, COLUMNS),
+            Webhook::List => self.fetch_and_print_list(WEBHOOKS_PATH, WEBHOOK_COLUMNS),
             Webhook::Set { name, destination, format, severity, authorization_file, no_test } => {
                 let read = |file: PathBuf| {
                     read_secret(&file).map_err(|why| Failure::Other(format!("{}: {why}", file.display()).into()))
@@ -98,7 +98,7 @@ impl AdminSession {
                 let response = self.test_webhook(&name, "the test failed")?;
                 self.print(&response, |_| "a test notification was sent\n".to_owned())
             }
-            Webhook::Remove { name } => self.delete(&webhook_path(&name), "removed"),
+            Webhook::Remove { name } => self.delete_and_print(&webhook_path(&name), "removed"),
         }
     }
 

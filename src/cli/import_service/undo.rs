@@ -1,17 +1,17 @@
 //! Rolls back a failed `import --service`. Existing files are renamed, never deleted, so they can be restored.
 
-use super::{Failure, SERVICE, io_failure, systemctl};
+use super::{Failure, SERVICE_NAME, io_failure, systemctl};
 use nightjar_import::{BEFORE_IMPORT, content_of};
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 #[derive(Default)]
-pub(super) struct Undo {
+pub(super) struct UndoLog {
     /// The `systemctl` arguments that restore the previous state of the services.
-    pub(super) commands: Vec<&'static [&'static str]>,
+    pub(super) systemctl_commands: Vec<&'static [&'static str]>,
     /// The files and directories that the import creates.
-    pub(super) created: Vec<PathBuf>,
+    pub(super) created_paths: Vec<PathBuf>,
     /// The data directory, once it has been emptied. A rollback deletes the files that the import has since created in
     /// it.
     emptied_dir: Option<PathBuf>,
@@ -31,8 +31,8 @@ fn print_status(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-impl Undo {
-    /// Renames any existing file or directory at `path`, and records that the import creates a new one.
+impl UndoLog {
+    /// Moves any existing file or directory at `path` to a backup name, and records that the import creates `path`.
     pub(super) fn set_aside(&mut self, path: &Path) -> Result<(), Failure> {
         if path.exists() {
             self.rename(
@@ -40,7 +40,7 @@ impl Undo {
                 first_unused_path(|number| format!("{}.{BEFORE_IMPORT}{number}", path.display()).into()),
             )?;
         }
-        self.created.push(path.to_owned());
+        self.created_paths.push(path.to_owned());
         Ok(())
     }
 
@@ -76,9 +76,9 @@ impl Undo {
 
     /// Restores the previous state as far as possible.
     pub(super) fn run(self) {
-        let _ = systemctl(&["stop", SERVICE]);
+        let _ = systemctl(&["stop", SERVICE_NAME]);
         let new_data = self.emptied_dir.iter().flat_map(|data| content_of(data).unwrap_or_default());
-        for path in new_data.chain(self.created) {
+        for path in new_data.chain(self.created_paths) {
             let _ = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
         }
         for (path, renamed) in self.renamed.iter().rev() {
@@ -88,7 +88,7 @@ impl Undo {
         }
         let _ = self.old_content_dir.map(fs::remove_dir);
         // Run the commands in reverse order, so that mosquitto starts first and gets its ports back.
-        for arguments in self.commands.into_iter().rev() {
+        for arguments in self.systemctl_commands.into_iter().rev() {
             match systemctl(arguments) {
                 Ok(_) => print_status(&format!("rolled back: systemctl {}", arguments.join(" "))),
                 Err(error) => print_status(&format!("rollback failed: {error}")),

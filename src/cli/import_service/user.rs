@@ -1,6 +1,6 @@
-//! The service's operating system user: checks which files it can read, and gives it access to the others.
+//! The service's operating system user. Checks which files that user can read, and gives the user access to the rest.
 
-use super::{CONFIG_DIR, COPIES_DIR, Failure, SERVICE, abort_failure, io_failure};
+use super::{CONFIG_DIR, COPIED_FILES_DIR, Failure, SERVICE_NAME, abort_failure, io_failure};
 use nightjar_import::content_of;
 use nightjar_transport::files_at;
 use std::fs;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The directories that the systemd unit hides from the broker (`ProtectHome`, `PrivateTmp`).
-const HIDDEN_DIRS: &[&str] = &["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
+const DIRS_HIDDEN_BY_SYSTEMD: &[&str] = &["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
 pub(super) struct ServiceUser {
     user: u32,
@@ -23,19 +23,20 @@ impl ServiceUser {
             return Err(abort_failure("--service needs root: sudo nightjar import …".to_owned()));
         }
         let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
-        let fields = users.lines().map(|line| line.split(':').collect::<Vec<_>>()).find(|fields| fields[0] == SERVICE);
+        let fields =
+            users.lines().map(|line| line.split(':').collect::<Vec<_>>()).find(|fields| fields[0] == SERVICE_NAME);
         let number = |at: usize| fields.as_ref()?.get(at)?.parse().ok();
         match (number(2), number(3)) {
             (Some(user), Some(group)) if Path::new(CONFIG_DIR).is_dir() => Ok(Self { user, group }),
             _ => Err(abort_failure(format!(
-                "user {SERVICE} or directory {CONFIG_DIR} is missing: install the package first, or use --out"
+                "user {SERVICE_NAME} or directory {CONFIG_DIR} is missing: install the package first, or use --out"
             ))),
         }
     }
 
     /// Whether the service can read a file, or a directory and its files, inside the sandbox of its systemd unit.
     fn can_read(&self, path: &Path) -> bool {
-        let is_hidden = |path: &Path| HIDDEN_DIRS.iter().any(|directory| path.starts_with(directory));
+        let is_hidden = |path: &Path| DIRS_HIDDEN_BY_SYSTEMD.iter().any(|directory| path.starts_with(directory));
         let can_read = |path: &Path| {
             let mut test = Command::new("test");
             test.arg("-r").arg(path).uid(self.user).gid(self.group);
@@ -76,10 +77,10 @@ impl ServiceUser {
 
 /// The files to copy for the service, each with its source and destination.
 #[derive(Default)]
-pub(super) struct Copies(pub(super) Vec<(PathBuf, PathBuf)>);
+pub(super) struct PlannedFileCopies(pub(super) Vec<(PathBuf, PathBuf)>);
 
-impl Copies {
-    /// Returns the path of the copy if the service cannot read `path`, and records the copy.
+impl PlannedFileCopies {
+    /// If the service cannot read `path`, records that the file must be copied and returns the path of the copy.
     pub(super) fn plan_copy(&mut self, path: &Path, user: &ServiceUser) -> Option<PathBuf> {
         if let Some((_, to)) = self.0.iter().find(|(from, _)| from == path) {
             return Some(to.clone());
@@ -89,7 +90,7 @@ impl Copies {
         }
         let name = path.file_name()?.to_string_lossy().into_owned();
         let names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{number}-{name}")));
-        let mut free = names.map(|name| Path::new(COPIES_DIR).join(name));
+        let mut free = names.map(|name| Path::new(COPIED_FILES_DIR).join(name));
         let to = free.find(|to| self.0.iter().all(|(_, created)| created != to))?;
         self.0.push((path.to_owned(), to.clone()));
         Some(to)
@@ -97,12 +98,14 @@ impl Copies {
 }
 
 /// Copies a file, or the files of a directory. Only the owner and the group can read the copies.
-pub(super) fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
+pub(super) fn copy_with_restricted_mode(from: &Path, to: &Path) -> std::io::Result<()> {
     if from.is_dir() {
-        return files_at(from).iter().try_for_each(|file| copy(file, &to.join(file.file_name().unwrap_or_default())));
+        return files_at(from)
+            .iter()
+            .try_for_each(|file| copy_with_restricted_mode(file, &to.join(file.file_name().unwrap_or_default())));
     }
     let directories: Vec<&Path> =
-        to.ancestors().skip(1).take_while(|directory| directory.starts_with(COPIES_DIR)).collect();
+        to.ancestors().skip(1).take_while(|directory| directory.starts_with(COPIED_FILES_DIR)).collect();
     for directory in directories.into_iter().rev() {
         fs::create_dir_all(directory)?;
         fs::set_permissions(directory, fs::Permissions::from_mode(0o750))?;

@@ -26,7 +26,8 @@ pub(super) fn open(path: &Path, data: Option<&Path>) -> Result<Source, Failure> 
     };
     // The temporary directory is the second choice, because it is often a small tmpfs.
     let temporary = std::env::temp_dir();
-    let near_data = data.map(nearest_directory).and_then(|near| Some((create_unlinked_file(near).ok()?, near)));
+    let near_data =
+        data.map(nearest_existing_directory).and_then(|near| Some((create_unlinked_file(near).ok()?, near)));
     let (mut spool, directory) = match near_data {
         Some(created) => created,
         None => (create_unlinked_file(&temporary).map_err(|error| failed(&temporary, error))?, temporary.as_path()),
@@ -55,8 +56,9 @@ fn open_if_named_pipe(file: &Path) -> io::Result<Option<File>> {
     is_pipe.then(|| File::open(file)).transpose()
 }
 
-/// The data directory, which may be a mount point, or its nearest existing parent.
-fn nearest_directory(data: &Path) -> &Path {
+/// Returns the data directory if it exists, because it may be a mount point. Otherwise returns its nearest existing
+/// parent.
+fn nearest_existing_directory(data: &Path) -> &Path {
     data.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("."))
 }
 

@@ -3,8 +3,8 @@
 use super::super::interrupt::on_interrupt;
 use super::super::passwd::warn_about_whitespace;
 use super::super::progress::Progress;
-use super::super::{Failure, STDIN_PATH, input_path, named_path, print};
-use super::{input, note};
+use super::super::{Failure, STDIN_PATH, input_path_parser, non_stdin_path_parser, print};
+use super::{input, print_note};
 use clap::Args;
 use nightjar_backup::{Counts, Exported, Imported, Published, Selection, Server, restore_from};
 use nightjar_config::Remote;
@@ -65,7 +65,7 @@ pub(in crate::cli) struct Export {
     #[arg(long, value_name = "DIR", required_unless_present = "backup")]
     pub(super) data: Option<PathBuf>,
     /// Export this backup, which is unpacked in the temporary directory; - for standard input
-    #[arg(long, value_name = "FILE", conflicts_with = "data", value_parser = input_path())]
+    #[arg(long, value_name = "FILE", conflicts_with = "data", value_parser = input_path_parser())]
     backup: Option<PathBuf>,
     #[command(flatten)]
     parts: SelectionArgs,
@@ -77,7 +77,7 @@ pub(in crate::cli) struct Export {
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Import {
     /// The JSON Lines file; - for standard input
-    #[arg(value_parser = input_path())]
+    #[arg(value_parser = input_path_parser())]
     file: PathBuf,
     /// The data directory of a stopped broker; it is created if necessary
     #[arg(long, value_name = "DIR", required_unless_present = "to")]
@@ -98,10 +98,10 @@ pub(in crate::cli) struct Import {
     #[arg(long, value_name = "NAME", requires = "to")]
     user: Option<String>,
     /// Read the password from this file; - for standard input
-    #[arg(long, value_name = "FILE", requires = "user", value_parser = input_path())]
+    #[arg(long, value_name = "FILE", requires = "user", value_parser = input_path_parser())]
     password_file: Option<PathBuf>,
     /// The CA certificates that verify the destination broker [default: the system's CAs]
-    #[arg(long, value_name = "FILE", requires = "to", value_parser = named_path())]
+    #[arg(long, value_name = "FILE", requires = "to", value_parser = non_stdin_path_parser())]
     ca: Option<PathBuf>,
     #[command(flatten)]
     parts: SelectionArgs,
@@ -119,16 +119,16 @@ pub(super) fn export(export: &Export) -> Result<(), Failure> {
             nightjar_store::export(directory, &mut out)?;
             out.flush().map_err(other_failure)
         }
-        (Some(directory), _) => write_lines(directory, &selection, &mut out),
+        (Some(directory), _) => write_json_lines(directory, &selection, &mut out),
         (None, Some(backup)) => {
             let _unpacked = UnpackedBackup::new(backup)?;
-            write_lines(Path::new(UNPACKED_DATA_DIR), &selection, &mut out)
+            write_json_lines(Path::new(UNPACKED_DATA_DIR), &selection, &mut out)
         }
         (None, None) => Err(Failure::Input("expected --data or --backup".into())),
     }
 }
 
-fn write_lines(directory: &Path, selection: &Selection, out: &mut dyn std::io::Write) -> Result<(), Failure> {
+fn write_json_lines(directory: &Path, selection: &Selection, out: &mut dyn std::io::Write) -> Result<(), Failure> {
     let contents = Contents::read(directory)?;
     // A progress bar would mix with the exported lines on a terminal.
     let progress = (!std::io::stdout().is_terminal()).then(|| Progress::count("export"));
@@ -142,13 +142,15 @@ fn write_lines(directory: &Path, selection: &Selection, out: &mut dyn std::io::W
     };
     warn_if_damaged(counts.damaged);
     if lacks_users {
-        note("users, groups and roles are not in an export: use `nightjar ctl user export` or a backup to save them");
+        print_note(
+            "users, groups and roles are not in an export: use `nightjar ctl user export` or a backup to save them",
+        );
     }
     if contents.shards().iter().flat_map(|shard| shard.streams()).any(|stream| stream.queued() > 0) {
-        note("streams are not in an export: use `nightjar ctl history` or a backup to save them");
+        print_note("streams are not in an export: use `nightjar ctl history` or a backup to save them");
     }
     if lacks_bridges {
-        note(
+        print_note(
             "an export has bridge queues but no bridge settings: configure bridges with the same names to forward the queues",
         );
     }
@@ -157,7 +159,7 @@ fn write_lines(directory: &Path, selection: &Selection, out: &mut dyn std::io::W
 
 fn warn_if_damaged(places: u64) {
     if places > 0 {
-        note(&format!(
+        print_note(&format!(
             "the export comes from a damaged store and may be incomplete: see its {places} lines of type `damage`"
         ));
     }
@@ -206,7 +208,7 @@ impl Drop for UnpackedBackup {
 pub(super) fn import(import: &Import) -> Result<(), Failure> {
     let selection = import.parts.selection()?;
     if let Some(address) = &import.to {
-        return publish(import, address, &selection);
+        return publish_retained_to_remote(import, address, &selection);
     }
     let data = import.data.as_deref().ok_or_else(|| Failure::Input("expected --data or --to".into()))?;
     let mut source = input::open(&import.file, Some(data))?;
@@ -229,7 +231,7 @@ pub(super) fn import(import: &Import) -> Result<(), Failure> {
     ))
 }
 
-fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(), Failure> {
+fn publish_retained_to_remote(import: &Import, address: &Remote, selection: &Selection) -> Result<(), Failure> {
     let stdin = Path::new(STDIN_PATH);
     if import.file.as_path() == stdin && import.password_file.as_deref() == Some(stdin) {
         let text = "the JSON Lines file and --password-file cannot both be standard input; specify a path for one";

@@ -1,7 +1,7 @@
 //! `nightjar store restore`: restores a backup into an empty data directory.
 
 use super::super::progress::Progress;
-use super::super::{Failure, STDIN_PATH, input_path, print};
+use super::super::{Failure, STDIN_PATH, input_path_parser, print};
 use super::input;
 use clap::Args;
 use nightjar_backup::{Restored, inspect_from, restore_from};
@@ -24,7 +24,7 @@ A piped backup is first copied to a temporary file on the file system of the dat
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Restore {
     /// The backup file; - for standard input
-    #[arg(value_parser = input_path())]
+    #[arg(value_parser = input_path_parser())]
     file: PathBuf,
     /// The data directory
     #[arg(long, value_name = "DIR", required_unless_present = "dry_run")]
@@ -37,7 +37,7 @@ pub(in crate::cli) struct Restore {
 pub(super) fn restore(restore: &Restore) -> Result<(), Failure> {
     let Restore { file, data, dry_run } = restore;
     if file.as_path() == Path::new(STDIN_PATH) {
-        // An unusable data directory is reported before a long transfer, not after it.
+        // Check the data directory first, so that an unusable one is reported before a long transfer.
         data.as_deref().map(Restoration::check).transpose()?;
     }
     let mut source = input::open(file, data.as_deref())?;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub enum Cause {
     /// The credentials are missing, wrong or no longer valid, or logins are throttled after repeated failures.
     Credentials,
-    /// Too many logins are being checked.
+    /// Too many logins are waiting for their credentials to be verified.
     LoginBacklog,
     /// The external authentication service failed.
     AuthService,
@@ -41,7 +41,7 @@ pub enum Cause {
     Resources,
     /// The node is draining or shutting down.
     Maintenance,
-    /// The node is a witness.
+    /// The node is a witness, which votes in the cluster but serves no clients.
     Witness,
     /// The node has no quorum.
     NoQuorum,
@@ -122,7 +122,7 @@ pub enum Reason {
     InvalidFilter,
     /// The client's node failed. Contains the node's name, if it is known.
     NodeFailed(Option<String>),
-    /// An error of another component, with the message that the log has for it.
+    /// An error from another component, with its cause and the message that was logged for it.
     Logged(Cause, Box<str>),
 }
 

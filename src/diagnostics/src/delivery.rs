@@ -23,9 +23,9 @@ pub enum Check {
     Client(Presence),
     /// None of the client's subscriptions matches the topic. Contains the number of subscriptions.
     NoSubscription(usize),
-    /// These filters match, but the client's roles no longer allow them.
+    /// These subscription filters match the topic, but the client's roles no longer allow them.
     Suspended(Vec<String>, Verdict),
-    /// These filters match, each with its QoS.
+    /// The client's subscriptions that match the topic, each as its filter and QoS.
     Subscribed(Vec<(String, u8)>),
     /// Only shared subscriptions match.
     OnlyShared,
@@ -39,7 +39,7 @@ pub enum Check {
     Denied(Verdict),
     /// The access rules deny delivery, but the offline client's credentials may allow it.
     DependsOnCredentials(Verdict),
-    /// Only the named node knows the state of the connection.
+    /// The client is connected to the named node, and only that node knows the state of the connection.
     RemoteConnection(String),
     /// The client is offline and its subscription has QoS 0, so nothing is queued.
     Qos0Subscription,
@@ -152,9 +152,9 @@ impl Delivery {
         self.checks.iter().find(|check| check.passes() == Some(false))
     }
 
-    /// The first check that blocks every message. If there is none, a check that found a full queue, which also loses
-    /// messages.
-    pub(crate) fn obstacle(&self) -> Option<&Check> {
+    /// Returns the first check that blocks every message. If there is none, returns a check that found a full queue,
+    /// because a full queue also loses messages.
+    pub(crate) fn first_blocking_check(&self) -> Option<&Check> {
         self.failure().or_else(|| self.checks.iter().find(|check| check.is_full_queue()))
     }
 
@@ -174,16 +174,16 @@ impl Delivery {
 mod tests {
     use super::*;
 
-    fn offline(when_full: WhenFull) -> Delivery {
+    fn offline_client_delivery(when_full: WhenFull) -> Delivery {
         let queue = Check::OfflineQueue { queue: Queue::new(2, true, when_full, true), messages: 2, bytes: 9 };
         Delivery { checks: vec![Check::Client(Presence::Offline), queue, Check::Qos0NotQueued] }
     }
 
     #[test]
     fn a_full_queue_is_an_obstacle_even_if_it_accepts_new_messages() {
-        let delivery = offline(WhenFull::DropOldest);
-        assert_eq!((delivery.failure(), delivery.obstacle()), (None, Some(&delivery.checks[1])));
-        let delivery = offline(WhenFull::DropNewest);
+        let delivery = offline_client_delivery(WhenFull::DropOldest);
+        assert_eq!((delivery.failure(), delivery.first_blocking_check()), (None, Some(&delivery.checks[1])));
+        let delivery = offline_client_delivery(WhenFull::DropNewest);
         assert_eq!(delivery.failure(), Some(&delivery.checks[1]));
     }
 }

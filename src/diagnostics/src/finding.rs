@@ -9,7 +9,7 @@ use nightjar_policy::Verdict;
 use serde::{Deserialize, Serialize};
 
 /// At least this many similar disconnections count as a problem.
-const REPEATED_DISCONNECTS: u64 = 3;
+const REPEATED_DISCONNECT_THRESHOLD: u64 = 3;
 
 /// The category of a finding. Findings are sorted in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -100,7 +100,7 @@ impl Denial {
     }
 }
 
-/// What happened to a client.
+/// The kind of incident that happened to a client, such as a refusal or a dropped message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum IncidentKind {
@@ -153,7 +153,7 @@ impl Incident {
     fn is_routine(&self) -> bool {
         self.kind == IncidentKind::Disconnected
             && !matches!(self.reason, Reason::NodeFailed(_))
-            && (self.count < REPEATED_DISCONNECTS
+            && (self.count < REPEATED_DISCONNECT_THRESHOLD
                 || matches!(self.reason, Reason::Logged(Cause::ClientDisconnected, _)))
     }
 }
@@ -285,7 +285,7 @@ impl Fact {
             Self::Queued(messages) | Self::SharedQueue(_, Queue { messages, .. }) => (*messages == 0).then_some(true),
             Self::User(_, Login::Inactive) => None,
             Self::User(_, login) => Some(!matches!(login, Login::Refused(_))),
-            Self::Receiver(_, delivery) if delivery.obstacle().is_some() => Some(false),
+            Self::Receiver(_, delivery) if delivery.first_blocking_check().is_some() => Some(false),
             Self::Receiver(_, delivery) => delivery.notable_caveat().is_none().then_some(true),
             Self::Incident(incident) => (!incident.is_routine()).then_some(false),
             Self::LastMessage
@@ -311,7 +311,7 @@ pub struct Finding {
     pub fact: Fact,
     /// The time of the last occurrence; `None` for current state.
     pub at: Option<Wall>,
-    /// The client to link to.
+    /// The ID of the client that this finding concerns, which the dashboard links to.
     pub client_id: Option<String>,
 }
 
@@ -342,23 +342,23 @@ pub struct OtherReceivers {
     pub unexamined: usize,
 }
 
-/// Everything that one node knows about a subject.
+/// Everything that one node knows about a client, user, address or topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Findings {
-    /// Whether the client, or a client of the user or address, is connected to this node.
+    /// Whether the client in question is connected to this node. For a user or address, whether any of its clients is.
     pub is_here: bool,
-    /// Whether this node knows the subject.
+    /// Whether this node knows the client, user, address or topic in question.
     pub is_known: bool,
-    /// The current state.
+    /// The findings that describe the current state, as opposed to past events.
     pub state: Vec<Finding>,
-    /// Events at this node.
+    /// The findings about past events on this node.
     pub events: Vec<Finding>,
     /// Events of stored sessions and queues, which every node records.
     pub replicated: Vec<Finding>,
-    /// The filters of the listed subscriptions of a client.
+    /// For a client, the topic filters of those subscriptions that the findings list.
     pub filters: Vec<String>,
-    /// The subscribers of a topic that are not listed.
+    /// For a topic, the counts of the subscribers that the findings do not list individually.
     pub other_receivers: OtherReceivers,
 }
 

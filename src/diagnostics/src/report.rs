@@ -1,4 +1,4 @@
-//! Findings as text.
+//! Converts findings to the text form that nodes exchange and the admin API returns.
 //!
 //! Each node formats its own findings before it sends them, so nodes of different releases can merge each other's
 //! reports. The field names are therefore part of the protocol between nodes.
@@ -27,7 +27,7 @@ pub struct Statement {
 }
 
 impl Statement {
-    /// A statement about current state.
+    /// Creates a statement about the current state, without a time, node or client.
     #[must_use]
     pub fn new(about: Category, ok: impl Into<Option<bool>>, text: impl Into<String>) -> Self {
         Self { about, text: text.into(), ok: ok.into(), at: None, node: None, client_id: None }

@@ -103,10 +103,10 @@ impl Display for Check {
 }
 
 impl Delivery {
-    /// The verdict in one line.
+    /// Summarizes in one line whether the subscriber would receive a message.
     #[must_use]
     pub fn summary(&self) -> String {
-        match (self.failure(), self.obstacle().or_else(|| self.caveats().next())) {
+        match (self.failure(), self.first_blocking_check().or_else(|| self.caveats().next())) {
             (Some(check), _) => format!("{}: {check}", check.name()),
             (None, Some(check)) => caveat_summary(check.name(), check),
             (None, None) => "all delivery checks pass".to_owned(),
@@ -259,7 +259,7 @@ fn write_receiver(f: &mut Formatter<'_>, client_id: &str, delivery: &Delivery) -
         None if delivery.checks.contains(&Check::Client(Presence::Here)) => (named(client_id), "receives this topic"),
         None => (named(client_id), "is offline. QoS 1 and 2 messages are queued"),
     };
-    match (delivery.obstacle(), delivery.notable_caveat()) {
+    match (delivery.first_blocking_check(), delivery.notable_caveat()) {
         (Some(Check::Denied(verdict)), _) => {
             write!(f, "{who} is subscribed, but is not authorized to receive this topic: {}.", rule_or_reason(verdict))
         }
@@ -286,7 +286,7 @@ fn overflow_phrase(name: &str, queue: &Queue) -> String {
     format!("{} ({})", queue.when_full, queue_settings(name, queue.is_stored))
 }
 
-/// The deciding rule with its location.
+/// Formats the access rule that decided `verdict`, with the rule's location.
 fn format_rule(verdict: &Verdict) -> Option<String> {
     verdict.rule.as_ref().map(|rule| match rule.line {
         0 if &*rule.file == CREDENTIALS_RULE_SOURCE => rule.text.clone(),

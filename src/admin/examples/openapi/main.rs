@@ -8,6 +8,6 @@ use std::path::Path;
 
 fn main() -> std::io::Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    fs::write(root.join(checksum::DOCUMENT), format!("{:#}\n", nightjar_admin::openapi::generate()))?;
+    fs::write(root.join(checksum::DOCUMENT_PATH), format!("{:#}\n", nightjar_admin::openapi::generate()))?;
     fs::write(root.join(checksum::FILE), checksum::of(&root)?)
 }

@@ -1,12 +1,12 @@
 //! Endpoints for personal accounts and API keys.
 
-use crate::http::caller::{Caller, FULL_TOKEN, READ_TOKEN};
+use crate::http::caller::{Caller, FULL_TOKEN_NAME, READ_TOKEN_NAME};
 use crate::http::response::{ApiError, ApiResult, Json};
-use crate::http::token::{Token, random};
+use crate::http::token::{Token, random_token};
 use crate::model::Role;
 use crate::state::AdminState;
 use crate::state::accounts::{Account, ApiKey};
-use crate::state::records::check_name;
+use crate::state::records::check_record_name;
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -57,7 +57,8 @@ impl AccountView {
 
 /// Lists all accounts.
 pub(crate) async fn list_accounts(State(state): State<Arc<AdminState>>) -> Json<Page<AccountView>> {
-    let items = state.list().into_iter().map(|(name, account)| AccountView::new(&state, name, account)).collect();
+    let items =
+        state.list_records().into_iter().map(|(name, account)| AccountView::new(&state, name, account)).collect();
     Json(Page { items, next: None })
 }
 
@@ -80,21 +81,21 @@ pub(crate) async fn add_account(
     Extension(caller): Extension<Caller>,
     Json(NewAccount { name, role, password }): Json<NewAccount>,
 ) -> ApiResult<AccountView> {
-    check_name(&name)?;
+    check_record_name(&name)?;
     caller.audit_target(&name);
     caller.audit_detail(format!("role {}", role.name()));
-    if [FULL_TOKEN, READ_TOKEN].contains(&&*name) {
+    if [FULL_TOKEN_NAME, READ_TOKEN_NAME].contains(&&*name) {
         return Err(ApiError::invalid("name: this name is reserved for a shared token"));
     }
     let account = Account {
         role,
         password_hash: hash_password(&state, password).await?,
         disabled: false,
-        login_epoch: random(),
+        login_epoch: random_token(),
         created_at: state.handle.now(),
         created_by: caller.principal.name.to_string(),
     };
-    state.create(&name, account.clone()).await?;
+    state.create_record(&name, account.clone()).await?;
     Ok(Json(AccountView::new(&state, name, account)))
 }
 
@@ -135,11 +136,11 @@ pub(crate) async fn change_account(
             role: role.unwrap_or(old.role),
             disabled: disabled.unwrap_or(old.disabled),
             password_hash: password_hash.unwrap_or(old.password_hash),
-            login_epoch: if ends_logins { random() } else { old.login_epoch },
+            login_epoch: if ends_logins { random_token() } else { old.login_epoch },
             ..old
         }))
     };
-    let account = state.update(&name, change).await?.ok_or_else(|| ApiError::not_found("account"))?;
+    let account = state.update_record(&name, change).await?.ok_or_else(|| ApiError::not_found("account"))?;
     Ok(Json(AccountView::new(&state, name, account)))
 }
 
@@ -149,9 +150,9 @@ pub(crate) async fn end_logins(
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let change = |account: Option<Account>| {
-        Ok(Some(Account { login_epoch: random(), ..account.ok_or_else(|| ApiError::not_found("account"))? }))
+        Ok(Some(Account { login_epoch: random_token(), ..account.ok_or_else(|| ApiError::not_found("account"))? }))
     };
-    state.update(&name, change).await.map(|_| StatusCode::NO_CONTENT)
+    state.update_record(&name, change).await.map(|_| StatusCode::NO_CONTENT)
 }
 
 /// What a removed account leaves behind.
@@ -167,8 +168,8 @@ pub(crate) async fn remove_account(
     State(state): State<Arc<AdminState>>,
     Path(name): Path<String>,
 ) -> ApiResult<RemovedAccount> {
-    state.remove::<Account>(&name).await?;
-    let created = state.list::<ApiKey>().into_iter().filter(|(_, key)| key.created_by == name);
+    state.remove_record::<Account>(&name).await?;
+    let created = state.list_records::<ApiKey>().into_iter().filter(|(_, key)| key.created_by == name);
     Ok(Json(RemovedAccount { api_keys: created.map(|(name, _)| name).collect() }))
 }
 
@@ -199,7 +200,7 @@ impl ApiKeyView {
 
 /// Lists all API keys.
 pub(crate) async fn list_api_keys(State(state): State<Arc<AdminState>>) -> Json<Page<ApiKeyView>> {
-    Json(Page { items: state.list().into_iter().map(ApiKeyView::new).collect(), next: None })
+    Json(Page { items: state.list_records().into_iter().map(ApiKeyView::new).collect(), next: None })
 }
 
 /// A new API key.
@@ -221,7 +222,7 @@ pub(crate) async fn add_api_key(
     Extension(caller): Extension<Caller>,
     Json(NewApiKey { name, role, expires_in_seconds }): Json<NewApiKey>,
 ) -> ApiResult<ApiKeyView> {
-    check_name(&name)?;
+    check_record_name(&name)?;
     caller.audit_target(&name);
     caller.audit_detail(format!("role {}", role.name()));
     if expires_in_seconds.is_some_and(|seconds| !KEY_LIFETIME_SECONDS.contains(&seconds)) {
@@ -235,7 +236,7 @@ pub(crate) async fn add_api_key(
         created_at: now,
         created_by: caller.principal.name.to_string(),
     };
-    state.create(&name, key.clone()).await?;
+    state.create_record(&name, key.clone()).await?;
     Ok(Json(ApiKeyView { key: Some(text), ..ApiKeyView::new((name, key)) }))
 }
 
@@ -244,5 +245,5 @@ pub(crate) async fn remove_api_key(
     State(state): State<Arc<AdminState>>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    state.remove::<ApiKey>(&name).await.map(|()| StatusCode::NO_CONTENT)
+    state.remove_record::<ApiKey>(&name).await.map(|()| StatusCode::NO_CONTENT)
 }

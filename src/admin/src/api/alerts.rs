@@ -10,9 +10,9 @@ use axum::Extension;
 use axum::extract::State;
 use std::sync::Arc;
 
-/// Returns this node's inputs to the cluster's alerts, for another node.
+/// Returns the report that this node contributes to the cluster's alerts. Called by other nodes.
 pub(crate) async fn local_alert_report(State(state): State<Arc<AdminState>>) -> Json<Report> {
-    Json(state.own_report())
+    Json(state.own_alert_report())
 }
 
 /// Returns the alerts of the whole cluster. A peer node receives only this node's alerts.
@@ -23,8 +23,8 @@ pub(crate) async fn active_alerts(
     if !caller.is_peer() {
         return Json(state.observe_alerts().await);
     }
-    let report = Report { bridges: Default::default(), ..state.own_report() };
-    Json(Attention::new(cluster_alerts::alerts(&[report], &[], state.handle.now().0), 1, Vec::new()))
+    let report = Report { bridges: Default::default(), ..state.own_alert_report() };
+    Json(Attention::new(cluster_alerts::compute_cluster_alerts(&[report], &[], state.handle.now().0), 1, Vec::new()))
 }
 
 /// Returns the alerts of the whole cluster that this node has observed.

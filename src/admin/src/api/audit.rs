@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// The number of audit entries that are read from the store at a time.
 const ENTRIES_PER_READ: u64 = 256;
 const MAX_EXAMINED_PER_REQUEST: usize = 20_000;
-/// The number of recent administrative changes that `explain` searches for its subject.
+/// The number of recent audit log entries that `explain` searches for changes to the diagnosed client, user or topic.
 const MAX_RECENT_CHANGES: u64 = 5_000;
 
 /// Selects the entries that meet all given conditions.
@@ -27,27 +27,27 @@ pub(crate) struct AuditQuery {
 }
 
 /// Reads one of the audit logs backwards.
-struct ReverseReader {
+struct ReverseAuditReader {
     log: AuditLog,
     /// The exclusive upper bound of the sequence numbers that have not been returned yet.
-    end: u64,
+    end_sequence: u64,
     chunk: Vec<(u64, AuditEntry)>,
 }
 
-impl ReverseReader {
+impl ReverseAuditReader {
     async fn read_chunk_if_empty(&mut self, state: &AdminState) -> Result<(), String> {
         let stored = state.handle.audit_range(self.log);
-        self.end = self.end.min(stored.end);
-        if self.chunk.is_empty() && self.end > stored.start {
-            let start = self.end.saturating_sub(ENTRIES_PER_READ).max(stored.start);
-            self.chunk = state.handle.read_audit(self.log, start..self.end).await?;
+        self.end_sequence = self.end_sequence.min(stored.end);
+        if self.chunk.is_empty() && self.end_sequence > stored.start {
+            let start = self.end_sequence.saturating_sub(ENTRIES_PER_READ).max(stored.start);
+            self.chunk = state.handle.read_audit(self.log, start..self.end_sequence).await?;
         }
         Ok(())
     }
 
     fn pop_newest(&mut self) -> Option<AuditEntry> {
         let (sequence, entry) = self.chunk.pop()?;
-        self.end = sequence;
+        self.end_sequence = sequence;
         Some(entry)
     }
 }
@@ -59,7 +59,7 @@ fn search_synonyms(action: &str) -> &'static str {
 }
 
 /// Returns a page of the audit log.
-pub(crate) async fn list_entries(
+pub(crate) async fn list_audit_entries(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<AuditQuery>,
     Query(page): Query<PageQuery>,
@@ -73,8 +73,8 @@ pub(crate) async fn list_entries(
     };
     let mut items: Vec<AuditEntry> = Vec::new();
     if ends.is_none() {
-        // Catch up first: behind a load balancer, the caller's last change may have been committed through another
-        // node.
+        // Wait until this node has applied the latest commits: behind a load balancer, the caller's last change may
+        // have been committed through another node.
         if state.handle.can_store_admin_data() {
             let _ = state.handle.catch_up().await;
         }
@@ -82,8 +82,8 @@ pub(crate) async fn list_entries(
         items.extend(state.outbox.contents().audit.into_iter().rev().map(|(_, entry)| entry).filter(is_selected));
     }
     let readers = AuditLog::ALL.into_iter().zip(ends.unwrap_or([u64::MAX; AuditLog::ALL.len()]));
-    let mut readers: Vec<ReverseReader> =
-        readers.map(|(log, end)| ReverseReader { log, end, chunk: Vec::new() }).collect();
+    let mut readers: Vec<ReverseAuditReader> =
+        readers.map(|(log, end_sequence)| ReverseAuditReader { log, end_sequence, chunk: Vec::new() }).collect();
     for examined in 0.. {
         for reader in readers.iter_mut().filter(|reader| reader.chunk.is_empty()) {
             reader
@@ -100,16 +100,16 @@ pub(crate) async fn list_entries(
         let newest = readers.iter_mut().max_by_key(|reader| reader.chunk.last().map(|(_, entry)| entry.at));
         // Skip duplicates. A node stores an entry twice if it lost contact with the cluster before it learned of the
         // first commit.
-        let entry = newest.and_then(ReverseReader::pop_newest).filter(is_selected);
+        let entry = newest.and_then(ReverseAuditReader::pop_newest).filter(is_selected);
         let entry = entry.filter(|entry| items.iter().all(|listed| listed.id != entry.id));
         items.extend(entry);
     }
-    let ends: Vec<u64> = readers.iter().map(|reader| reader.end).collect();
+    let ends: Vec<u64> = readers.iter().map(|reader| reader.end_sequence).collect();
     Ok(Json(Page { items, next: Some(encode_cursor_text(json!(ends).to_string())) }))
 }
 
-/// The latest administrative changes, oldest first.
-pub(crate) async fn recent_changes(state: &AdminState) -> Vec<AuditEntry> {
+/// Returns the latest administrative changes from the audit log, oldest first.
+pub(crate) async fn recent_admin_changes(state: &AdminState) -> Vec<AuditEntry> {
     let stored = state.handle.audit_range(AuditLog::Changes);
     let start = stored.end.saturating_sub(MAX_RECENT_CHANGES).max(stored.start);
     // Ignore a read error, because the rest of a diagnosis is still useful.

@@ -19,12 +19,12 @@ const MAX_BUFFERED_CHUNKS: usize = 4;
 const EXPECTED_BYTES_HEADER: &str = "nightjar-expected-bytes";
 
 /// Returns the backup status.
-pub(crate) async fn status(State(state): State<Arc<AdminState>>) -> Json<BackupStatus> {
+pub(crate) async fn backup_status(State(state): State<Arc<AdminState>>) -> Json<BackupStatus> {
     Json(state.node.backup_status())
 }
 
 /// Creates a backup and streams it.
-pub(crate) async fn create(State(state): State<Arc<AdminState>>) -> Result<Response, ApiError> {
+pub(crate) async fn create_backup(State(state): State<Arc<AdminState>>) -> Result<Response, ApiError> {
     let missing = || ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "this binary does not support backups".to_owned());
     let backup = state.node.backups().ok_or_else(missing)?.begin().await.map_err(|error| match error {
         BackupError::Busy => ApiError::new(StatusCode::CONFLICT, error.to_string()),

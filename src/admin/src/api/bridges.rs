@@ -6,7 +6,7 @@ use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Query};
 use crate::model::{BridgeChange, BridgeChangeError, BridgeStatus, MappedTopic};
 use crate::state::AdminState;
-use crate::state::peers::split;
+use crate::state::peers::split_responses_from_missing;
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -48,7 +48,7 @@ pub(crate) struct TopicQuery {
 }
 
 /// Lists all bridges, sorted by name. With `nodes=all`, each status comes from the node that runs the bridge.
-pub(crate) async fn bridges(
+pub(crate) async fn list_bridges(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(nodes): Query<NodesQuery>,
@@ -56,7 +56,7 @@ pub(crate) async fn bridges(
     if !nodes.covers_all_nodes()? || caller.is_peer() {
         return Ok(Json(state.node.bridges()).into_response());
     }
-    let (answers, _) = split(state.query_all("/api/v1/bridges").await);
+    let (answers, _) = split_responses_from_missing(state.query_all_nodes("/api/v1/bridges").await);
     let mut found: BTreeMap<String, Value> = BTreeMap::new();
     for (node, answer) in answers {
         for mut bridge in answer.as_array().cloned().unwrap_or_default() {
@@ -86,7 +86,10 @@ pub(crate) struct BridgeDetail {
 }
 
 /// Returns the status of one bridge.
-pub(crate) async fn bridge(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<BridgeDetail> {
+pub(crate) async fn show_bridge(
+    State(state): State<Arc<AdminState>>,
+    Path(name): Path<String>,
+) -> ApiResult<BridgeDetail> {
     let status = state.node.bridge(&name).ok_or(BridgeChangeError::Unknown)?;
     let filtered = state.node.filtered_by_bridge().remove(&name).unwrap_or(0);
     let filter_warning = state.node.filter_warnings().remove(&name);
@@ -111,7 +114,7 @@ pub(crate) struct BridgeSetting {
 }
 
 /// Lists the settings of a bridge.
-pub(crate) async fn settings(
+pub(crate) async fn list_bridge_settings(
     State(state): State<Arc<AdminState>>,
     Path(name): Path<String>,
 ) -> ApiResult<Page<BridgeSetting>> {
@@ -142,7 +145,7 @@ const MAX_CHANGE_POLLS: u32 = 150;
 
 /// Describes the changed settings with their old and new values, so that a mistake can be undone from the audit log.
 /// Secrets are omitted, because viewers can read that log.
-fn describe_changes(old: &[ShownSetting], new: &[ShownSetting]) -> String {
+fn describe_setting_changes(old: &[ShownSetting], new: &[ShownSetting]) -> String {
     let describe = |new: &ShownSetting| {
         let old = old.iter().find(|old| old.key == new.key && old.value != new.value)?;
         Some(mask_http_paths(&format!("; {} was {}, is now {}", new.key, old.value, new.value)))
@@ -152,7 +155,7 @@ fn describe_changes(old: &[ShownSetting], new: &[ShownSetting]) -> String {
 
 /// Applies a change and returns the bridge's new status. `summary` goes to the audit log, so it must not contain the
 /// values of settings, which may be secrets.
-async fn apply_change(
+async fn apply_bridge_change(
     state: &AdminState,
     caller: &Caller,
     name: &str,
@@ -163,11 +166,11 @@ async fn apply_change(
     let settings = || state.node.bridge_settings(name).unwrap_or_default();
     let old = settings();
     state.node.change_bridge(name, change).await?;
-    caller.audit_detail(format!("{summary}{}", describe_changes(&old, &settings())));
-    state.mark(format!("bridge {name}: {summary}"));
+    caller.audit_detail(format!("{summary}{}", describe_setting_changes(&old, &settings())));
+    state.add_chart_event(format!("bridge {name}: {summary}"));
     let mut status = state.node.bridge(name);
     for _ in 0..MAX_CHANGE_POLLS {
-        if status.as_ref().is_none_or(|status| status.follows_mode() && !status.shows_old_address()) {
+        if status.as_ref().is_none_or(|status| status.state_matches_mode() && !status.shows_old_address()) {
             break;
         }
         task::sleep(CHANGE_POLL_INTERVAL).await;
@@ -177,13 +180,13 @@ async fn apply_change(
 }
 
 /// Adds a bridge. It is stored in the data directory and overrides the configuration file.
-pub(crate) async fn add(
+pub(crate) async fn add_bridge(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
     Json(BridgeSettings(settings)): Json<BridgeSettings>,
 ) -> ApiResult<BridgeStatus> {
-    apply_change(&state, &caller, &name, "added", BridgeChange::Add(settings)).await
+    apply_bridge_change(&state, &caller, &name, "added", BridgeChange::Add(settings)).await
 }
 
 /// Changes settings of a bridge and keeps the others. `null` restores the value of the config file.
@@ -195,28 +198,28 @@ pub(crate) async fn update_settings(
 ) -> ApiResult<BridgeStatus> {
     let keys: Vec<&str> = settings.keys().map(String::as_str).collect();
     let summary = format!("set {}", keys.join(" "));
-    apply_change(&state, &caller, &name, &summary, BridgeChange::Set(settings)).await
+    apply_bridge_change(&state, &caller, &name, &summary, BridgeChange::Set(settings)).await
 }
 
 /// Removes a bridge. A bridge of the config file stays removed until it is reset.
-pub(crate) async fn remove(
+pub(crate) async fn remove_bridge(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     caller.audit_detail("removed");
     state.node.change_bridge(&name, BridgeChange::Remove).await?;
-    state.mark(format!("bridge {name}: removed"));
+    state.add_chart_event(format!("bridge {name}: removed"));
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Undoes all run-time changes of a bridge, including its removal.
-pub(crate) async fn reset(
+/// Undoes all run-time changes to a bridge. This also restores a bridge that was removed at run time.
+pub(crate) async fn reset_bridge(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> ApiResult<BridgeStatus> {
-    apply_change(&state, &caller, &name, "reset", BridgeChange::Reset(None)).await
+    apply_bridge_change(&state, &caller, &name, "reset", BridgeChange::Reset(None)).await
 }
 
 /// Restores one setting of a bridge from the config file.
@@ -226,38 +229,43 @@ pub(crate) async fn reset_setting(
     Path((name, setting)): Path<(String, String)>,
 ) -> ApiResult<BridgeStatus> {
     let summary = format!("reset {setting}");
-    apply_change(&state, &caller, &name, &summary, BridgeChange::Reset(Some(setting))).await
+    apply_bridge_change(&state, &caller, &name, &summary, BridgeChange::Reset(Some(setting))).await
 }
 
-/// Sets the mode of a bridge.
-async fn set_mode(state: &AdminState, caller: &Caller, name: &str, mode: &'static str) -> ApiResult<BridgeStatus> {
+/// Sets a bridge's mode to `running`, `paused` or `draining`.
+async fn set_bridge_mode(
+    state: &AdminState,
+    caller: &Caller,
+    name: &str,
+    mode: &'static str,
+) -> ApiResult<BridgeStatus> {
     let settings = Map::from_iter([("mode".to_owned(), Value::from(mode))]);
-    apply_change(state, caller, name, mode, BridgeChange::Set(settings)).await
+    apply_bridge_change(state, caller, name, mode, BridgeChange::Set(settings)).await
 }
 
 /// Disconnects a bridge. Messages are queued meanwhile.
-pub(crate) async fn pause(
+pub(crate) async fn pause_bridge(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> ApiResult<BridgeStatus> {
-    set_mode(&state, &caller, &name, "paused").await
+    set_bridge_mode(&state, &caller, &name, "paused").await
 }
 
 /// Reconnects a paused or draining bridge.
-pub(crate) async fn resume(
+pub(crate) async fn resume_bridge(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> ApiResult<BridgeStatus> {
-    set_mode(&state, &caller, &name, "running").await
+    set_bridge_mode(&state, &caller, &name, "running").await
 }
 
 /// Sends the queue of a bridge without accepting new messages, then disconnects.
-pub(crate) async fn drain(
+pub(crate) async fn drain_bridge(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> ApiResult<BridgeStatus> {
-    set_mode(&state, &caller, &name, "draining").await
+    set_bridge_mode(&state, &caller, &name, "draining").await
 }

@@ -1,6 +1,6 @@
 //! Endpoints for connected clients and persistent sessions.
 
-use crate::api::sorting::{Listed, NodesQuery, OrderQuery, merge};
+use crate::api::sorting::{Listed, NodesQuery, OrderQuery, merge_node_pages};
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query};
 use crate::state::AdminState;
@@ -45,7 +45,7 @@ fn non_empty(text: Option<String>) -> Option<String> {
 }
 
 /// Lists the clients connected to this node, or to any node with `nodes=all`.
-pub(crate) async fn clients(
+pub(crate) async fn list_clients(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -60,12 +60,12 @@ pub(crate) async fn clients(
     let mut search = ClientSearch::default();
     (search.words, search.silent_for) = (parse_search(text.as_deref()), silent_seconds.map(Duration::from_secs));
     if let Some(order_by) = order_by.as_ref().filter(|_| all_nodes && !caller.is_peer()) {
-        // An older node would ignore the search conditions. Searches therefore use `/peer/client-search`, which an
-        // older node lacks, so that it is reported as missing.
+        // A node of an older release would ignore the search conditions. Searches therefore use `/peer/client-search`,
+        // which such a node lacks, so the response lists that node as missing.
         let is_plain = search.words.is_empty() && search.silent_for.is_none();
         let path = if is_plain { "/api/v1/clients" } else { "/peer/client-search" };
         let path = format!("{path}?{}", uri.query().unwrap_or_default());
-        return Ok(merge(&state, &path, order_by, &page_query, client_id_of).await?.into_response());
+        return Ok(merge_node_pages(&state, &path, order_by, &page_query, client_id_of).await?.into_response());
     }
     search.filter = ClientFilter {
         user: non_empty(user),
@@ -90,7 +90,7 @@ pub(crate) struct DisconnectedQuery {
 
 /// Lists the clients that have disconnected from any node and not reconnected. A query from a peer node returns only
 /// this node's clients.
-pub(crate) async fn list_disconnected(
+pub(crate) async fn list_disconnected_clients(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -102,7 +102,7 @@ pub(crate) async fn list_disconnected(
     let order = order.order(Handle::DISCONNECTED_COLUMNS)?.unwrap_or_else(newest_first);
     if !caller.is_peer() {
         let path = format!("/api/v1/disconnected-clients?{}", uri.query().unwrap_or_default());
-        return Ok(merge(&state, &path, &order, &page_query, client_id_of).await?.into_response());
+        return Ok(merge_node_pages(&state, &path, &order, &page_query, client_id_of).await?.into_response());
     }
     let (search, within) = (parse_search(query.search.as_deref()), query.within_seconds.map(Duration::from_secs));
     let (cursor, limit) = (page_query.cursor()?, page_query.limit());
@@ -115,7 +115,7 @@ fn client_id_of(item: &Value) -> String {
 }
 
 /// Returns the details of a client that is connected to any node.
-pub(crate) async fn client(
+pub(crate) async fn show_client(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -140,10 +140,11 @@ async fn forward_to_client_node(
         return Err(not_on_this_node_error(state, client_id, what));
     };
     let path = uri.path_and_query().map_or_else(String::new, ToString::to_string);
-    state.forward(&node, method, &path, None).await
+    state.forward_to_node(&node, method, &path, None).await
 }
 
-/// The error for a client that is not connected to this node. Names the other node if there is one.
+/// Builds the error for a client that is not connected to this node. If the client is connected to another node, the
+/// error names that node.
 pub(crate) fn not_on_this_node_error(state: &AdminState, client_id: &str, what: &str) -> ApiError {
     match state.handle.node_of(client_id) {
         Some(node) => ApiError::new(
@@ -155,13 +156,13 @@ pub(crate) fn not_on_this_node_error(state: &AdminState, client_id: &str, what: 
 }
 
 /// Disconnects a client. MQTT 5 clients receive 0x98 (administrative action). The session stays, the will is published.
-pub(crate) async fn kick(
+pub(crate) async fn kick_client(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
     Name(client_id): Name,
 ) -> Result<Response, ApiError> {
-    forget_login(&state, &caller, &uri, &client_id).await;
+    drop_cached_login(&state, &caller, &uri, &client_id).await;
     match state.handle.kick(&client_id) {
         true => Ok(StatusCode::NO_CONTENT.into_response()),
         false => {
@@ -170,8 +171,9 @@ pub(crate) async fn kick(
     }
 }
 
-/// Drops a client's cached login before it is disconnected, on every node that it might reconnect to.
-async fn forget_login(state: &Arc<AdminState>, caller: &Caller, uri: &Uri, client_id: &str) {
+/// Drops a client's cached login on every node that the client might reconnect to. Called before the client is
+/// disconnected.
+async fn drop_cached_login(state: &Arc<AdminState>, caller: &Caller, uri: &Uri, client_id: &str) {
     if !state.handle.forget_login(client_id) || caller.is_peer() {
         return;
     }
@@ -181,7 +183,7 @@ async fn forget_login(state: &Arc<AdminState>, caller: &Caller, uri: &Uri, clien
     let nodes = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
     // Include nodes that are not `up`: a node may already serve clients before its first heartbeat arrives here.
     let others = nodes.iter().filter(|node| !node.this && connected_to.as_deref() != Some(&node.name));
-    join_all(others.map(|node| state.forward(&node.name, &Method::DELETE, &path, None))).await;
+    join_all(others.map(|node| state.forward_to_node(&node.name, &Method::DELETE, &path, None))).await;
 }
 
 /// Filters for the list of sessions.
@@ -196,7 +198,7 @@ pub(crate) struct SessionQuery {
 }
 
 /// Lists online and offline persistent sessions. Every node has the complete list.
-pub(crate) async fn sessions(
+pub(crate) async fn list_sessions(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<SessionQuery>,
     Query(order): Query<OrderQuery>,
@@ -213,7 +215,10 @@ pub(crate) async fn sessions(
 }
 
 /// Details of one persistent session.
-pub(crate) async fn session(State(state): State<Arc<AdminState>>, Name(client_id): Name) -> ApiResult<SessionDetail> {
+pub(crate) async fn show_session(
+    State(state): State<Arc<AdminState>>,
+    Name(client_id): Name,
+) -> ApiResult<SessionDetail> {
     state.handle.session(&client_id).map(Json).ok_or_else(|| ApiError::not_found("session"))
 }
 
@@ -230,7 +235,7 @@ pub(crate) async fn end_session(
     if client_id.starts_with(BRIDGE_PREFIX) {
         return Err(ApiError::new(StatusCode::CONFLICT, "this session belongs to a bridge: remove the bridge instead"));
     }
-    forget_login(&state, &caller, &uri, &client_id).await;
+    drop_cached_login(&state, &caller, &uri, &client_id).await;
     if !caller.is_peer() && state.handle.node_of(&client_id).is_some() {
         // The client's node must close the connection before the session is deleted.
         return forward_to_client_node(&state, &caller, &Method::DELETE, &uri, &client_id, "session").await;

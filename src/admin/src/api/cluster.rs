@@ -69,12 +69,12 @@ pub(crate) struct ReplicasBody {
 }
 
 /// Returns the cluster status as seen by this node.
-pub(crate) async fn cluster(State(state): State<Arc<AdminState>>) -> ApiResult<ClusterStatus> {
+pub(crate) async fn cluster_status(State(state): State<Arc<AdminState>>) -> ApiResult<ClusterStatus> {
     let status = state.node.cluster().ok_or_else(standalone_error)?;
     Ok(Json(ClusterStatus { status, witnesses: state.node.witnesses() }))
 }
 
-/// Runs a command and returns the status after it.
+/// Runs a cluster membership command, and returns the resulting cluster status.
 async fn run_command(state: &AdminState, command: ClusterCommand) -> ApiResult<ClusterStatus> {
     let Some(result) = state.node.run_cluster_command(command) else { return Err(standalone_error()) };
     let nodes = || state.node.cluster().map(|status| status.nodes).unwrap_or_default();
@@ -83,7 +83,7 @@ async fn run_command(state: &AdminState, command: ClusterCommand) -> ApiResult<C
 }
 
 /// Joins the cluster at an address. This node must be waiting for manual cluster formation.
-pub(crate) async fn join(
+pub(crate) async fn join_cluster(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Json(JoinBody { address }): Json<JoinBody>,
@@ -93,27 +93,36 @@ pub(crate) async fn join(
 }
 
 /// Forms a new cluster with this node's data. This node must be waiting for manual cluster formation.
-pub(crate) async fn form(State(state): State<Arc<AdminState>>) -> ApiResult<ClusterStatus> {
+pub(crate) async fn form_cluster(State(state): State<Arc<AdminState>>) -> ApiResult<ClusterStatus> {
     run_command(&state, ClusterCommand::Form).await
 }
 
 /// Moves leadership, votes and clients away from a node.
-pub(crate) async fn drain(State(state): State<Arc<AdminState>>, Path(node): Path<String>) -> ApiResult<ClusterStatus> {
+pub(crate) async fn drain_node(
+    State(state): State<Arc<AdminState>>,
+    Path(node): Path<String>,
+) -> ApiResult<ClusterStatus> {
     run_command(&state, ClusterCommand::Drain(node)).await
 }
 
 /// Cancels a drain.
-pub(crate) async fn resume(State(state): State<Arc<AdminState>>, Path(node): Path<String>) -> ApiResult<ClusterStatus> {
+pub(crate) async fn resume_node(
+    State(state): State<Arc<AdminState>>,
+    Path(node): Path<String>,
+) -> ApiResult<ClusterStatus> {
     run_command(&state, ClusterCommand::Resume(node)).await
 }
 
 /// Permanently removes a drained or offline node from the cluster.
-pub(crate) async fn leave(State(state): State<Arc<AdminState>>, Path(node): Path<String>) -> ApiResult<ClusterStatus> {
+pub(crate) async fn remove_node(
+    State(state): State<Arc<AdminState>>,
+    Path(node): Path<String>,
+) -> ApiResult<ClusterStatus> {
     run_command(&state, ClusterCommand::Leave(node)).await
 }
 
 /// Permanently replaces an offline node with another node.
-pub(crate) async fn replace(
+pub(crate) async fn replace_node(
     State(state): State<Arc<AdminState>>,
     Path(node): Path<String>,
     Json(ReplaceBody { by }): Json<ReplaceBody>,

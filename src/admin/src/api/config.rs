@@ -1,6 +1,6 @@
 //! Endpoints that compare the configurations of the nodes, and preview a reload.
 
-use crate::diagnostics::drift::{ConfigDifference, Reports, differences};
+use crate::diagnostics::drift::{ConfigDifference, ConfigReportsByNode, find_config_differences};
 use crate::http::response::{ApiError, ApiResult, Json, Query};
 use crate::model::Missing;
 use crate::model::config::{ConfigReport, ReloadPreview};
@@ -58,11 +58,11 @@ pub(crate) async fn local_config_report(State(state): State<Arc<AdminState>>) ->
 }
 
 /// Compares the configurations of all nodes.
-pub(crate) async fn diff(State(state): State<Arc<AdminState>>) -> Json<ConfigDiff> {
-    let (answers, missing) = parse_responses::<ConfigReport>(state.query_all("/peer/config").await);
-    let reports: Reports<'_> =
+pub(crate) async fn compare_node_configs(State(state): State<Arc<AdminState>>) -> Json<ConfigDiff> {
+    let (answers, missing) = parse_responses::<ConfigReport>(state.query_all_nodes("/peer/config").await);
+    let reports: ConfigReportsByNode<'_> =
         answers.iter().map(|(node, report)| (node.as_deref().unwrap_or_default(), report)).collect();
-    let differences = differences(&reports);
+    let differences = find_config_differences(&reports);
     let describe = |(node, ConfigReport { error, not_applied, .. })| NodeConfigState { node, error, not_applied };
     Json(ConfigDiff { differences, nodes: answers.into_iter().map(describe).collect(), missing })
 }
@@ -73,13 +73,13 @@ pub(crate) async fn local_reload_preview(State(state): State<Arc<AdminState>>) -
         .map_err(|error| ApiError::internal(&error))
 }
 
-/// Previews a reload.
+/// Reports what a configuration reload would change, without applying it.
 pub(crate) async fn preview_reload(
     State(state): State<Arc<AdminState>>,
     Query(PreviewQuery { local }): Query<PreviewQuery>,
 ) -> Json<ReloadPreviews> {
-    let responses =
-        state.query_each(|node| (node.this || local != Some(true)).then(|| "/peer/reload-preview".to_owned()), None);
+    let responses = state
+        .query_each_node(|node| (node.this || local != Some(true)).then(|| "/peer/reload-preview".to_owned()), None);
     let (answers, missing) = parse_responses::<ReloadPreview>(responses.await);
     Json(ReloadPreviews {
         nodes: answers.into_iter().map(|(node, preview)| ReloadPreview { node, ..preview }).collect(),

@@ -1,4 +1,5 @@
-//! The cluster-wide lengths of the main lists. They come from the functions that compute each list's `total`.
+//! Counts the clients, sessions, subscriptions and messages of the whole cluster. The counts come from the same
+//! functions as the `total` of the corresponding lists.
 
 use crate::http::caller::Caller;
 use crate::http::response::Json;
@@ -45,23 +46,26 @@ struct SharedQueue {
 
 /// The counts that are not replicated, so each node must report its own.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct OwnCounts {
+pub(crate) struct LocalNodeCounts {
     clients: usize,
     transient_subscriptions: usize,
 }
 
 /// Returns this node's counts to a peer node.
-pub(crate) async fn own_counts(State(state): State<Arc<AdminState>>) -> Json<OwnCounts> {
-    Json(OwnCounts {
+pub(crate) async fn local_node_counts(State(state): State<Arc<AdminState>>) -> Json<LocalNodeCounts> {
+    Json(LocalNodeCounts {
         clients: state.handle.count_clients(&ClientSearch::default()),
         transient_subscriptions: state.handle.count_subscriptions(None, None, false),
     })
 }
 
 /// Returns the counts of the whole cluster. A query from a peer node returns only this node's counts.
-pub(crate) async fn counts(State(state): State<Arc<AdminState>>, Extension(caller): Extension<Caller>) -> Json<Counts> {
+pub(crate) async fn cluster_counts(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+) -> Json<Counts> {
     let path = |node: Peer<'_>| (node.this || !caller.is_peer()).then(|| "/peer/counts".to_owned());
-    let (nodes, missing) = parse_responses::<OwnCounts>(state.query_each(path, None).await);
+    let (nodes, missing) = parse_responses::<LocalNodeCounts>(state.query_each_node(path, None).await);
     let transient: usize = nodes.iter().map(|(_, counts)| counts.transient_subscriptions).sum();
     let shared_queues = state.handle.longest_shared_queues(MAX_SHARED_QUEUES);
     Json(Counts {

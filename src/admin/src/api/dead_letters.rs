@@ -25,7 +25,7 @@ const MAX_PAGE_PAYLOAD_BYTES: usize = 1 << 20;
 /// Selects the dead letters that meet all given conditions.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub(crate) struct SelectionQuery {
+pub(crate) struct DeadLetterSelectionQuery {
     /// The ID of a dead-letter queue or of one message.
     id: Option<String>,
     /// The original destination: a client ID, `$bridge/NAME` or `$share/GROUP/FILTER`.
@@ -38,7 +38,7 @@ pub(crate) struct SelectionQuery {
     all: Option<bool>,
 }
 
-impl SelectionQuery {
+impl DeadLetterSelectionQuery {
     fn parse(self, needs_condition: bool) -> Result<Selection, ApiError> {
         let id = self.id.map(|id| id.parse()).transpose();
         let id = id.map_err(|_| ApiError::invalid("id: expected an ID from the list, such as 0-7 or 0-7-1"))?;
@@ -169,7 +169,7 @@ pub(crate) fn encode_cursor(cursor: impl Serialize) -> Option<String> {
     serde_json::to_string(&cursor).ok().map(encode_cursor_text)
 }
 
-pub(crate) fn unavailable(why: String) -> ApiError {
+pub(crate) fn unavailable_error(why: String) -> ApiError {
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
 }
 
@@ -180,9 +180,9 @@ fn time_limit_check(state: &AdminState) -> impl Fn() -> bool {
 }
 
 /// Lists the dead-letter queues.
-pub(crate) async fn list(
+pub(crate) async fn list_dead_letter_queues(
     State(state): State<Arc<AdminState>>,
-    Query(query): Query<SelectionQuery>,
+    Query(query): Query<DeadLetterSelectionQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Page<DeadLetterQueue>> {
     let selection = query.parse(false)?;
@@ -207,9 +207,9 @@ pub(crate) async fn list(
 }
 
 /// Lists dead letters.
-pub(crate) async fn list_messages(
+pub(crate) async fn list_dead_letters(
     State(state): State<Arc<AdminState>>,
-    Query(query): Query<SelectionQuery>,
+    Query(query): Query<DeadLetterSelectionQuery>,
     Query(PayloadQuery { payloads }): Query<PayloadQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Page<DeadLetter>> {
@@ -220,7 +220,7 @@ pub(crate) async fn list_messages(
     let mut bytes = 0;
     while items.len() < page.limit() && bytes < MAX_PAGE_PAYLOAD_BYTES && !is_out_of_time() {
         let read = state.handle.read_dead_letters(&selection, &mut cursor, page.limit() - items.len()).await;
-        let Some((queue, entries)) = read.map_err(unavailable)? else { break };
+        let Some((queue, entries)) = read.map_err(unavailable_error)? else { break };
         bytes += entries.iter().map(|entry| entry.message.size()).sum::<usize>();
         items.extend(entries.iter().map(|entry| DeadLetter::new(&queue, entry, payloads == Some(true))));
     }
@@ -229,10 +229,10 @@ pub(crate) async fn list_messages(
 }
 
 /// Returns dead letters to a queue.
-pub(crate) async fn replay(
+pub(crate) async fn replay_dead_letters(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Query(query): Query<SelectionQuery>,
+    Query(query): Query<DeadLetterSelectionQuery>,
     Query(ReplayQuery { to }): Query<ReplayQuery>,
     Query(page): Query<PageQuery>,
     uri: Uri,
@@ -240,12 +240,12 @@ pub(crate) async fn replay(
     let replay = Replay { selection: query.parse(true)?, to };
     let mut cursor = decode_cursor(&page)?;
     caller.audit_target(uri.query().unwrap_or_default());
-    state.handle.catch_up().await.map_err(unavailable)?;
+    state.handle.catch_up().await.map_err(unavailable_error)?;
     let is_out_of_time = time_limit_check(&state);
     let mut outcome = ReplayOutcome::default();
     let mut next = None;
     while next.is_none()
-        && state.handle.replay_dead_letters(&replay, &mut cursor, &mut outcome).await.map_err(unavailable)?
+        && state.handle.replay_dead_letters(&replay, &mut cursor, &mut outcome).await.map_err(unavailable_error)?
     {
         next = encode_cursor(cursor).filter(|_| is_out_of_time());
     }
@@ -253,21 +253,22 @@ pub(crate) async fn replay(
 }
 
 /// Deletes dead letters permanently.
-pub(crate) async fn discard(
+pub(crate) async fn discard_dead_letters(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Query(query): Query<SelectionQuery>,
+    Query(query): Query<DeadLetterSelectionQuery>,
     Query(page): Query<PageQuery>,
     uri: Uri,
 ) -> ApiResult<Discarded> {
     let selection = query.parse(true)?;
     let mut cursor = decode_cursor(&page)?;
     caller.audit_target(uri.query().unwrap_or_default());
-    state.handle.catch_up().await.map_err(unavailable)?;
+    state.handle.catch_up().await.map_err(unavailable_error)?;
     let is_out_of_time = time_limit_check(&state);
     let mut result = Discarded { discarded: 0, next: None };
     while result.next.is_none()
-        && let Some(count) = state.handle.erase_dead_letters(&selection, &mut cursor).await.map_err(unavailable)?
+        && let Some(count) =
+            state.handle.erase_dead_letters(&selection, &mut cursor).await.map_err(unavailable_error)?
     {
         result.discarded += count;
         result.next = encode_cursor(cursor).filter(|_| is_out_of_time());
@@ -283,7 +284,8 @@ pub(crate) struct RenameQuery {
     to: String,
 }
 
-/// Renames a bridge, unless its configuration has been renamed already, and moves its backlog.
+/// Renames a bridge and moves its queued messages to the new name. If the configuration already has the new name, only
+/// moves the messages.
 pub(crate) async fn rename_bridge(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -291,7 +293,7 @@ pub(crate) async fn rename_bridge(
     Query(RenameQuery { to }): Query<RenameQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Replayed> {
-    state.handle.catch_up().await.map_err(unavailable)?;
+    state.handle.catch_up().await.map_err(unavailable_error)?;
     let conflict = |why| Err(ApiError::new(StatusCode::CONFLICT, why));
     if !state.handle.has_session(&format!("{BRIDGE_PREFIX}{name}")) {
         return Err(ApiError::not_found("bridge"));
@@ -312,14 +314,14 @@ pub(crate) async fn rename_bridge(
         return conflict("neither name is configured: restore the bridge's configuration first");
     }
     let [from, to] = [name, to].map(|name| format!("{BRIDGE_PREFIX}{name}"));
-    state.handle.hand_over_subscriptions(&from, &to).await.map_err(unavailable)?;
-    state.handle.move_unmatched(&from, &to).await.map_err(unavailable)?;
+    state.handle.hand_over_subscriptions(&from, &to).await.map_err(unavailable_error)?;
+    state.handle.move_unmatched(&from, &to).await.map_err(unavailable_error)?;
     let mut sequence = decode_cursor(&page)?;
     let is_out_of_time = time_limit_check(&state);
     let mut outcome = ReplayOutcome::default();
     let mut next = None;
     while next.is_none()
-        && state.handle.move_backlog(&from, &to, &mut sequence, &mut outcome).await.map_err(unavailable)?
+        && state.handle.move_backlog(&from, &to, &mut sequence, &mut outcome).await.map_err(unavailable_error)?
     {
         next = encode_cursor(sequence).filter(|_| is_out_of_time());
     }

@@ -35,7 +35,7 @@ impl DelayedQuery {
 /// Where a bulk cancellation continues.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub(crate) struct ResumeQuery {
+pub(crate) struct CancelCursorQuery {
     /// The `next` of the previous response.
     after: Option<String>,
 }
@@ -50,8 +50,8 @@ pub(crate) struct Cancelled {
     next: Option<String>,
 }
 
-/// Pending delayed messages, in the order in which they are due.
-pub(crate) async fn list(
+/// Lists the pending delayed messages, in the order in which they are due.
+pub(crate) async fn list_delayed_messages(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<DelayedQuery>,
     Query(page): Query<PageQuery>,
@@ -60,17 +60,17 @@ pub(crate) async fn list(
     Ok(Json(encode_cursor(found.map_err(|error| ApiError::internal(&error))?)))
 }
 
-async fn cancel_ids(state: &AdminState, ids: &[&str]) -> Result<usize, ApiError> {
+async fn cancel_messages_by_id(state: &AdminState, ids: &[&str]) -> Result<usize, ApiError> {
     let text = "this node lost contact with the cluster, so the messages may not have been cancelled; try another node";
     state.handle.cancel_delayed(ids).await.ok_or_else(|| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text))
 }
 
 /// Cancels all delayed messages whose topics match a filter.
-pub(crate) async fn cancel_all(
+pub(crate) async fn cancel_matching_messages(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<DelayedQuery>,
-    Query(ResumeQuery { after }): Query<ResumeQuery>,
+    Query(CancelCursorQuery { after }): Query<CancelCursorQuery>,
 ) -> ApiResult<Cancelled> {
     let missing = || ApiError::invalid("filter: expected a topic filter; use # to cancel all delayed messages");
     let filter = query.filter()?.ok_or_else(missing)?;
@@ -80,7 +80,7 @@ pub(crate) async fn cancel_all(
         let page = state.handle.delayed(Some(filter), result.next.as_deref(), CANCEL_BATCH_SIZE).await;
         let page = page.map_err(|error| ApiError::internal(&error))?;
         let ids: Vec<&str> = page.items.iter().map(|message| message.id.as_str()).collect();
-        result.cancelled += cancel_ids(&state, &ids).await?;
+        result.cancelled += cancel_messages_by_id(&state, &ids).await?;
         result.next = page.next;
         if result.next.is_none() || state.handle.totals().0.since(started) > CANCEL_TIME_LIMIT_MS {
             return Ok(Json(result));
@@ -89,8 +89,11 @@ pub(crate) async fn cancel_all(
 }
 
 /// Cancels one delayed message.
-pub(crate) async fn cancel(State(state): State<Arc<AdminState>>, Name(id): Name) -> Result<StatusCode, ApiError> {
-    if cancel_ids(&state, &[&id]).await? == 0 {
+pub(crate) async fn cancel_delayed_message(
+    State(state): State<Arc<AdminState>>,
+    Name(id): Name,
+) -> Result<StatusCode, ApiError> {
+    if cancel_messages_by_id(&state, &[&id]).await? == 0 {
         return Err(ApiError::not_found("delayed message"));
     }
     Ok(StatusCode::NO_CONTENT)

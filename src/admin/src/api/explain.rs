@@ -1,6 +1,6 @@
 //! The handlers of `explain`, which ask all nodes about a client, user, address or topic.
 
-use crate::api::audit::recent_changes;
+use crate::api::audit::recent_admin_changes;
 use crate::api::clients::not_on_this_node_error;
 use crate::diagnostics::checklist::Checklist;
 use crate::diagnostics::explain::{Answer, Kind};
@@ -58,9 +58,9 @@ pub(crate) enum Explained {
     About(Answers),
 }
 
-/// A peer node's query for this node's findings.
+/// A peer node's request for what this node knows about a client, user, address or topic.
 #[derive(Debug, Deserialize)]
-pub(crate) struct ReportQuery {
+pub(crate) struct FindingsQuery {
     kind: Kind,
     name: String,
     /// Whether to include offline sessions.
@@ -78,10 +78,10 @@ fn parse_subject(kind: Kind, name: &str) -> Option<Subject<'_>> {
     }
 }
 
-/// Returns this node's findings to another node.
+/// Returns what this node knows about a client, user, address or topic. Called by other nodes.
 pub(crate) async fn local_findings(
     State(state): State<Arc<AdminState>>,
-    Query(query): Query<ReportQuery>,
+    Query(query): Query<FindingsQuery>,
 ) -> ApiResult<Report> {
     let subject = parse_subject(query.kind, &query.name).ok_or_else(|| ApiError::not_found("subject"))?;
     Ok(Json(Report::of(state.handle.findings(subject, query.absent), state.handle.own_node().as_deref())))
@@ -111,18 +111,22 @@ pub(crate) async fn explain(
         (None, None, Some(topic)) => (topic, &[Kind::Topic]),
         _ => return Err(ApiError::invalid("specify either `about` alone, or one or both of `client` and `topic`")),
     };
-    Ok(Json(Explained::About(diagnose_all(&state, about, kinds).await?)))
+    Ok(Json(Explained::About(diagnose_each_subject_kind(&state, about, kinds).await?)))
 }
 
-async fn diagnose_all(state: &Arc<AdminState>, about: String, kinds: &[Kind]) -> Result<Answers, ApiError> {
+async fn diagnose_each_subject_kind(
+    state: &Arc<AdminState>,
+    about: String,
+    kinds: &[Kind],
+) -> Result<Answers, ApiError> {
     let (mut answers, mut missing) = (Vec::new(), Vec::new());
     let name = |kind| if kind == Kind::Share { state.handle.routed_filter(&about).into_owned() } else { about.clone() };
     let mut subjects: Vec<(Kind, String)> = kinds.iter().map(|kind| (*kind, name(*kind))).collect();
     if kinds.len() > 1 && state.node.bridges().iter().any(|bridge| bridge.name == about) {
         subjects.insert(0, (Kind::Client, format!("{BRIDGE_PREFIX}{about}")));
     }
-    let changes = recent_changes(state).await;
-    let diagnoses = subjects.iter().map(|(kind, name)| diagnose(state, *kind, name, &changes));
+    let changes = recent_admin_changes(state).await;
+    let diagnoses = subjects.iter().map(|(kind, name)| diagnose_subject(state, *kind, name, &changes));
     for (answer, unresponsive) in join_all(diagnoses).await {
         answers.extend(answer);
         if !unresponsive.is_empty() {
@@ -137,8 +141,8 @@ async fn diagnose_all(state: &Arc<AdminState>, about: String, kinds: &[Kind]) ->
     Ok(Answers { about, answers, missing })
 }
 
-/// Asks all nodes about one subject.
-async fn diagnose(
+/// Queries all nodes about one client, user, address or topic, and merges their findings into a diagnosis.
+async fn diagnose_subject(
     state: &Arc<AdminState>,
     kind: Kind,
     name: &str,
@@ -149,7 +153,7 @@ async fn diagnose(
     }
     let query = format!("kind={}&name={}", json!(kind).as_str().unwrap_or_default(), percent_encode(name));
     let path = |node: Peer<'_>| Some(format!("/peer/story?{query}&absent={}", node.this));
-    let (mut reports, missing) = parse_responses::<Report>(state.query_each(path, None).await);
+    let (mut reports, missing) = parse_responses::<Report>(state.query_each_node(path, None).await);
     let own = state.handle.own_node();
     reports.sort_by_key(|(node, _)| *node != own);
     let with_state = reports.iter().find(|(_, report)| report.is_here).or(reports.first());
@@ -164,7 +168,7 @@ async fn diagnose(
     if !filters.is_empty() {
         let path = |node: Peer<'_>| missing.iter().all(|down| down.node != node.name).then(|| "/peer/matched".into());
         let (matches, _) =
-            parse_responses::<Vec<Option<Statement>>>(state.query_each(path, Some(&json!(filters))).await);
+            parse_responses::<Vec<Option<Statement>>>(state.query_each_node(path, Some(&json!(filters))).await);
         for (index, filter) in filters.iter().enumerate() {
             answer.add_last_match(filter, matches.iter().filter_map(|(_, of_node)| of_node.get(index)?.as_ref()));
         }
@@ -174,13 +178,13 @@ async fn diagnose(
         None => Vec::new(),
     };
     if !used.is_empty() || answer.depends_on_bridges() {
-        let alerts = state.attention(PEER_QUERY_WAIT).await.alerts;
+        let alerts = state.collect_active_alerts(PEER_QUERY_WAIT).await.alerts;
         alerts
             .iter()
             .filter(|alert| alert.kind.starts_with("bridge_"))
             .for_each(|one| answer.add_bridge_alert(one, &used));
     }
-    (Some(answer.conclude(state.handle.now().0)), missing)
+    (Some(answer.sort_and_select_verdict(state.handle.now().0)), missing)
 }
 
 /// The bridges that forward the client's last topic, or import topics to which the client subscribes.
@@ -191,7 +195,7 @@ async fn bridges_of_client(state: &Arc<AdminState>, node: &str, client: &str, fi
     }
     let path =
         |peer: Peer<'_>| (peer.name == node).then(|| format!("/api/v1/clients/-?name={}", percent_encode(client)));
-    let (details, _) = parse_responses::<Value>(state.query_each(path, None).await);
+    let (details, _) = parse_responses::<Value>(state.query_each_node(path, None).await);
     let last_topic = details.first().and_then(|(_, details)| details["last_topic"].as_str());
     let is_used = |rule: TopicRule| {
         let local = rule.local_filter();
@@ -202,7 +206,7 @@ async fn bridges_of_client(state: &Arc<AdminState>, node: &str, client: &str, fi
     used.map(|bridge| bridge.name).collect()
 }
 
-/// The node that `client` is connected to, if it did not respond.
+/// Returns the entry in `missing` for the node that `client` is connected to, if that node did not respond.
 fn unresponsive_node_of<'a>(state: &AdminState, client: &str, missing: &'a [Missing]) -> Option<&'a Missing> {
     let node = state.handle.node_of(client)?;
     missing.iter().find(|down| down.node == *node)
@@ -220,7 +224,7 @@ async fn check_delivery(
     }
     // Only the client's node knows the state of the connection.
     let remote = async { remote_checklist(state, &state.handle.node_of(client)?, client, name).await };
-    let (remote, (topic, missing)) = join(remote, diagnose(state, Kind::Topic, name, &[])).await;
+    let (remote, (topic, missing)) = join(remote, diagnose_subject(state, Kind::Topic, name, &[])).await;
     if let Some(node) = unresponsive_node_of(state, client, &missing).filter(|_| remote.is_none()) {
         return Ok(Checklist::for_unresponsive_node(node));
     }
@@ -252,7 +256,7 @@ fn local_checklist(state: &AdminState, client: &str, name: &str) -> Option<Check
 
 async fn remote_checklist(state: &Arc<AdminState>, node: &str, client: &str, name: &str) -> Option<Checklist> {
     let path = format!("/api/v1/explain?client={}&topic={}", percent_encode(client), percent_encode(name));
-    let response = state.forward(node, &Method::GET, &path, None).await.ok()?;
+    let response = state.forward_to_node(node, &Method::GET, &path, None).await.ok()?;
     let is_success = response.status().is_success();
     let body = axum::body::to_bytes(response.into_body(), 1 << 20).await.ok()?;
     let mut checklist: Checklist = serde_json::from_slice(&body).ok().filter(|_| is_success)?;

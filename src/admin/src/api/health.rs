@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// How long the readiness probe waits for other nodes' alerts. It is short, because the alerts affect only the summary
 /// text, and probes usually time out after a second.
-const ALERTS_TIMEOUT: Duration = Duration::from_millis(250);
+const PEER_ALERTS_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The result of one health check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,13 +71,13 @@ impl IntoResponse for HealthReport {
 }
 
 /// Checks whether this node can serve clients.
-pub(crate) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: Option<&Status>) -> HealthReport {
-    const BLOCKED: &str = "storage cannot keep up, so publishers are under backpressure";
+pub(crate) fn check_readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: Option<&Status>) -> HealthReport {
+    const BACKPRESSURE_DETAIL: &str = "storage cannot keep up, so publishers are under backpressure";
     let is_blocked = handle.holds_publishers_back();
     let failure = match handle.health() {
         // Backpressure fails the check only while another node accepts publishers. If no node were ready, the consumers
         // that would free the space could not connect through a load balancer.
-        Health::Writable if is_blocked && handle.others_accept_publishers() => Some(BLOCKED.to_owned()),
+        Health::Writable if is_blocked && handle.others_accept_publishers() => Some(BACKPRESSURE_DETAIL.to_owned()),
         Health::Writable => None,
         Health::Stalled { why, .. } => Some(format!("temporarily unwritable: {why}")),
         Health::Failed { why } => Some(format!("failed: {why}")),
@@ -97,7 +97,7 @@ pub(crate) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: 
     let mut checks = vec![
         Check {
             degraded: is_blocked && failure.is_none(),
-            ..Check::new("store", failure, if is_blocked { BLOCKED } else { "writable" })
+            ..Check::new("store", failure, if is_blocked { BACKPRESSURE_DETAIL } else { "writable" })
         },
         Check::new("listeners", no_listeners, format!("{} open", listeners.len())),
         Check { degraded, ..Check::new("certificates", all_expired, certificates) },
@@ -119,20 +119,20 @@ fn event_loop_check(state: &AdminState) -> Check {
     Check::new("loops", stuck, "all event loops are running")
 }
 
-/// Liveness: the process should be restarted if this fails or times out.
+/// The liveness probe. The process should be restarted if this request fails or times out.
 pub(crate) async fn livez(State(state): State<Arc<AdminState>>) -> HealthReport {
     HealthReport::new(vec![Check::new("process", None, "responding"), event_loop_check(&state)])
 }
 
-/// Readiness: clients should be sent to other nodes if this fails.
+/// The readiness probe. Clients should be sent to other nodes if this request fails.
 pub(crate) async fn readyz(State(state): State<Arc<AdminState>>) -> HealthReport {
-    let attention = state.attention(ALERTS_TIMEOUT).await;
-    let mut report = readiness(&state.handle, &state.node.listeners(), state.node.cluster().as_ref());
+    let attention = state.collect_active_alerts(PEER_ALERTS_TIMEOUT).await;
+    let mut report = check_readiness(&state.handle, &state.node.listeners(), state.node.cluster().as_ref());
     report.checks.push(event_loop_check(&state));
     HealthReport { attention: Some(public_headline(&attention.alerts)), ..HealthReport::new(report.checks) }
 }
 
-/// Startup: the admin API opens only after the store is recovered, so only the listeners are left to check.
+/// The startup probe. It checks only the listeners, because the admin API opens after the store is recovered.
 pub(crate) async fn startupz(State(state): State<Arc<AdminState>>) -> HealthReport {
     let listeners = state.node.listeners();
     let closed = listeners.is_empty().then(|| "no listener is open yet".to_owned());

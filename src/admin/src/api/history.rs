@@ -5,7 +5,8 @@ use crate::http::response::{ApiResult, Json, Query};
 use crate::model::Missing;
 use crate::state::AdminState;
 use crate::state::history::{
-    COARSE_INTERVAL_SECONDS, Charts, DAY, FINE_INTERVAL_SECONDS, HOUR, Histories, MAX_SAMPLE_DELAY_SECONDS,
+    COARSE_INTERVAL_SECONDS, Charts, DAY_SECONDS, FINE_INTERVAL_SECONDS, HOUR_SECONDS, Histories,
+    MAX_SAMPLE_DELAY_SECONDS,
 };
 use crate::state::peers::{Peer, parse_responses};
 use axum::Extension;
@@ -26,20 +27,20 @@ pub(crate) struct HistoryQuery {
 
 /// Another node's request for the history after `since`, which is Unix time in seconds.
 #[derive(Debug, Deserialize)]
-pub(crate) struct SinceQuery {
+pub(crate) struct PeerHistoryQuery {
     since: u64,
-    /// The name of the requesting node, which also receives its own history.
+    /// The name of the requesting node. The response includes this node's copy of the requester's history.
     of: String,
 }
 
 /// Returns the chart histories of this node, of the requesting node, and of nodes that are down. Called by other nodes.
-pub(crate) async fn peer_history(
+pub(crate) async fn chart_histories_for_peer(
     State(state): State<Arc<AdminState>>,
-    Query(query): Query<SinceQuery>,
+    Query(query): Query<PeerHistoryQuery>,
 ) -> Json<Histories> {
     let nodes = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
     let is_wanted = |name: &str| name == query.of || !nodes.iter().any(|node| node.name == name && node.up);
-    Json(state.history.lock().since(query.since, is_wanted))
+    Json(state.history.lock().entries_since(query.since, is_wanted))
 }
 
 /// Fetches new samples from the other nodes. Returns the nodes that did not respond.
@@ -50,7 +51,7 @@ async fn fetch_peer_histories(state: &Arc<AdminState>) -> Vec<Missing> {
         let since = last_received.get(node.name).map_or(0, |at| at.saturating_sub(2 * COARSE_INTERVAL_SECONDS));
         (!node.this).then(|| format!("/peer/history?since={since}&of={}", percent_encode(&own)))
     };
-    let (answers, missing) = parse_responses(state.query_each(path, None).await);
+    let (answers, missing) = parse_responses(state.query_each_node(path, None).await);
     for (node, known) in answers {
         state.history.lock().merge_from_peer(&own, node.unwrap_or_default(), known, state.handle.now().0);
     }
@@ -72,12 +73,12 @@ pub(crate) async fn sync_histories_periodically(state: Arc<AdminState>) {
 }
 
 /// Returns the statistics aggregated over all nodes. A peer node receives only this node's statistics.
-pub(crate) async fn charts(
+pub(crate) async fn show_charts(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<HistoryQuery>,
 ) -> ApiResult<Charts> {
-    let (span, now) = (query.span.unwrap_or(HOUR).clamp(60, DAY), state.handle.now().0);
+    let (span, now) = (query.span.unwrap_or(HOUR_SECONDS).clamp(60, DAY_SECONDS), state.handle.now().0);
     let missing = if caller.is_peer() { Vec::new() } else { fetch_peer_histories(&state).await };
     let own = state.node.cluster().map(|cluster| cluster.name).unwrap_or_default();
     Ok(Json(state.history.lock().charts(&own, !caller.is_peer(), span, now, &missing)))

@@ -2,9 +2,9 @@
 
 use crate::api::accounts::hash_password;
 use crate::http::caller::{Caller, CallerAddress, Credential, Principal};
-use crate::http::cookie::{self, Encrypted};
+use crate::http::cookie::{self, ArrivedOverTls};
 use crate::http::response::{ApiError, ApiResult, Json};
-use crate::http::token::random;
+use crate::http::token::random_token;
 use crate::model::Role;
 use crate::state::AdminState;
 use crate::state::accounts::Account;
@@ -23,8 +23,8 @@ use std::time::Duration;
 /// The delay before a request with a wrong token is answered.
 pub(crate) const WRONG_TOKEN_DELAY: Duration = Duration::from_millis(250);
 /// The account name that is logged for a failed login if no account has the given name.
-pub(crate) const UNKNOWN_ACCOUNT: &str = "(unknown)";
-const WRONG_PASSWORD: &str = "wrong account name or password";
+pub(crate) const UNKNOWN_ACCOUNT_NAME: &str = "(unknown)";
+const WRONG_PASSWORD_ERROR: &str = "wrong account name or password";
 
 /// The credentials of a login: either `username` and `password`, or `token`.
 #[derive(Deserialize)]
@@ -57,7 +57,7 @@ pub(crate) struct LoggedIn {
 impl LoggedIn {
     fn new(state: &AdminState, Principal { name, role, method }: &Principal) -> Self {
         Self {
-            scope: role.scope(),
+            scope: role.legacy_scope_name(),
             role: *role,
             account: (!matches!(*method, "token" | "socket")).then(|| name.to_string()),
             method,
@@ -74,8 +74,8 @@ async fn verify_password(
     password: &str,
 ) -> Result<Account, ApiError> {
     state.wait_for_accounts().await;
-    let account = state.get::<Account>(name);
-    let shown = if account.is_some() { name } else { UNKNOWN_ACCOUNT };
+    let account = state.get_record::<Account>(name);
+    let shown = if account.is_some() { name } else { UNKNOWN_ACCOUNT_NAME };
     let hash = account.as_ref().map(|account| account.password_hash.as_str());
     let why = match state.handle.access().auth.check_account_password(name, hash, password, from.ip()).await {
         Ok(()) => match account.filter(|account| !account.disabled) {
@@ -88,7 +88,7 @@ async fn verify_password(
             return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text));
         }
         Err(busy @ Denied::Busy) => return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, busy.to_string())),
-        Err(_) => WRONG_PASSWORD,
+        Err(_) => WRONG_PASSWORD_ERROR,
     };
     state.audit_failed_login(shown, "password", from, why.to_owned());
     // Delay the response, because a repeated wrong password is rejected from a cache and is not throttled.
@@ -100,14 +100,14 @@ async fn verify_password(
 pub(crate) async fn login(
     State(state): State<Arc<AdminState>>,
     Extension(from): Extension<CallerAddress>,
-    Extension(encrypted): Extension<Encrypted>,
+    Extension(encrypted): Extension<ArrivedOverTls>,
     headers: HeaderMap,
     Json(body): Json<LoginBody>,
 ) -> Result<Response, ApiError> {
     let (principal, epoch) = match body {
         LoginBody { token: Some(token), username: None, .. } => {
-            let Some(principal) = state.tokens.load().principal(&token) else {
-                state.audit_failed_login_throttled(UNKNOWN_ACCOUNT, "token", from, "wrong token");
+            let Some(principal) = state.tokens.load().find_principal(&token) else {
+                state.audit_failed_login_throttled(UNKNOWN_ACCOUNT_NAME, "token", from, "wrong token");
                 task::sleep(WRONG_TOKEN_DELAY).await;
                 return Err(ApiError::new(StatusCode::UNAUTHORIZED, "wrong token"));
             };
@@ -121,15 +121,15 @@ pub(crate) async fn login(
     };
     // This fails if the password was changed while it was being verified.
     let value = state.begin_login(&principal.name, &epoch);
-    let value = value.ok_or_else(|| ApiError::new(StatusCode::UNAUTHORIZED, WRONG_PASSWORD))?;
+    let value = value.ok_or_else(|| ApiError::new(StatusCode::UNAUTHORIZED, WRONG_PASSWORD_ERROR))?;
     let caller = Caller::new(from, principal, Credential::Connection);
     state.audit(AuditLog::Logins, state.new_audit_entry(&caller, "log in"), Some(&caller));
     state.flush_outbox().await;
-    let cookie = cookie::set(&headers, encrypted, &value, LOGIN_LIFETIME_SECONDS);
+    let cookie = cookie::set_cookie_header(&headers, encrypted, &value, LOGIN_LIFETIME_SECONDS);
     Ok((cookie, Json(LoggedIn::new(&state, &caller.principal))).into_response())
 }
 
-/// The current caller.
+/// Returns the identity and role of the current caller.
 pub(crate) async fn current_login(
     State(state): State<Arc<AdminState>>,
     caller: Option<Extension<Caller>>,
@@ -142,7 +142,7 @@ pub(crate) async fn current_login(
 pub(crate) async fn logout(
     State(state): State<Arc<AdminState>>,
     caller: Option<Extension<Caller>>,
-    Extension(encrypted): Extension<Encrypted>,
+    Extension(encrypted): Extension<ArrivedOverTls>,
     headers: HeaderMap,
 ) -> Response {
     if let Some(Extension(caller)) = &caller
@@ -152,7 +152,7 @@ pub(crate) async fn logout(
         state.end_login(value).await;
         state.flush_outbox().await;
     }
-    (StatusCode::NO_CONTENT, cookie::set(&headers, encrypted, "", 0)).into_response()
+    (StatusCode::NO_CONTENT, cookie::set_cookie_header(&headers, encrypted, "", 0)).into_response()
 }
 
 /// A change of the caller's own password.
@@ -169,7 +169,7 @@ pub(crate) struct PasswordChange {
 pub(crate) async fn change_password(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Extension(encrypted): Extension<Encrypted>,
+    Extension(encrypted): Extension<ArrivedOverTls>,
     headers: HeaderMap,
     Json(change): Json<PasswordChange>,
 ) -> Result<Response, ApiError> {
@@ -184,18 +184,19 @@ pub(crate) async fn change_password(
         StatusCode::UNAUTHORIZED => ApiError::new(StatusCode::FORBIDDEN, "the current password is wrong"),
         _ => error,
     })?;
-    let (password_hash, epoch) = (hash_password(&state, change.password).await?, random());
+    let (password_hash, epoch) = (hash_password(&state, change.password).await?, random_token());
     let update = |account: Option<Account>| {
         let unchanged = account.filter(|account| account.login_epoch == verified.login_epoch);
         let account = unchanged.ok_or_else(|| ApiError::new(StatusCode::UNAUTHORIZED, "this login has ended"))?;
         Ok(Some(Account { password_hash, login_epoch: epoch.clone(), ..account }))
     };
-    state.update(name, update).await?;
+    state.update_record(name, update).await?;
     let value = state.begin_login(name, &epoch).unwrap_or_default();
-    Ok((StatusCode::NO_CONTENT, cookie::set(&headers, encrypted, &value, LOGIN_LIFETIME_SECONDS)).into_response())
+    Ok((StatusCode::NO_CONTENT, cookie::set_cookie_header(&headers, encrypted, &value, LOGIN_LIFETIME_SECONDS))
+        .into_response())
 }
 
-/// Records a logout that a peer node reports, and returns this node's state of the login.
+/// Returns this node's copy of a dashboard login to a peer node. If the peer reports a logout, records that first.
 pub(crate) async fn local_login(
     State(state): State<Arc<AdminState>>,
     Json(LoginQuery { key, ended }): Json<LoginQuery>,

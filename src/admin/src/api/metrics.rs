@@ -3,7 +3,7 @@
 //!
 //! Labels have bounded cardinality, such as reasons, listeners and bridges. Client IDs and topics are never labels.
 
-use crate::api::users::Summary;
+use crate::api::users::DynsecSummary;
 use crate::diagnostics::alerts::{Alert, KINDS};
 use crate::model::{BRIDGE_STATES, BridgeRule, BridgeStatus, Carried, ListenerStatus};
 use nightjar_backup::BackupStatus;
@@ -40,7 +40,7 @@ impl MetricKind {
     }
 }
 
-/// A metric.
+/// The definition of one metric.
 pub struct Metric {
     /// The full name.
     pub name: &'static str,
@@ -52,7 +52,7 @@ pub struct Metric {
     pub label: &'static str,
     /// The help text.
     pub help: &'static str,
-    pub(crate) read: fn(&MetricSources) -> Values,
+    pub(crate) read: fn(&MetricSources) -> MetricValues,
 }
 
 /// The data that metrics are computed from.
@@ -61,7 +61,7 @@ pub(crate) struct MetricSources {
     pub(crate) snapshot: Snapshot,
     pub(crate) listeners: Vec<ListenerStatus>,
     pub(crate) bridges: Vec<BridgeStatus>,
-    pub(crate) filtered: std::collections::BTreeMap<String, u64>,
+    pub(crate) filtered_by_bridge: std::collections::BTreeMap<String, u64>,
     pub(crate) cluster: Option<Status>,
     pub(crate) is_witness: bool,
     pub(crate) ready: bool,
@@ -71,7 +71,7 @@ pub(crate) struct MetricSources {
     pub(crate) disk: DiskUsage,
     pub(crate) backup: BackupStatus,
     pub(crate) alerts: Vec<Alert>,
-    pub(crate) users: Summary,
+    pub(crate) users: DynsecSummary,
     pub(crate) delayed_messages: u64,
     pub(crate) dead_letters: DeadLetterSummary,
     pub(crate) streams: Vec<StreamStatus>,
@@ -79,7 +79,7 @@ pub(crate) struct MetricSources {
 }
 
 /// The values of a metric.
-pub(crate) enum Values {
+pub(crate) enum MetricValues {
     Single(f64),
     /// One series for each value of the metric's only label.
     ByLabel(Vec<(String, f64)>),
@@ -90,38 +90,38 @@ pub(crate) enum Values {
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
-fn single_value(value: u64) -> Values {
-    Values::Single(value as f64)
+fn single_value(value: u64) -> MetricValues {
+    MetricValues::Single(value as f64)
 }
 
-fn single_count(value: usize) -> Values {
+fn single_count(value: usize) -> MetricValues {
     single_value(value as u64)
 }
 
-/// A metric that only exists in a cluster.
+/// Builds the value of a cluster metric. On a standalone node, the metric has no series.
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
-fn cluster_number(sources: &MetricSources, value: impl Fn(&Status) -> u64) -> Values {
-    Values::Series(sources.cluster.iter().map(|cluster| (Vec::new(), value(cluster) as f64)).collect())
+fn cluster_only_value(sources: &MetricSources, value: impl Fn(&Status) -> u64) -> MetricValues {
+    MetricValues::Series(sources.cluster.iter().map(|cluster| (Vec::new(), value(cluster) as f64)).collect())
 }
 
-fn single_flag(value: bool) -> Values {
+fn single_flag(value: bool) -> MetricValues {
     single_value(u64::from(value))
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
-fn by_label(values: impl Iterator<Item = (&'static str, u64)>) -> Values {
-    Values::ByLabel(values.map(|(label, value)| (label.to_owned(), value as f64)).collect())
+fn series_by_label(values: impl Iterator<Item = (&'static str, u64)>) -> MetricValues {
+    MetricValues::ByLabel(values.map(|(label, value)| (label.to_owned(), value as f64)).collect())
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
-fn by_listener(sources: &MetricSources, value: impl Fn(&ListenerStatus) -> Option<u64>) -> Values {
+fn series_by_listener(sources: &MetricSources, value: impl Fn(&ListenerStatus) -> Option<u64>) -> MetricValues {
     let values = sources.listeners.iter().filter_map(|listener| Some((listener.name.clone(), value(listener)? as f64)));
-    Values::ByLabel(values.collect())
+    MetricValues::ByLabel(values.collect())
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
-fn by_bridge(sources: &MetricSources, value: impl Fn(&BridgeStatus) -> u64) -> Values {
-    Values::ByLabel(sources.bridges.iter().map(|bridge| (bridge.name.clone(), value(bridge) as f64)).collect())
+fn series_by_bridge(sources: &MetricSources, value: impl Fn(&BridgeStatus) -> u64) -> MetricValues {
+    MetricValues::ByLabel(sources.bridges.iter().map(|bridge| (bridge.name.clone(), value(bridge) as f64)).collect())
 }
 
 /// Builds one or more series for each bridge. Each series has the label `bridge` and further labels.
@@ -129,7 +129,7 @@ fn by_bridge(sources: &MetricSources, value: impl Fn(&BridgeStatus) -> u64) -> V
 fn bridge_series(
     sources: &MetricSources,
     series_of: impl Fn(&BridgeStatus) -> Vec<(Vec<(&'static str, String)>, u64)>,
-) -> Values {
+) -> MetricValues {
     let mut series = Vec::new();
     for bridge in &sources.bridges {
         series.extend(series_of(bridge).into_iter().map(|(labels, value)| {
@@ -137,20 +137,20 @@ fn bridge_series(
             (name.into_iter().chain(labels).collect(), value as f64)
         }));
     }
-    Values::Series(series)
+    MetricValues::Series(series)
 }
 
 /// The number of active alerts of each kind.
-fn alert_counts(sources: &MetricSources) -> Values {
-    by_label(KINDS.iter().map(|kind| {
+fn alert_counts(sources: &MetricSources) -> MetricValues {
+    series_by_label(KINDS.iter().map(|kind| {
         let of_kind = sources.alerts.iter().filter(|alert| alert.kind == kind.name);
         (kind.name, of_kind.count() as u64)
     }))
 }
 
-/// Builds a series for each alert about a bridge or listener. Its name is a label, so that operators can route the
-/// alert by it.
-fn alert_subject_series(sources: &MetricSources) -> Values {
+/// Builds a series for each alert about a bridge or listener. The name of the bridge or listener is a label, so that
+/// operators can use it to route the alert.
+fn alert_subject_series(sources: &MetricSources) -> MetricValues {
     let labels = |alert: &Alert| {
         let subject = alert.subject.clone()?;
         let is_listener = || {
@@ -161,34 +161,37 @@ fn alert_subject_series(sources: &MetricSources) -> Values {
         Some(vec![("alert", alert.kind.clone()), (label, subject)])
     };
     let distinct: BTreeSet<_> = sources.alerts.iter().filter_map(labels).collect();
-    Values::Series(distinct.into_iter().map(|labels| (labels, 1.0)).collect())
+    MetricValues::Series(distinct.into_iter().map(|labels| (labels, 1.0)).collect())
 }
 
-fn bridge_states(sources: &MetricSources) -> Values {
+fn bridge_state_series(sources: &MetricSources) -> MetricValues {
     bridge_series(sources, |bridge| {
         let state = |state: &&str| (vec![("state", (*state).to_owned())], u64::from(bridge.state == *state));
         BRIDGE_STATES.iter().map(state).collect()
     })
 }
 
-fn by_bridge_and_reason(sources: &MetricSources, values: impl Fn(&BridgeStatus) -> Vec<(&'static str, u64)>) -> Values {
+fn by_bridge_and_reason(
+    sources: &MetricSources,
+    values: impl Fn(&BridgeStatus) -> Vec<(&'static str, u64)>,
+) -> MetricValues {
     bridge_series(sources, |bridge| {
         values(bridge).into_iter().map(|(reason, value)| (vec![("reason", reason.to_owned())], value)).collect()
     })
 }
 
-fn by_stream(sources: &MetricSources, read: impl Fn(&StreamStatus) -> u64) -> Values {
-    Values::ByLabel(sources.streams.iter().map(|stream| (stream.name.clone(), read(stream) as f64)).collect())
+fn series_by_stream(sources: &MetricSources, read: impl Fn(&StreamStatus) -> u64) -> MetricValues {
+    MetricValues::ByLabel(sources.streams.iter().map(|stream| (stream.name.clone(), read(stream) as f64)).collect())
 }
 
-fn dead_letters(sources: &MetricSources) -> Values {
+fn dead_letter_series(sources: &MetricSources) -> MetricValues {
     by_bridge_and_reason(sources, |bridge| {
         let letters = &bridge.set_aside;
         vec![("too_large", letters.too_large), ("refused", letters.refused), ("closed_at", letters.closed_at)]
     })
 }
 
-fn by_bridge_rule(sources: &MetricSources, value: impl Fn(&Carried) -> u64) -> Values {
+fn by_bridge_rule(sources: &MetricSources, value: impl Fn(&Carried) -> u64) -> MetricValues {
     bridge_series(sources, |bridge| {
         let series = |(number, rule): (usize, &BridgeRule)| {
             let labels =
@@ -210,7 +213,7 @@ macro_rules! metrics {
 
 metrics! {
     "nightjar_build_info" Info "" "version, node, durability" "Broker version, broker ID and durability mode."
-        |f| Values::Labels(vec![
+        |f| MetricValues::Labels(vec![
             ("version", env!("CARGO_PKG_VERSION").to_owned()),
             ("node", f.node_id.clone()),
             ("durability", f.durability.to_owned()),
@@ -228,13 +231,13 @@ metrics! {
     "nightjar_sockets_accepted_total" Counter "" "" "Sockets accepted by listeners." |f| single_value(f.snapshot.totals.sockets_opened);
     "nightjar_connects_total" Counter "" "" "CONNECT packets accepted." |f| single_value(f.snapshot.totals.connections);
     "nightjar_disconnects_total" Counter "" "" "Client connections closed." |f| single_value(f.snapshot.totals.disconnections);
-    "nightjar_refused_total" Counter "" "reason" "Rejected connections, and messages and subscriptions rejected by a limit." |f| by_label(f.snapshot.totals.refused());
-    "nightjar_denied_total" Counter "" "action" "Publishes and subscriptions denied by authorization." |f| by_label(f.snapshot.totals.denied());
+    "nightjar_refused_total" Counter "" "reason" "Rejected connections, and messages and subscriptions rejected by a limit." |f| series_by_label(f.snapshot.totals.refused());
+    "nightjar_denied_total" Counter "" "action" "Publishes and subscriptions denied by authorization." |f| series_by_label(f.snapshot.totals.denied());
     "nightjar_throttled_total" Counter "" "" "Times the broker paused reading from a client that exceeded a publish rate limit." |f| single_value(f.snapshot.totals.throttled);
     "nightjar_listener_connections" Gauge "" "listener" "Open connections on the listener."
-        |f| by_listener(f, |listener| Some(listener.connections as u64));
+        |f| series_by_listener(f, |listener| Some(listener.connections as u64));
     "nightjar_certificate_expiry_timestamp_seconds" Gauge "seconds" "listener" "Earliest expiry of the listener's certificates, as a Unix timestamp."
-        |f| by_listener(f, |listener| Some(listener.certificate_expires?.0.0 / 1000));
+        |f| series_by_listener(f, |listener| Some(listener.certificate_expires?.0.0 / 1000));
 
     "nightjar_received_bytes_total" Counter "bytes" "" "Bytes read from clients." |f| single_value(f.snapshot.totals.bytes_received);
     "nightjar_sent_bytes_total" Counter "bytes" "" "Bytes written to clients." |f| single_value(f.snapshot.totals.bytes_sent);
@@ -244,7 +247,7 @@ metrics! {
     "nightjar_messages_sent_total" Counter "" "" "PUBLISH packets sent." |f| single_value(f.snapshot.totals.publish_sent);
     "nightjar_payload_received_bytes_total" Counter "bytes" "" "Payload bytes of the PUBLISH packets received." |f| single_value(f.snapshot.totals.publish_bytes_received);
     "nightjar_payload_sent_bytes_total" Counter "bytes" "" "Payload bytes of the PUBLISH packets sent." |f| single_value(f.snapshot.totals.publish_bytes_sent);
-    "nightjar_messages_dropped_total" Counter "" "reason" "Messages dropped instead of being delivered to a subscriber." |f| by_label(f.snapshot.totals.dropped());
+    "nightjar_messages_dropped_total" Counter "" "reason" "Messages dropped instead of being delivered to a subscriber." |f| series_by_label(f.snapshot.totals.dropped());
     "nightjar_messages_unmatched_total" Counter "" "" "Messages published by clients that matched no subscription." |f| single_value(f.snapshot.totals.unmatched);
 
     "nightjar_subscriptions" Gauge "" "" "Subscriptions, including shared subscriptions." |f| single_count(f.snapshot.subscriptions);
@@ -255,13 +258,13 @@ metrics! {
     "nightjar_queue_messages" Gauge "" "" "Messages in the queues of persistent sessions." |f| single_value(f.snapshot.queued.messages);
     "nightjar_queue_bytes" Gauge "bytes" "" "Total size of the messages in the queues of persistent sessions." |f| single_value(f.snapshot.queued.bytes);
     "nightjar_queue_undelivered_total" Counter "" "reason" "Messages that left a stored queue undelivered, and deleted dead letters, by [reason](dead-letters.md#reasons). The counts survive restarts, and are the same on all nodes."
-        |f| by_label(Reason::ALL.iter().map(|reason| (reason.name(), f.dead_letters.undelivered.get(reason).copied().unwrap_or_default())));
+        |f| series_by_label(Reason::ALL.iter().map(|reason| (reason.name(), f.dead_letters.undelivered.get(reason).copied().unwrap_or_default())));
     "nightjar_dead_letter_messages" Gauge "" "" "Stored dead letters." |f| single_value(f.dead_letters.totals.messages);
     "nightjar_dead_letter_bytes" Gauge "bytes" "" "Total size of the stored dead letters." |f| single_value(f.dead_letters.totals.bytes);
-    "nightjar_stream_messages" Gauge "" "stream" "Messages in the stream." |f| by_stream(f, |stream| stream.offsets.end - stream.offsets.start);
-    "nightjar_stream_bytes" Gauge "bytes" "stream" "Total size of the stream's messages." |f| by_stream(f, |stream| stream.bytes);
-    "nightjar_stream_recorded_total" Counter "" "stream" "Messages that the stream has ever recorded, on any node." |f| by_stream(f, |stream| stream.offsets.end - 1);
-    "nightjar_stream_trimmed_total" Counter "" "stream" "Messages that were ever deleted from the stream." |f| by_stream(f, |stream| stream.offsets.start - 1);
+    "nightjar_stream_messages" Gauge "" "stream" "Messages in the stream." |f| series_by_stream(f, |stream| stream.offsets.end - stream.offsets.start);
+    "nightjar_stream_bytes" Gauge "bytes" "stream" "Total size of the stream's messages." |f| series_by_stream(f, |stream| stream.bytes);
+    "nightjar_stream_recorded_total" Counter "" "stream" "Messages that the stream has ever recorded, on any node." |f| series_by_stream(f, |stream| stream.offsets.end - 1);
+    "nightjar_stream_trimmed_total" Counter "" "stream" "Messages that were ever deleted from the stream." |f| series_by_stream(f, |stream| stream.offsets.start - 1);
     "nightjar_stream_unrecorded_total" Counter "" "" "QoS 0 messages that were not recorded for lack of space." |f| single_value(f.stream_losses.unrecorded);
     "nightjar_stream_skipped_total" Counter "" "" "Messages that were trimmed before an MQTT reader got them." |f| single_value(f.stream_losses.skipped);
 
@@ -272,47 +275,47 @@ metrics! {
     "nightjar_dynsec_changes_failed_total" Counter "" "" "Dynamic security changes rejected on this node." |f| single_value(f.snapshot.totals.user_changes_failed);
 
     "nightjar_bridge_connected" Gauge "" "bridge" "1 if the bridge is connected to the remote, else 0."
-        |f| by_bridge(f, |bridge| u64::from(bridge.is_connected()));
-    "nightjar_bridge_state" Gauge "" "bridge, state" "1 for the current state of the bridge, 0 for the other states." bridge_states;
+        |f| series_by_bridge(f, |bridge| u64::from(bridge.is_connected()));
+    "nightjar_bridge_state" Gauge "" "bridge, state" "1 for the current state of the bridge, 0 for the other states." bridge_state_series;
     "nightjar_bridge_queue_messages" Gauge "" "bridge" "Messages queued for the remote (the backlog), including in-flight messages."
-        |f| by_bridge(f, |bridge| bridge.queue.messages);
-    "nightjar_bridge_queue_bytes" Gauge "bytes" "bridge" "Total size of the messages queued for the remote." |f| by_bridge(f, |bridge| bridge.queue.bytes);
+        |f| series_by_bridge(f, |bridge| bridge.queue.messages);
+    "nightjar_bridge_queue_bytes" Gauge "bytes" "bridge" "Total size of the messages queued for the remote." |f| series_by_bridge(f, |bridge| bridge.queue.bytes);
     "nightjar_bridge_oldest_waiting_seconds" Gauge "seconds" "bridge" "Age of the oldest queued message in whole seconds, or 0 if the queue is empty. The age resets when the broker restarts or the bridge moves to another node."
-        |f| by_bridge(f, |bridge| bridge.queue.oldest_ms.unwrap_or(0) / 1000);
-    "nightjar_bridge_inflight_messages" Gauge "" "bridge" "Messages sent to the remote and not yet acknowledged." |f| by_bridge(f, |bridge| bridge.queue.under_way as u64);
-    "nightjar_bridge_under_way" Gauge "" "bridge" "Older name of `nightjar_bridge_inflight_messages`." |f| by_bridge(f, |bridge| bridge.queue.under_way as u64);
+        |f| series_by_bridge(f, |bridge| bridge.queue.oldest_ms.unwrap_or(0) / 1000);
+    "nightjar_bridge_inflight_messages" Gauge "" "bridge" "Messages sent to the remote and not yet acknowledged." |f| series_by_bridge(f, |bridge| bridge.queue.under_way as u64);
+    "nightjar_bridge_under_way" Gauge "" "bridge" "Older name of `nightjar_bridge_inflight_messages`." |f| series_by_bridge(f, |bridge| bridge.queue.under_way as u64);
     "nightjar_bridge_messages_total" Counter "" "bridge, rule, direction" "Messages sent to (`out`) or received from (`in`) the remote, including retransmissions. Rules are numbered from 1 in configuration order."
         |f| by_bridge_rule(f, |carried| carried.messages);
     "nightjar_bridge_payload_bytes_total" Counter "bytes" "bridge, rule, direction" "Payload bytes sent to (`out`) or received from (`in`) the remote." |f| by_bridge_rule(f, |carried| carried.bytes);
-    "nightjar_bridge_acknowledged_total" Counter "" "bridge" "QoS 1 and 2 messages acknowledged by the remote." |f| by_bridge(f, |bridge| bridge.acknowledged);
+    "nightjar_bridge_acknowledged_total" Counter "" "bridge" "QoS 1 and 2 messages acknowledged by the remote." |f| series_by_bridge(f, |bridge| bridge.acknowledged);
     "nightjar_bridge_dropped_total" Counter "" "bridge, reason" "Messages dropped because the bridge queue was full (`queue_full`)."
         |f| by_bridge_and_reason(f, |bridge| vec![("queue_full", bridge.queue.dropped)]);
     "nightjar_bridge_dead_letters_total" Counter "" "bridge, reason" "Undeliverable outgoing messages: too large for the remote (`too_large`), rejected (`refused`), or repeatedly followed by a disconnect (`closed_at`)."
-        dead_letters;
+        dead_letter_series;
     "nightjar_bridge_set_aside_total" Counter "" "bridge, reason" "Older name of `nightjar_bridge_dead_letters_total`."
-        dead_letters;
+        dead_letter_series;
     "nightjar_bridge_not_taken_total" Counter "" "bridge, reason" "Incoming messages that this broker rejected (`too_large` or `refused`)."
         |f| by_bridge_and_reason(f, |bridge| vec![("too_large", bridge.not_taken.too_large), ("refused", bridge.not_taken.refused)]);
-    "nightjar_bridge_filtered_total" Counter "" "bridge" "Messages that `exclude` or `filter` removed, in either direction." |f| by_bridge(f, |bridge| f.filtered.get(&bridge.name).copied().unwrap_or(0));
-    "nightjar_bridge_unmatched_total" Counter "" "bridge" "Messages not forwarded because they no longer match a bridge rule." |f| by_bridge(f, |bridge| bridge.unmatched);
-    "nightjar_bridge_echoes_total" Counter "" "bridge" "Forwarded messages that the remote broker sent back." |f| by_bridge(f, |bridge| bridge.echoes);
-    "nightjar_bridge_loops_total" Counter "" "bridge" "Incoming messages dropped because they had already arrived by another route." |f| by_bridge(f, |bridge| bridge.loops);
-    "nightjar_bridge_connects_total" Counter "" "bridge" "Successful connections to the remote." |f| by_bridge(f, |bridge| bridge.connects);
-    "nightjar_bridge_failures_total" Counter "" "bridge" "Failed connection attempts and lost connections to the remote." |f| by_bridge(f, |bridge| bridge.failures);
+    "nightjar_bridge_filtered_total" Counter "" "bridge" "Messages that `exclude` or `filter` removed, in either direction." |f| series_by_bridge(f, |bridge| f.filtered_by_bridge.get(&bridge.name).copied().unwrap_or(0));
+    "nightjar_bridge_unmatched_total" Counter "" "bridge" "Messages not forwarded because they no longer match a bridge rule." |f| series_by_bridge(f, |bridge| bridge.unmatched);
+    "nightjar_bridge_echoes_total" Counter "" "bridge" "Forwarded messages that the remote broker sent back." |f| series_by_bridge(f, |bridge| bridge.echoes);
+    "nightjar_bridge_loops_total" Counter "" "bridge" "Incoming messages dropped because they had already arrived by another route." |f| series_by_bridge(f, |bridge| bridge.loops);
+    "nightjar_bridge_connects_total" Counter "" "bridge" "Successful connections to the remote." |f| series_by_bridge(f, |bridge| bridge.connects);
+    "nightjar_bridge_failures_total" Counter "" "bridge" "Failed connection attempts and lost connections to the remote." |f| series_by_bridge(f, |bridge| bridge.failures);
 
-    "nightjar_cluster_nodes" Gauge "" "" "Nodes in the cluster." |f| cluster_number(f, |cluster| cluster.nodes.len() as u64);
-    "nightjar_cluster_nodes_up" Gauge "" "" "Cluster nodes that this node considers up." |f| cluster_number(f, |cluster| cluster.nodes_up() as u64);
-    "nightjar_cluster_witness" Gauge "" "" "1 if this node is a witness, else 0. `nightjar_ready` is always 0 on a witness." |f| cluster_number(f, |_| u64::from(f.is_witness));
-    "nightjar_cluster_has_quorum" Gauge "" "" "1 if this node has quorum and may acknowledge messages, else 0." |f| cluster_number(f, |cluster| u64::from(cluster.in_touch));
-    "nightjar_cluster_in_touch" Gauge "" "" "Older name of `nightjar_cluster_has_quorum`." |f| cluster_number(f, |cluster| u64::from(cluster.in_touch));
-    "nightjar_cluster_shards_led" Gauge "" "" "Shards that this node leads." |f| cluster_number(f, |cluster| cluster.shards_led as u64);
-    "nightjar_cluster_shards_without_leader" Gauge "" "" "Shards that have no leader with quorum, as seen by this node." |f| cluster_number(f, |cluster| cluster.shards_without_leader.len() as u64);
-    "nightjar_cluster_apply_lag_entries" Gauge "" "" "Committed entries that this node has not applied yet." |f| cluster_number(f, |cluster| cluster.behind_entries);
-    "nightjar_cluster_behind_entries" Gauge "" "" "Older name of `nightjar_cluster_apply_lag_entries`." |f| cluster_number(f, |cluster| cluster.behind_entries);
-    "nightjar_cluster_forward_waiting_bytes" Gauge "bytes" "" "Total size of the messages queued for forwarding to other nodes." |f| cluster_number(f, |cluster| cluster.forward_waiting_bytes);
+    "nightjar_cluster_nodes" Gauge "" "" "Nodes in the cluster." |f| cluster_only_value(f, |cluster| cluster.nodes.len() as u64);
+    "nightjar_cluster_nodes_up" Gauge "" "" "Cluster nodes that this node considers up." |f| cluster_only_value(f, |cluster| cluster.nodes_up() as u64);
+    "nightjar_cluster_witness" Gauge "" "" "1 if this node is a witness, else 0. `nightjar_ready` is always 0 on a witness." |f| cluster_only_value(f, |_| u64::from(f.is_witness));
+    "nightjar_cluster_has_quorum" Gauge "" "" "1 if this node has quorum and may acknowledge messages, else 0." |f| cluster_only_value(f, |cluster| u64::from(cluster.in_touch));
+    "nightjar_cluster_in_touch" Gauge "" "" "Older name of `nightjar_cluster_has_quorum`." |f| cluster_only_value(f, |cluster| u64::from(cluster.in_touch));
+    "nightjar_cluster_shards_led" Gauge "" "" "Shards that this node leads." |f| cluster_only_value(f, |cluster| cluster.shards_led as u64);
+    "nightjar_cluster_shards_without_leader" Gauge "" "" "Shards that have no leader with quorum, as seen by this node." |f| cluster_only_value(f, |cluster| cluster.shards_without_leader.len() as u64);
+    "nightjar_cluster_apply_lag_entries" Gauge "" "" "Committed entries that this node has not applied yet." |f| cluster_only_value(f, |cluster| cluster.behind_entries);
+    "nightjar_cluster_behind_entries" Gauge "" "" "Older name of `nightjar_cluster_apply_lag_entries`." |f| cluster_only_value(f, |cluster| cluster.behind_entries);
+    "nightjar_cluster_forward_waiting_bytes" Gauge "bytes" "" "Total size of the messages queued for forwarding to other nodes." |f| cluster_only_value(f, |cluster| cluster.forward_waiting_bytes);
 
-    "nightjar_ack_latency_seconds" Histogram "seconds" "" "Longest acknowledgement delay in each journal batch: the time from the first submission until the batch is durable." |f| Values::Histogram(f.snapshot.store.ack_times);
-    "nightjar_journal_sync_seconds" Histogram "seconds" "" "Time to write and sync a journal batch." |f| Values::Histogram(f.snapshot.store.sync_times);
+    "nightjar_ack_latency_seconds" Histogram "seconds" "" "Longest acknowledgement delay in each journal batch: the time from the first submission until the batch is durable." |f| MetricValues::Histogram(f.snapshot.store.ack_times);
+    "nightjar_journal_sync_seconds" Histogram "seconds" "" "Time to write and sync a journal batch." |f| MetricValues::Histogram(f.snapshot.store.sync_times);
     "nightjar_journal_syncs_total" Counter "" "" "Disk syncs of the journal (write-ahead log)." |f| single_value(f.snapshot.store.syncs);
     "nightjar_journal_batches_total" Counter "" "" "Journal batches applied." |f| single_value(f.snapshot.store.batches);
     "nightjar_journal_ops_total" Counter "" "" "Journal operations applied." |f| single_value(f.snapshot.store.ops);

@@ -21,7 +21,7 @@ pub(crate) struct Effective {
     toml: String,
 }
 
-/// The effective configuration.
+/// Returns the configuration that is in effect on this node.
 pub(crate) async fn effective_config(State(state): State<Arc<AdminState>>) -> Json<Effective> {
     Json(Effective { toml: state.node.effective_config() })
 }
@@ -49,7 +49,7 @@ pub(crate) struct ReloadAnswer {
 
 /// Reloads the configuration and the files that it references, atomically. With `nodes=all`, the other nodes then
 /// reload too.
-pub(crate) async fn reload(
+pub(crate) async fn reload_config(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<ReloadQuery>,
@@ -78,7 +78,7 @@ pub(crate) struct LogLevel {
     level: String,
 }
 
-/// The log level.
+/// Returns the current log level.
 pub(crate) async fn log_level(State(state): State<Arc<AdminState>>) -> Json<LogLevel> {
     Json(LogLevel { level: state.node.log_level().to_owned() })
 }
@@ -93,7 +93,7 @@ pub(crate) async fn set_log_level(
         return Err(ApiError::invalid("level: expected error, warn, info, debug or trace"));
     }
     caller.audit_target(&level);
-    state.mark("changed log.level".to_owned());
+    state.add_chart_event("changed log.level".to_owned());
     Ok(Json(LogLevel { level: state.node.log_level().to_owned() }))
 }
 
@@ -149,7 +149,7 @@ pub(crate) struct RuleLocation {
 }
 
 /// Checks whether a client is authorized for an action, and returns the deciding rule.
-pub(crate) async fn test_rule(
+pub(crate) async fn test_access_rule(
     State(state): State<Arc<AdminState>>,
     Query(test): Query<RuleTest>,
 ) -> ApiResult<RuleVerdict> {

@@ -73,12 +73,17 @@ pub(crate) struct NodeSummary {
 /// Collects this node's statistics.
 fn local_statistics(state: &AdminState) -> NodeFigures {
     let snapshot = state.handle.snapshot();
-    let rates = state.samples.lock().rates(snapshot.tick, &snapshot.totals);
+    let rates = state.counter_samples.lock().rates(snapshot.tick, &snapshot.totals);
     let runs = |bridge: &crate::model::BridgeStatus| (bridge.state != "elsewhere").then(|| bridge.name.clone());
     NodeFigures {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         started_at: state.started_at.to_string(),
-        ready: crate::api::health::readiness(&state.handle, &state.node.listeners(), state.node.cluster().as_ref()).ok,
+        ready: crate::api::health::check_readiness(
+            &state.handle,
+            &state.node.listeners(),
+            state.node.cluster().as_ref(),
+        )
+        .ok,
         clients: snapshot.clients.connected,
         sessions: snapshot.clients.sessions,
         subscriptions: snapshot.subscriptions,
@@ -98,7 +103,7 @@ pub(crate) async fn local_node_statistics(State(state): State<Arc<AdminState>>) 
 }
 
 /// Lists all nodes, including unreachable ones. A peer node receives only this node's entry.
-pub(crate) async fn nodes(
+pub(crate) async fn list_nodes(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
 ) -> Json<Vec<NodeSummary>> {
@@ -106,7 +111,7 @@ pub(crate) async fn nodes(
         name: state.node.cluster().map(|cluster| cluster.name),
         answer: serde_json::to_value(local_statistics(&state)).map_err(|error| error.to_string()),
     };
-    let answers = if caller.is_peer() { vec![own()] } else { state.query_all("/peer/figures").await };
+    let answers = if caller.is_peer() { vec![own()] } else { state.query_all_nodes("/peer/figures").await };
     let known = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
     let witnesses = state.node.witnesses();
     let summary = |NodeResponse { name, answer }: NodeResponse| {

@@ -1,8 +1,8 @@
 //! Serves `/metrics` as OpenMetrics 1.0, or in the Prometheus text format 0.0.4 if the client prefers that.
 
-use crate::api::health::readiness;
-use crate::api::metrics::{METRICS, Metric, MetricKind, MetricSources, Values};
-use crate::api::users::Summary;
+use crate::api::health::check_readiness;
+use crate::api::metrics::{METRICS, Metric, MetricKind, MetricSources, MetricValues};
+use crate::api::users::DynsecSummary;
 use crate::http::response::ApiError;
 use crate::state::AdminState;
 use axum::extract::State;
@@ -18,20 +18,23 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The timeout for other nodes' alerts.
-const ALERTS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a metrics request waits for the other nodes' alert reports.
+const PEER_ALERTS_TIMEOUT: Duration = Duration::from_secs(1);
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Returns all metrics.
-pub(crate) async fn metrics(State(state): State<Arc<AdminState>>, headers: HeaderMap) -> Result<Response, ApiError> {
-    let mut alerts = state.attention(ALERTS_TIMEOUT).await.alerts;
+pub(crate) async fn serve_metrics(
+    State(state): State<Arc<AdminState>>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let mut alerts = state.collect_active_alerts(PEER_ALERTS_TIMEOUT).await.alerts;
     let listeners = state.node.listeners();
     let (snapshot, cluster) = (state.handle.snapshot(), state.node.cluster());
     // Other nodes report their own alerts in their metrics.
     alerts.retain(|alert| alert.node.is_none() || alert.node.as_ref() == cluster.as_ref().map(|cluster| &cluster.name));
     let sources = MetricSources {
-        ready: readiness(&state.handle, &listeners, cluster.as_ref()).ok,
+        ready: check_readiness(&state.handle, &listeners, cluster.as_ref()).ok,
         is_witness: cluster.as_ref().is_some_and(|cluster| state.node.witnesses().contains(&cluster.node)),
         uptime_seconds: snapshot.tick.since(state.started_tick) / 1000,
         node_id: state.handle.broker_id_hex(),
@@ -41,10 +44,10 @@ pub(crate) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
         snapshot,
         listeners,
         bridges: state.node.bridges(),
-        filtered: state.node.filtered_by_bridge(),
+        filtered_by_bridge: state.node.filtered_by_bridge(),
         cluster,
         backup: state.node.backup_status(),
-        users: Summary::of(&state.handle),
+        users: DynsecSummary::of(&state.handle),
         delayed_messages: state.handle.delayed_count(),
         dead_letters: state.handle.dead_letter_summary(),
         streams: state.handle.streams(),
@@ -93,7 +96,7 @@ fn to_prometheus_text(text: &str) -> String {
     plain
 }
 
-/// The name without the suffix that the format requires, which the encoder adds.
+/// Returns a metric's name without its type suffix, such as `_total`. The encoder appends that suffix itself.
 fn name_without_suffix(metric: &Metric) -> &'static str {
     metric.name.trim_end_matches("_total").trim_end_matches("_info")
 }
@@ -104,7 +107,7 @@ impl Collector for MetricSources {
     }
 }
 
-fn encode_metric(metric: &Metric, values: Values, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+fn encode_metric(metric: &Metric, values: MetricValues, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let name = name_without_suffix(metric);
     let kind = match metric.kind {
         MetricKind::Counter => MetricType::Counter,
@@ -115,21 +118,21 @@ fn encode_metric(metric: &Metric, values: Values, encoder: &mut DescriptorEncode
     let help = metric.help.trim_end_matches('.');
     let mut encoder = encoder.encode_descriptor(name, help, None, kind)?;
     match values {
-        Values::Single(value) if metric.kind == MetricKind::Counter => {
+        MetricValues::Single(value) if metric.kind == MetricKind::Counter => {
             encoder.encode_counter::<NoLabelSet, _, f64>(&value, None)
         }
-        Values::Single(value) => encoder.encode_gauge(&value),
-        Values::ByLabel(values) => values
+        MetricValues::Single(value) => encoder.encode_gauge(&value),
+        MetricValues::ByLabel(values) => values
             .into_iter()
             .try_for_each(|(label, value)| encode_series(metric.kind, &[(metric.label, label)], value, &mut encoder)),
-        Values::Series(values) => {
+        MetricValues::Series(values) => {
             values.iter().try_for_each(|(labels, value)| encode_series(metric.kind, labels, *value, &mut encoder))
         }
-        Values::Histogram(latency) => {
+        MetricValues::Histogram(latency) => {
             let (sum, count, buckets) = histogram_in_seconds(&latency);
             encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
         }
-        Values::Labels(labels) => encoder.encode_info(&labels),
+        MetricValues::Labels(labels) => encoder.encode_info(&labels),
     }
 }
 
@@ -147,7 +150,7 @@ fn encode_series(
     }
 }
 
-/// The histogram in seconds: the sum, the count, and the upper bound and count of each bucket.
+/// Converts a latency histogram to seconds. Returns the sum, the count, and each bucket's upper bound and count.
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
 fn histogram_in_seconds(latency: &Latency) -> (f64, u64, Vec<(f64, u64)>) {
     let bounds = BUCKET_BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::INFINITY]);

@@ -41,7 +41,7 @@ pub(crate) struct Published {
 }
 
 /// Publishes a message. Like PUBACK, the response is sent when the message is durable. Access rules do not apply.
-pub(crate) async fn publish(
+pub(crate) async fn publish_message(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Json(body): Json<PublishBody>,
@@ -51,7 +51,7 @@ pub(crate) async fn publish(
     caller.audit_target(name);
     state.handle.check_topic(name).map_err(|why| ApiError::invalid(format!("topic: {why}")))?;
     check_not_reserved(&state, name)?;
-    let payload = payload_of(body.payload, body.payload_base64)?;
+    let payload = decode_payload(body.payload, body.payload_base64)?;
     let mut message = Message::new(name, &[], &payload);
     message.qos = QoS::from_bits(body.qos).ok_or_else(|| ApiError::invalid("qos: expected 0, 1 or 2"))?;
     message.retain = body.retain;
@@ -82,7 +82,7 @@ pub(crate) fn check_not_reserved(state: &AdminState, topic: &str) -> Result<(), 
 }
 
 /// Decodes a payload given either as text or as base64.
-pub(crate) fn payload_of(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiError> {
+pub(crate) fn decode_payload(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiError> {
     match (text, base64) {
         (Some(_), Some(_)) => Err(ApiError::invalid("expected either payload or payload_base64, not both")),
         (text, None) => Ok(text.unwrap_or_default().into_bytes()),

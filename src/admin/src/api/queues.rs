@@ -1,6 +1,6 @@
-//! The messages in a queue, and what has become of the earlier ones.
+//! Endpoints that list the messages in a queue, and count its delivered, dead-lettered and discarded messages.
 
-use crate::api::dead_letters::{PayloadQuery, decode_cursor, encode_cursor, unavailable};
+use crate::api::dead_letters::{PayloadQuery, decode_cursor, encode_cursor, unavailable_error};
 use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query};
 use crate::state::AdminState;
 use axum::extract::State;
@@ -49,7 +49,7 @@ impl QueueAccount {
     }
 }
 
-/// The message counts of a session, a bridge or a shared subscription.
+/// Returns the message counts for the queue of a session, a bridge or a shared subscription.
 pub(crate) async fn message_counts(State(state): State<Arc<AdminState>>, Name(name): Name) -> ApiResult<QueueAccount> {
     QueueAccount::of(&state, &name).map(Json).ok_or_else(|| ApiError::not_found("queue"))
 }
@@ -95,7 +95,7 @@ pub(crate) async fn list_messages(
     Query(PayloadQuery { payloads }): Query<PayloadQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<QueuedMessages> {
-    let read = state.handle.queue_page(&name, decode_cursor(&page)?, page.limit()).await.map_err(unavailable)?;
+    let read = state.handle.queue_page(&name, decode_cursor(&page)?, page.limit()).await.map_err(unavailable_error)?;
     let missing = "queue: expected the client ID of a persistent session, $bridge/NAME or $share/GROUP/FILTER";
     let read = read.ok_or_else(|| ApiError::not_found(missing))?;
     let view = |entry: &StoredEntry| QueuedMessage {

@@ -11,7 +11,7 @@ use nightjar_broker::internal::{ReplayEnd, Scan, StreamReplay};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The time limit for counting the messages of a preview. After it, the counts are extrapolated.
+/// How long a replay preview may spend counting messages. If it takes longer, the counts are extrapolated.
 const PREVIEW_TIME_LIMIT_MS: u64 = 10_000;
 
 /// The messages to replay, and their destination.
@@ -57,7 +57,7 @@ pub(crate) struct ReplayPreview {
 }
 
 /// Counts the messages that a replay would queue.
-pub(crate) async fn preview(
+pub(crate) async fn preview_replay(
     State(state): State<Arc<AdminState>>,
     Json(request): Json<ReplayRequest>,
 ) -> ApiResult<ReplayPreview> {
@@ -155,12 +155,12 @@ impl ReplayView {
 }
 
 /// Lists the replays, newest first.
-pub(crate) async fn list(State(state): State<Arc<AdminState>>) -> Json<Page<ReplayView>> {
+pub(crate) async fn list_replays(State(state): State<Arc<AdminState>>) -> Json<Page<ReplayView>> {
     Json(Page { items: state.handle.stream_replays().into_iter().rev().map(ReplayView::new).collect(), next: None })
 }
 
 /// Starts a replay.
-pub(crate) async fn start(
+pub(crate) async fn start_replay(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Json(request): Json<ReplayRequest>,
@@ -172,6 +172,9 @@ pub(crate) async fn start(
 }
 
 /// Cancels a replay.
-pub(crate) async fn cancel(State(state): State<Arc<AdminState>>, Path(id): Path<String>) -> ApiResult<ReplayView> {
+pub(crate) async fn cancel_replay(
+    State(state): State<Arc<AdminState>>,
+    Path(id): Path<String>,
+) -> ApiResult<ReplayView> {
     Ok(Json(ReplayView::new(state.handle.cancel_replay(&id).await?)))
 }

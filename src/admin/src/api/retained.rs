@@ -1,6 +1,6 @@
 //! Endpoints to list, read, edit and delete retained messages.
 
-use crate::api::publish::{Published, check_not_reserved, payload_of};
+use crate::api::publish::{Published, check_not_reserved, decode_payload};
 use crate::api::sorting::{Listed, OrderQuery};
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query};
@@ -24,9 +24,9 @@ pub(crate) struct RetainedQuery {
     filter: Option<String>,
 }
 
-/// Retained messages, in a fixed but unspecified order. A page can be short or empty and still have a `next`, since the
-/// number of topics examined for each request is limited.
-pub(crate) async fn list(
+/// Lists retained messages, in a fixed but unspecified order. A page can be short or empty and still have a `next`
+/// cursor, because each request examines a limited number of topics.
+pub(crate) async fn list_retained_messages(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<RetainedQuery>,
     Query(order): Query<OrderQuery>,
@@ -55,12 +55,12 @@ pub(crate) struct EditBody {
 }
 
 /// Replaces the payload of a retained message. Its other fields are kept, and subscribers receive the update.
-pub(crate) async fn edit(
+pub(crate) async fn edit_retained_message(
     State(state): State<Arc<AdminState>>,
     Name(topic): Name,
     Json(body): Json<EditBody>,
 ) -> ApiResult<Published> {
-    let payload = payload_of(body.payload, body.payload_base64)?;
+    let payload = decode_payload(body.payload, body.payload_base64)?;
     if payload.is_empty() {
         return Err(ApiError::invalid("payload: must not be empty; use DELETE to remove the message"));
     }
@@ -122,13 +122,13 @@ const DELETE_BATCH_SIZE: usize = 256;
 const DELETE_TIME_LIMIT: Duration = Duration::from_secs(20);
 
 /// Deletes the retained message of one topic.
-async fn delete_one(state: &AdminState, topic: &str, notify: bool) -> Result<bool, ApiError> {
+async fn delete_retained_on_topic(state: &AdminState, topic: &str, notify: bool) -> Result<bool, ApiError> {
     let code = state.handle.delete_retained(topic, notify).await.map_err(|error| ApiError::internal(&error))?;
     code.map_or(Ok(false), |code| check_reason_code(code, "the message was not deleted").map(|()| true))
 }
 
 /// Deletes all retained messages that match a filter.
-pub(crate) async fn delete_all(
+pub(crate) async fn delete_matching_retained(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<DeleteQuery>,
@@ -147,7 +147,7 @@ pub(crate) async fn delete_all(
     loop {
         let page = state.handle.retained(&filter, cursor.as_deref(), DELETE_BATCH_SIZE);
         let page = page.map_err(|error| ApiError::internal(&error))?;
-        let all = page.items.iter().map(|message| delete_one(&state, &message.topic, notify));
+        let all = page.items.iter().map(|message| delete_retained_on_topic(&state, &message.topic, notify));
         for done in join_all(all).await {
             deleted += usize::from(done?);
         }
@@ -159,14 +159,17 @@ pub(crate) async fn delete_all(
     }
 }
 
-/// The retained message of a topic.
-pub(crate) async fn read(State(state): State<Arc<AdminState>>, Name(topic): Name) -> ApiResult<RetainedDetail> {
+/// Returns the retained message of a topic.
+pub(crate) async fn show_retained_message(
+    State(state): State<Arc<AdminState>>,
+    Name(topic): Name,
+) -> ApiResult<RetainedDetail> {
     let found = state.handle.retained_message(&topic).map_err(|error| ApiError::internal(&error))?;
     found.map(Json).ok_or_else(|| ApiError::not_found("retained message"))
 }
 
 /// Deletes the retained message of a topic. Subscribers are notified only with `notify=true`.
-pub(crate) async fn delete(
+pub(crate) async fn delete_retained_message(
     State(state): State<Arc<AdminState>>,
     Query(NotifyQuery { notify }): Query<NotifyQuery>,
     Name(topic): Name,
@@ -174,7 +177,7 @@ pub(crate) async fn delete(
     if notify || Handle::is_presence_topic(&topic) {
         check_not_reserved(&state, &topic)?;
     }
-    if !delete_one(&state, &topic, notify).await? {
+    if !delete_retained_on_topic(&state, &topic, notify).await? {
         return Err(ApiError::not_found("retained message"));
     }
     Ok(StatusCode::NO_CONTENT)

@@ -3,7 +3,7 @@
 use crate::http::response::{ApiError, Json, PageQuery, encode_cursor};
 use crate::model::Missing;
 use crate::state::AdminState;
-use crate::state::peers::{NodeResponse, split};
+use crate::state::peers::{NodeResponse, split_responses_from_missing};
 use axum::response::{IntoResponse, Response};
 use nightjar_broker::inspect::Page;
 use nightjar_broker::inspect::{Order, SortValue, Sorting, Time};
@@ -46,7 +46,7 @@ pub(crate) struct OrderQuery {
 }
 
 impl OrderQuery {
-    /// The requested order, if any.
+    /// Returns the requested sort order, or `None` if the request specifies none.
     pub(crate) fn order(&self, columns: &[&str]) -> Result<Option<Order>, ApiError> {
         let descending = match self.order.as_deref() {
             None | Some("" | "asc") => false,
@@ -84,8 +84,8 @@ pub(crate) struct Listed<T = Value> {
 }
 
 impl<T> Listed<T> {
-    /// A page of this node's list. Only the first page has the total, because counting for every page would make
-    /// reading a whole list quadratic.
+    /// Wraps one page of this node's items. Only the first page has the total, because counting for every page would
+    /// make reading a whole list quadratic.
     pub(crate) fn new(page: Page<T>, query: &PageQuery, count: impl FnOnce() -> usize) -> Self {
         Self { page: encode_cursor(page), total: query.cursor.is_none().then(count), missing: None }
     }
@@ -97,7 +97,8 @@ impl<T: Serialize> IntoResponse for Listed<T> {
     }
 }
 
-/// The sort value of an item in a response. It must equal the value that the item's node sorted by.
+/// Extracts the value of the sort column from an item. The result must equal the value by which the node that returned
+/// the item sorted it.
 fn sort_value(item: &Value, column: &str) -> SortValue {
     match &item[column] {
         Value::Number(number) => {
@@ -113,7 +114,7 @@ fn sort_value(item: &Value, column: &str) -> SortValue {
     }
 }
 
-/// The path that requests one node's part of a merged page.
+/// Builds the request path that fetches one node's items for a page that is merged from all nodes.
 fn node_page_path(path: &str, limit: usize) -> String {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let rest: Vec<&str> = query.split('&').filter(|pair| !pair.starts_with("limit=")).collect();
@@ -121,7 +122,7 @@ fn node_page_path(path: &str, limit: usize) -> String {
 }
 
 /// Merges one page of a list from all nodes. `key` identifies an item, and must match the key that the nodes use.
-pub(crate) async fn merge(
+pub(crate) async fn merge_node_pages(
     state: &Arc<AdminState>,
     path: &str,
     order: &Order,
@@ -131,10 +132,10 @@ pub(crate) async fn merge(
     let cursor = page.cursor()?;
     let mut limit = page.limit();
     let (answers, missing) = loop {
-        let answers = state.query_all(&node_page_path(path, limit)).await;
+        let answers = state.query_all_nodes(&node_page_path(path, limit)).await;
         // If a node's response was too large, for example because of long names, retry with a smaller page.
         if limit == 1 || !answers.iter().any(NodeResponse::is_too_large) {
-            break split(answers);
+            break split_responses_from_missing(answers);
         }
         limit = limit.div_ceil(4);
     };

@@ -1,11 +1,11 @@
 //! Endpoints for the node's status and its listeners.
 
-use crate::api::health::{Check, readiness};
+use crate::api::health::{Check, check_readiness};
 use crate::api::sorting::NodesQuery;
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, Json, Query};
 use crate::state::AdminState;
-use crate::state::peers::split;
+use crate::state::peers::split_responses_from_missing;
 use crate::state::rates::Rates;
 use axum::Extension;
 use axum::extract::State;
@@ -66,10 +66,10 @@ pub(crate) struct Status {
 }
 
 /// Returns the status of this node.
-pub(crate) async fn status(State(state): State<Arc<AdminState>>) -> Json<Status> {
+pub(crate) async fn node_status(State(state): State<Arc<AdminState>>) -> Json<Status> {
     let snapshot = state.handle.snapshot();
-    let checked = readiness(&state.handle, &state.node.listeners(), state.node.cluster().as_ref());
-    let rates = state.samples.lock().rates(snapshot.tick, &snapshot.totals);
+    let checked = check_readiness(&state.handle, &state.node.listeners(), state.node.cluster().as_ref());
+    let rates = state.counter_samples.lock().rates(snapshot.tick, &snapshot.totals);
     let by_reason = |name: &str| ["dropped_", "refused_", "denied_"].iter().any(|reason| name.starts_with(reason));
     Json(Status {
         version: env!("CARGO_PKG_VERSION"),
@@ -97,7 +97,7 @@ pub(crate) async fn status(State(state): State<Arc<AdminState>>) -> Json<Status>
 }
 
 /// Lists the open listeners of this node, or of every node with `nodes=all`.
-pub(crate) async fn listeners(
+pub(crate) async fn list_listeners(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(nodes): Query<NodesQuery>,
@@ -105,7 +105,7 @@ pub(crate) async fn listeners(
     if !nodes.covers_all_nodes()? || caller.is_peer() {
         return Ok(Json(state.node.listeners()).into_response());
     }
-    let (answers, _) = split(state.query_all("/api/v1/listeners").await);
+    let (answers, _) = split_responses_from_missing(state.query_all_nodes("/api/v1/listeners").await);
     let mut found = Vec::new();
     for (node, answer) in answers {
         for mut listener in answer.as_array().cloned().unwrap_or_default() {

@@ -24,7 +24,7 @@ pub(crate) struct StoreStatus {
     compaction_error: Option<String>,
 }
 
-pub(crate) async fn status(State(state): State<Arc<AdminState>>) -> Json<StoreStatus> {
+pub(crate) async fn store_status(State(state): State<Arc<AdminState>>) -> Json<StoreStatus> {
     let usage = state.handle.disk_usage();
     Json(StoreStatus {
         live_bytes: usage.live_bytes,
@@ -37,7 +37,7 @@ pub(crate) async fn status(State(state): State<Arc<AdminState>>) -> Json<StoreSt
 }
 
 /// Starts a compaction. Does not wait for the result, because a compaction can outlast the request timeout.
-pub(crate) async fn compact(state: State<Arc<AdminState>>) -> Json<StoreStatus> {
+pub(crate) async fn start_compaction(state: State<Arc<AdminState>>) -> Json<StoreStatus> {
     state.handle.compact_store();
-    status(state).await
+    store_status(state).await
 }

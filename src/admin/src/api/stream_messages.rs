@@ -1,7 +1,7 @@
 //! Queries the messages of a stream, as a list or as a plot.
 
 use crate::api::dead_letters::{decode_cursor, encode_cursor};
-use crate::api::topic_history::last_birth;
+use crate::api::topic_history::last_sparkplug_birth;
 use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query};
 use crate::model::numbers::numeric_fields;
 use crate::model::sparkplug::{self, Birth};
@@ -33,10 +33,10 @@ const DEFAULT_PLOT_BUCKETS: u64 = 500;
 const MAX_PLOT_BUCKETS: u64 = 2_000;
 const MAX_PLOT_SERIES: usize = 64;
 
-/// The fields of a message in CSV.
+/// The column names of stream messages in CSV output.
 pub const CSV_COLUMNS: [&str; 7] = ["offset", "arrived_at", "topic", "qos", "retain", "payload", "payload_base64"];
 
-/// A message of the API's response as a line of CSV.
+/// Formats one stream message from the API's JSON response as a line of CSV.
 #[must_use]
 pub fn csv_row(message: &Value) -> String {
     let cells = CSV_COLUMNS.map(|column| match &message[column] {
@@ -280,7 +280,7 @@ impl BucketExtremes {
 }
 
 /// Reduces a topic's recorded numbers to the points of a plot.
-pub(crate) async fn plot(
+pub(crate) async fn plot_topic_values(
     State(state): State<Arc<AdminState>>,
     Name(name): Name,
     Query(period): Query<Period>,
@@ -298,7 +298,7 @@ pub(crate) async fn plot(
         .saturating_sub(scan.from.0)
         .div_ceil(buckets.unwrap_or(DEFAULT_PLOT_BUCKETS).clamp(1, MAX_PLOT_BUCKETS))
         .max(1);
-    let (born, definitions) = last_birth(&state, &name).await.unwrap_or((Time(Wall(0)), Vec::new()));
+    let (born, definitions) = last_sparkplug_birth(&state, &name).await.unwrap_or((Time(Wall(0)), Vec::new()));
     // Apply the last Sparkplug BIRTH only to messages that follow it. Earlier messages may use other metric aliases.
     let births = sparkplug::is_sparkplug(&name).then(|| [Birth::default(), Birth::new(&definitions)]);
     let (mut extremes, mut messages) = (BucketExtremes::default(), 0);

@@ -90,7 +90,7 @@ pub(crate) struct StreamsQuery {
 }
 
 /// Lists the streams.
-pub(crate) async fn list(
+pub(crate) async fn list_streams(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<StreamsQuery>,
 ) -> Json<Page<StreamView>> {
@@ -109,7 +109,10 @@ fn find_stream(state: &AdminState, name: &str) -> Option<StreamStatus> {
 }
 
 /// Returns one stream.
-pub(crate) async fn show(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<StreamView> {
+pub(crate) async fn show_stream(
+    State(state): State<Arc<AdminState>>,
+    Path(name): Path<String>,
+) -> ApiResult<StreamView> {
     let stream = find_stream(&state, &name).ok_or_else(|| ApiError::not_found("stream"))?;
     Ok(Json(build_stream_view(&state, stream).await))
 }
@@ -120,7 +123,7 @@ pub(crate) async fn show(State(state): State<Arc<AdminState>>, Path(name): Path<
 pub(crate) struct StreamSettings(Map<String, Value>);
 
 /// Creates a stream, changes it, or resumes it.
-pub(crate) async fn set(
+pub(crate) async fn create_or_update_stream(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
@@ -129,23 +132,29 @@ pub(crate) async fn set(
     let old = find_stream(&state, &name).map(|old| format!("; was {}", json!(old.definition.settings)));
     caller.audit_detail(format!("{}{}", json!(settings), old.unwrap_or_default()));
     state.handle.set_stream(&name, &settings).await?;
-    show(State(state), Path(name)).await
+    show_stream(State(state), Path(name)).await
 }
 
 /// Stops recording.
-pub(crate) async fn stop(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<StreamView> {
+pub(crate) async fn stop_stream(
+    State(state): State<Arc<AdminState>>,
+    Path(name): Path<String>,
+) -> ApiResult<StreamView> {
     state.handle.stop_stream(&name).await?;
-    show(State(state), Path(name)).await
+    show_stream(State(state), Path(name)).await
 }
 
 /// Applies lowered limits now.
-pub(crate) async fn trim(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<StreamView> {
+pub(crate) async fn trim_stream(
+    State(state): State<Arc<AdminState>>,
+    Path(name): Path<String>,
+) -> ApiResult<StreamView> {
     state.handle.trim_stream(&name).await?;
-    show(State(state), Path(name)).await
+    show_stream(State(state), Path(name)).await
 }
 
 /// Removes a stream and its messages.
-pub(crate) async fn remove(
+pub(crate) async fn remove_stream(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,

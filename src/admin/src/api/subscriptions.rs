@@ -1,6 +1,6 @@
 //! The endpoint that lists subscriptions.
 
-use crate::api::sorting::{Listed, NodesQuery, OrderQuery, merge};
+use crate::api::sorting::{Listed, NodesQuery, OrderQuery, merge_node_pages};
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, PageQuery, Query};
 use crate::state::AdminState;
@@ -26,7 +26,7 @@ pub(crate) struct SubscriptionQuery {
 }
 
 /// Lists the subscriptions of persistent sessions and of this node's clients, or of all clients with `nodes=all`.
-pub(crate) async fn subscriptions(
+pub(crate) async fn list_subscriptions(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -48,7 +48,7 @@ pub(crate) async fn subscriptions(
     let count = |persistent| state.handle.count_subscriptions(client, name, persistent);
     if let Some(order_by) = order_by.as_ref().filter(|_| all_nodes && !caller.is_peer()) {
         let path = format!("/api/v1/subscriptions?{}", uri.query().unwrap_or_default());
-        let mut merged = merge(&state, &path, order_by, &page_query, subscription_key).await?;
+        let mut merged = merge_node_pages(&state, &path, order_by, &page_query, subscription_key).await?;
         merged.total = merged.total.map(|transient| transient + count(true));
         return Ok(merged.into_response());
     }

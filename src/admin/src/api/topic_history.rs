@@ -21,11 +21,11 @@ use std::sync::Arc;
 /// The sequence number of the last message that the reader has received from each node.
 type SequenceByNode = BTreeMap<String, u64>;
 
-/// The key under which a cursor stores the time of the response that returned it. The other keys are node names, and no
-/// node can have this one.
+/// A cursor maps node names to sequence numbers. Under this key, which is not a valid node name, it also stores the
+/// time at which it was issued.
 const RESPONSE_TIME_KEY: &str = "\0";
-/// Tolerance for clock differences between nodes, in milliseconds. A recording that began this soon after a response is
-/// not reported as a gap.
+/// Tolerance for clock differences between nodes, in milliseconds. No gap is reported if a node began recording the
+/// topic within this time after the previous response.
 const CLOCK_TOLERANCE_MS: u64 = 2_000;
 
 /// The reader's position in the history.
@@ -88,7 +88,8 @@ pub(crate) struct MessagesAfterQuery {
     since: Option<u64>,
 }
 
-/// One node's additional data about a topic: when its gap in the recording ended, and the last Sparkplug BIRTH message.
+/// What one node knows about a topic besides its messages: the end of any gap in the node's recording, and the topic's
+/// last Sparkplug BIRTH message.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TopicContext {
     end_of_gap: Option<Wall>,
@@ -105,14 +106,14 @@ pub(crate) async fn local_topic_context(
     let birth = sparkplug::birth_topic(&name).and_then(|topic| state.handle.last_birth(&topic));
     Json(TopicContext {
         end_of_gap: since.and_then(|since| state.handle.end_of_gap(&name, after, since)),
-        birth: birth.map(|(at, payload)| (Time(at), sparkplug::definitions(&payload))),
+        birth: birth.map(|(at, payload)| (Time(at), sparkplug::parse_birth_definitions(&payload))),
     })
 }
 
-/// The last Sparkplug BIRTH that any node has for a topic, and when it arrived.
-pub(crate) async fn last_birth(state: &Arc<AdminState>, name: &str) -> Option<(Time, Vec<Definition>)> {
+/// Returns the arrival time and the metric definitions of the latest Sparkplug BIRTH that any node has for a topic.
+pub(crate) async fn last_sparkplug_birth(state: &Arc<AdminState>, name: &str) -> Option<(Time, Vec<Definition>)> {
     sparkplug::birth_topic(name)?;
-    let answers = state.query_each(|_| Some("/peer/topic-context?after=0".to_owned()), Some(&json!(name))).await;
+    let answers = state.query_each_node(|_| Some("/peer/topic-context?after=0".to_owned()), Some(&json!(name))).await;
     parse_responses::<TopicContext>(answers)
         .0
         .into_iter()
@@ -120,8 +121,9 @@ pub(crate) async fn last_birth(state: &Arc<AdminState>, name: &str) -> Option<(T
         .max_by_key(|(at, _)| *at)
 }
 
-/// Returns the messages that this node has recorded to a peer node. The topic is in the body, because it can be long.
-pub(crate) async fn local_messages(
+/// Returns this node's recorded messages of a topic. Called by other nodes. The topic is in the request body, because
+/// it can be long.
+pub(crate) async fn local_topic_messages(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<MessagesAfterQuery>,
     Json(name): Json<String>,
@@ -130,7 +132,7 @@ pub(crate) async fn local_messages(
 }
 
 /// Returns the recorded messages of a topic. A peer node receives only this node's messages.
-pub(crate) async fn history(
+pub(crate) async fn show_topic_history(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Name(name): Name,
@@ -146,10 +148,10 @@ pub(crate) async fn history(
             let since = since.map(|since| format!("&since={since}")).unwrap_or_default();
             (node.this || !caller.is_peer()).then(|| format!("/peer/{resource}?after={after}{since}"))
         };
-        state.query_each(path, Some(&json!(name))).await
+        state.query_each_node(path, Some(&json!(name))).await
     };
     let (answers, missing) = parse_responses::<Vec<(u64, TopicMessage)>>(ask("topic-history").await);
-    // The contexts need a separate query, because older nodes do not support them.
+    // Fetch each node's `TopicContext` with a separate query, because older nodes do not support it.
     let (contexts, _) = parse_responses::<TopicContext>(ask("topic-context").await);
     let end_of_gap = contexts.iter().filter_map(|(_, context)| context.end_of_gap).max();
     let gap = since

@@ -121,7 +121,7 @@ pub(crate) async fn local_topic_levels(
 }
 
 /// Lists the levels below a topic, or the topics that match a search. A peer node receives only this node's live traffic.
-pub(crate) async fn tree(
+pub(crate) async fn show_topic_tree(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -130,8 +130,9 @@ pub(crate) async fn tree(
 ) -> ApiResult<Tree> {
     let (after, limit) = (page.cursor()?, page.limit());
     let path = format!("/peer/topic-tree?{}", uri.query().unwrap_or_default());
-    let (answers, mut missing) =
-        parse_responses(state.query_each(|node| (node.this || !caller.is_peer()).then(|| path.clone()), None).await);
+    let (answers, mut missing) = parse_responses(
+        state.query_each_node(|node| (node.this || !caller.is_peer()).then(|| path.clone()), None).await,
+    );
     let mut live = SeenLevels::default();
     answers.into_iter().for_each(|(_, levels)| live.merge(levels, limit));
     let retained = state.handle.retained_levels(&query.selection(after.as_deref(), limit));

@@ -44,16 +44,16 @@ pub(crate) async fn local_topic_levels(
     Ok(Json(state.handle.moving_topics(query.under.as_deref(), page.cursor()?.as_deref(), page.limit())))
 }
 
-/// Whether the count includes offline subscribers.
+/// A peer node's query for subscriber counts. `absent` says whether to count offline subscribers too.
 #[derive(Debug, Deserialize)]
-pub(crate) struct ReceiversQuery {
+pub(crate) struct SubscriberCountQuery {
     absent: bool,
 }
 
 /// Returns this node's subscriber count for each topic to a peer node.
 pub(crate) async fn local_subscriber_counts(
     State(state): State<Arc<AdminState>>,
-    Query(query): Query<ReceiversQuery>,
+    Query(query): Query<SubscriberCountQuery>,
     Json(topics): Json<Vec<String>>,
 ) -> Json<Vec<Option<usize>>> {
     Json(state.handle.count_receivers(&topics, query.absent))
@@ -61,7 +61,7 @@ pub(crate) async fn local_subscriber_counts(
 
 /// Lists the levels below a topic that have had traffic since recording started. Recording continues for five minutes
 /// after each request. A peer node receives only this node's levels.
-pub(crate) async fn topics(
+pub(crate) async fn list_active_topics(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -71,7 +71,7 @@ pub(crate) async fn topics(
 ) -> ApiResult<Levels> {
     page.cursor()?;
     let path = format!("/peer/topics?{}", uri.query().unwrap_or_default());
-    let responses = state.query_each(|node| (node.this || !caller.is_peer()).then(|| path.clone()), None).await;
+    let responses = state.query_each_node(|node| (node.this || !caller.is_peer()).then(|| path.clone()), None).await;
     let (answers, mut missing) = parse_responses(responses);
     let mut seen = SeenLevels::default();
     answers.into_iter().for_each(|(_, of_node)| seen.merge(of_node, page.limit()));
@@ -102,7 +102,7 @@ pub(crate) async fn count_subscribers(
             .then(|| format!("/peer/receivers?absent={}", node.this))
     };
     let (answers, unresponsive) =
-        parse_responses::<Vec<Option<usize>>>(state.query_each(path, Some(&json!(topics))).await);
+        parse_responses::<Vec<Option<usize>>>(state.query_each_node(path, Some(&json!(topics))).await);
     missing.extend(unresponsive);
     let count = |index: usize| answers.iter().map(|(_, counts)| counts.get(index).copied().flatten()).sum();
     (0..topics.len()).map(count).collect()

@@ -3,7 +3,7 @@
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_cursor};
 use crate::state::AdminState;
-use crate::state::body_limits::{USERS_IMPORT_PATH, max_body};
+use crate::state::body_limits::{USERS_IMPORT_PATH, max_body_bytes};
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -35,8 +35,8 @@ fn rejected_change_error(refusal: Refusal) -> ApiError {
 
 /// The status of dynamic security.
 #[derive(Debug, Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecSummary"))]
-pub(crate) struct Summary {
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct DynsecSummary {
     /// Whether dynamic security is enabled.
     on: bool,
     /// The number of users.
@@ -54,7 +54,7 @@ pub(crate) struct Summary {
     affected: AffectedClients,
 }
 
-impl Summary {
+impl DynsecSummary {
     pub(crate) fn of(handle: &Handle) -> Self {
         let note = handle.users_note();
         let directory = handle.directory().read();
@@ -72,8 +72,8 @@ impl Summary {
 }
 
 /// Returns the status of dynamic security.
-pub(crate) async fn summary(State(state): State<Arc<AdminState>>) -> Json<Summary> {
-    Json(Summary::of(&state.handle))
+pub(crate) async fn dynsec_status(State(state): State<Arc<AdminState>>) -> Json<DynsecSummary> {
+    Json(DynsecSummary::of(&state.handle))
 }
 
 /// A request in the format of `$CONTROL/dynamic-security/v1`.
@@ -87,17 +87,17 @@ pub(crate) struct DynsecRequest(
 /// Options of a request.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub(crate) struct RequestQuery {
+pub(crate) struct DynsecRequestOptions {
     /// Set to `true` to add `effect` to the response of each change that had little or no effect. Only the first 16
     /// changes are checked.
     explain: Option<bool>,
 }
 
-/// Runs the commands of a request.
-pub(crate) async fn run_commands(
+/// Runs the dynamic security commands in the request body.
+pub(crate) async fn run_dynsec_commands(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Query(query): Query<RequestQuery>,
+    Query(query): Query<DynsecRequestOptions>,
     Json(DynsecRequest(request)): Json<DynsecRequest>,
 ) -> ApiResult<nightjar_dynsec::Response> {
     let (payload, origin) = (into_raw_text(request).into_bytes(), caller.origin());
@@ -138,15 +138,15 @@ impl From<Impact> for AffectedClients {
 /// Options for enabling dynamic security.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub(crate) struct KeepQuery {
+pub(crate) struct KeepAccessQuery {
     /// A comma-separated list of the authentication methods whose clients keep their access: `password`, `jwt`, `http`,
     /// `certificate`, `bridge` and `anonymous`. Use `none` for no method. By default, the methods in use when dynamic
     /// security is first enabled are kept, except `anonymous`.
     keep: Option<String>,
 }
 
-impl KeepQuery {
-    fn methods(&self) -> Result<Option<Vec<LoginMethod>>, ApiError> {
+impl KeepAccessQuery {
+    fn parse_login_methods(&self) -> Result<Option<Vec<LoginMethod>>, ApiError> {
         let invalid = || {
             let names: Vec<_> = LoginMethod::all().map(LoginMethod::name).collect();
             ApiError::invalid(format!("keep: expected either none, or a list of {}", names.join(", ")))
@@ -169,16 +169,16 @@ pub(crate) struct PreviewQuery {
 }
 
 /// Shows who would keep or lose access if dynamic security were enabled.
-pub(crate) async fn preview(
+pub(crate) async fn preview_enabling_dynsec(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<PreviewQuery>,
-    Query(keep): Query<KeepQuery>,
+    Query(keep): Query<KeepAccessQuery>,
 ) -> ApiResult<AffectedClients> {
     let change = match query.username {
         Some(user) => Change::initialize(&user, "unused in a preview").map_err(rejected_change_error)?,
         None => Change { command: Command::Switch(true), password: None },
     };
-    let impact = state.handle.preview_users(Enabling::Change(change), keep.methods()?.as_deref()).await;
+    let impact = state.handle.preview_users(Enabling::Change(change), keep.parse_login_methods()?.as_deref()).await;
     Ok(Json(impact.map_err(rejected_change_error)?.into()))
 }
 
@@ -193,50 +193,66 @@ pub(crate) struct FirstAdministrator {
 }
 
 /// Enables dynamic security and creates the initial administrator.
-pub(crate) async fn initialize(
+pub(crate) async fn initialize_dynsec(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Query(keep): Query<KeepQuery>,
+    Query(keep): Query<KeepAccessQuery>,
     Json(first): Json<FirstAdministrator>,
-) -> ApiResult<Summary> {
+) -> ApiResult<DynsecSummary> {
     caller.audit_target(&first.username);
-    enable(&state, &caller, &keep, Change::initialize(&first.username, &first.password).map_err(rejected_change_error)?)
-        .await
+    enable_dynsec(
+        &state,
+        &caller,
+        &keep,
+        Change::initialize(&first.username, &first.password).map_err(rejected_change_error)?,
+    )
+    .await
 }
 
 /// A request to enable or disable dynamic security.
 #[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecSwitch"))]
-pub(crate) struct Switch {
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct DynsecSwitch {
     /// `true` to enable dynamic security, or `false` to disable it.
     on: bool,
 }
 
 /// Enables or disables dynamic security. Existing users, groups and roles are kept.
-pub(crate) async fn set_enabled(
+pub(crate) async fn set_dynsec_enabled(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Query(keep): Query<KeepQuery>,
-    Json(Switch { on }): Json<Switch>,
-) -> ApiResult<Summary> {
+    Query(keep): Query<KeepAccessQuery>,
+    Json(DynsecSwitch { on }): Json<DynsecSwitch>,
+) -> ApiResult<DynsecSummary> {
     caller.audit_target(if on { "on" } else { "off" });
     let change = Change { command: Command::Switch(on), password: None };
     if on {
-        return enable(&state, &caller, &keep, change).await;
+        return enable_dynsec(&state, &caller, &keep, change).await;
     }
     state.handle.change_users(change, caller.origin()).await.map_err(rejected_change_error)?;
-    Ok(summary(State(state)).await)
+    Ok(dynsec_status(State(state)).await)
 }
 
-async fn enable(state: &AdminState, caller: &Caller, keep: &KeepQuery, change: Change) -> ApiResult<Summary> {
-    let impact = state.handle.enable_users(Enabling::Change(change), keep.methods()?.as_deref(), caller.origin()).await;
-    Ok(Json(Summary { affected: impact.map_err(rejected_change_error)?.into(), ..Summary::of(&state.handle) }))
+async fn enable_dynsec(
+    state: &AdminState,
+    caller: &Caller,
+    keep: &KeepAccessQuery,
+    change: Change,
+) -> ApiResult<DynsecSummary> {
+    let impact = state
+        .handle
+        .enable_users(Enabling::Change(change), keep.parse_login_methods()?.as_deref(), caller.origin())
+        .await;
+    Ok(Json(DynsecSummary {
+        affected: impact.map_err(rejected_change_error)?.into(),
+        ..DynsecSummary::of(&state.handle)
+    }))
 }
 
 /// Options for an export.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub(crate) struct FileQuery {
+pub(crate) struct ExportQuery {
     /// The mosquitto version to export for: `2.0` or `2.1`. The default is `2.1`.
     mosquitto: Option<String>,
 }
@@ -252,10 +268,10 @@ pub(crate) struct ExportedFile {
 }
 
 /// Exports all users, groups and roles as mosquitto's `dynamic-security.json`.
-pub(crate) async fn export(
+pub(crate) async fn export_dynsec_file(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Query(query): Query<FileQuery>,
+    Query(query): Query<ExportQuery>,
 ) -> ApiResult<ExportedFile> {
     let edition = match query.mosquitto.as_deref() {
         None | Some("2.1") => Edition::V21,
@@ -296,24 +312,25 @@ pub(crate) struct ImportedFile(
 );
 
 /// Replaces all users, groups and roles with the content of mosquitto's `dynamic-security.json`.
-pub(crate) async fn import(
+pub(crate) async fn import_dynsec_file(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Query(keep): Query<KeepQuery>,
+    Query(keep): Query<KeepAccessQuery>,
     Json(ImportedFile(file)): Json<ImportedFile>,
 ) -> ApiResult<Imported> {
     let import = Enabling::Import(into_raw_text(file));
-    let impact = state.handle.enable_users(import, keep.methods()?.as_deref(), caller.origin()).await;
+    let impact = state.handle.enable_users(import, keep.parse_login_methods()?.as_deref(), caller.origin()).await;
     Ok(Json(impact.map_err(rejected_change_error)?.into()))
 }
 
-/// Shows what an import would do.
+/// Reports the effects of importing a `dynamic-security.json` file, without importing it.
 pub(crate) async fn preview_import(
     State(state): State<Arc<AdminState>>,
-    Query(keep): Query<KeepQuery>,
+    Query(keep): Query<KeepAccessQuery>,
     Json(ImportedFile(file)): Json<ImportedFile>,
 ) -> ApiResult<Imported> {
-    let impact = state.handle.preview_users(Enabling::Import(into_raw_text(file)), keep.methods()?.as_deref()).await;
+    let impact =
+        state.handle.preview_users(Enabling::Import(into_raw_text(file)), keep.parse_login_methods()?.as_deref()).await;
     Ok(Json(impact.map_err(rejected_change_error)?.into()))
 }
 
@@ -325,12 +342,12 @@ pub(crate) struct ImportLimits {
     max_file_bytes: usize,
 }
 
-/// Returns the size limit, so that a client can reject an oversized file before reading it.
+/// Returns the size limit for imported files, so that a client can reject an oversized file before reading it.
 pub(crate) async fn import_limits(State(state): State<Arc<AdminState>>) -> Json<ImportLimits> {
-    Json(ImportLimits { max_file_bytes: max_body(&state, USERS_IMPORT_PATH) })
+    Json(ImportLimits { max_file_bytes: max_body_bytes(&state, USERS_IMPORT_PATH) })
 }
 
-/// One page of objects that are sorted by name.
+/// Builds one page from users, groups or roles that are already sorted by name.
 fn paginate_by_name<'a, T: 'a, V>(
     query: &PageQuery,
     all: impl Iterator<Item = &'a Arc<T>>,
@@ -348,7 +365,7 @@ fn paginate_by_name<'a, T: 'a, V>(
 }
 
 /// Users, sorted by name.
-pub(crate) async fn users(
+pub(crate) async fn list_users(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<PageQuery>,
 ) -> ApiResult<Page<UserView>> {
@@ -369,7 +386,7 @@ pub(crate) async fn users(
 }
 
 /// Groups, sorted by name.
-pub(crate) async fn groups(
+pub(crate) async fn list_groups(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<PageQuery>,
 ) -> ApiResult<Page<GroupView>> {
@@ -385,7 +402,7 @@ pub(crate) async fn groups(
 }
 
 /// Roles, sorted by name.
-pub(crate) async fn roles(
+pub(crate) async fn list_roles(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<PageQuery>,
 ) -> ApiResult<Page<RoleView>> {
@@ -395,7 +412,7 @@ pub(crate) async fn roles(
     Ok(Json(encode_cursor(paginate_by_name(&query, after_cursor, |role| &role.name, RoleView::of))))
 }
 
-async fn read(state: &AdminState, kind: ObjectKind, name: &str) -> Result<Response, ApiError> {
+async fn show_dynsec_object(state: &AdminState, kind: ObjectKind, name: &str) -> Result<Response, ApiError> {
     let question = match kind {
         ObjectKind::User => Question::User(name.into()),
         ObjectKind::Group => Question::Group(name.into()),
@@ -435,8 +452,8 @@ pub(crate) struct GroupFields(
 #[serde(transparent)]
 pub(crate) struct RoleFields(#[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))] Value);
 
-/// Creates an object, or updates the given `fields` of an existing object.
-async fn put(
+/// Creates a user, group or role, or updates the given `fields` of an existing one.
+async fn put_dynsec_object(
     state: &AdminState,
     caller: &Caller,
     kind: ObjectKind,
@@ -447,7 +464,7 @@ async fn put(
     caller
         .audit_detail(fields.as_object().into_iter().flat_map(|all| all.keys().cloned()).collect::<Vec<_>>().join(" "));
     state.handle.change_users(change, caller.origin()).await.map_err(rejected_change_error)?;
-    read(state, kind, name).await
+    show_dynsec_object(state, kind, name).await
 }
 
 /// An empty object.
@@ -455,7 +472,7 @@ async fn put(
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(crate) struct Removed {}
 
-async fn delete(state: &AdminState, caller: &Caller, kind: ObjectKind, name: &str) -> ApiResult<Removed> {
+async fn delete_dynsec_object(state: &AdminState, caller: &Caller, kind: ObjectKind, name: &str) -> ApiResult<Removed> {
     let command = match kind {
         ObjectKind::User => Command::DeleteUser(name.into()),
         ObjectKind::Group => Command::DeleteGroup(name.into()),
@@ -466,34 +483,34 @@ async fn delete(state: &AdminState, caller: &Caller, kind: ObjectKind, name: &st
     Ok(Json(Removed {}))
 }
 
-/// Defines the handlers for one kind of object.
+/// Defines the GET, PUT and DELETE handlers for users, groups or roles.
 macro_rules! handlers {
     ($kind:expr, $fields:ident, $read:ident, $put:ident, $delete:ident) => {
-        /// Returns the object's details.
+        /// Returns the details of the user, group or role.
         pub(crate) async fn $read(
             State(state): State<Arc<AdminState>>,
             Path(name): Path<String>,
         ) -> Result<Response, ApiError> {
-            read(&state, $kind, &name).await
+            show_dynsec_object(&state, $kind, &name).await
         }
 
-        /// Creates or updates the object.
+        /// Creates or updates the user, group or role.
         pub(crate) async fn $put(
             State(state): State<Arc<AdminState>>,
             Extension(caller): Extension<Caller>,
             Path(name): Path<String>,
             Json($fields(fields)): Json<$fields>,
         ) -> Result<Response, ApiError> {
-            put(&state, &caller, $kind, &name, &fields).await
+            put_dynsec_object(&state, &caller, $kind, &name, &fields).await
         }
 
-        /// Removes the object.
+        /// Removes the user, group or role.
         pub(crate) async fn $delete(
             State(state): State<Arc<AdminState>>,
             Extension(caller): Extension<Caller>,
             Path(name): Path<String>,
         ) -> ApiResult<Removed> {
-            delete(&state, &caller, $kind, &name).await
+            delete_dynsec_object(&state, &caller, $kind, &name).await
         }
     };
 }

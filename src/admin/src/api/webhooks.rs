@@ -1,13 +1,13 @@
 //! Endpoints for the webhooks that receive alert notifications.
 
-use crate::diagnostics::alerts::{Severity, test_alert};
+use crate::diagnostics::alerts::{Severity, test_notification_alert};
 use crate::diagnostics::notices::Notice;
 use crate::diagnostics::webhook::{Format, Webhook};
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Query};
 use crate::state::AdminState;
-use crate::state::notifier::{Attempt, NotifierReport};
-use crate::state::records::check_name;
+use crate::state::notifier::{NotifierReport, WebhookAttempt};
+use crate::state::records::check_record_name;
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::{HeaderValue, StatusCode};
@@ -38,7 +38,7 @@ pub(crate) struct WebhookView {
 }
 
 impl WebhookView {
-    fn new(name: String, webhook: &Webhook, attempts: &[&Attempt]) -> Self {
+    fn new(name: String, webhook: &Webhook, attempts: &[&WebhookAttempt]) -> Self {
         Self {
             name,
             url: webhook.masked_url(),
@@ -51,25 +51,25 @@ impl WebhookView {
     }
 }
 
-/// Lists all webhooks, each with its last request from any node.
-pub(crate) async fn list(State(state): State<Arc<AdminState>>) -> Json<Page<WebhookView>> {
+/// Lists all webhooks, each with the result of the last request that any node sent to it.
+pub(crate) async fn list_webhooks(State(state): State<Arc<AdminState>>) -> Json<Page<WebhookView>> {
     let mut by_node: Vec<_> = state.query_peer_notifiers().await.into_iter().map(|report| report.attempts).collect();
     by_node.push(state.notifications.lock().attempts.clone());
     let view = |(name, webhook): (String, Webhook)| {
         let attempts: Vec<_> = by_node.iter().filter_map(|attempts| attempts.get(&name)).collect();
         WebhookView::new(name, &webhook, &attempts)
     };
-    Json(Page { items: state.list().into_iter().map(view).collect(), next: None })
+    Json(Page { items: state.list_records().into_iter().map(view).collect(), next: None })
 }
 
 /// Creates or replaces a webhook.
-pub(crate) async fn put(
+pub(crate) async fn put_webhook(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
     Json(mut webhook): Json<Webhook>,
 ) -> ApiResult<WebhookView> {
-    check_name(&name)?;
+    check_record_name(&name)?;
     webhook.url = webhook.url.trim().to_owned();
     webhook.authorization =
         webhook.authorization.map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
@@ -85,16 +85,16 @@ pub(crate) async fn put(
         return Err(ApiError::invalid("authorization: expected one line of up to 4,096 bytes, such as `Bearer TOKEN`"));
     }
     caller.audit_detail(webhook.masked_url());
-    state.update(&name, |_| Ok(Some(webhook.clone()))).await?;
+    state.update_record(&name, |_| Ok(Some(webhook.clone()))).await?;
     Ok(Json(WebhookView::new(name, &webhook, &[])))
 }
 
 /// Removes a webhook.
-pub(crate) async fn remove(
+pub(crate) async fn remove_webhook(
     State(state): State<Arc<AdminState>>,
     Path(name): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    state.remove::<Webhook>(&name).await.map(|()| StatusCode::NO_CONTENT)
+    state.remove_record::<Webhook>(&name).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// The result of a test notification.
@@ -111,8 +111,8 @@ pub(crate) async fn send_test_notification(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> ApiResult<WebhookTested> {
-    let webhook: Webhook = state.get(&name).ok_or_else(|| ApiError::not_found("webhook"))?;
-    let alert = test_alert(&name);
+    let webhook: Webhook = state.get_record(&name).ok_or_else(|| ApiError::not_found("webhook"))?;
+    let alert = test_notification_alert(&name);
     let now = state.handle.now();
     let notice = Notice { key: "test".to_owned(), number: 1, at: now, began_at: now, alert, undelivered: [].into() };
     let error = state.call_webhook(&name, &webhook, &notice).await.err();
@@ -122,14 +122,14 @@ pub(crate) async fn send_test_notification(
 
 /// A query with the hash of the requesting node's alert notifications, so that an identical list need not be sent.
 #[derive(Deserialize)]
-pub(crate) struct DigestQuery {
+pub(crate) struct NoticesDigestQuery {
     digest: u64,
 }
 
 /// Returns this node's alert notifications and webhook results. Called by other nodes.
 pub(crate) async fn local_notifier_report(
     State(state): State<Arc<AdminState>>,
-    Query(DigestQuery { digest }): Query<DigestQuery>,
+    Query(NoticesDigestQuery { digest }): Query<NoticesDigestQuery>,
 ) -> Json<NotifierReport> {
     Json(state.notifier_report(digest))
 }

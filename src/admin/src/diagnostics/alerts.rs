@@ -121,7 +121,7 @@ pub struct Other {
 }
 
 /// Sorts alerts, most severe first.
-pub(crate) fn sort(alerts: &mut [Alert]) {
+pub(crate) fn sort_by_severity(alerts: &mut [Alert]) {
     let rank = |alert: &Alert| KINDS.iter().position(|kind| kind.name == alert.kind).unwrap_or(KINDS.len());
     alerts.sort_by(|one, other| {
         (one.severity, rank(one), &one.subject).cmp(&(other.severity, rank(other), &other.subject))
@@ -168,7 +168,7 @@ pub(crate) fn alert(kind: &'static str, text: impl Into<String>, next: impl Into
 }
 
 /// Creates the alert for a test notification. Its kind is not in [`KINDS`], because it never becomes active.
-pub(crate) fn test_alert(webhook: &str) -> Alert {
+pub(crate) fn test_notification_alert(webhook: &str) -> Alert {
     let text = format!("This is a test of the webhook {webhook}.");
     let alert = new_alert("test", Severity::Warning, text, "No action is needed.".to_owned());
     Alert { manual: "docs/alerts.md#notifications".to_owned(), ..alert }
@@ -213,7 +213,7 @@ impl Alert {
         alert.link(format!("#/bridges/{}", percent_encode(name)))
     }
 
-    /// Whether the subject is a bridge.
+    /// Whether the alert is about a bridge.
     pub(crate) fn is_about_bridge(&self) -> bool {
         self.link.as_ref().is_some_and(|link| link.starts_with("#/bridges/"))
     }

@@ -47,7 +47,7 @@ impl Checklist {
         Self { receives: delivery.failure().is_none(), summary: delivery.summary(), steps, drops: json!(drops) }
     }
 
-    /// The result for a client whose node did not respond.
+    /// Creates the checklist for a client whose node did not respond.
     pub(crate) fn for_unresponsive_node(Missing { node, why }: &Missing) -> Self {
         let mut checklist = Self::new(&Delivery::default(), &[]);
         checklist.record_node_failure(format!("the client is connected to node {node}, which {why}"));
@@ -76,7 +76,8 @@ impl Checklist {
         self.steps.push(Step::node_step(None, format!("{node} {why}, so this result may be incomplete")));
     }
 
-    /// Adds the topic's last publisher. A subscriber also receives nothing if the publisher is refused.
+    /// Adds a step about the topic's last publisher, because a subscriber also receives nothing if the broker refuses
+    /// the publisher.
     pub(crate) fn add_publisher(&mut self, topic: &Answer) {
         let published =
             topic.latest_finding(Category::Published).and_then(|last| Some((&last.text, last.at.as_ref()?)));

@@ -4,7 +4,7 @@
 //! about incidents use the past tense and give the time of the last one. Only current state uses the present tense.
 
 use super::drift;
-use crate::diagnostics::alerts::{Alert, Other, alert, shell_quote, sort};
+use crate::diagnostics::alerts::{Alert, Other, alert, shell_quote, sort_by_severity};
 use crate::model::Missing;
 use crate::model::config::ConfigReport;
 use nightjar_base::Wall;
@@ -27,8 +27,8 @@ const PACKET_INCIDENT_THRESHOLD: u64 = 3;
 /// This many refused connections or takeovers raise an alert. An occasional one is normal.
 const CONNECTION_INCIDENT_THRESHOLD: u64 = 5;
 
-/// One node's inputs to the cluster's alerts. Nodes of different releases exchange it, so the field names must not
-/// change.
+/// The data that one node contributes to the cluster's alerts. Nodes of different releases exchange this type, so the
+/// field names must not change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Report {
     /// The node's name; `None` on a standalone broker.
@@ -37,7 +37,7 @@ pub(crate) struct Report {
     pub(crate) alerts: Vec<Alert>,
     pub(crate) full_queues: Vec<FullQueue>,
     pub(crate) troubled: Vec<Troubled>,
-    /// The bridges that should run, each with whether this node runs it.
+    /// By name of each bridge that should be running: whether this node runs that bridge.
     pub(crate) bridges: BTreeMap<String, bool>,
     pub(crate) publishes_presence: bool,
     /// The state of the node's configuration. Older nodes do not send it.
@@ -67,7 +67,8 @@ impl Troubled {
         Self { trouble, name, user, address, topic, reason, cause, streak }
     }
 
-    /// Describes lost messages that were counted but not attributed to a client. They also raise an alert.
+    /// Creates an entry for lost messages that were counted but not attributed to a client. Such losses also raise an
+    /// alert.
     pub(crate) fn unattributed(trouble: Trouble, streak: Streak) -> Self {
         let reason = match trouble {
             Trouble::QueueFull => "a queue was full",
@@ -96,7 +97,7 @@ impl Report {
 }
 
 /// All alerts of the cluster, most severe first. An alert that several nodes report is listed once.
-pub(crate) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<Alert> {
+pub(crate) fn compute_cluster_alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<Alert> {
     let mut found: Vec<Alert> = Vec::new();
     for alert in reports.iter().flat_map(|report| &report.alerts) {
         if !found
@@ -113,7 +114,7 @@ pub(crate) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<
     // Report bridges as not running only if every live node responded, because a silent node may be running them.
     found.extend(if unreported.is_empty() { bridges_not_running(reports) } else { unreported });
     found.extend(presence_mismatch_alert(reports));
-    found.extend(drift::alerts(
+    found.extend(drift::config_drift_alerts(
         &reports.iter().map(|report| (report.node.as_deref().unwrap_or_default(), &report.config)).collect(),
     ));
     let queues = full_queues(reports);
@@ -127,7 +128,7 @@ pub(crate) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<
         }
         found.extend(incident_alert(&all));
     }
-    sort(&mut found);
+    sort_by_severity(&mut found);
     found
 }
 
@@ -164,7 +165,7 @@ fn presence_mismatch_alert(reports: &[Report]) -> Option<Alert> {
     Some(alert.subject(off).command(format!("nightjar ctl --node {} config", shell_quote(off))).link("#/nodes"))
 }
 
-/// The full queues, the longest first.
+/// Returns the full queues that the nodes report, longest first.
 fn full_queues(reports: &[Report]) -> Vec<&FullQueue> {
     let by_name: BTreeMap<&String, &FullQueue> =
         reports.iter().flat_map(|report| &report.full_queues).map(|queue| (&queue.name, queue)).collect();
@@ -176,8 +177,12 @@ fn full_queues(reports: &[Report]) -> Vec<&FullQueue> {
 fn full_queue_alert(all: &[&FullQueue]) -> Option<Alert> {
     let (first, others) = all.split_first()?;
     let subject = Subject::Named(&first.name);
-    let text =
-        format!("The queue of {} is full with {}: {}.", subject.phrase(), messages(first.messages), first.consequence);
+    let text = format!(
+        "The queue of {} is full with {}: {}.",
+        subject.to_phrase(),
+        messages(first.messages),
+        first.consequence
+    );
     let settings: BTreeSet<String> =
         all.iter().take(1 + MAX_SUBJECTS_IN_TEXT).map(|queue| queue_settings(&queue.name, queue.is_stored)).collect();
     let settings = Vec::from_iter(settings).join("; ");
@@ -221,7 +226,7 @@ fn clients_with_incidents(reports: &[Report], trouble: Trouble, cause: Cause, no
     found
 }
 
-/// Merges entries with the same key. The result has the topic and the reason of the latest one.
+/// Merges incident entries with the same key. Each merged entry has the topic and the reason of its latest incident.
 fn sum_by_key<K: Ord>(mut all: Vec<Troubled>, key: impl Fn(&Troubled) -> K) -> Vec<Troubled> {
     all.sort_by_key(|entry| Reverse(entry.streak.last));
     let mut sums: BTreeMap<K, Troubled> = BTreeMap::new();
@@ -241,7 +246,7 @@ fn incident_alert(all: &[Troubled]) -> Option<Alert> {
     let Troubled { trouble, topic, reason, cause, streak, .. } = first;
     let (subject, count, last) = (Subject::of(first), streak.count, streak.last);
     let on = topic.as_deref().map_or_else(String::new, |topic| format!(" on {}", named(topic)));
-    let who = subject.phrase();
+    let who = subject.to_phrase();
     let advice = cause.advice();
     let (kind, what, next) = match trouble {
         Trouble::Publish => ("client_refused", format!("failed to publish {count} times, most recently{on}"), advice),
@@ -276,9 +281,9 @@ fn incident_alert(all: &[Troubled]) -> Option<Alert> {
 enum Subject<'a> {
     /// A client, a bridge or a shared subscription.
     Named(&'a str),
-    /// The clients at an address, optionally of one user.
+    /// The clients that connect from an address, optionally limited to one user name.
     From(&'a str, Option<&'a str>),
-    /// An unidentified subscriber, whose losses were only counted.
+    /// An unidentified subscriber. Its lost messages were counted, but not attributed to a client.
     Unknown,
 }
 
@@ -291,7 +296,7 @@ impl<'a> Subject<'a> {
         }
     }
 
-    fn phrase(self) -> String {
+    fn to_phrase(self) -> String {
         match self {
             Self::Named(name) => match name.strip_prefix(BRIDGE_PREFIX) {
                 Some(bridge) => format!("the bridge {}", named(bridge)),
@@ -319,7 +324,7 @@ impl<'a> Subject<'a> {
     }
 
     /// Like [`Self::name_and_link`], but prefers the user name, because several listed subjects may share an address.
-    fn list_entry(self) -> Option<Other> {
+    fn to_list_entry(self) -> Option<Other> {
         match self {
             Self::From(_, Some(user)) => Self::From(user, None).name_and_link(),
             _ => self.name_and_link(),
@@ -328,7 +333,7 @@ impl<'a> Subject<'a> {
 
     /// Sets the alert's subject, command and link, and lists the other affected subjects.
     fn apply_to(self, mut alert: Alert, others: Vec<Self>) -> Alert {
-        alert.others = others.iter().filter_map(|other| other.list_entry()).take(MAX_OTHER_SUBJECTS).collect();
+        alert.others = others.iter().filter_map(|other| other.to_list_entry()).take(MAX_OTHER_SUBJECTS).collect();
         let mut names: Vec<String> =
             alert.others.iter().take(MAX_SUBJECTS_IN_TEXT).map(|other| named(&other.name)).collect();
         match others.len() - names.len() {
@@ -354,7 +359,7 @@ impl<'a> Subject<'a> {
 mod tests {
     use super::*;
 
-    fn troubled(trouble: Trouble, name: Option<&str>, count: u64) -> Troubled {
+    fn client_incidents(trouble: Trouble, name: Option<&str>, count: u64) -> Troubled {
         let (name, address, topic) = (name.map(str::to_owned), Some("10.0.0.1".into()), Some("hall/press 1".into()));
         Troubled {
             trouble,
@@ -371,16 +376,16 @@ mod tests {
     fn alert_texts(by_node: Vec<Vec<Troubled>>, now: u64) -> Vec<String> {
         let reports: Vec<Report> =
             by_node.into_iter().map(|troubled| Report { troubled, ..Report::default() }).collect();
-        let found = alerts(&reports, &[], Wall(now));
+        let found = compute_cluster_alerts(&reports, &[], Wall(now));
         found.into_iter().map(|alert| alert.text.replace("1970-01-01T00:00:00.000Z", "T")).collect()
     }
 
     #[test]
     fn client_incidents_are_summed_over_nodes_and_expire() {
-        let twin = || vec![vec![troubled(Trouble::TakenOver, Some("twin"), 2)]; 3];
+        let twin = || vec![vec![client_incidents(Trouble::TakenOver, Some("twin"), 2)]; 3];
         assert_eq!(alert_texts(twin(), 0), ["twin was disconnected 6 times, most recently at T: why."]);
         assert_eq!(alert_texts(twin(), 120_000), [""; 0]);
-        let lost = vec![vec![troubled(Trouble::QueueFull, Some("$bridge/hub"), 100)]; 3];
+        let lost = vec![vec![client_incidents(Trouble::QueueFull, Some("$bridge/hub"), 100)]; 3];
         assert_eq!(
             alert_texts(lost, 0),
             ["The bridge hub missed 100 messages, most recently on \"hall/press 1\" at T: why."]
@@ -389,7 +394,7 @@ mod tests {
 
     #[test]
     fn clients_with_changing_ids_are_grouped_by_address() {
-        let each = |trouble| vec![(0..5).map(|id| troubled(trouble, Some(&id.to_string()), 1)).collect()];
+        let each = |trouble| vec![(0..5).map(|id| client_incidents(trouble, Some(&id.to_string()), 1)).collect()];
         assert_eq!(
             alert_texts(each(Trouble::Connect), 0),
             ["A client at 10.0.0.1 failed to connect 5 times, most recently at T: why."]
@@ -405,9 +410,10 @@ mod tests {
     fn advice_follows_the_cause_and_is_generic_for_an_earlier_release() {
         let advice = |troubled| {
             let report = Report { troubled: vec![troubled], ..Report::default() };
-            alerts(&[report], &[], Wall(0)).remove(0).next
+            compute_cluster_alerts(&[report], &[], Wall(0)).remove(0).next
         };
-        let refused = Troubled { reason: "wrong password".into(), ..troubled(Trouble::Connect, Some("meter"), 5) };
+        let refused =
+            Troubled { reason: "wrong password".into(), ..client_incidents(Trouble::Connect, Some("meter"), 5) };
         let at_limit = Troubled { cause: Cause::NodeConnections, ..refused };
         assert!(advice(at_limit.clone()).contains("limits.max_connections"));
         let mut released = serde_json::json!(at_limit);
@@ -422,10 +428,10 @@ mod tests {
         let full_queues = vec![queue("$bridge/cloud", 9), queue("archiver", 5), queue("$share/g/a", 2)];
         let report = Report {
             full_queues,
-            troubled: vec![troubled(Trouble::QueueFull, Some("archiver"), 7)],
+            troubled: vec![client_incidents(Trouble::QueueFull, Some("archiver"), 7)],
             ..Report::default()
         };
-        let [alert] = &alerts(&[report.clone(), report], &[], Wall(0))[..] else { panic!("one alert") };
+        let [alert] = &compute_cluster_alerts(&[report.clone(), report], &[], Wall(0))[..] else { panic!("one alert") };
         assert_eq!(
             alert.text,
             "The queue of the bridge cloud is full with 9 messages: c. Also affected: archiver, $share/g/a."
@@ -453,7 +459,7 @@ mod tests {
         let kinds = |missing: &[&str]| -> Vec<String> {
             let missing: Vec<_> =
                 missing.iter().map(|node| Missing { node: (*node).into(), why: "is silent".into() }).collect();
-            alerts(&[report("n1", true), report("n2", false)], &missing, Wall(0))
+            compute_cluster_alerts(&[report("n1", true), report("n2", false)], &missing, Wall(0))
                 .into_iter()
                 .map(|alert| alert.kind)
                 .collect()

@@ -5,15 +5,15 @@ use crate::model::config::{ComparedValue, ConfigReport};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long a difference between nodes or an unapplied edit must last to raise an alert, so that a reload in progress
-/// raises none.
+/// How long a difference between nodes or an unapplied edit must last before it raises an alert. The delay avoids
+/// alerts during a reload.
 const ALERT_AFTER_MS: u64 = 10_000;
-/// How many settings an alert names.
+/// The maximum number of settings that an alert's text lists.
 const MAX_SETTINGS_IN_TEXT: usize = 5;
 const DIFF_COMMAND: &str = "nightjar ctl config diff";
 
 /// The configuration reports by node name. The name is empty on a standalone broker.
-pub(crate) type Reports<'a> = BTreeMap<&'a str, &'a ConfigReport>;
+pub(crate) type ConfigReportsByNode<'a> = BTreeMap<&'a str, &'a ConfigReport>;
 
 /// A setting, listener or bridge that differs between nodes.
 #[derive(Debug, Serialize)]
@@ -37,7 +37,7 @@ struct ConfigVariant {
     value: Option<String>,
 }
 
-pub(crate) fn differences(reports: &Reports<'_>) -> Vec<ConfigDifference> {
+pub(crate) fn find_config_differences(reports: &ConfigReportsByNode<'_>) -> Vec<ConfigDifference> {
     let nodes: Vec<_> = reports.iter().filter_map(|(name, report)| Some((*name, report.values.as_ref()?))).collect();
     let keys: BTreeSet<&String> = nodes.iter().flat_map(|(_, values)| values.keys()).collect();
     let compare = |key: &String| {
@@ -60,7 +60,7 @@ pub(crate) fn differences(reports: &Reports<'_>) -> Vec<ConfigDifference> {
     keys.into_iter().filter_map(compare).collect()
 }
 
-pub(super) fn alerts(reports: &Reports<'_>) -> impl Iterator<Item = Alert> {
+pub(super) fn config_drift_alerts(reports: &ConfigReportsByNode<'_>) -> impl Iterator<Item = Alert> {
     let failed = format_nodes_and_first_problem(reports, |report| report.error.as_ref()).map(|text| {
         alert("reload_failed", format!("A reload failed{text}"), "Fix the error, and run nightjar ctl reload.")
     });
@@ -80,7 +80,7 @@ pub(super) fn alerts(reports: &Reports<'_>) -> impl Iterator<Item = Alert> {
 
 /// Formats the names of the nodes that have a problem, followed by the first node's problem.
 fn format_nodes_and_first_problem(
-    reports: &Reports<'_>,
+    reports: &ConfigReportsByNode<'_>,
     problem: impl Fn(&ConfigReport) -> Option<&String>,
 ) -> Option<String> {
     let (nodes, problems): (Vec<&str>, Vec<_>) =
@@ -90,11 +90,11 @@ fn format_nodes_and_first_problem(
     Some(format!("{place}: {problem}{}", if problem.ends_with(['.', '?']) { "" } else { "." }))
 }
 
-fn config_drift_alert(reports: &Reports<'_>) -> Option<Alert> {
+fn config_drift_alert(reports: &ConfigReportsByNode<'_>) -> Option<Alert> {
     let mut stable = reports.clone();
     stable.retain(|_, report| report.stable_ms >= ALERT_AFTER_MS);
-    let persistent = differences(&stable);
-    let mut found = differences(reports);
+    let persistent = find_config_differences(&stable);
+    let mut found = find_config_differences(reports);
     found.retain(|difference| {
         !difference.deliberate && persistent.iter().any(|other| other.setting == difference.setting)
     });
@@ -114,24 +114,28 @@ fn config_drift_alert(reports: &Reports<'_>) -> Option<Alert> {
 mod tests {
     use super::*;
 
-    fn report(keys: &[&str]) -> ConfigReport {
+    fn report_with_settings(keys: &[&str]) -> ConfigReport {
         let values = keys.iter().map(|key| ((*key).to_owned(), ComparedValue { shown: String::new(), digest: 0 }));
         ConfigReport { values: Some(values.collect()), stable_ms: ALERT_AFTER_MS, ..ConfigReport::default() }
     }
 
     #[test]
     fn only_a_persistent_and_unintended_difference_raises_an_alert() {
-        let with_bridge = report(&["bridges.hub", "bridges.hub.address"]);
+        let with_bridge = report_with_settings(&["bridges.hub", "bridges.hub.address"]);
         let text = |other: ConfigReport| {
             config_drift_alert(&[("a", &with_bridge), ("b", &other)].into()).map(|alert| alert.text)
         };
-        let allowing = |entry: &str| ConfigReport { may_differ: vec![entry.to_owned()], ..report(&[]) };
+        let allowing = |entry: &str| ConfigReport { may_differ: vec![entry.to_owned()], ..report_with_settings(&[]) };
         assert_eq!(
             text(allowing("bridges.h")).as_deref(),
             Some("The nodes' configurations differ: bridges.hub (a versus b).")
         );
         assert_eq!(text(allowing("bridges")), None);
-        assert_eq!(text(ConfigReport { stable_ms: 0, ..report(&[]) }), None);
-        assert_eq!(text(ConfigReport { values: None, ..report(&[]) }), None, "a witness or an older release");
+        assert_eq!(text(ConfigReport { stable_ms: 0, ..report_with_settings(&[]) }), None);
+        assert_eq!(
+            text(ConfigReport { values: None, ..report_with_settings(&[]) }),
+            None,
+            "a witness or an older release"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Merges the nodes' findings about one subject, and selects the verdict.
+//! Merges the nodes' findings about one client, user, address or topic, and selects the verdict that summarizes them.
 
 use crate::diagnostics::alerts::Alert;
 use crate::model::Missing;
@@ -23,7 +23,7 @@ pub(crate) enum Kind {
     Share,
 }
 
-/// The categories from which a verdict is chosen, root causes first.
+/// The categories of findings, in the order in which they are considered for the verdict. Root causes come first.
 const VERDICT_ORDER: [Category; 10] = [
     Category::Connection,
     Category::Clients,
@@ -37,7 +37,7 @@ const VERDICT_ORDER: [Category; 10] = [
     Category::Disconnected,
 ];
 
-/// The number of administrative changes that a diagnosis lists.
+/// The maximum number of administrative changes that a diagnosis lists.
 const MAX_LISTED_CHANGES: usize = 5;
 
 /// For how many milliseconds a past event counts as a current problem.
@@ -65,7 +65,8 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// Merges the reports of the nodes, of which the queried node is the first. Returns `None` for an unknown subject.
+    /// Merges the nodes' reports into a diagnosis. The first report must be that of the queried node. Returns `None` if
+    /// no node knows the subject.
     ///
     /// A client's current state comes from the node that it is connected to, or else from the queried node.
     pub(crate) fn merge(kind: Kind, name: &str, reports: Vec<(Option<String>, Report)>) -> Option<Self> {
@@ -119,11 +120,11 @@ impl Answer {
                 statement.client_id.clone_from(&refused.client_id);
                 self.sentences.push(statement);
             } else if last.is_none() && self.latest_finding(Category::Retained).is_none() {
-                self.add(Category::Published, None, "The broker has no record of a message on this topic.");
+                self.add_finding(Category::Published, None, "The broker has no record of a message on this topic.");
             }
         }
         if self.latest_finding(Category::Receivers).is_none() {
-            self.add(Category::Receivers, Some(false), "The topic has no subscribers.");
+            self.add_finding(Category::Receivers, Some(false), "The topic has no subscribers.");
         }
         for (count, ok, which) in [
             (others.hindered, Some(false), "with a delivery problem"),
@@ -131,12 +132,12 @@ impl Answer {
             (others.unexamined, None, "that are authorized (delivery not checked)"),
         ] {
             if count > 0 {
-                self.add(Category::Receivers, ok, format!("Other subscribers {which}: {count}."));
+                self.add_finding(Category::Receivers, ok, format!("Other subscribers {which}: {count}."));
             }
         }
     }
 
-    fn add(&mut self, category: Category, ok: Option<bool>, text: impl Into<String>) {
+    fn add_finding(&mut self, category: Category, ok: Option<bool>, text: impl Into<String>) {
         self.sentences.push(Statement::new(category, ok, text));
     }
 
@@ -144,7 +145,7 @@ impl Answer {
         self.sentences.iter().filter(|statement| statement.about == category).max_by_key(|statement| &statement.at)
     }
 
-    /// The last refused publish on the topic, unless a later one was accepted.
+    /// Returns the finding about the last refused publish on the topic, unless a later publish was accepted.
     pub(super) fn last_refused_publish(&self) -> Option<&Statement> {
         let published = self.latest_finding(Category::Published).and_then(|published| published.at.as_ref());
         self.latest_finding(Category::RefusedPublish).filter(|refused| refused.at.as_ref() > published)
@@ -155,7 +156,7 @@ impl Answer {
     pub(crate) fn add_unresponsive_node(&mut self, Missing { node, why }: &Missing) {
         if self.node.is_none() {
             (self.node, self.connected) = (Some(node.clone()), Some(true));
-            self.add(Category::Connection, Some(false), format!("The client's node {node} {why}."));
+            self.add_finding(Category::Connection, Some(false), format!("The client's node {node} {why}."));
         }
     }
 
@@ -167,31 +168,34 @@ impl Answer {
             None if nightjar_mqtt::topic::has_wildcard(filter) => {}
             None => {
                 let text = format!("The broker has no record of a message on {}.", named(filter));
-                self.add(Category::Matched, None, text);
+                self.add_finding(Category::Matched, None, text);
             }
         }
     }
 
-    /// The name of the bridge, if the subject is a bridge.
+    /// Returns the bridge's name, if this diagnosis is about a bridge.
     fn bridge_name(&self) -> Option<&str> {
         self.name.strip_prefix(BRIDGE_PREFIX).filter(|_| self.kind == Kind::Client)
     }
 
-    /// The node that the subject is connected to, if it is a connected client. The name is empty on a standalone broker.
+    /// If this diagnosis is about a connected client, returns the name of its node. The name is empty on a standalone
+    /// broker.
     pub(crate) fn node_of_client(&self) -> Option<&str> {
         let is_client = self.kind == Kind::Client && self.connected == Some(true) && self.bridge_name().is_none();
         is_client.then(|| self.node.as_deref().unwrap_or_default())
     }
 
-    /// Whether [`Self::add_bridge_alert`] could add anything for a subject that is not a connected client.
+    /// Whether the diagnosis is about a bridge, or lists a bridge as a subscriber. If so, [`Self::add_bridge_alert`]
+    /// may add a finding.
     pub(crate) fn depends_on_bridges(&self) -> bool {
-        self.bridge_name().is_some() || self.sentences.iter().any(|statement| receiving_bridge(statement).is_some())
+        self.bridge_name().is_some()
+            || self.sentences.iter().any(|statement| subscribing_bridge_name(statement).is_some())
     }
 
     /// Adds the latest audit log entries about a subject to its diagnosis. If no node knows the subject (`answer` is
     /// `None`), creates a diagnosis that contains only those entries.
     pub(crate) fn with_changes(answer: Option<Self>, kind: Kind, name: &str, changes: &[AuditEntry]) -> Option<Self> {
-        let statements = changes.iter().rev().filter_map(|change| change_statement(kind, name, change));
+        let statements = changes.iter().rev().filter_map(|change| statement_from_audit_entry(kind, name, change));
         let statements: Vec<_> = statements.take(MAX_LISTED_CHANGES).collect();
         let mut answer = answer.or_else(|| {
             let connected = matches!(kind, Kind::Client | Kind::User).then_some(false);
@@ -206,18 +210,23 @@ impl Answer {
     /// `used` lists the bridges that forward a topic of the client.
     pub(crate) fn add_bridge_alert(&mut self, alert: &Alert, used: &[String]) {
         let Some(name) = alert.subject.as_deref() else { return };
-        for statement in self.sentences.iter_mut().filter(|statement| receiving_bridge(statement) == Some(name)) {
+        for statement in self.sentences.iter_mut().filter(|statement| subscribing_bridge_name(statement) == Some(name))
+        {
             (statement.ok, statement.text) = (Some(false), format!("{} {}", statement.text, alert.text));
         }
         if self.bridge_name() == Some(name) {
-            self.add(Category::Connection, Some(false), &alert.text);
+            self.add_finding(Category::Connection, Some(false), &alert.text);
         } else if used.iter().any(|bridge| bridge == name) {
-            self.add(Category::Receivers, None, format!("A bridge problem may affect this client: {}", alert.text));
+            self.add_finding(
+                Category::Receivers,
+                None,
+                format!("A bridge problem may affect this client: {}", alert.text),
+            );
         }
     }
 
     /// Sorts the findings and selects the verdict.
-    pub(crate) fn conclude(mut self, now: Wall) -> Self {
+    pub(crate) fn sort_and_select_verdict(mut self, now: Wall) -> Self {
         self.sentences.sort_by_cached_key(|statement| {
             let problems_first = matches!(statement.about, Category::Published | Category::Receivers);
             (statement.about, problems_first && statement.ok != Some(false), Reverse(statement.at.clone()))
@@ -255,7 +264,8 @@ impl Answer {
         idle.map_or_else(|| (Some(true), "No problem found.".to_owned()), |text| (None, text.to_owned()))
     }
 
-    /// Whether a problem still applies. The findings also contain problems that were fixed long ago.
+    /// Whether a problem still applies. This check is needed because the findings include problems that were fixed long
+    /// ago.
     fn is_current_problem(&self, problem: &Statement, now: Wall) -> bool {
         let Some(at) = problem.at.as_deref().and_then(Wall::from_date_time) else { return true };
         let is_recent = now.0.saturating_sub(at.0) < CURRENT_PROBLEM_WINDOW_MS;
@@ -272,8 +282,8 @@ impl Answer {
     }
 }
 
-/// Describes an audit entry, if it is a successful change to this subject.
-fn change_statement(kind: Kind, name: &str, change: &AuditEntry) -> Option<Statement> {
+/// Converts an audit entry to a finding, if the entry records a successful change to the subject called `name`.
+fn statement_from_audit_entry(kind: Kind, name: &str, change: &AuditEntry) -> Option<Statement> {
     let AuditEntry { action, target, account, address, detail, .. } = change;
     let is_target = target == name;
     let (category, what) = match (kind, action.as_str()) {
@@ -308,7 +318,7 @@ fn change_statement(kind: Kind, name: &str, change: &AuditEntry) -> Option<State
     Some(statement)
 }
 
-fn receiving_bridge(statement: &Statement) -> Option<&str> {
+fn subscribing_bridge_name(statement: &Statement) -> Option<&str> {
     statement.client_id.as_deref().filter(|_| statement.about == Category::Receivers)?.strip_prefix(BRIDGE_PREFIX)
 }
 
@@ -319,30 +329,32 @@ mod tests {
     use nightjar_diagnostics::Delivery;
     use serde_json::json;
 
-    const MINUTE: u64 = 60_000;
+    const MINUTE_MS: u64 = 60_000;
 
-    fn event(about: Category, ok: Option<bool>, text: &str, minute: u64) -> Statement {
+    fn event_statement(about: Category, ok: Option<bool>, text: &str, minute: u64) -> Statement {
         let mut statement = Statement::new(about, ok, text);
-        statement.at = Some(Wall(minute * MINUTE).to_date_time());
+        statement.at = Some(Wall(minute * MINUTE_MS).to_date_time());
         statement
     }
 
-    fn report(is_here: bool, state: Vec<Statement>, events: Vec<Statement>) -> Report {
+    fn node_report(is_here: bool, state: Vec<Statement>, events: Vec<Statement>) -> Report {
         let mut report = Report::default();
         (report.is_here, report.is_known, report.state, report.events) = (is_here, true, state, events);
         report
     }
 
-    fn conclude(kind: Kind, reports: Vec<(Option<String>, Report)>, minute: u64) -> Answer {
-        Answer::merge(kind, "name", reports).expect("the subject is known").conclude(Wall(minute * MINUTE))
+    fn merge_and_conclude(kind: Kind, reports: Vec<(Option<String>, Report)>, minute: u64) -> Answer {
+        Answer::merge(kind, "name", reports)
+            .expect("the subject is known")
+            .sort_and_select_verdict(Wall(minute * MINUTE_MS))
     }
 
-    fn texts(answer: &Answer) -> Vec<&str> {
+    fn statement_texts(answer: &Answer) -> Vec<&str> {
         answer.sentences.iter().map(|statement| &*statement.text).collect()
     }
 
-    fn verdict(kind: Kind, report: Report, minute: u64) -> (Option<bool>, String) {
-        let answer = conclude(kind, vec![(None, report)], minute);
+    fn verdict_of_report(kind: Kind, report: Report, minute: u64) -> (Option<bool>, String) {
+        let answer = merge_and_conclude(kind, vec![(None, report)], minute);
         (answer.ok, answer.summary)
     }
 
@@ -350,47 +362,53 @@ mod tests {
     fn the_node_of_a_client_reports_its_state() {
         let of_node = |node: &str, is_here, state: &str, end: &str| {
             let state = vec![Statement::new(Category::Connection, None, state)];
-            let mut report = report(is_here, state, vec![event(Category::Disconnected, None, end, 1)]);
-            report.replicated = vec![event(Category::Dropped, None, node, 2)];
+            let mut report = node_report(is_here, state, vec![event_statement(Category::Disconnected, None, end, 1)]);
+            report.replicated = vec![event_statement(Category::Dropped, None, node, 2)];
             (Some(node.to_owned()), report)
         };
         let reports = vec![of_node("n1", false, "offline", "a"), of_node("n2", true, "here", "b")];
-        let answer = conclude(Kind::Client, reports, 2);
-        assert_eq!(texts(&answer), ["here", "n1", "a", "b"]);
+        let answer = merge_and_conclude(Kind::Client, reports, 2);
+        assert_eq!(statement_texts(&answer), ["here", "n1", "a", "b"]);
         assert_eq!((answer.node.as_deref(), answer.connected), (Some("n2"), Some(true)));
         assert!(Answer::merge(Kind::Client, "x", vec![(None, Report::default())]).is_none());
     }
 
     #[test]
     fn a_failed_node_is_no_problem_after_the_client_has_reconnected() {
-        let mut back = report(true, Vec::new(), Vec::new());
+        let mut back = node_report(true, Vec::new(), Vec::new());
         back.replicated = vec![Statement::new(Category::Disconnected, false, "Lost.")];
-        let answer = conclude(Kind::Client, vec![(None, back)], 0);
-        assert_eq!((answer.ok, texts(&answer)), (Some(true), vec!["Lost. The client has since reconnected."]));
+        let answer = merge_and_conclude(Kind::Client, vec![(None, back)], 0);
+        assert_eq!(
+            (answer.ok, statement_texts(&answer)),
+            (Some(true), vec!["Lost. The client has since reconnected."])
+        );
     }
 
     #[test]
     fn topic_sums_receivers_and_keeps_only_the_latest_publisher() {
         let of_node = |name: &str, ok, minute: u64| {
-            let published = event(Category::Published, Some(true), &minute.to_string(), minute);
-            let mut report = report(false, vec![Statement::new(Category::Receivers, ok, name)], vec![published]);
+            let published = event_statement(Category::Published, Some(true), &minute.to_string(), minute);
+            let mut report = node_report(false, vec![Statement::new(Category::Receivers, ok, name)], vec![published]);
             report.other_receivers.served = 194;
             (None, report)
         };
-        let answer = conclude(Kind::Topic, vec![of_node("fine", true, 1), of_node("denied", false, 2)], 2);
-        assert_eq!(texts(&answer), ["2", "denied", "fine", "Other subscribers that receive this topic: 388."]);
+        let answer = merge_and_conclude(Kind::Topic, vec![of_node("fine", true, 1), of_node("denied", false, 2)], 2);
+        assert_eq!(
+            statement_texts(&answer),
+            ["2", "denied", "fine", "Other subscribers that receive this topic: 388."]
+        );
         assert_eq!((answer.ok, &*answer.summary), (Some(false), "denied"));
     }
 
     #[test]
     fn the_verdict_for_a_connected_client_ignores_resolved_problems_and_unrelated_bridges() {
         let events = vec![
-            event(Category::RefusedConnect, Some(false), "wrong password", 4),
-            event(Category::Dropped, Some(false), "dropped", 5),
-            event(Category::RefusedPublish, Some(false), "denied", 1),
+            event_statement(Category::RefusedConnect, Some(false), "wrong password", 4),
+            event_statement(Category::Dropped, Some(false), "dropped", 5),
+            event_statement(Category::RefusedPublish, Some(false), "denied", 1),
         ];
         let state = vec![Statement::new(Category::Receivers, None, "a bridge is down")];
-        let at = |minute| verdict(Kind::Client, report(true, state.clone(), events.clone()), minute);
+        let at = |minute| verdict_of_report(Kind::Client, node_report(true, state.clone(), events.clone()), minute);
         assert_eq!(at(5), (Some(false), "denied".into()));
         assert_eq!(at(12), (Some(false), "dropped".into()));
         assert_eq!(at(60), (Some(true), "No problem found.".into()));
@@ -398,8 +416,8 @@ mod tests {
 
     #[test]
     fn the_verdict_for_a_connected_client_mentions_a_long_silence() {
-        let events = vec![event(Category::Published, None, "last message", 1)];
-        let at = |minute| verdict(Kind::Client, report(true, Vec::new(), events.clone()), minute);
+        let events = vec![event_statement(Category::Published, None, "last message", 1)];
+        let at = |minute| verdict_of_report(Kind::Client, node_report(true, Vec::new(), events.clone()), minute);
         assert_eq!(at(2), (Some(true), "No problem found.".into()));
         assert_eq!(
             at(4),
@@ -409,10 +427,10 @@ mod tests {
 
     #[test]
     fn the_verdict_for_an_offline_client_is_its_last_connection_event() {
-        let refused = event(Category::RefusedConnect, Some(false), "wrong password", 2);
+        let refused = event_statement(Category::RefusedConnect, Some(false), "wrong password", 2);
         let left_at = |minute| {
-            let events = vec![refused.clone(), event(Category::Disconnected, None, "left", minute)];
-            verdict(Kind::Client, report(false, Vec::new(), events), 600)
+            let events = vec![refused.clone(), event_statement(Category::Disconnected, None, "left", minute)];
+            verdict_of_report(Kind::Client, node_report(false, Vec::new(), events), 600)
         };
         assert_eq!(left_at(1), (Some(false), "wrong password".into()));
         assert_eq!(left_at(3), (None, "left".into()));
@@ -420,10 +438,10 @@ mod tests {
 
     #[test]
     fn a_refused_publisher_is_the_verdict_until_a_message_is_accepted() {
-        let refused = event(Category::RefusedPublish, Some(false), "press-1 was refused", 1);
+        let refused = event_statement(Category::RefusedPublish, Some(false), "press-1 was refused", 1);
         let check = |events| {
             let state = vec![Statement::new(Category::Receivers, true, "panel")];
-            let topic = conclude(Kind::Topic, vec![(None, report(false, state, events))], 600);
+            let topic = merge_and_conclude(Kind::Topic, vec![(None, node_report(false, state, events))], 600);
             let mut checklist = Checklist::new(&Delivery::default(), &[]);
             checklist.add_publisher(&topic);
             let checklist = json!(checklist);
@@ -431,7 +449,7 @@ mod tests {
         };
         let caveat = "deliverable with a caveat (publishers): press-1 was refused";
         assert_eq!(check(vec![refused.clone()]), (refused.text.clone(), caveat.into(), None));
-        let accepted = event(Category::Published, Some(true), "press-2 published last.", 2);
+        let accepted = event_statement(Category::Published, Some(true), "press-2 published last.", 2);
         let fine = ("No problem found.".into(), "all delivery checks pass".into(), Some(true));
         assert_eq!(check(vec![refused, accepted]), fine);
     }

@@ -1,6 +1,6 @@
-//! The alerts that a node detects locally, as a pure function from [`Facts`] to [`Alert`]s.
+//! The alerts that a node detects locally, as a pure function from [`NodeFacts`] to [`Alert`]s.
 
-use crate::diagnostics::alerts::{Alert, alert, shell_quote, sort};
+use crate::diagnostics::alerts::{Alert, alert, shell_quote, sort_by_severity};
 use crate::diagnostics::queue_alerts::{self, QueueFacts};
 use crate::diagnostics::stream_alerts;
 use crate::diagnostics::topic_alerts;
@@ -15,7 +15,8 @@ use nightjar_store::{DiskUsage, Health};
 use nightjar_telemetry::{escape, plain};
 use std::collections::BTreeMap;
 
-/// Free space below which a large disk raises an alert. For a small disk the limit is a third of its capacity.
+/// An alert is raised if the free disk space falls below this size or a third of the disk's capacity, whichever is
+/// less.
 const LOW_DISK_BYTES: u64 = 1 << 30;
 /// The disk alert advises draining the queues only if they hold at least this many bytes.
 const SIGNIFICANT_QUEUED_BYTES: u64 = 1 << 20;
@@ -27,7 +28,7 @@ const LONGEST_QUEUES_LINK: &str = "#/sessions?sort=queued&order=desc";
 
 /// The inputs from which a node's alerts are computed.
 #[derive(Debug)]
-pub(crate) struct Facts {
+pub(crate) struct NodeFacts {
     /// The node's name, or `None` on a standalone node.
     pub(crate) node: Option<String>,
     pub(crate) now: Wall,
@@ -36,7 +37,7 @@ pub(crate) struct Facts {
     pub(crate) has_backpressure: bool,
     pub(crate) event_loops_running: bool,
     pub(crate) is_stopping: bool,
-    pub(crate) disk_free: Option<u64>,
+    pub(crate) disk_free_bytes: Option<u64>,
     pub(crate) disk: DiskUsage,
     pub(crate) checkpoint_waits_for_space: bool,
     pub(crate) queued_bytes: u64,
@@ -62,7 +63,7 @@ pub(crate) struct Facts {
     pub(crate) queues: QueueFacts,
     pub(crate) streams: Vec<StreamStatus>,
     pub(crate) stream_losses: StreamLosses,
-    /// By bridge name: why the permissions of the bridge's `local_user` prevent it from forwarding.
+    /// For each affected bridge, the reason why the permissions of its `local_user` prevent forwarding.
     pub(crate) denied_bridges: BTreeMap<String, String>,
     /// By bridge name: a warning that the bridge's `filter` refers to a field that no message has, which is probably a
     /// typo.
@@ -72,7 +73,7 @@ pub(crate) struct Facts {
 }
 
 /// Returns the alerts of a node and of the cluster as that node sees it, most severe first.
-pub(crate) fn alerts(facts: &Facts) -> Vec<Alert> {
+pub(crate) fn compute_node_alerts(facts: &NodeFacts) -> Vec<Alert> {
     let mut own = Vec::new();
     for rule in [
         add_store_alerts,
@@ -88,22 +89,22 @@ pub(crate) fn alerts(facts: &Facts) -> Vec<Alert> {
     ] {
         rule(facts, &mut own);
     }
-    own.extend(stream_alerts::node_alert(&facts.stream_losses, facts.now));
+    own.extend(stream_alerts::early_trim_alert(&facts.stream_losses, facts.now));
     topic_alerts::add_foreign_prefix_alerts(facts, &mut own);
     topic_alerts::add_control_character_alert(facts, &mut own);
     let mut found: Vec<Alert> = own.into_iter().map(|alert| alert.at_node(facts.node.as_deref())).collect();
     found.extend(facts.full_limits.iter().filter(|limit| limit.is_of_cluster).map(limit_reached_alert));
-    found.extend(queue_alerts::alerts(&facts.queues));
-    found.extend(stream_alerts::cluster_alerts(&facts.streams, &facts.stream_losses));
+    found.extend(queue_alerts::compute_queue_alerts(&facts.queues));
+    found.extend(stream_alerts::cluster_wide_stream_alerts(&facts.streams, &facts.stream_losses));
     if let Some(status) = &facts.cluster {
         add_cluster_node_alerts(status, &mut found);
         add_shard_alerts(status, &mut found);
     }
-    sort(&mut found);
+    sort_by_severity(&mut found);
     found
 }
 
-fn add_store_alerts(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_store_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
     match &facts.health {
         Health::Failed { why } => {
             let text = format!("Messages are not acknowledged because a journal write failed ({}).", escape(why));
@@ -150,7 +151,7 @@ fn add_store_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     found.push(alert("acknowledged_early", text, next).command("nightjar ctl config").link("#/config"));
 }
 
-fn add_availability_alerts(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_availability_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
     // A node that starts while it is drained opens its listeners when it is resumed.
     let is_draining = facts.cluster.as_ref().is_some_and(|cluster| cluster.state == "draining");
     if !facts.event_loops_running {
@@ -174,8 +175,8 @@ fn add_availability_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     }
 }
 
-fn add_disk_alerts(facts: &Facts, found: &mut Vec<Alert>) {
-    let Some(free) = facts.disk_free else { return };
+fn add_disk_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
+    let Some(free) = facts.disk_free_bytes else { return };
     let alert = |text| {
         if facts.queued_bytes < SIGNIFICANT_QUEUED_BYTES {
             return alert("disk_filling", text, "Free some space, or enlarge the disk.").command("nightjar ctl store");
@@ -192,7 +193,7 @@ fn add_disk_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     }
 }
 
-fn add_memory_alert(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_memory_alert(facts: &NodeFacts, found: &mut Vec<Alert>) {
     let Memory { resident_bytes, mark_bytes, .. } = facts.memory;
     // The broker starts rejecting new retained topics at three quarters of the watermark.
     if resident_bytes > mark_bytes - mark_bytes / 4 {
@@ -220,7 +221,7 @@ fn limit_reached_alert(limit: &FullLimit) -> Alert {
     alert.subject(setting).command(format!("nightjar ctl {list} list")).link(link)
 }
 
-fn add_node_limit_alerts(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_node_limit_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
     found.extend(facts.full_limits.iter().filter(|limit| !limit.is_of_cluster).map(limit_reached_alert));
     if let Some(closed) = facts.trends.refused_connections.active_streak(facts.now) {
         let text = format!(
@@ -233,7 +234,7 @@ fn add_node_limit_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     }
 }
 
-fn add_certificate_alerts(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_certificate_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
     let next = "Replace the certificate and key files. The broker loads them automatically.";
     let check = |section: &str, until: Option<Time>, name: String| {
         // A certificate of unknown lifetime gets the longest warning period.
@@ -261,7 +262,7 @@ fn add_certificate_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     found.extend(alert.map(|alert| alert.subject("cluster.certificate").command("nightjar ctl config")));
 }
 
-fn add_credential_alerts(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_credential_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
     found.extend(facts.secret_mismatches.iter().map(|(address, cause)| {
         let text = format!("This node cannot connect to {}: {cause}.", named(address));
         let next = "Compare the secrets of both nodes. A node loads a changed cluster.secret_file automatically.";
@@ -283,7 +284,7 @@ fn add_credential_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     }));
 }
 
-fn add_concern_alerts(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_concern_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
     let crl_alert = |listener: &str, what: String, next: &str| {
         let text = format!("A revocation list of the listener {} {what}.", named(listener));
         alert("revocation_list", text, next).subject(listener).command("nightjar ctl config").link("#/config")
@@ -361,7 +362,7 @@ fn add_shard_alerts(cluster: &Status, found: &mut Vec<Alert>) {
     }
 }
 
-fn add_bridge_alerts(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_bridge_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
     for bridge in &facts.bridges {
         let (name, trends) = (named(&bridge.name), facts.trends.bridges.get(&bridge.name));
         let is_sink = bridge.is_sink();
@@ -392,7 +393,10 @@ fn add_bridge_alerts(facts: &Facts, found: &mut Vec<Alert>) {
             problems.push(format!("the remote broker rejected the subscription to {}", named(filter)));
         }
         for (counter, what) in trends.iter().flat_map(|trends| {
-            [(&trends.set_aside, "it could not deliver"), (&trends.not_taken, "the local broker rejected")]
+            [
+                (&trends.undeliverable_outgoing, "it could not deliver"),
+                (&trends.rejected_incoming, "the local broker rejected"),
+            ]
         }) {
             let streak = counter.active_streak(facts.now);
             problems.extend(
@@ -415,7 +419,7 @@ fn add_bridge_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     }
 }
 
-fn add_backup_alert(facts: &Facts, found: &mut Vec<Alert>) {
+fn add_backup_alert(facts: &NodeFacts, found: &mut Vec<Alert>) {
     let Some((at, why)) = &facts.failed_backup else { return };
     let text = format!("The scheduled backup failed: {}.", plain(why));
     let next = "Fix the cause. The broker retries every minute.";
@@ -429,8 +433,8 @@ mod tests {
 
     const DAY_MILLIS: u64 = 86_400_000;
 
-    /// A healthy node.
-    fn healthy_facts() -> Facts {
+    /// Returns the facts of a node that has no problems.
+    fn healthy_facts() -> NodeFacts {
         let listener = ListenerStatus {
             name: "main".into(),
             address: "127.0.0.1:1883".into(),
@@ -441,7 +445,7 @@ mod tests {
             max_connections: 1,
             certificate_expires: None,
         };
-        Facts {
+        NodeFacts {
             node: None,
             now: Wall(100 * DAY_MILLIS),
             durability: "sync",
@@ -449,7 +453,7 @@ mod tests {
             has_backpressure: false,
             event_loops_running: true,
             is_stopping: false,
-            disk_free: Some(100 << 30),
+            disk_free_bytes: Some(100 << 30),
             disk: DiskUsage::default(),
             checkpoint_waits_for_space: false,
             queued_bytes: 0,
@@ -527,7 +531,7 @@ mod tests {
         {
             let mut status = Status { has_quorum, shards_missing_replicas: vec![0], ..healthy_cluster(count) };
             status.nodes[up..].iter_mut().for_each(|node| node.up = false);
-            let found = alerts(&Facts { cluster: Some(status), ..healthy_facts() });
+            let found = compute_node_alerts(&NodeFacts { cluster: Some(status), ..healthy_facts() });
             assert_eq!(found[0].kind, "node_missing");
             assert_eq!(found.iter().any(|alert| alert.next.contains("replace")), expected, "{found:#?}");
         }
@@ -538,7 +542,7 @@ mod tests {
         for (count, replicas, expected) in [(3, 1, true), (4, 3, false)] {
             let mut status = Status { replicas, ..healthy_cluster(count) };
             status.nodes[2].stage = "draining";
-            let found = alerts(&Facts { cluster: Some(status), ..healthy_facts() });
+            let found = compute_node_alerts(&NodeFacts { cluster: Some(status), ..healthy_facts() });
             assert_eq!(found[0].kind, "node_drained");
             assert_eq!(found[0].text.contains("single voter"), expected, "{found:#?}");
         }
@@ -546,16 +550,16 @@ mod tests {
 
     #[test]
     fn alerts_are_sorted_by_severity_and_have_commands() {
-        assert_eq!(alerts(&healthy_facts()), []);
+        assert_eq!(compute_node_alerts(&healthy_facts()), []);
         let mut facts = healthy_facts();
         facts.health = Health::Failed { why: "No space\nleft".into() };
-        facts.disk_free = Some(5 << 20);
+        facts.disk_free_bytes = Some(5 << 20);
         facts.durability = "interval";
         facts.memory.resident_bytes = 4;
         facts.failed_backup = Some((Time(Wall(0)), "the folder is not there".into()));
         facts.listeners[0].certificate_expires = Some(Time(facts.now));
         facts.node_certificate_expires = Some(Time(Wall(facts.now.0 + 3 * DAY_MILLIS)));
-        let found = alerts(&facts);
+        let found = compute_node_alerts(&facts);
         let kinds: Vec<&str> = found.iter().map(|alert| alert.kind.as_str()).collect();
         let expected = [
             "not_durable",
@@ -573,14 +577,15 @@ mod tests {
 
     #[test]
     fn the_disk_alert_fits_the_capacity_and_the_queues() {
-        let mut facts = Facts { disk_free: Some(400 << 20), ..healthy_facts() };
+        let mut facts = NodeFacts { disk_free_bytes: Some(400 << 20), ..healthy_facts() };
         facts.disk.capacity_bytes = Some(1 << 30);
-        assert_eq!(alerts(&facts), []);
+        assert_eq!(compute_node_alerts(&facts), []);
         (facts.checkpoint_waits_for_space, facts.has_backpressure) = (true, true);
-        assert!(alerts(&facts)[0].text.contains("disk space"));
-        assert!(!alerts(&facts)[1].next.contains("queued"));
-        (facts.checkpoint_waits_for_space, facts.disk_free, facts.queued_bytes) = (false, Some(300 << 20), 400 << 20);
-        assert!(alerts(&facts)[1].next.contains("queued"));
+        assert!(compute_node_alerts(&facts)[0].text.contains("disk space"));
+        assert!(!compute_node_alerts(&facts)[1].next.contains("queued"));
+        (facts.checkpoint_waits_for_space, facts.disk_free_bytes, facts.queued_bytes) =
+            (false, Some(300 << 20), 400 << 20);
+        assert!(compute_node_alerts(&facts)[1].next.contains("queued"));
     }
 
     #[test]
@@ -591,8 +596,8 @@ mod tests {
             (LOW_DISK_BYTES, Some(23.0), 1),
             (LOW_DISK_BYTES, Some(25.0), 0),
         ] {
-            let facts = Facts { disk_free: Some(free), hours_until_disk_full: hours, ..healthy_facts() };
-            assert_eq!(alerts(&facts).len(), expected, "{free} {hours:?}");
+            let facts = NodeFacts { disk_free_bytes: Some(free), hours_until_disk_full: hours, ..healthy_facts() };
+            assert_eq!(compute_node_alerts(&facts).len(), expected, "{free} {hours:?}");
         }
     }
 }

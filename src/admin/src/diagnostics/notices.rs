@@ -13,12 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// An alert must last this long to be announced, in milliseconds.
 const ANNOUNCE_AFTER_MS: u64 = 9_000;
-/// An alert must be absent this long to be cleared. Each recurrence within an hour doubles the time, up to the maximum.
+/// An alert must be absent this long to be cleared, in milliseconds. Each recurrence within an hour doubles the time,
+/// up to [`MAX_CLEAR_AFTER_MS`].
 const CLEAR_AFTER_MS: u64 = 19_000;
 const MAX_CLEAR_AFTER_MS: u64 = 900_000;
 const HOUR_MS: u64 = 3_600_000;
 /// How long a notice is kept and retried. The notices of active alerts are always kept.
-const RETENTION_MS: u64 = 24 * HOUR_MS;
+const NOTICE_RETENTION_MS: u64 = 24 * HOUR_MS;
 const MAX_NOTICES: usize = 500;
 
 /// The announcement that an alert has begun or cleared. Nodes exchange it, so the field names must not change.
@@ -36,12 +37,12 @@ pub(crate) struct Notice {
 }
 
 impl Notice {
-    pub(crate) fn has_begun(&self) -> bool {
+    pub(crate) fn announces_start(&self) -> bool {
         self.number % 2 == 1
     }
 
     pub(crate) fn state(&self) -> &'static str {
-        if self.has_begun() { "began" } else { "cleared" }
+        if self.announces_start() { "began" } else { "cleared" }
     }
 }
 
@@ -55,12 +56,12 @@ fn alert_key(alert: &Alert) -> String {
     format!("{}/{node}/{subject}", alert.kind)
 }
 
-/// By alert key: when the alert began or cleared, for the changes that have not lasted long enough to be announced.
+/// Alerts that began or cleared too recently to be announced. Maps each alert's key to the time of that change.
 #[derive(Default)]
 pub(crate) struct PendingAlertChanges(BTreeMap<String, Tick>);
 
-/// The result of one check of the alerts.
-pub(crate) struct Observation<'a> {
+/// The alerts that one periodic check found, and the circumstances of that check.
+pub(crate) struct AlertObservation<'a> {
     pub(crate) alerts: &'a [Alert],
     pub(crate) missing: &'a [Missing],
     /// Whether absent alerts may be announced as cleared. False shortly after startup, when some alerts may not have
@@ -88,7 +89,7 @@ impl Notices {
 
     fn clear_delay_ms(&self, key: &str, now: Time) -> u64 {
         let is_recent = |notice: &&Notice| notice.key == key && now.0.0.saturating_sub(notice.at.0.0) < HOUR_MS;
-        let recurrences = self.0.iter().filter(is_recent).filter(|notice| !notice.has_begun()).count();
+        let recurrences = self.0.iter().filter(is_recent).filter(|notice| !notice.announces_start()).count();
         (CLEAR_AFTER_MS << recurrences.min(8)).min(MAX_CLEAR_AFTER_MS)
     }
 
@@ -96,13 +97,13 @@ impl Notices {
     pub(crate) fn observe(
         &mut self,
         debounce: &mut PendingAlertChanges,
-        observation: &Observation<'_>,
+        observation: &AlertObservation<'_>,
         destinations: impl Fn(&Alert) -> BTreeSet<String>,
     ) -> Vec<Notice> {
         let latest = self.latest_by_key();
         let current: BTreeMap<String, &Alert> =
             observation.alerts.iter().rev().map(|alert| (alert_key(alert), alert)).collect();
-        let is_active = |key: &str| latest.get(key).is_some_and(|notice| notice.has_begun());
+        let is_active = |key: &str| latest.get(key).is_some_and(|notice| notice.announces_start());
         let begun = current.iter().filter(|(key, _)| !is_active(key));
         let begun = begun.map(|(key, alert)| (key.as_str(), *alert, ANNOUNCE_AFTER_MS));
         // Do not clear the alerts of an unresponsive node, because its problems may still exist.
@@ -112,7 +113,7 @@ impl Notices {
         };
         let gone = latest.values().filter(|notice| {
             observation.may_clear
-                && notice.has_begun()
+                && notice.announces_start()
                 && !current.contains_key(&notice.key)
                 && !is_unknown(&notice.alert)
         });
@@ -128,15 +129,15 @@ impl Notices {
                 continue;
             }
             let last = latest.get(key);
-            // Keep the new notice after the previous one in the time-sorted list, even if that came from a node with a
-            // faster clock.
+            // Give the new notice a later time than the alert's previous notice, which may have come from a node with a
+            // faster clock. The list is sorted by time.
             let at = last.map_or(observation.now, |last| observation.now.max(Time(Wall(last.at.0.0 + 1))));
             let first_seen = Time(Wall(observation.now.0.0.saturating_sub(waited)));
             due.push(Notice {
                 key: key.to_owned(),
                 number: last.map_or(1, |last| last.number + 1),
                 at,
-                began_at: last.filter(|last| last.has_begun()).map_or(first_seen, |last| last.began_at),
+                began_at: last.filter(|last| last.announces_start()).map_or(first_seen, |last| last.began_at),
                 alert: alert.clone(),
                 undelivered: destinations(alert),
             });
@@ -156,13 +157,13 @@ impl Notices {
         self.0.sort_by_key(|notice| notice.at);
     }
 
-    /// Removes old notices. Returns how many of them had not reached every destination.
+    /// Removes old notices. Returns the number of removed notices that had not reached every destination.
     pub(crate) fn prune(&mut self, now: Time) -> usize {
-        let active = self.latest_by_key().into_values().filter(|notice| notice.has_begun());
+        let active = self.latest_by_key().into_values().filter(|notice| notice.announces_start());
         let active: BTreeSet<(String, u64)> = active.map(|notice| (notice.key.clone(), notice.number)).collect();
         let mut surplus = self.0.len().saturating_sub(MAX_NOTICES);
         let removed = self.0.extract_if(.., |notice| {
-            let is_old = surplus > 0 || now.0.0.saturating_sub(notice.at.0.0) > RETENTION_MS;
+            let is_old = surplus > 0 || now.0.0.saturating_sub(notice.at.0.0) > NOTICE_RETENTION_MS;
             let is_removed = is_old && !active.contains(&(notice.key.clone(), notice.number));
             surplus = surplus.saturating_sub(is_removed.into());
             is_removed
@@ -170,7 +171,7 @@ impl Notices {
         removed.filter(|notice| !notice.undelivered.is_empty()).count()
     }
 
-    /// A hash that is equal on two nodes if their lists need no merge.
+    /// Hashes the list of notices. Two nodes with the same hash do not need to merge their lists.
     pub(crate) fn digest(&self) -> u64 {
         let hash =
             |notice: &Notice| fnv1a(format!("{:?}", (&notice.key, notice.number, &notice.undelivered)).as_bytes());
@@ -200,13 +201,13 @@ mod tests {
     use crate::diagnostics::alerts::alert;
 
     #[derive(Default)]
-    struct Node {
+    struct SimulatedNode {
         notices: Notices,
         debounce: PendingAlertChanges,
         missing: Vec<Missing>,
     }
 
-    impl Node {
+    impl SimulatedNode {
         /// Observes the alerts every five simulated seconds. Returns each resulting notice as its time in seconds and
         /// its state.
         fn run(
@@ -218,7 +219,7 @@ mod tests {
             for second in seconds.step_by(5) {
                 let (tick, now) = (Tick(second * 1000), Time(Wall(second * 1000)));
                 let observation =
-                    Observation { alerts: &alerts(second), missing: &self.missing, may_clear: true, tick, now };
+                    AlertObservation { alerts: &alerts(second), missing: &self.missing, may_clear: true, tick, now };
                 let due = self.notices.observe(&mut self.debounce, &observation, |_| ["chat".to_owned()].into());
                 announced.extend(due.iter().map(|notice| (second, notice.state())));
                 self.notices.prune(now);
@@ -234,27 +235,27 @@ mod tests {
     #[test]
     fn only_persistent_alerts_are_announced_and_only_once() {
         assert_eq!(
-            Node::default().run(0..600, |second| bridge_down_alert_if(second < 100)),
+            SimulatedNode::default().run(0..600, |second| bridge_down_alert_if(second < 100)),
             [(10, "began"), (120, "cleared")]
         );
-        assert_eq!(Node::default().run(0..600, |second| bridge_down_alert_if(second % 30 < 10)), []);
+        assert_eq!(SimulatedNode::default().run(0..600, |second| bridge_down_alert_if(second % 30 < 10)), []);
     }
 
     #[test]
     fn a_flapping_alert_stays_active() {
-        let announced = Node::default().run(0..3_000, |second| bridge_down_alert_if(second % 120 < 30));
+        let announced = SimulatedNode::default().run(0..3_000, |second| bridge_down_alert_if(second % 120 < 30));
         assert!(announced.len() <= 7 && announced.last().is_some_and(|(_, state)| *state == "began"), "{announced:?}");
     }
 
     #[test]
     fn a_change_of_the_worst_client_keeps_the_same_alert() {
         let alerts = |second: u64| vec![alert("queue_full", "", "").subject((second / 15).to_string())];
-        assert_eq!(Node::default().run(0..600, alerts), [(10, "began")]);
+        assert_eq!(SimulatedNode::default().run(0..600, alerts), [(10, "began")]);
     }
 
     #[test]
     fn the_alert_of_an_unresponsive_node_is_not_cleared() {
-        let mut node = Node::default();
+        let mut node = SimulatedNode::default();
         node.run(0..20, |_| vec![alert("disk_filling", "", "").at_node(Some("n2"))]);
         node.missing.push(Missing { node: "n2".into(), why: "does not answer".into() });
         assert_eq!(node.run(20..600, |_| Vec::new()), []);
@@ -262,7 +263,7 @@ mod tests {
 
     #[test]
     fn another_node_continues_without_repeating_a_notice() {
-        let (mut first, mut second) = (Node::default(), Node::default());
+        let (mut first, mut second) = (SimulatedNode::default(), SimulatedNode::default());
         first.run(0..20, |_| bridge_down_alert_if(true));
         second.notices.merge(first.notices.clone());
         let notice = first.notices.next_undelivered("chat").expect("it is undelivered");
@@ -275,11 +276,11 @@ mod tests {
 
     #[test]
     fn old_notices_are_removed_unless_their_alert_is_active() {
-        let mut node = Node::default();
+        let mut node = SimulatedNode::default();
         let bridges = |second: u64| vec![alert("bridge_down", "", "").for_bridge(&(second / 20).to_string())];
         node.run(0..8_000, |second| [bridges(second), vec![alert("disk_filling", "", "")]].concat());
         assert_eq!(node.notices.0.len(), MAX_NOTICES);
-        node.notices.prune(Time(Wall(3 * RETENTION_MS)));
-        assert!(node.notices.0.iter().all(Notice::has_begun) && node.notices.0[0].alert.kind == "disk_filling");
+        node.notices.prune(Time(Wall(3 * NOTICE_RETENTION_MS)));
+        assert!(node.notices.0.iter().all(Notice::announces_start) && node.notices.0[0].alert.kind == "disk_filling");
     }
 }

@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(crate) struct QueueFacts {
     pub(crate) dead_letters: DeadLetterSummary,
-    pub(crate) filling: Option<FillingQueue>,
+    pub(crate) filling_queue: Option<FillingQueue>,
     /// The queue length of each bridge that is no longer configured, by name.
     pub(crate) missing_bridges: BTreeMap<String, u64>,
 }
 
-pub(super) fn alerts(facts: &QueueFacts) -> impl Iterator<Item = Alert> {
+pub(super) fn compute_queue_alerts(facts: &QueueFacts) -> impl Iterator<Item = Alert> {
     let bridges = facts.missing_bridges.iter().map(|(name, queued)| missing_bridge_alert(name, *queued));
-    bridges.chain(dead_letters_alert(&facts.dead_letters)).chain(facts.filling.as_ref().map(filling_queue_alert))
+    bridges.chain(dead_letters_alert(&facts.dead_letters)).chain(facts.filling_queue.as_ref().map(filling_queue_alert))
 }
 
 fn missing_bridge_alert(name: &str, queued: u64) -> Alert {

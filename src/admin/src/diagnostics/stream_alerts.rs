@@ -7,11 +7,11 @@ use nightjar_diagnostics::{messages, named};
 
 /// How long the alert stays active after a stream's history was deleted early.
 const TRIM_ALERT_DURATION_MS: u64 = 3_600_000;
-const LIST_COMMAND: &str = "nightjar ctl stream";
+const LIST_STREAMS_COMMAND: &str = "nightjar ctl stream";
 const STREAMS_PAGE_LINK: &str = "#/streams";
 
 /// The alerts that are the same on all nodes of a cluster.
-pub(super) fn cluster_alerts(streams: &[StreamStatus], losses: &StreamLosses) -> Vec<Alert> {
+pub(super) fn cluster_wide_stream_alerts(streams: &[StreamStatus], losses: &StreamLosses) -> Vec<Alert> {
     let unconfigured = |StreamStatus { name, offsets, .. }: &StreamStatus| {
         let kept = messages(offsets.end - offsets.start);
         let text =
@@ -31,11 +31,11 @@ pub(super) fn cluster_alerts(streams: &[StreamStatus], losses: &StreamLosses) ->
     };
     let streams = streams.iter().filter(|stream| stream.definition.state == StreamState::Unconfigured);
     let alerts = streams.map(unconfigured).chain(old_nodes).chain(losses.pending_trims.iter().map(lowered));
-    alerts.map(|alert| alert.command(LIST_COMMAND).link(STREAMS_PAGE_LINK)).collect()
+    alerts.map(|alert| alert.command(LIST_STREAMS_COMMAND).link(STREAMS_PAGE_LINK)).collect()
 }
 
 /// The alert that this node has deleted old stream messages because its disk is nearly full.
-pub(super) fn node_alert(losses: &StreamLosses, now: Wall) -> Option<Alert> {
+pub(super) fn early_trim_alert(losses: &StreamLosses, now: Wall) -> Option<Alert> {
     let at = losses.trimmed_for_space_at.filter(|at| now.0.saturating_sub(at.0) < TRIM_ALERT_DURATION_MS)?;
     let text = format!(
         "The oldest messages of all streams were deleted at {}, because the disk is nearly full.",
@@ -43,7 +43,7 @@ pub(super) fn node_alert(losses: &StreamLosses, now: Wall) -> Option<Alert> {
     );
     Some(
         alert("stream_trimmed", text, "Free some space, enlarge the disk, or lower the streams' max_bytes.")
-            .command(LIST_COMMAND)
+            .command(LIST_STREAMS_COMMAND)
             .link(STREAMS_PAGE_LINK),
     )
 }

@@ -1,7 +1,7 @@
 //! Alerts about topics that the broker accepts, but that probably do not do what their clients expect.
 
 use crate::diagnostics::alerts::{Alert, Other, alert, shell_quote};
-use crate::diagnostics::node_alerts::Facts;
+use crate::diagnostics::node_alerts::NodeFacts;
 use nightjar_broker::inspect::{Notice, PrefixNotice};
 use nightjar_diagnostics::named;
 use nightjar_telemetry::{escape, percent_encode};
@@ -13,7 +13,7 @@ fn client_link(notice: &Notice) -> String {
     format!("#/clients/{}", percent_encode(&notice.client_id))
 }
 
-pub(super) fn add_foreign_prefix_alerts(facts: &Facts, found: &mut Vec<Alert>) {
+pub(super) fn add_foreign_prefix_alerts(facts: &NodeFacts, found: &mut Vec<Alert>) {
     found.extend(facts.foreign_prefixes.iter().map(|PrefixNotice { prefix, meaning, advice, notice, .. }| {
         let (client, topic) = (named(&notice.client_id), escape(&notice.topic));
         let text = format!("Client {client} uses {topic}. {prefix} is {meaning}, but has no such effect here.");
@@ -24,7 +24,7 @@ pub(super) fn add_foreign_prefix_alerts(facts: &Facts, found: &mut Vec<Alert>) {
     }));
 }
 
-pub(super) fn add_control_character_alert(facts: &Facts, found: &mut Vec<Alert>) {
+pub(super) fn add_control_character_alert(facts: &NodeFacts, found: &mut Vec<Alert>) {
     let [first, others @ ..] = &facts.control_character_publishers[..] else { return };
     let (client, topic) = (named(&first.client_id), escape(&first.topic));
     let more = match others.len() {

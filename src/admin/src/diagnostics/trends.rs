@@ -35,8 +35,8 @@ impl CounterTrend {
 pub(crate) struct BridgeTrends {
     /// When the bridge went down. The bridge's own timestamp is reset by each connection attempt.
     pub(crate) down_since: Option<Time>,
-    pub(crate) set_aside: CounterTrend,
-    pub(crate) not_taken: CounterTrend,
+    pub(crate) undeliverable_outgoing: CounterTrend,
+    pub(crate) rejected_incoming: CounterTrend,
 }
 
 /// The trends of this node.
@@ -49,7 +49,7 @@ pub(crate) struct Trends {
 }
 
 impl Trends {
-    /// Takes a sample. Called each second.
+    /// Samples the node's counters and bridge states. Called each second.
     pub(crate) fn sample(&mut self, totals: &Totals, bridges: &[BridgeStatus], now: Wall) {
         self.queue_full.sample(totals.dropped_with(Trouble::QueueFull), now);
         self.dropped.sample(totals.dropped_with(Trouble::Dropped), now);
@@ -59,8 +59,10 @@ impl Trends {
             let trends = self.bridges.entry(bridge.name.clone()).or_default();
             trends.down_since = bridge.is_down().then(|| trends.down_since.unwrap_or(bridge.since));
             let (undeliverable, rejected) = (&bridge.set_aside, &bridge.not_taken);
-            trends.set_aside.sample(undeliverable.too_large + undeliverable.refused + undeliverable.closed_at, now);
-            trends.not_taken.sample(rejected.too_large + rejected.refused, now);
+            trends
+                .undeliverable_outgoing
+                .sample(undeliverable.too_large + undeliverable.refused + undeliverable.closed_at, now);
+            trends.rejected_incoming.sample(rejected.too_large + rejected.refused, now);
         }
     }
 }

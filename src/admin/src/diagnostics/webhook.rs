@@ -54,7 +54,7 @@ impl Notice {
     fn description(&self, sender: &str) -> String {
         let alert = &self.alert;
         let node = alert.node.as_ref().map(|node| format!("{node}: ")).unwrap_or_default();
-        let mut text = match self.has_begun() {
+        let mut text = match self.announces_start() {
             true => format!("{node}{}\n{}", alert.text, alert.next),
             false => format!("No longer true: {node}{}", alert.text),
         };
@@ -62,7 +62,7 @@ impl Notice {
         format!("{text}\nBegan at {}. Sent by {sender}.", self.began_at)
     }
 
-    /// The payload of the MQTT message, and the body in the format `json`.
+    /// Builds the notice's JSON object. It is published over MQTT, and sent to webhooks with the format `json`.
     pub(crate) fn to_event(&self, sender: &str) -> Value {
         let id = fnv1a(format!("{}/{}/{}", self.key, self.number, self.began_at).as_bytes());
         json!({
@@ -74,7 +74,7 @@ impl Notice {
 
 impl Webhook {
     /// The headers and the body of the request for a notice.
-    pub(crate) fn request(&self, notice: &Notice, sender: &str) -> (Vec<(&'static str, String)>, String) {
+    pub(crate) fn build_request(&self, notice: &Notice, sender: &str) -> (Vec<(&'static str, String)>, String) {
         let json_type = vec![("Content-Type", "application/json".to_owned())];
         let (mut headers, body) = match self.format {
             Format::Json => (json_type, notice.to_event(sender).to_string()),
@@ -86,7 +86,7 @@ impl Webhook {
                 (json_type, json!({"text": text, "mrkdwn": false}).to_string())
             }
             Format::Ntfy => {
-                let (priority, tag) = match (notice.has_begun(), notice.alert.severity) {
+                let (priority, tag) = match (notice.announces_start(), notice.alert.severity) {
                     (true, Severity::Critical) => ("urgent", "rotating_light"),
                     (true, Severity::Warning) => ("default", "warning"),
                     (false, _) => ("low", "white_check_mark"),
@@ -100,7 +100,7 @@ impl Webhook {
         (headers, body)
     }
 
-    /// The scheme and host. The rest of a webhook's URL is usually its only secret.
+    /// Returns the webhook's URL with everything after the host masked, because that part is usually its only secret.
     pub(crate) fn masked_url(&self) -> String {
         let (scheme, rest) = self.url.split_once("://").unwrap_or_default();
         format!("{scheme}://{}/***", rest.split(['/', '?', '#']).next().unwrap_or_default())
@@ -121,9 +121,9 @@ mod tests {
         let notice = Notice { key: String::new(), number: 1, at, began_at: at, alert, undelivered: [].into() };
         let url = "https://chat.example?token=secret".to_owned();
         let webhook = Webhook { url, format: Format::Slack, severity: Severity::Warning, authorization: None };
-        assert!(webhook.request(&notice, "n1").1.contains("&lt;!channel&gt; &amp;"));
+        assert!(webhook.build_request(&notice, "n1").1.contains("&lt;!channel&gt; &amp;"));
         assert_eq!(webhook.masked_url(), "https://chat.example/***");
-        let (headers, body) = Webhook { format: Format::Ntfy, ..webhook }.request(&notice, "n1");
+        let (headers, body) = Webhook { format: Format::Ntfy, ..webhook }.build_request(&notice, "n1");
         assert!(body.contains("<!channel>") && headers.iter().all(|(_, value)| !value.contains("channel")));
     }
 }

@@ -9,21 +9,21 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 /// The name under which the audit log records the full-access token. No account may have the name of a shared token.
-pub(crate) const FULL_TOKEN: &str = "admin.token";
-pub(crate) const READ_TOKEN: &str = "admin.read_token";
+pub(crate) const FULL_TOKEN_NAME: &str = "admin.token";
+pub(crate) const READ_TOKEN_NAME: &str = "admin.read_token";
 
 /// Where a request comes from.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CallerAddress {
     /// The address of a TCP peer. Port 0 marks a client address that a trusted proxy has reported.
     Address(SocketAddr),
-    /// A process on this machine that runs as this user.
+    /// A local process on the Unix socket, with its user ID.
     User(u32),
-    /// Another node of the cluster, on behalf of a caller that it has authorized.
+    /// Another cluster node, which acts on behalf of a caller that it has already authorized.
     Node,
 }
 
-/// The remote port of a request's TCP connection, which may be a proxy's.
+/// The remote port of a request's TCP connection. Behind a proxy, this is the proxy's port.
 #[derive(Clone, Copy)]
 pub(crate) struct PeerPort(pub(crate) u16);
 
@@ -47,7 +47,7 @@ impl fmt::Display for CallerAddress {
 /// The credential that a request presents. A streamed response rechecks it periodically.
 #[derive(Clone)]
 pub(crate) enum Credential {
-    /// The Unix socket or the cluster has identified the caller.
+    /// No credential is needed, because the connection identifies the caller: the Unix socket, or a cluster node.
     Connection,
     /// A shared token or an API key.
     Bearer(Arc<str>),
@@ -62,7 +62,7 @@ pub(crate) enum Credential {
 pub(crate) struct Principal {
     pub(crate) name: Arc<str>,
     pub(crate) role: Role,
-    /// `password`, `api_key`, `sso`, `token`, `socket` or `node`.
+    /// The authentication method: `password`, `api_key`, `sso`, `token`, `socket` or `node`.
     pub(crate) method: &'static str,
 }
 
@@ -74,7 +74,8 @@ pub(crate) struct AuditNotes {
     pub(crate) detail: Option<String>,
     /// Whether the request failed although its HTTP status indicates success.
     pub(crate) has_failed: bool,
-    /// The action, target and error of each part of the request. They replace the single entry.
+    /// The action, target and error of each part of the request. If set, the audit log gets one entry per part instead
+    /// of one for the whole request.
     pub(crate) parts: Option<Vec<(&'static str, String, Option<String>)>>,
 }
 
@@ -109,7 +110,7 @@ impl Caller {
         self.principal.role == Role::Administrator
     }
 
-    /// The kind of credential, as the log field `who` names it.
+    /// Returns the kind of credential, as written in the log field `who`.
     pub(crate) fn credential_name(&self) -> &'static str {
         match (&self.credential, self.principal.method) {
             (Credential::Cookie(_), _) => "login",
@@ -127,17 +128,17 @@ impl Caller {
         Origin { who, address: self.from.to_string() }
     }
 
-    /// Names the target in the audit log, if the path does not. It must contain no secret.
+    /// Sets the target of the audit entry, for requests whose path does not name one. The text must contain no secret.
     pub(crate) fn audit_target(&self, target: impl Into<String>) {
         self.notes.lock().target = Some(target.into());
     }
 
-    /// Adds a detail to the audit entry. It must contain no secret.
+    /// Adds a detail to the audit entry. The detail must contain no secret.
     pub(crate) fn audit_detail(&self, detail: impl Into<String>) {
         self.notes.lock().detail = Some(detail.into());
     }
 
-    /// Records a failure that the response reports in its body.
+    /// Marks the audit entry as failed, for a request that reports its failure in the body of a successful response.
     pub(crate) fn audit_failure(&self, detail: impl Into<String>) {
         self.audit_detail(detail);
         self.notes.lock().has_failed = true;
@@ -145,26 +146,26 @@ impl Caller {
 }
 
 /// The shared tokens `admin.token` and `admin.read_token`.
-pub(crate) struct Tokens {
+pub(crate) struct SharedTokens {
     pub(crate) full: Option<Token>,
     pub(crate) read: Option<Token>,
 }
 
-impl Tokens {
+impl SharedTokens {
     /// The token with this name, and its principal.
     pub(crate) fn find_by_name(&self, name: &str) -> Option<(&Token, Principal)> {
         let (token, role) = match name {
-            FULL_TOKEN => (&self.full, Role::Administrator),
-            READ_TOKEN => (&self.read, Role::Viewer),
+            FULL_TOKEN_NAME => (&self.full, Role::Administrator),
+            READ_TOKEN_NAME => (&self.read, Role::Viewer),
             _ => return None,
         };
         Some((token.as_ref()?, Principal { name: name.into(), role, method: "token" }))
     }
 
     /// The principal of the shared token that equals `text`, if any.
-    pub(crate) fn principal(&self, text: &str) -> Option<Principal> {
+    pub(crate) fn find_principal(&self, text: &str) -> Option<Principal> {
         let presented = Token::new(text);
-        let mut tokens = [FULL_TOKEN, READ_TOKEN].into_iter().filter_map(|name| self.find_by_name(name));
+        let mut tokens = [FULL_TOKEN_NAME, READ_TOKEN_NAME].into_iter().filter_map(|name| self.find_by_name(name));
         tokens.find(|(token, _)| token.matches(&presented)).map(|(_, principal)| principal)
     }
 }
@@ -180,12 +181,13 @@ mod tests {
 
     #[test]
     fn each_token_has_its_role() {
-        let tokens = Tokens { full: Some(Token::new("all of it, please")), read: Some(Token::new("just looking")) };
-        let role = |text| tokens.principal(text).map(|principal| principal.role);
+        let tokens =
+            SharedTokens { full: Some(Token::new("all of it, please")), read: Some(Token::new("just looking")) };
+        let role = |text| tokens.find_principal(text).map(|principal| principal.role);
         assert_eq!(
             ["all of it, please", "just looking", ""].map(role),
             [Some(Role::Administrator), Some(Role::Viewer), None]
         );
-        assert_eq!(Tokens { full: None, read: None }.principal(""), None);
+        assert_eq!(SharedTokens { full: None, read: None }.find_principal(""), None);
     }
 }

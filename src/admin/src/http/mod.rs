@@ -1,4 +1,4 @@
-//! HTTP building blocks that know nothing about the shared state.
+//! HTTP building blocks that do not depend on `AdminState`: callers, tokens, cookies and responses.
 
 pub(crate) mod caller;
 pub(crate) mod cookie;

@@ -119,7 +119,7 @@ pub(crate) struct Json<T>(pub(crate) T);
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
         let mut response = axum::Json(self.0).into_response();
-        // Responses are outdated quickly, and some are confidential.
+        // Forbid caching, because responses are outdated quickly, and some are confidential.
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         response
     }
@@ -207,7 +207,7 @@ impl PageQuery {
         self.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE)
     }
 
-    /// The position where the page begins.
+    /// Decodes the cursor, which marks the position where the requested page begins.
     pub(crate) fn cursor(&self) -> Result<Option<String>, ApiError> {
         let Some(cursor) = &self.cursor else { return Ok(None) };
         let bytes = URL_SAFE_NO_PAD.decode(cursor).ok();

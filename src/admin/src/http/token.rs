@@ -29,7 +29,7 @@ impl Token {
 }
 
 /// A new random token.
-pub(crate) fn random() -> String {
+pub(crate) fn random_token() -> String {
     let mut bytes = [0; 32];
     entropy::fill(&mut bytes);
     URL_SAFE_NO_PAD.encode(bytes)
@@ -45,7 +45,7 @@ pub fn file_token(path: &Path) -> io::Result<String> {
         let invalid = |why| io::Error::other(format!("{why}; remove the file to generate a new token"));
         return access::read_secret(path).map_err(invalid);
     }
-    let token = random();
+    let token = random_token();
     atomic_file::write_atomic(path, format!("{token}\n").as_bytes())?;
     Ok(token)
 }

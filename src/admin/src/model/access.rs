@@ -11,7 +11,7 @@ use std::sync::Arc;
 pub struct AccessSettings {
     /// The certificates for HTTPS.
     pub tls: Option<Arc<Tls>>,
-    /// The section `[admin]`. Its tokens, addresses and files are not used.
+    /// The configuration section `[admin]`. The tokens, addresses and files in this copy are not used.
     pub config: Admin,
 }
 
@@ -20,12 +20,12 @@ impl AccessSettings {
         self.config.trusted_proxies.iter().any(|network| network.contains(&address.to_canonical()))
     }
 
-    /// The header with the token of the single sign-on proxy, if that is enabled.
+    /// The name of the header in which the single sign-on proxy passes its token. `None` if single sign-on is disabled.
     pub(crate) fn sso_header(&self) -> Option<&str> {
         self.config.sso_issuer.as_ref().map(|_| self.config.sso_header.as_str())
     }
 
-    /// The highest role that one of these groups has.
+    /// Returns the highest admin role that the configuration grants to any of these single sign-on groups.
     pub(crate) fn role_of_groups(&self, groups: &[Arc<str>]) -> Option<Role> {
         let Admin { sso_administrators, sso_operators, sso_viewers, .. } = &self.config;
         let roles =

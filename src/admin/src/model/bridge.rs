@@ -88,7 +88,7 @@ impl BridgeStatus {
     }
 
     /// Whether the bridge's state matches its configured mode.
-    pub(crate) fn follows_mode(&self) -> bool {
+    pub(crate) fn state_matches_mode(&self) -> bool {
         match self.mode {
             "paused" => matches!(self.state, "paused" | "elsewhere"),
             "running" => !matches!(self.state, "paused" | "draining" | "drained"),
@@ -96,7 +96,7 @@ impl BridgeStatus {
         }
     }
 
-    /// Whether the status still describes a connection, or an attempt, to an address that is no longer configured.
+    /// Whether the bridge's current connection or latest attempt still uses an address that is no longer configured.
     pub(crate) fn shows_old_address(&self) -> bool {
         let is_dialing = matches!(self.state, "connected" | "connecting" | "waiting");
         is_dialing && self.address.as_ref().is_some_and(|address| !self.addresses.contains(address))

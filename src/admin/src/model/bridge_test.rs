@@ -9,11 +9,11 @@ use serde_json::{Map, Value};
 pub struct BridgeTest {
     /// Changes to the bridge's settings, for this test only.
     pub settings: Map<String, Value>,
-    /// A message that the caller has supplied.
+    /// A sample message that the caller has supplied for the test.
     pub given: Option<Message>,
-    /// A queued message or a dead letter.
+    /// A queued message or a dead letter to use as the test message.
     pub stored: Option<StoredEntry>,
-    /// Whether to send the message.
+    /// Whether to send the test message to the remote, instead of only previewing it.
     pub sends: bool,
 }
 

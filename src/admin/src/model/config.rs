@@ -3,16 +3,17 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// How many affected clients or backlogs a preview names.
-const MAX_EXAMPLES: usize = 100;
+/// The maximum number of affected clients or backlogs that a reload preview lists by name.
+const MAX_AFFECTED_EXAMPLES: usize = 100;
 
 /// The state of a node's configuration. Only other nodes receive it, because the digests depend on secrets.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConfigReport {
-    /// The values that should be equal on all nodes and are not defaults. `None` if the node is not compared.
+    /// The non-default values of the settings that should be equal on all nodes. `None` if this node is excluded from
+    /// the comparison.
     pub values: Option<BTreeMap<String, ComparedValue>>,
-    /// For how many milliseconds these values have been in effect.
+    /// How long `values` have been in effect, in milliseconds.
     pub stable_ms: u64,
     /// The setting `cluster.may_differ`.
     pub may_differ: Vec<String>,
@@ -69,6 +70,6 @@ pub struct Affected {
 
 impl From<Vec<(String, String)>> for Affected {
     fn from(all: Vec<(String, String)>) -> Self {
-        Self { count: all.len(), examples: all.into_iter().take(MAX_EXAMPLES).collect() }
+        Self { count: all.len(), examples: all.into_iter().take(MAX_AFFECTED_EXAMPLES).collect() }
     }
 }

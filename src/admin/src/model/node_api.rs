@@ -42,13 +42,13 @@ pub trait NodeApi: Send + Sync {
         Box::pin(future::ready(Vec::new()))
     }
 
-    /// Like [`Self::reload_others`], with the warnings of each node.
+    /// Like [`Self::reload_others`], but also returns the warnings of each node.
     fn reload_others_with_warnings(&self, ask: bool) -> BoxFuture<Vec<(NodeReload, Vec<String>)>> {
         let others = self.reload_others(ask);
         Box::pin(async { others.await.into_iter().map(|node| (node, Vec::new())).collect() })
     }
 
-    /// The effective configuration as a file, with secrets masked.
+    /// The effective configuration in TOML format, with secrets masked.
     fn effective_config(&self) -> String;
 
     /// The log level.
@@ -65,7 +65,7 @@ pub trait NodeApi: Send + Sync {
         self.rights(user, client_id, groups)
     }
 
-    /// Accepts a WebSocket of the dashboard as a client with all rights.
+    /// Accepts a WebSocket connection from the dashboard as an MQTT client with all rights.
     fn adopt(&self, adopted: AdoptedSocket);
 
     /// The open listeners.
@@ -118,7 +118,7 @@ pub trait NodeApi: Send + Sync {
         Box::pin(async { Err(BridgeChangeError::Unknown) })
     }
 
-    /// Changes a bridge permanently on all nodes. On an error nothing has changed.
+    /// Changes a bridge permanently on all nodes. If this returns an error, nothing has changed.
     fn change_bridge<'a>(
         &'a self,
         name: &'a str,
@@ -148,8 +148,8 @@ pub trait NodeApi: Send + Sync {
         None
     }
 
-    /// The validity of the certificates in use, by section: `listeners.NAME`, `bridges.NAME`, `admin` or `cluster`. For a listener with
-    /// several certificates, this is the one that most urgently needs renewal.
+    /// The validity periods of the certificates in use, by configuration section: `listeners.NAME`, `bridges.NAME`,
+    /// `admin` or `cluster`. A listener with several certificates reports the one that most urgently needs renewal.
     fn certificate_validities(&self) -> BTreeMap<String, Validity> {
         BTreeMap::new()
     }
@@ -177,12 +177,13 @@ pub trait NodeApi: Send + Sync {
         BTreeMap::new()
     }
 
-    /// The addresses of the nodes that cannot be reached because of the cluster secret, each with the cause and the fix.
+    /// The nodes that cannot be reached because of the cluster secret. Maps each node's address to a text that
+    /// describes the cause and the fix.
     fn secret_mismatches(&self) -> BTreeMap<String, String> {
         BTreeMap::new()
     }
 
-    /// Problems that no other method reports.
+    /// Returns the node's problems that no other method of this trait reports, such as a pending restart.
     fn concerns(&self) -> Vec<Concern> {
         Vec::new()
     }

@@ -1,14 +1,15 @@
-//! Finds the numbers in a payload. The dashboard's `payload.js` does the same for live messages, with the same names.
+//! Finds the numeric fields in a payload. The dashboard's `payload.js` does the same for live messages, and gives the
+//! fields the same names.
 
 use serde_json::Value;
 
-const MAX_FIELDS: usize = 64;
-const MAX_DEPTH: usize = 8;
+const MAX_NUMERIC_FIELDS: usize = 64;
+const MAX_JSON_DEPTH: usize = 8;
 /// The limit on a number's absolute value. Larger values would overflow the range of a chart's axis.
-const MAX_MAGNITUDE: f64 = 1e300;
+const MAX_NUMBER_MAGNITUDE: f64 = 1e300;
 
 fn parse_number(text: &str) -> Option<f64> {
-    text.parse().ok().filter(|value: &f64| value.abs() < MAX_MAGNITUDE)
+    text.parse().ok().filter(|value: &f64| value.abs() < MAX_NUMBER_MAGNITUDE)
 }
 
 fn collect_json_numbers(
@@ -17,7 +18,7 @@ fn collect_json_numbers(
     (depth, is_sparkplug): (usize, bool),
     fields: &mut Vec<(String, f64)>,
 ) {
-    if fields.len() >= MAX_FIELDS || depth > MAX_DEPTH {
+    if fields.len() >= MAX_NUMERIC_FIELDS || depth > MAX_JSON_DEPTH {
         return;
     }
     let mut below = |key: &str, inner: &Value| {
@@ -37,7 +38,7 @@ fn collect_json_numbers(
         Value::Array(items) => {
             return items.iter().enumerate().for_each(|(index, inner)| below(&index.to_string(), inner));
         }
-        Value::Number(value) => value.as_f64().filter(|value| value.abs() < MAX_MAGNITUDE),
+        Value::Number(value) => value.as_f64().filter(|value| value.abs() < MAX_NUMBER_MAGNITUDE),
         Value::String(text) => parse_number(text),
         Value::Bool(flag) => Some(u8::from(*flag).into()),
         Value::Null => None,
@@ -67,7 +68,8 @@ pub(crate) fn numeric_fields(text: &str, is_sparkplug: bool) -> Vec<(String, f64
     // Commas separate values only if there are several. A single comma may be a decimal separator.
     let has_commas = text.matches(',').nth(1).is_some();
     let parts = text.split(|c: char| c.is_whitespace() || ";:".contains(c) || (has_commas && c == ','));
-    let numbers: Option<Vec<f64>> = parts.filter(|part| !part.is_empty()).take(MAX_FIELDS).map(parse_number).collect();
+    let numbers: Option<Vec<f64>> =
+        parts.filter(|part| !part.is_empty()).take(MAX_NUMERIC_FIELDS).map(parse_number).collect();
     if let Some(numbers) = numbers.filter(|numbers| numbers.len() > 1) {
         return (1..).map(|position| format!("value {position}")).zip(numbers).collect();
     }

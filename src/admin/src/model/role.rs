@@ -24,8 +24,8 @@ impl Role {
         }
     }
 
-    /// The name that releases without roles used for the two tokens.
-    pub(crate) fn scope(self) -> &'static str {
+    /// Returns the role's value for the API field `scope`, which older releases used instead of roles.
+    pub(crate) fn legacy_scope_name(self) -> &'static str {
         match self {
             Self::Viewer => "read",
             Self::Operator => "operate",

@@ -13,7 +13,7 @@ const NODE_MESSAGE_TYPES: [&str; 4] = ["NBIRTH", "NDEATH", "NDATA", "NCMD"];
 const DEVICE_MESSAGE_TYPES: [&str; 4] = ["DBIRTH", "DDEATH", "DDATA", "DCMD"];
 
 /// The names of the data types, by number.
-const DATA_TYPES: &str = "Unknown Int8 Int16 Int32 Int64 UInt8 UInt16 UInt32 UInt64 Float Double Boolean String \
+const DATA_TYPE_NAMES: &str = "Unknown Int8 Int16 Int32 Int64 UInt8 UInt16 UInt32 UInt64 Float Double Boolean String \
     DateTime Text UUID DataSet Bytes File Template PropertySet PropertySetList Int8Array Int16Array Int32Array \
     Int64Array UInt8Array UInt16Array UInt32Array UInt64Array FloatArray DoubleArray BooleanArray StringArray \
     DateTimeArray";
@@ -27,7 +27,7 @@ pub(crate) fn is_sparkplug(topic: &str) -> bool {
     }
 }
 
-/// The topic of the BIRTH that defines the metrics of a DATA or CMD topic.
+/// Returns the topic of the BIRTH message that defines the metrics used on a DATA or CMD topic.
 pub(crate) fn birth_topic(topic: &str) -> Option<String> {
     let mut levels: Vec<&str> = topic.split('/').collect();
     let (from_end, birth) = match levels[..] {
@@ -52,7 +52,7 @@ pub(crate) struct Definition {
 }
 
 /// The metric definitions of a BIRTH payload. A malformed payload has none.
-pub(crate) fn definitions(birth: &[u8]) -> Vec<Definition> {
+pub(crate) fn parse_birth_definitions(birth: &[u8]) -> Vec<Definition> {
     fn to_definition(Metric { name, alias, datatype, value, .. }: Metric) -> Definition {
         let members = if let Some(Datum::Template(template)) = value { template.metrics } else { Vec::new() };
         Definition { name, alias, datatype, members: members.into_iter().map(to_definition).collect() }
@@ -205,8 +205,8 @@ impl Cell {
     }
 }
 
-fn type_name(number: Option<u32>) -> Option<&'static str> {
-    DATA_TYPES.split(' ').nth(number? as usize)
+fn data_type_name(number: Option<u32>) -> Option<&'static str> {
+    DATA_TYPE_NAMES.split(' ').nth(number? as usize)
 }
 
 fn without_nulls(object: Value) -> Value {
@@ -216,7 +216,7 @@ fn without_nulls(object: Value) -> Value {
 
 fn metrics_json(metrics: Vec<Metric>) -> Value {
     let metric_json = |Metric { name, alias, timestamp, datatype, is_historical, is_null, value }| {
-        let datatype = type_name(datatype);
+        let datatype = data_type_name(datatype);
         without_nulls(json!({
             "name": name, "alias": alias, "timestamp": timestamp, "datatype": datatype,
             "is_historical": is_historical.filter(|flag| *flag), "is_null": is_null.filter(|flag| *flag),
@@ -248,15 +248,16 @@ fn datum_json(datum: Option<Datum>, datatype: Option<&str>) -> Value {
             without_nulls(json!({"template_ref": reference, "metrics": metrics_json(metrics)}))
         }
         (Datum::DataSet(DataSet { columns, types, rows }), _) => {
-            let cell_json =
-                |(column, cell): (usize, Cell)| datum_json(cell.into_datum(), type_name(types.get(column).copied()));
+            let cell_json = |(column, cell): (usize, Cell)| {
+                datum_json(cell.into_datum(), data_type_name(types.get(column).copied()))
+            };
             let row_json = |row: Row| row.cells.into_iter().enumerate().map(cell_json).collect::<Value>();
             json!({"columns": columns, "rows": rows.into_iter().map(row_json).collect::<Value>()})
         }
     }
 }
 
-/// Converts through decimal text, because a plain widening would turn 21.3 into 21.299999237060547.
+/// Converts an `f32` to JSON through its decimal text, because a cast to `f64` would turn 21.3 into 21.299999237060547.
 fn float_json(number: f32) -> Value {
     number.to_string().parse::<f64>().ok().into()
 }
@@ -344,7 +345,8 @@ mod tests {
             motor(minus_five(Some("rpm"), None, None), None),
             minus_five(None, Some(9), None),
         ];
-        let decoded = decode(&encode(data), &Birth::new(&definitions(&encode(birth)))).expect("it is valid");
+        let decoded =
+            decode(&encode(data), &Birth::new(&parse_birth_definitions(&encode(birth)))).expect("it is valid");
         let metrics = &serde_json::from_str::<Value>(&decoded).expect("it is JSON")["metrics"];
         assert_eq!(metrics[0], json!({"name": "temp", "alias": 7, "datatype": "Int32", "value": -5}));
         assert_eq!((&metrics[1]["value"], &metrics[2]["value"]["metrics"][0]["value"]), (&json!(-5), &json!(-5)));

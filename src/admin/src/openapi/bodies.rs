@@ -17,7 +17,7 @@ impl<T: JsonSchema> Body for T {
     }
 }
 
-/// A stream with one `T` per line.
+/// A streamed response body with one JSON-encoded `T` per line.
 pub(crate) struct Lines<T>(T);
 
 impl<T: JsonSchema> Body for Lines<T> {
@@ -35,7 +35,7 @@ impl Body for Binary {
     }
 }
 
-/// Recorded messages in each of their formats.
+/// The body of a page of stream messages, which is JSON, JSON Lines or CSV.
 pub(crate) struct MessagePage;
 
 impl Body for MessagePage {
@@ -49,7 +49,7 @@ impl Body for MessagePage {
     }
 }
 
-/// Metrics in either of their formats.
+/// The body of `/metrics`, in the OpenMetrics or the Prometheus text format.
 pub(crate) struct MetricsText;
 
 impl Body for MetricsText {

@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use schemars::JsonSchema;
 
-/// A handler with these arguments.
+/// A request handler whose parameter types are the tuple `Arguments`.
 pub(crate) trait Handler<Arguments> {
     fn describe(operation: &mut Operation<'_>);
 }
@@ -43,7 +43,7 @@ pub(crate) trait Argument {
 
 impl<T: JsonSchema> Argument for Query<T> {
     fn describe(operation: &mut Operation<'_>) {
-        operation.parameters.extend(operation.document.schemas.query::<T>());
+        operation.parameters.extend(operation.document.schemas.query_parameters::<T>());
     }
 }
 
@@ -73,7 +73,7 @@ pub(crate) trait Returned {
 
 impl<T: JsonSchema> Returned for Json<T> {
     fn describe(operation: &mut Operation<'_>) {
-        operation.returned = Some(T::content(&mut operation.document.schemas.responses));
+        operation.success_content = Some(T::content(&mut operation.document.schemas.responses));
     }
 }
 

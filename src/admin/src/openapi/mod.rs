@@ -29,7 +29,7 @@ const API_DESCRIPTION: &str = "Health checks, metrics and broker administration.
      an API key or a login cookie. On the Unix socket, root and the broker's own user need none. \
      `x-role` is the lowest role that may call an operation.";
 
-/// An error that does not depend on the handler.
+/// An error response that many operations share, regardless of their handlers.
 struct CommonError {
     status: &'static str,
     /// The name of the response in the document's components.
@@ -57,13 +57,13 @@ const COMMON_ERRORS: &[CommonError] = &[
         status: "403",
         name: "ReadOnly",
         meaning: "The caller's role does not allow this operation.",
-        applies: |operation| operation.role() > Some(Role::Viewer),
+        applies: |operation| operation.required_role() > Some(Role::Viewer),
     },
     CommonError {
         status: "404",
         name: "UnknownNode",
         meaning: "`node` is not a member of the cluster.",
-        applies: |operation| operation.is_forwarded(),
+        applies: |operation| operation.is_forwardable(),
     },
     CommonError {
         status: "413",
@@ -87,7 +87,7 @@ const COMMON_ERRORS: &[CommonError] = &[
         status: "502",
         name: "SilentNode",
         meaning: "The target node does not answer.",
-        applies: |operation| operation.is_forwarded(),
+        applies: |operation| operation.is_forwardable(),
     },
     CommonError {
         status: "default",
@@ -106,7 +106,7 @@ const COMMON_ERRORS: &[CommonError] = &[
 #[must_use]
 pub fn generate() -> Value {
     let mut document = Document { paths: json!({}), schemas: Schemas::new() };
-    operations::describe(&mut document);
+    operations::describe_all_operations(&mut document);
     let Document { paths, mut schemas } = document;
     let content = ErrorBody::content(&mut schemas.responses);
     let response =
@@ -143,10 +143,10 @@ impl Document {
             path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}')).map(path_parameter);
         let (parameters, responses) = (parameters.collect(), json!({}));
         let mut operation =
-            Operation { document: self, method, path, parameters, request: None, returned: None, responses };
+            Operation { document: self, method, path, parameters, request: None, success_content: None, responses };
         H::describe(&mut operation);
-        if operation.is_forwarded() {
-            operation.parameters.extend(operation.document.schemas.query::<NodeQuery>());
+        if operation.is_forwardable() {
+            operation.parameters.extend(operation.document.schemas.query_parameters::<NodeQuery>());
         }
         operation
     }
@@ -164,25 +164,25 @@ pub(crate) struct Operation<'d> {
     method: &'static str,
     path: &'static str,
     parameters: Vec<Value>,
-    /// The content of the request.
+    /// The schemas of the request body, by media type.
     request: Option<Value>,
-    /// The content of the 200 response, if the handler's return type determines it.
-    returned: Option<Value>,
+    /// The schemas of the 200 response's body, if the handler's return type determines them.
+    success_content: Option<Value>,
     responses: Value,
 }
 
 impl Operation<'_> {
     /// Whether `?node=` can forward the request to another node.
-    fn is_forwarded(&self) -> bool {
+    fn is_forwardable(&self) -> bool {
         self.method.to_uppercase().parse::<Method>().is_ok_and(|method| is_forwardable(&method, self.path))
     }
 
-    fn role(&self) -> Option<Role> {
+    fn required_role(&self) -> Option<Role> {
         Requirement::of(&self.method.to_uppercase().parse().ok()?, self.path).role
     }
 
-    /// Lists the values of the parameter `sort`.
-    pub(crate) fn sorts_by(&mut self, columns: &[&str]) {
+    /// Sets the allowed values of the query parameter `sort`.
+    pub(crate) fn set_sort_columns(&mut self, columns: &[&str]) {
         let sort = self.parameters.iter_mut().find(|parameter| parameter["name"] == "sort");
         sort.unwrap_or_else(|| panic!("{} has no parameter `sort`", self.path))["schema"]["enum"] = json!(columns);
     }
@@ -192,7 +192,7 @@ impl Operation<'_> {
         let response = &mut self.responses[status.to_string()];
         response["description"] = meaning.into();
         let content = match status {
-            200 => self.returned.clone(),
+            200 => self.success_content.clone(),
             400.. => Some(ErrorBody::content(&mut self.document.schemas.responses)),
             _ => None,
         };
@@ -202,7 +202,7 @@ impl Operation<'_> {
     }
 
     /// Sets the body type of a response.
-    pub(crate) fn with_body<T: Body>(&mut self, status: u16) {
+    pub(crate) fn set_response_body<T: Body>(&mut self, status: u16) {
         self.responses[status.to_string()]["content"] = T::content(&mut self.document.schemas.responses);
     }
 
@@ -222,7 +222,7 @@ impl Operation<'_> {
     /// Adds the operation to the document. The first sentence of `about` is its summary.
     pub(crate) fn finish(mut self, id: &str, tag: &str, about: &str) {
         self.add_common_errors();
-        let role = self.role().map_or("anyone", Role::name);
+        let role = self.required_role().map_or("anyone", Role::name);
         let mut operation = json!({"operationId": id, "tags": [tag], "summary": about.trim(), "x-role": role, "responses": self.responses});
         if let Some((summary, description)) = about.trim().split_once(". ") {
             (operation["summary"], operation["description"]) = (format!("{summary}.").into(), description.into());

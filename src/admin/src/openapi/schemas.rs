@@ -20,8 +20,8 @@ impl Schemas {
         Self { requests: settings.clone().for_deserialize().into(), responses: settings.for_serialize().into() }
     }
 
-    /// The fields of `T` as query parameters.
-    pub(super) fn query<T: JsonSchema>(&mut self) -> Vec<Value> {
+    /// Describes each field of `T` as an OpenAPI query parameter.
+    pub(super) fn query_parameters<T: JsonSchema>(&mut self) -> Vec<Value> {
         let object = T::json_schema(&mut self.requests).to_value();
         let parameter = |(name, field): (&String, &Value)| {
             let mut schema = Schema::try_from(field.clone()).expect("the properties of a schema are schemas");
@@ -37,7 +37,7 @@ impl Schemas {
         object["properties"].as_object().into_iter().flatten().map(parameter).collect()
     }
 
-    /// All schemas that were referred to, by name.
+    /// Returns all referenced schemas by name, for the document's `components` section.
     pub(super) fn into_components(mut self) -> Map<String, Value> {
         let mut all = self.responses.take_definitions(true);
         for (name, schema) in self.requests.take_definitions(true) {

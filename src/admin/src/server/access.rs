@@ -1,6 +1,6 @@
 //! Authenticates requests, and checks the caller's role against the table of operations.
 
-use crate::api::login::{UNKNOWN_ACCOUNT, WRONG_TOKEN_DELAY};
+use crate::api::login::{UNKNOWN_ACCOUNT_NAME, WRONG_TOKEN_DELAY};
 use crate::http::caller::{Caller, CallerAddress, Credential, Principal};
 use crate::http::cookie;
 use crate::http::response::ApiError;
@@ -10,7 +10,7 @@ use crate::server::operations::Requirement;
 use crate::server::{audited, masking, origin, revocable};
 use crate::state::AdminState;
 use crate::state::logins::MAX_LOGINS_PER_OWNER;
-use crate::state::public_paths::is_public;
+use crate::state::public_paths::is_public_path;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
@@ -25,17 +25,17 @@ const MAX_REMEMBERED_SIGN_ONS: usize = 16 * MAX_LOGINS_PER_OWNER;
 
 /// Middleware that authorizes a request.
 pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request: Request, next: Next) -> Response {
-    let from = match origin::check(&state, &request) {
+    let from = match origin::check_request_origin(&state, &request) {
         Ok(from) => from,
         Err(failure) => return failure.into_response(),
     };
     request.extensions_mut().insert(from);
-    let is_public = is_public(&state, request.uri().path());
+    let is_public = is_public_path(&state, request.uri().path());
     let caller = match authenticate(&state, from, request.headers(), is_public).await {
         Ok(Some(caller)) => caller,
         Ok(None) if is_public => return next.run(request).await,
         Ok(None) => {
-            let text = match cookie::read(request.headers()) {
+            let text = match cookie::read_login_cookie(request.headers()) {
                 Some(_) if !origin::is_same_origin(request.headers()) => {
                     "the Origin header differs from the Host header: a proxy must pass Host on unchanged"
                 }
@@ -45,7 +45,7 @@ pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
             return ApiError::new(StatusCode::UNAUTHORIZED, text).into_response();
         }
         Err((method, failure)) => {
-            state.audit_failed_login_throttled(UNKNOWN_ACCOUNT, method, from, failure.text());
+            state.audit_failed_login_throttled(UNKNOWN_ACCOUNT_NAME, method, from, failure.text());
             task::sleep(WRONG_TOKEN_DELAY).await;
             return failure.into_response();
         }
@@ -54,18 +54,22 @@ pub(crate) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
     let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
     let requirement = Requirement::of(request.method(), route.unwrap_or_default());
     if let Some(role) = requirement.role.filter(|role| !is_public && caller.principal.role < *role) {
-        return audited::deny(&state, &caller, requirement, request, forbidden(&caller, role)).await;
+        return audited::deny_and_audit(&state, &caller, requirement, request, missing_role_error(&caller, role)).await;
     }
-    let must_mask = !caller.is_administrator() && masking::has_addresses(request.uri().path());
+    let must_mask = !caller.is_administrator() && masking::returns_bridge_addresses(request.uri().path());
     let response = match requirement.action {
-        Some(action) => audited::run(&state, &caller, action, request, next).await,
+        Some(action) => audited::run_and_audit(&state, &caller, action, request, next).await,
         None => next.run(request).await,
     };
-    if must_mask { masking::mask_addresses(response).await } else { revocable::guard(state, caller, response) }
+    if must_mask {
+        masking::mask_addresses(response).await
+    } else {
+        revocable::end_stream_on_revocation(state, caller, response)
+    }
 }
 
-/// The error for a caller who lacks a role.
-pub(crate) fn forbidden(caller: &Caller, needed: Role) -> ApiError {
+/// Builds the 403 error for a caller who lacks the `needed` role.
+pub(crate) fn missing_role_error(caller: &Caller, needed: Role) -> ApiError {
     let Principal { name, role, method } = &caller.principal;
     let text = match *method {
         "token" => "this token is read-only".to_owned(),
@@ -113,9 +117,10 @@ async fn authenticate(
     if !origin::is_same_origin(headers) {
         return Ok(None);
     }
-    if let Some(value) = cookie::read(headers) {
+    if let Some(value) = cookie::read_login_cookie(headers) {
         state.wait_for_accounts().await;
-        // An ended login is not an error: the page asks the user to log in again.
+        // Treat the cookie of an ended login as absent, not as an error. The dashboard then asks the user to log in
+        // again.
         if let Some(principal) = state.principal_of_cookie(value).await {
             return Ok(Some(Caller::new(from, principal, Credential::Cookie(value.into()))));
         }

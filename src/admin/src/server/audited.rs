@@ -1,8 +1,9 @@
-//! Records each request that changes something or is denied. The table of operations names the action.
+//! Writes an audit entry for each request that changes something or is denied. The name of the entry's action comes
+//! from the table of operations.
 
 use crate::http::caller::{AuditNotes, Caller};
 use crate::http::response::{ApiError, ErrorText};
-use crate::server::forward::named_node;
+use crate::server::forward::node_query_parameter;
 use crate::server::operations::Requirement;
 use crate::state::AdminState;
 use axum::RequestExt as _;
@@ -19,13 +20,13 @@ use std::sync::Arc;
 const PUBLISH_ACTION: &str = "publish";
 
 /// The first path parameter, which the audit log records as the request's target.
-async fn path_target(request: &mut Request) -> String {
+async fn audit_target_from_path(request: &mut Request) -> String {
     let parameters = request.extract_parts::<RawPathParams>().await;
     parameters.ok().and_then(|all| Some(all.iter().next()?.1.to_owned())).unwrap_or_default()
 }
 
 /// Records and rejects a request that the caller's role does not allow.
-pub(super) async fn deny(
+pub(super) async fn deny_and_audit(
     state: &AdminState,
     caller: &Caller,
     requirement: Requirement,
@@ -33,7 +34,7 @@ pub(super) async fn deny(
     error: ApiError,
 ) -> Response {
     let target = match requirement.action {
-        Some(_) => path_target(&mut request).await,
+        Some(_) => audit_target_from_path(&mut request).await,
         None => format!("{} {}", request.method(), request.uri().path()),
     };
     let entry = state.new_audit_entry(caller, requirement.action.unwrap_or("request"));
@@ -43,7 +44,7 @@ pub(super) async fn deny(
 }
 
 /// Runs a request, and returns the response once the audit entry is durable.
-pub(super) async fn run(
+pub(super) async fn run_and_audit(
     state: &Arc<AdminState>,
     caller: &Caller,
     action: &'static str,
@@ -53,7 +54,7 @@ pub(super) async fn run(
     let (state, caller) = (Arc::clone(state), caller.clone());
     // Use a separate task, because a caller could otherwise avoid the audit entry by disconnecting.
     let recorded = task::spawn_isolated(async move {
-        let (target, node) = (path_target(&mut request).await, named_node(request.uri()));
+        let (target, node) = (audit_target_from_path(&mut request).await, node_query_parameter(request.uri()));
         let response = next.run(request).await;
         let mut notes = std::mem::take(&mut *caller.notes.lock());
         notes.target.get_or_insert(target);

@@ -24,7 +24,7 @@ use tungstenite::handshake::derive_accept_key;
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Accepts a dashboard WebSocket as an MQTT client. Access rules do not apply.
-pub(crate) async fn mqtt(
+pub(crate) async fn accept_console_websocket(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     port: Option<Extension<PeerPort>>,
@@ -43,7 +43,7 @@ pub(crate) async fn mqtt(
     task::spawn_isolated(async move {
         // The upgrade completes after the response is sent. It fails if the client does not read the response.
         let Ok(upgraded) = upgrade.await else { return };
-        let result = relay(state, caller, upgraded, address).await;
+        let result = relay_websocket_frames(state, caller, upgraded, address).await;
         tracing::debug!(?result, %address, "a console connection ended");
     });
     Response::builder()
@@ -56,7 +56,7 @@ pub(crate) async fn mqtt(
         .map_err(|error| ApiError::internal(&error))
 }
 
-/// The key of a WebSocket handshake, or `None` if the request is not one.
+/// Returns the request's `Sec-WebSocket-Key`, or `None` if the request is not a WebSocket handshake for MQTT.
 fn websocket_key(headers: &HeaderMap) -> Option<Vec<u8>> {
     let has = |name: HeaderName, token: &str| {
         let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
@@ -71,7 +71,12 @@ fn websocket_key(headers: &HeaderMap) -> Option<Vec<u8>> {
 
 /// Copies the WebSocket frames between the browser and the broker, until the caller's access is revoked. The browser's socket
 /// stays on this thread, which has its TLS state.
-async fn relay(state: Arc<AdminState>, caller: Caller, upgraded: Upgraded, address: SocketAddr) -> io::Result<()> {
+async fn relay_websocket_frames(
+    state: Arc<AdminState>,
+    caller: Caller,
+    upgraded: Upgraded,
+    address: SocketAddr,
+) -> io::Result<()> {
     let (mut ours, theirs) = net::socket_pair()?;
     // The broker only reads and writes this stream, so the address family does not matter.
     let stream = OwnedFd::from(theirs).into();

@@ -19,7 +19,7 @@ pub(crate) struct NodeQuery {
     node: Option<String>,
 }
 
-pub(super) fn named_node(uri: &Uri) -> Option<String> {
+pub(super) fn node_query_parameter(uri: &Uri) -> Option<String> {
     Query::<NodeQuery>::try_from_uri(uri).ok()?.0.node.filter(|name| !name.is_empty())
 }
 
@@ -29,7 +29,7 @@ pub(crate) async fn forward_to_named_node(
     request: Request,
     next: Next,
 ) -> Response {
-    let Some(name) = named_node(request.uri()) else { return next.run(request).await };
+    let Some(name) = node_query_parameter(request.uri()) else { return next.run(request).await };
     // A trace is a streamed response and cannot be forwarded. Its handler polls the named node instead.
     if request.uri().path() == "/api/v1/trace" {
         return next.run(request).await;
@@ -45,5 +45,5 @@ pub(crate) async fn forward_to_named_node(
         return ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large").into_response();
     };
     let body = (!body.is_empty()).then(|| String::from_utf8_lossy(&body).into_owned());
-    state.forward(&name, &method, &path, body).await.unwrap_or_else(IntoResponse::into_response)
+    state.forward_to_node(&name, &method, &path, body).await.unwrap_or_else(IntoResponse::into_response)
 }

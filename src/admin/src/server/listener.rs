@@ -2,14 +2,14 @@
 
 use crate::api::history;
 use crate::http::caller::{CallerAddress, PeerPort};
-use crate::http::cookie::Encrypted;
+use crate::http::cookie::ArrivedOverTls;
 use crate::http::response::ApiError;
 use crate::http::write_timeout::TimedWriter;
 use crate::model::access::AccessSettings;
 use crate::model::{AdminSettings, NodeApi, ReloadableSettings};
 use crate::server::origin::HEALTH_PATHS;
-use crate::server::revocable::is_trace;
-use crate::server::routes::{peer_router, router};
+use crate::server::revocable::is_trace_response;
+use crate::server::routes::{peer_router, public_router};
 use crate::state::peers::{self, PendingQuery};
 use crate::state::{AdminState, attention, audit, credentials, notifier};
 use axum::Router;
@@ -47,22 +47,23 @@ const NO_KEEP_ALIVE_CONNECTIONS: usize = 64;
 /// the slots that are reserved for short requests.
 const MAX_TRACES: usize = NO_KEEP_ALIVE_CONNECTIONS - 16;
 /// The first byte of a TLS handshake.
-const TLS_HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_FIRST_BYTE: u8 = 0x16;
 /// The time limit for a TLS handshake, and for saving the audit entries at shutdown.
 const HANDSHAKE_AND_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The length of the kernel's accept queue.
-const BACKLOG: i32 = 64;
-/// Time limit for the head of a request, counted from the connection or the previous request.
+const ACCEPT_BACKLOG: i32 = 64;
+/// The time limit for receiving a request's headers, counted from the start of the connection or from the previous
+/// request.
 const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time limit for the head on a connection without keep-alive. It is short, because browsers open connections
-/// speculatively.
+/// The time limit for receiving a request's headers on a connection without keep-alive. It is short, because browsers
+/// open connections speculatively.
 const NO_KEEP_ALIVE_HEAD_TIMEOUT: Duration = Duration::from_secs(1);
-/// Size limit for the head of a request, and for buffered parts of a body.
+/// The size limit for a request's headers, and for the buffered part of its body.
 const MAX_BUFFER_BYTES: usize = 64 * 1024;
-/// Delay after accepting has failed, usually for lack of file descriptors.
+/// The delay before retrying after `accept` has failed, which is usually for lack of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How often rates are sampled.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const RATE_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The running admin API.
 pub struct Server {
@@ -93,14 +94,15 @@ pub fn start(
         None => None,
         Some(address) => {
             let bound =
-                net::bind_only(address, false).and_then(|socket| net::listen(&socket, BACKLOG).map(|()| socket));
+                net::bind_only(address, false).and_then(|socket| net::listen(&socket, ACCEPT_BACKLOG).map(|()| socket));
             Some(bound.map_err(|error| explain(address.to_string(), "address", &error))?)
         }
     };
     let unix = match &settings.socket {
         None => None,
         Some(path) => {
-            let bound = net::bind_unix(path, 0o600).and_then(|socket| net::listen(&socket, BACKLOG).map(|()| socket));
+            let bound =
+                net::bind_unix(path, 0o600).and_then(|socket| net::listen(&socket, ACCEPT_BACKLOG).map(|()| socket));
             Some(bound.map_err(|error| explain(path.display().to_string(), "socket", &error))?)
         }
     };
@@ -108,8 +110,8 @@ pub fn start(
     let loopback = address.is_some_and(|address| address.ip().is_loopback());
     let state = Arc::new(AdminState::new(handle, node, settings.reloadable, access, directory, loopback, peer_router));
     let (stop, stopped) = watch::channel(false);
-    state.mark("started".to_owned());
-    let (queries, pending_queries) = peers::channel();
+    state.add_chart_event("started".to_owned());
+    let (queries, pending_queries) = peers::peer_query_channel();
     let thread = {
         let state = Arc::clone(&state);
         task::thread("admin", move || run(&state, tcp, unix, pending_queries, stopped))?
@@ -134,7 +136,7 @@ impl Server {
 
     /// Adds an event to the dashboard's charts, to explain a change in the statistics.
     pub fn mark(&self, what: String) {
-        self.state.mark(what);
+        self.state.add_chart_event(what);
     }
 
     /// Applies settings that a reload can change.
@@ -166,7 +168,7 @@ impl Server {
 
     /// Stops the admin API. Responses in progress are cut off.
     pub fn stop(self) {
-        // Fails only if the thread has already ended.
+        // Ignore a send error, which only means that the admin thread has already ended.
         let _ = self.stop.send(true);
         let _ = self.thread.join();
         if let Some(path) = self.socket {
@@ -188,8 +190,8 @@ fn run(
         Err(error) => return tracing::error!(%error, "the admin API cannot start its runtime"),
     };
     runtime.block_on(async {
-        let router = router(Arc::clone(state));
-        // Separate limits, so that a full TCP listener leaves the Unix socket usable.
+        let router = public_router(Arc::clone(state));
+        // Give each listener its own connection limit, so that a full TCP listener leaves the Unix socket usable.
         let new_permits = || Arc::new(Semaphore::new(MAX_CONNECTIONS));
         if let Some(socket) = tcp.and_then(|socket| TcpListener::from_std(socket).ok()) {
             task::spawn(accept_tcp(Arc::clone(state), socket, router.clone(), new_permits()));
@@ -199,9 +201,9 @@ fn run(
         }
         task::spawn(sample_rates(Arc::clone(state)));
         task::spawn(history::sync_histories_periodically(Arc::clone(state)));
-        task::spawn(attention::record_history(Arc::clone(state)));
+        task::spawn(attention::record_alerts_periodically(Arc::clone(state)));
         task::spawn(attention::remove_presence_when_disabled(Arc::clone(state)));
-        task::spawn(credentials::catch_up(Arc::clone(state)));
+        task::spawn(credentials::catch_up_on_accounts(Arc::clone(state)));
         task::spawn(audit::replicate_outbox(Arc::clone(state)));
         task::spawn(notifier::run(Arc::clone(state)));
         task::spawn(peers::serve_queries(Arc::clone(state), pending_queries));
@@ -212,16 +214,16 @@ fn run(
 }
 
 async fn sample_rates(state: Arc<AdminState>) {
-    let mut seconds = task::interval(SAMPLE_INTERVAL);
+    let mut seconds = task::interval(RATE_SAMPLE_INTERVAL);
     loop {
         let (now, totals) = state.handle.totals();
-        state.samples.lock().add(now, totals);
-        if state.history.lock().is_due(state.handle.now().0) {
+        state.counter_samples.lock().add(now, totals);
+        if state.history.lock().is_sample_due(state.handle.now().0) {
             let snapshot = state.handle.snapshot();
             state.history.lock().record_sample(&snapshot, state.handle.stored_drops(), clock::processor_time());
         }
         state.sample_counters();
-        state.traces.lock().expire(now);
+        state.traces.lock().drop_abandoned(now);
         state.handle.rest_from_topics();
         seconds.tick().await;
     }
@@ -255,7 +257,11 @@ async fn accept_unix(socket: UnixListener, router: Router, permits: Arc<Semaphor
                     let from = CallerAddress::User(uid);
                     let connection =
                         Connection { from, router: router.clone(), permit, trace_permits: Arc::clone(&trace_permits) };
-                    task::spawn_isolated(serve(TokioIo::new(stream), Encrypted(false), connection));
+                    task::spawn_isolated(serve_http_connection(
+                        TokioIo::new(stream),
+                        ArrivedOverTls(false),
+                        connection,
+                    ));
                 }
                 Err(error) => tracing::warn!(%error, "cannot identify the caller on the admin socket"),
             },
@@ -274,7 +280,7 @@ fn limit_traces(
     trace_permits: Arc<Semaphore>,
     trace_permit: &OnceLock<OwnedSemaphorePermit>,
 ) -> Response {
-    if !is_trace(&response)
+    if !is_trace_response(&response)
         || trace_permit.get().is_some()
         || trace_permits.try_acquire_owned().is_ok_and(|free| trace_permit.set(free).is_ok())
     {
@@ -283,7 +289,8 @@ fn limit_traces(
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("{MAX_TRACES} traces are running: end one")).into_response()
 }
 
-/// An accepted connection, without its socket.
+/// The context of an accepted connection: the caller's address, the router and the permits. The socket is passed
+/// separately.
 struct Connection {
     from: CallerAddress,
     router: Router,
@@ -305,15 +312,15 @@ impl Connection {
 /// keep using plain HTTP.
 async fn serve_tcp(stream: TcpStream, state: Arc<AdminState>, connection: Connection) {
     let Some(tls) = state.access.load().tls.clone() else {
-        return serve(TokioIo::new(stream), Encrypted(false), connection).await;
+        return serve_http_connection(TokioIo::new(stream), ArrivedOverTls(false), connection).await;
     };
     let mut first = [0];
     let Ok(Ok(_)) = task::timeout(connection.head_timeout(), stream.peek(&mut first)).await else { return };
-    if first != [TLS_HANDSHAKE] {
-        return serve(TokioIo::new(stream), Encrypted(false), connection).await;
+    if first != [TLS_HANDSHAKE_FIRST_BYTE] {
+        return serve_http_connection(TokioIo::new(stream), ArrivedOverTls(false), connection).await;
     }
     match task::timeout(HANDSHAKE_AND_SHUTDOWN_TIMEOUT, TlsAcceptor::from(tls.server_config()).accept(stream)).await {
-        Ok(Ok(stream)) => serve(TokioIo::new(stream), Encrypted(true), connection).await,
+        Ok(Ok(stream)) => serve_http_connection(TokioIo::new(stream), ArrivedOverTls(true), connection).await,
         Ok(Err(error)) => {
             tracing::debug!(%error, from = %connection.from, "the TLS handshake of an admin connection failed")
         }
@@ -321,7 +328,7 @@ async fn serve_tcp(stream: TcpStream, state: Arc<AdminState>, connection: Connec
     }
 }
 
-async fn serve<I>(io: I, encrypted: Encrypted, connection: Connection)
+async fn serve_http_connection<I>(io: I, encrypted: ArrivedOverTls, connection: Connection)
 where
     I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {

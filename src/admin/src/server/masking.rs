@@ -9,7 +9,7 @@ use nightjar_config::internal::mask_http_paths;
 use serde_json::Value;
 
 /// Whether responses for this path contain the addresses of bridges.
-pub(super) fn has_addresses(path: &str) -> bool {
+pub(super) fn returns_bridge_addresses(path: &str) -> bool {
     path.starts_with("/api/v1/bridges") || path == "/api/v1/config"
 }
 

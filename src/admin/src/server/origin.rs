@@ -1,7 +1,7 @@
 //! Checks where a request comes from: its transport, its `Host` and `Origin` headers, and the client behind a proxy.
 
 use crate::http::caller::CallerAddress;
-use crate::http::cookie::Encrypted;
+use crate::http::cookie::ArrivedOverTls;
 use crate::http::response::ApiError;
 use crate::model::access::AccessSettings;
 use crate::state::AdminState;
@@ -13,19 +13,20 @@ use std::net::{IpAddr, SocketAddr};
 /// The paths of health checks. Plain HTTP serves them even if HTTPS is enabled.
 pub(super) const HEALTH_PATHS: [&str; 3] = ["/livez", "/readyz", "/startupz"];
 
-/// Returns the address of the client, unless the request must be rejected.
-pub(super) fn check(state: &AdminState, request: &Request) -> Result<CallerAddress, ApiError> {
+/// Checks the request's transport and origin. Returns the caller's address, or the error with which to reject the
+/// request.
+pub(super) fn check_request_origin(state: &AdminState, request: &Request) -> Result<CallerAddress, ApiError> {
     let from = request.extensions().get::<CallerAddress>().copied().unwrap_or(CallerAddress::User(u32::MAX));
     let CallerAddress::Address(peer) = from else { return Ok(from) };
     let access = state.access.load();
-    if !matches!(request.extensions().get(), Some(Encrypted(true))) {
+    if !matches!(request.extensions().get(), Some(ArrivedOverTls(true))) {
         let path = request.uri().path();
         let needs_no_secret =
             HEALTH_PATHS.contains(&path) || (path == "/metrics" && state.settings.load().open_metrics);
         if access.tls.is_some() && !needs_no_secret {
             return Err(ApiError::new(StatusCode::BAD_REQUEST, "this port uses HTTPS: begin the URL with https://"));
         }
-        if state.loopback {
+        if state.listens_on_loopback {
             check_host(request.headers(), &access.config.host_names)?;
         }
     }

@@ -11,15 +11,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-pub(super) fn is_trace(response: &Response) -> bool {
+pub(super) fn is_trace_response(response: &Response) -> bool {
     response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/x-ndjson")
 }
 
-pub(super) fn guard(state: Arc<AdminState>, caller: Caller, response: Response) -> Response {
+pub(super) fn end_stream_on_revocation(state: Arc<AdminState>, caller: Caller, response: Response) -> Response {
     if response.body().size_hint().exact().is_some() {
         return response;
     }
-    let may_end_early = is_trace(&response);
+    let may_end_early = is_trace_response(&response);
     response.map(|body| {
         Body::new(RevocableBody { body, revoked: Some(Box::pin(state.wait_until_revoked(caller))), may_end_early })
     })

@@ -9,7 +9,7 @@ use crate::server::access::authorize;
 use crate::server::forward::forward_to_named_node;
 use crate::server::{assets, console, operations};
 use crate::state::AdminState;
-use crate::state::body_limits::{USERS_IMPORT_PATH, USERS_PREVIEW_PATH, max_body};
+use crate::state::body_limits::{USERS_IMPORT_PATH, USERS_PREVIEW_PATH, max_body_bytes};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{Method, StatusCode};
@@ -34,22 +34,22 @@ pub fn document() -> Value {
 /// The router for queries from other nodes: the public operations, plus the internal `/peer/` paths.
 pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
     operations::routes()
-        .route("/peer/client-search", get(clients::clients))
+        .route("/peer/client-search", get(clients::list_clients))
         .route("/peer/config", get(config::local_config_report))
         .route("/peer/reload-preview", get(config::local_reload_preview))
-        .route("/peer/counts", get(counts::own_counts))
+        .route("/peer/counts", get(counts::local_node_counts))
         .route("/peer/figures", get(nodes::local_node_statistics))
-        .route("/peer/history", get(history::peer_history))
+        .route("/peer/history", get(history::chart_histories_for_peer))
         .route("/peer/login", get(login::local_login))
         .route("/peer/notifier", get(webhooks::local_notifier_report))
         .route("/peer/report", get(alerts::local_alert_report))
         .route("/peer/story", get(explain::local_findings))
         .route("/peer/matched", get(explain::local_last_matches))
-        .route("/peer/topic-history", get(topic_history::local_messages))
+        .route("/peer/topic-history", get(topic_history::local_topic_messages))
         .route("/peer/topic-context", get(topic_history::local_topic_context))
         .route("/peer/topic-tree", get(topic_tree::local_topic_levels))
         .route("/peer/topics", get(topics::local_topic_levels))
-        .route("/peer/trace", get(polled::poll))
+        .route("/peer/trace", get(polled::take_buffered_trace_events))
         .route("/peer/receivers", get(topics::local_subscriber_counts))
         .fallback(|| async { ApiError::not_found("path: this node may run an older release") })
         .layer(from_fn(limit_request_time))
@@ -57,15 +57,15 @@ pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
 }
 
 /// The router for the admin API's sockets: the operations, the dashboard and the console.
-pub(crate) fn router(state: Arc<AdminState>) -> Router {
+pub(crate) fn public_router(state: Arc<AdminState>) -> Router {
     // Parse the OpenAPI document for each request, because caching it would take a quarter of an idle broker's
     // memory.
     let description = || async { Json(document()).into_response() };
     operations::routes()
         .route("/api/openapi.json", get(description))
-        .route(operations::CONSOLE_PATH, get(console::mqtt))
-        .route("/", get(assets::asset))
-        .route("/page/{file}", get(assets::asset))
+        .route(operations::CONSOLE_PATH, get(console::accept_console_websocket))
+        .route("/", get(assets::serve_asset))
+        .route("/page/{file}", get(assets::serve_asset))
         .fallback(|| async { ApiError::not_found("path") })
         .method_not_allowed_fallback(|| async {
             ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "this path does not support that method")
@@ -79,7 +79,7 @@ pub(crate) fn router(state: Arc<AdminState>) -> Router {
 
 /// Limits the size of a request body. A reload may change the limit.
 async fn limit_body(State(state): State<Arc<AdminState>>, mut request: Request, next: Next) -> Response {
-    DefaultBodyLimit::max(max_body(&state, request.uri().path())).apply(&mut request);
+    DefaultBodyLimit::max(max_body_bytes(&state, request.uri().path())).apply(&mut request);
     next.run(request).await
 }
 

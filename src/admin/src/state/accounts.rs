@@ -1,13 +1,13 @@
 //! Personal accounts and API keys. They are separate from MQTT users, so neither grants the access of the other.
 
-use crate::http::token::{Token, random};
+use crate::http::token::{Token, random_token};
 use crate::model::Role;
 use crate::state::records::StoredRecord;
 use nightjar_broker::inspect::Time;
 use serde::{Deserialize, Serialize};
 
 /// The prefix of every API key, so that secret scanners can recognize one.
-const KEY_PREFIX: &str = "njk_";
+const API_KEY_PREFIX: &str = "njk_";
 
 /// A person's account. This is a stored format.
 #[derive(Clone, Serialize, Deserialize)]
@@ -22,9 +22,9 @@ pub(crate) struct Account {
 }
 
 impl StoredRecord for Account {
-    const PREFIX: &'static str = "account/";
-    const KIND: &'static str = "account";
-    const LIMIT: usize = 1_000;
+    const RECORD_KEY_PREFIX: &'static str = "account/";
+    const KIND_NAME: &'static str = "account";
+    const MAX_RECORDS: usize = 1_000;
 }
 
 /// An API key, without its secret. This is a stored format.
@@ -39,20 +39,20 @@ pub(crate) struct ApiKey {
 }
 
 impl StoredRecord for ApiKey {
-    const PREFIX: &'static str = "api-key/";
-    const KIND: &'static str = "API key";
-    const LIMIT: usize = 1_000;
+    const RECORD_KEY_PREFIX: &'static str = "api-key/";
+    const KIND_NAME: &'static str = "API key";
+    const MAX_RECORDS: usize = 1_000;
 }
 
 impl ApiKey {
     /// Generates the text of a new key. It contains the key's name, which is used to look up the record.
     pub(crate) fn generate(name: &str) -> String {
-        format!("{KEY_PREFIX}{}.{name}", random())
+        format!("{API_KEY_PREFIX}{}.{name}", random_token())
     }
 
     /// Extracts the key's name from the text of an API key.
     pub(crate) fn parse_name(text: &str) -> Option<&str> {
-        Some(text.strip_prefix(KEY_PREFIX)?.split_once('.')?.1)
+        Some(text.strip_prefix(API_KEY_PREFIX)?.split_once('.')?.1)
     }
 
     pub(crate) fn matches(&self, text: &str) -> bool {

@@ -1,4 +1,5 @@
-//! The latest inputs of the alerts. Health probes ask often, so the inputs are reused for a short time.
+//! Caches the node reports from which alerts are computed. Health probes are frequent, so the reports are reused for a
+//! short time.
 
 use crate::diagnostics::cluster_alerts::Report;
 use crate::diagnostics::trends::Trends;

@@ -7,7 +7,7 @@ use serde::Serialize;
 use std::collections::VecDeque;
 
 /// The number of cleared alerts that are kept.
-const MAX_CLEARED: usize = 200;
+const MAX_CLEARED_ALERTS: usize = 200;
 
 /// One occurrence of an alert.
 #[derive(Clone, Debug, Serialize)]
@@ -29,7 +29,7 @@ pub(crate) struct AlertHistory {
 }
 
 impl AlertHistory {
-    /// Compares the current alerts with the previous ones.
+    /// Updates the history from the current alerts: adds the new alerts, and marks the absent ones as cleared.
     pub(crate) fn observe(&mut self, alerts: &[Alert], missing: &[Missing], now: Time) {
         let mut previous = std::mem::take(&mut self.active);
         for alert in alerts {
@@ -49,7 +49,7 @@ impl AlertHistory {
                 self.cleared.push_front(AlertOccurrence { cleared_at: Some(now), ..occurrence });
             }
         }
-        self.cleared.truncate(MAX_CLEARED);
+        self.cleared.truncate(MAX_CLEARED_ALERTS);
     }
 
     /// The active alerts, followed by the cleared ones.
@@ -64,7 +64,7 @@ mod tests {
     use crate::diagnostics::alerts::alert;
     use nightjar_base::Wall;
 
-    fn periods(history: &AlertHistory) -> Vec<(u64, Option<u64>)> {
+    fn began_and_cleared_times(history: &AlertHistory) -> Vec<(u64, Option<u64>)> {
         let period = |occurrence: &AlertOccurrence| (occurrence.began_at.0.0, occurrence.cleared_at.map(|at| at.0.0));
         history.occurrences().iter().map(period).collect()
     }
@@ -77,7 +77,7 @@ mod tests {
         history.observe(&down("timed out"), &[], Time(Wall(20)));
         history.observe(&[], &[], Time(Wall(30)));
         history.observe(&down("refused").map(|alert| alert.since(Time(Wall(35)))), &[], Time(Wall(40)));
-        assert_eq!(periods(&history), [(35, None), (10, Some(30))]);
+        assert_eq!(began_and_cleared_times(&history), [(35, None), (10, Some(30))]);
         assert_eq!(history.occurrences()[1].alert.text, "timed out");
     }
 
@@ -86,9 +86,9 @@ mod tests {
         let mut history = AlertHistory::default();
         history.observe(&[alert("disk_filling", "", "").at_node(Some("n2"))], &[], Time(Wall(10)));
         history.observe(&[], &[Missing { node: "n2".into(), why: "does not answer".into() }], Time(Wall(20)));
-        assert_eq!(periods(&history), [(10, None)]);
+        assert_eq!(began_and_cleared_times(&history), [(10, None)]);
         history.observe(&[], &[], Time(Wall(30)));
-        assert_eq!(periods(&history), [(10, Some(30))]);
+        assert_eq!(began_and_cleared_times(&history), [(10, Some(30))]);
     }
 
     #[test]
@@ -97,7 +97,7 @@ mod tests {
         for number in 0..1_000 {
             history.observe(&[alert("queue_full", "", "").subject(number.to_string())], &[], Time(Wall(number)));
         }
-        let periods = periods(&history);
-        assert_eq!((periods.len(), periods[1]), (MAX_CLEARED + 1, (998, Some(999))));
+        let periods = began_and_cleared_times(&history);
+        assert_eq!((periods.len(), periods[1]), (MAX_CLEARED_ALERTS + 1, (998, Some(999))));
     }
 }

@@ -1,8 +1,8 @@
-//! Collects the inputs of the alerts from this node and the others.
+//! Collects the reports of this node and the other nodes, and computes the cluster's alerts from them.
 
 use crate::diagnostics::alerts::{Alert, headline};
 use crate::diagnostics::cluster_alerts::{self, Report, Troubled};
-use crate::diagnostics::node_alerts::{self, Facts};
+use crate::diagnostics::node_alerts::{self, NodeFacts};
 use crate::diagnostics::queue_alerts::QueueFacts;
 use crate::model::Missing;
 use crate::state::AdminState;
@@ -18,7 +18,7 @@ use std::time::Duration;
 const REPORT_CACHE_MS: u64 = 1_000;
 /// For this many milliseconds, a node's previous report is used if its response is late.
 const MAX_REPORT_AGE_MS: u64 = 30_000;
-/// A wait for other nodes that is long enough for every query to get its response or reach its own timeout.
+/// A timeout that is long enough for every query to another node to either complete or reach its own timeout.
 pub(crate) const PEER_QUERY_WAIT: Duration = Duration::from_secs(5);
 /// How often the alerts are sampled for the alert history, in milliseconds.
 const ALERT_HISTORY_INTERVAL_MS: u64 = 10_000;
@@ -45,13 +45,15 @@ impl AdminState {
     /// Samples the counters and the bridge states. Called each second.
     pub(crate) fn sample_counters(&self) {
         let (totals, bridges) = (self.handle.totals().1, self.node.bridges());
-        self.alerts.lock().trends.sample(&totals, &bridges, self.handle.now().0);
+        self.alert_cache.lock().trends.sample(&totals, &bridges, self.handle.now().0);
     }
 
-    /// This node's report, which is cached briefly.
-    pub(crate) fn own_report(&self) -> Report {
+    /// Returns this node's report for the cluster's alerts. The report is cached briefly.
+    pub(crate) fn own_alert_report(&self) -> Report {
         let now = self.handle.totals().0;
-        if let Some((_, report)) = self.alerts.lock().own.as_ref().filter(|(at, _)| now.since(*at) < REPORT_CACHE_MS) {
+        if let Some((_, report)) =
+            self.alert_cache.lock().own.as_ref().filter(|(at, _)| now.since(*at) < REPORT_CACHE_MS)
+        {
             return report.clone();
         }
         self.sample_counters();
@@ -63,7 +65,7 @@ impl AdminState {
         }
         let running = facts.bridges.iter().filter(|bridge| bridge.mode == "running");
         let report = Report {
-            alerts: node_alerts::alerts(&facts),
+            alerts: node_alerts::compute_node_alerts(&facts),
             full_queues: self.handle.full_queues(),
             troubled,
             bridges: running.map(|bridge| (bridge.name.clone(), bridge.state != "elsewhere")).collect(),
@@ -72,14 +74,14 @@ impl AdminState {
             node: facts.node,
         };
         let report = report.truncated();
-        self.alerts.lock().own = Some((self.handle.totals().0, report.clone()));
+        self.alert_cache.lock().own = Some((self.handle.totals().0, report.clone()));
         report
     }
 
-    fn collect_alert_facts(&self) -> Facts {
+    fn collect_alert_facts(&self) -> NodeFacts {
         let (snapshot, cluster) = (self.handle.snapshot(), self.node.cluster());
         let backup = self.node.backup_status();
-        Facts {
+        NodeFacts {
             node: cluster.as_ref().map(|cluster| cluster.name.clone()),
             now: snapshot.now,
             durability: self.handle.durability(),
@@ -87,7 +89,7 @@ impl AdminState {
             has_backpressure: self.handle.holds_publishers_back(),
             event_loops_running: self.node.loops_run(),
             is_stopping: self.handle.is_stopping(),
-            disk_free: snapshot.disk_free,
+            disk_free_bytes: snapshot.disk_free,
             disk: self.handle.disk_usage(),
             checkpoint_waits_for_space: snapshot.store.checkpoint_held,
             queued_bytes: snapshot.queued.bytes,
@@ -102,11 +104,11 @@ impl AdminState {
             concerns: self.node.concerns(),
             credential_errors: self.node.credential_errors(),
             secret_mismatches: self.node.secret_mismatches(),
-            trends: self.alerts.lock().trends.clone(),
+            trends: self.alert_cache.lock().trends.clone(),
             failed_backup: backup.failed_at.map(|at| (at, backup.error.unwrap_or_default())),
             queues: QueueFacts {
                 dead_letters: self.handle.dead_letter_summary(),
-                filling: self.handle.filling_queue(),
+                filling_queue: self.handle.filling_queue(),
                 missing_bridges: self.node.missing_bridges(),
             },
             streams: self.handle.streams(),
@@ -120,24 +122,25 @@ impl AdminState {
 
     async fn query_peer_reports(self: &Arc<Self>) -> (Vec<Report>, Vec<Missing>) {
         let (answers, missing) =
-            parse_responses(self.query_each(|node| (!node.this).then(|| "/peer/report".into()), None).await);
+            parse_responses(self.query_each_node(|node| (!node.this).then(|| "/peer/report".into()), None).await);
         (answers.into_iter().map(|(_, report)| report).collect(), missing)
     }
 
-    /// The other nodes' reports. If they do not arrive within `timeout`, recent ones are used.
-    async fn peer_reports(self: &Arc<Self>, timeout: Duration) -> Option<(Vec<Report>, Vec<Missing>)> {
+    /// Fetches the other nodes' alert reports. If they do not arrive within `timeout`, returns recent cached reports
+    /// instead.
+    async fn peer_alert_reports(self: &Arc<Self>, timeout: Duration) -> Option<(Vec<Report>, Vec<Missing>)> {
         let now = self.handle.totals().0;
         let is_within = |received: &Option<PeerReports>, age| {
             received.as_ref().is_some_and(|received| now.since(received.at) < age)
         };
         let mut received = {
-            let mut last = self.alerts.lock();
+            let mut last = self.alert_cache.lock();
             if !is_within(&last.peers.borrow(), REPORT_CACHE_MS) && !last.is_querying {
                 last.is_querying = true;
                 let state = Arc::clone(self);
                 task::spawn(async move {
                     let (reports, missing) = state.query_peer_reports().await;
-                    let mut last = state.alerts.lock();
+                    let mut last = state.alert_cache.lock();
                     last.is_querying = false;
                     last.peers.send_replace(Some(PeerReports { at: state.handle.totals().0, reports, missing }));
                 });
@@ -156,29 +159,29 @@ impl AdminState {
     }
 
     /// The alerts of the whole cluster. Waits at most `timeout` for the other nodes.
-    pub(crate) async fn attention(self: &Arc<Self>, timeout: Duration) -> Attention {
+    pub(crate) async fn collect_active_alerts(self: &Arc<Self>, timeout: Duration) -> Attention {
         let others =
             self.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default().into_iter().filter(|node| !node.this);
         let pending: Vec<Missing> =
             others.map(|node| Missing { node: node.name, why: "has not answered yet".into() }).collect();
         let nodes = pending.len() + 1;
-        let received = if pending.is_empty() { None } else { self.peer_reports(timeout).await };
+        let received = if pending.is_empty() { None } else { self.peer_alert_reports(timeout).await };
         let (mut reports, missing) = received.unwrap_or((Vec::new(), pending));
-        reports.insert(0, self.own_report());
-        Attention::new(cluster_alerts::alerts(&reports, &missing, self.handle.now().0), nodes, missing)
+        reports.insert(0, self.own_alert_report());
+        Attention::new(cluster_alerts::compute_cluster_alerts(&reports, &missing, self.handle.now().0), nodes, missing)
     }
 
     /// Collects the alerts of the whole cluster and adds them to the history. Uses the full timeout, so that a slow
     /// node's alerts are not missed.
     pub(crate) async fn observe_alerts(self: &Arc<Self>) -> Attention {
-        let attention = self.attention(PEER_QUERY_WAIT).await;
+        let attention = self.collect_active_alerts(PEER_QUERY_WAIT).await;
         self.alert_history.lock().observe(&attention.alerts, &attention.missing, self.handle.now());
         attention
     }
 }
 
 /// Keeps the alert history current while no dashboard is open.
-pub(crate) async fn record_history(state: Arc<AdminState>) {
+pub(crate) async fn record_alerts_periodically(state: Arc<AdminState>) {
     loop {
         // Align the checks to the wall clock. All nodes then query at the same time, so each node computes its report
         // only once.
@@ -196,7 +199,8 @@ impl Attention {
     }
 }
 
-/// On a cluster node without `sys.presence`, removes the presence topics once no node has that setting.
+/// Removes the presence topics once no cluster node has `sys.presence` enabled. Only a node that has it disabled does
+/// so.
 pub(crate) async fn remove_presence_when_disabled(state: Arc<AdminState>) {
     while let Some(cluster) = state.node.cluster().filter(|_| !state.handle.publishes_presence()) {
         if cluster.unready().is_none() {

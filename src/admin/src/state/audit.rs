@@ -8,10 +8,11 @@ use nightjar_telemetry::{AUDIT, escape};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a response waits for replication before its entry is written to the outbox file instead.
+/// How long a request waits for its audit entry to be replicated. After that, the entry is written to the outbox file
+/// instead.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often replication of the outbox is retried, and the outbox is saved, while replication fails.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// While replication fails, the outbox is saved to disk and replication is retried at this interval.
+const REPLICATION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl AdminState {
     /// Creates an audit entry for a caller's action, with a successful result and no target.
@@ -21,7 +22,7 @@ impl AdminState {
         AuditEntry { role: Some(principal.role.name().to_owned()), ..entry }
     }
 
-    /// Records an entry, without waiting until it is durable.
+    /// Records an audit entry, without waiting until it is durable.
     pub(crate) fn audit(&self, log: AuditLog, entry: AuditEntry, caller: Option<&Caller>) {
         let entry = entry.bounded();
         let AuditEntry { account, address, action, target, detail, .. } = &entry;
@@ -39,7 +40,7 @@ impl AdminState {
         tracing::info!(
             target: AUDIT,
             who = caller.map(Caller::credential_name).unwrap_or(&entry.method),
-            scope = caller.map(|caller| caller.principal.role.scope()),
+            scope = caller.map(|caller| caller.principal.role.legacy_scope_name()),
             %address,
             action = action.as_str(),
             what = %escape(&what),
@@ -75,7 +76,7 @@ impl AdminState {
         let mut stored = self.outbox.replicated_version.subscribe();
         let replicated = async { stored.wait_for(|stored| *stored >= version).await.is_ok() };
         if !self.handle.can_store_admin_data() || task::timeout(REPLICATION_TIMEOUT, replicated).await.is_err() {
-            // The disk may be stalled, which must not keep an operator from logging in.
+            // Limit the wait, because a stalled disk must not keep an operator from logging in.
             let _ = task::timeout(REPLICATION_TIMEOUT, self.outbox.save()).await;
         }
     }
@@ -88,7 +89,7 @@ pub(crate) async fn replicate_outbox(state: Arc<AdminState>) {
         let pending = state.outbox.contents();
         if pending.is_empty() {
             state.outbox.replicated_version.send_replace(pending.version);
-            state.outbox.added.notified().await;
+            state.outbox.item_added.notified().await;
             continue;
         }
         let store = async {
@@ -100,13 +101,13 @@ pub(crate) async fn replicate_outbox(state: Arc<AdminState>) {
             state.handle.append_audit(&pending.audit).await
         };
         if state.handle.can_store_admin_data() && store.await.is_ok() {
-            state.outbox.remove(&pending);
-            state.outbox.update_file().await;
+            state.outbox.remove_replicated(&pending);
+            state.outbox.save_if_file_exists().await;
             continue;
         }
         if std::mem::replace(&mut saved_version, pending.version) != pending.version {
             state.outbox.save().await;
         }
-        task::sleep(RETRY_INTERVAL).await;
+        task::sleep(REPLICATION_RETRY_INTERVAL).await;
     }
 }

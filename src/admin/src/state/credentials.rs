@@ -11,37 +11,40 @@ use std::time::Duration;
 
 /// How often a streamed response rechecks its caller's credential. Polling is needed because credentials can also
 /// expire without any event.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a cluster node that has just started waits for the revocations that it has missed.
+const CREDENTIAL_RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a cluster node that has just started waits to receive the account changes that it missed while offline.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn unauthorized(why: impl Into<String>) -> ApiError {
+fn unauthorized_error(why: impl Into<String>) -> ApiError {
     ApiError::new(StatusCode::UNAUTHORIZED, why)
 }
 
 impl AdminState {
-    /// Waits until this node's accounts are current after its start, or the node has found that it has no quorum.
+    /// Waits until this node has received the account changes that it missed before it started, or has timed out for
+    /// lack of a quorum.
     pub(crate) async fn wait_for_accounts(&self) {
         let _ = self.has_caught_up.subscribe().wait_for(|has_caught_up| *has_caught_up).await;
     }
 
     pub(crate) async fn principal_of_bearer(&self, text: &str) -> Result<Principal, ApiError> {
-        if let Some(principal) = self.tokens.load().principal(text) {
+        if let Some(principal) = self.tokens.load().find_principal(text) {
             return Ok(principal);
         }
-        let name = ApiKey::parse_name(text).ok_or_else(|| unauthorized("wrong token"))?;
+        let name = ApiKey::parse_name(text).ok_or_else(|| unauthorized_error("wrong token"))?;
         self.wait_for_accounts().await;
-        let key = self.get::<ApiKey>(name).filter(|key| key.matches(text));
-        let key = key.ok_or_else(|| unauthorized("this API key is wrong, or has been removed"))?;
+        let key = self.get_record::<ApiKey>(name).filter(|key| key.matches(text));
+        let key = key.ok_or_else(|| unauthorized_error("this API key is wrong, or has been removed"))?;
         match key.expires_at.filter(|at| *at <= self.handle.now()) {
-            Some(at) => Err(unauthorized(format!("this API key expired at {at}: ask an administrator for a new one"))),
+            Some(at) => {
+                Err(unauthorized_error(format!("this API key expired at {at}: ask an administrator for a new one")))
+            }
             None => Ok(Principal { name: name.into(), role: key.role, method: "api_key" }),
         }
     }
 
     pub(crate) async fn principal_of_sign_on(&self, token: &str) -> Result<Principal, ApiError> {
         let signed_on = self.handle.access().auth.sign_on(token).await;
-        let person = signed_on.map_err(|why| unauthorized(format!("single sign-on failed: {why}")))?;
+        let person = signed_on.map_err(|why| unauthorized_error(format!("single sign-on failed: {why}")))?;
         let role = self.access.load().role_of_groups(&person.groups).ok_or_else(|| {
             let text = format!(
                 "{} has no role: none of the token's groups ({} in all) is in admin.sso_viewers, admin.sso_operators or \
@@ -54,10 +57,10 @@ impl AdminState {
         Ok(Principal { name: person.name, role, method: "sso" })
     }
 
-    /// Completes when the caller's credential is no longer valid, or has a lower role.
+    /// Completes when the caller's credential is no longer valid, or its role has been lowered.
     pub(crate) async fn wait_until_revoked(self: Arc<Self>, caller: Caller) {
         loop {
-            task::sleep(RECHECK_INTERVAL).await;
+            task::sleep(CREDENTIAL_RECHECK_INTERVAL).await;
             let current = match &caller.credential {
                 Credential::Connection => return std::future::pending().await,
                 Credential::Bearer(text) => self.principal_of_bearer(text).await.ok(),
@@ -71,10 +74,10 @@ impl AdminState {
     }
 }
 
-pub(crate) async fn catch_up(state: Arc<AdminState>) {
+pub(crate) async fn catch_up_on_accounts(state: Arc<AdminState>) {
     let caught_up = async {
         while state.handle.catch_up().await.is_err() {
-            task::sleep(RECHECK_INTERVAL).await;
+            task::sleep(CREDENTIAL_RECHECK_INTERVAL).await;
         }
     };
     // Without a quorum, the node uses its local copy of the accounts.

@@ -16,14 +16,14 @@ use std::time::Duration;
 pub(crate) const FINE_INTERVAL_SECONDS: u64 = 10;
 pub(crate) const COARSE_INTERVAL_SECONDS: u64 = 60;
 /// The retention period of the fine-grained samples, in seconds.
-pub(crate) const HOUR: u64 = 3_600;
-pub(crate) const DAY: u64 = 86_400;
+pub(crate) const HOUR_SECONDS: u64 = 3_600;
+pub(crate) const DAY_SECONDS: u64 = 86_400;
 /// Every node takes a sample within this many seconds after it is due.
 pub(crate) const MAX_SAMPLE_DELAY_SECONDS: u64 = 2;
 /// The maximum number of other nodes whose history is kept.
 const MAX_PEER_HISTORIES: usize = 24;
 /// The maximum number of chart events ([`Mark`]s) that are kept per node.
-const MAX_MARKS: usize = 64;
+const MAX_CHART_EVENTS: usize = 64;
 /// The longest window for estimating how fast the disk fills, in seconds.
 const MAX_GROWTH_WINDOW_SECONDS: u64 = 6 * 3_600;
 const MIN_GROWTH_WINDOW_SECONDS: u64 = 1_800;
@@ -35,13 +35,13 @@ const MIN_GROWTH_BYTES: f32 = 512.0 * 1_048_576.0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Aggregation {
     Sum,
-    /// The maximum, for values that are replicated to every node.
+    /// Takes the maximum over all nodes. Used for values that are replicated to every node.
     Max,
     Min,
 }
 
 /// The name and aggregation of each chart series, in the order of the values in a [`Sample`].
-const SERIES: [(&str, Aggregation); 11] = [
+const CHART_SERIES: [(&str, Aggregation); 11] = [
     ("publish_received", Aggregation::Sum),
     ("publish_sent", Aggregation::Sum),
     ("bytes_received", Aggregation::Sum),
@@ -52,13 +52,14 @@ const SERIES: [(&str, Aggregation); 11] = [
     ("memory_bytes", Aggregation::Sum),
     ("disk_free_bytes", Aggregation::Min),
     ("processors", Aggregation::Sum),
-    // Drops from replicated queues, which every node counts. They are added to "dropped" once.
+    // Messages dropped from replicated queues. Every node counts the same drops, so they are added to "dropped" only
+    // once.
     ("dropped", Aggregation::Max),
 ];
-const DISK_INDEX: usize = 8;
-const CPU_INDEX: usize = 9;
+const DISK_SERIES_INDEX: usize = 8;
+const CPU_SERIES_INDEX: usize = 9;
 
-type Sample = [f32; SERIES.len()];
+type Sample = [f32; CHART_SERIES.len()];
 
 /// Samples by Unix time in seconds, aligned across nodes. Each sample covers the preceding interval.
 type SamplesByTime = BTreeMap<u64, Sample>;
@@ -102,9 +103,9 @@ pub(crate) struct Histories {
 /// The histories and sampling state of this node.
 #[derive(Default)]
 pub(crate) struct History {
-    known: Histories,
-    fine_start: Option<CounterSnapshot>,
-    coarse_start: Option<CounterSnapshot>,
+    histories: Histories,
+    fine_interval_start: Option<CounterSnapshot>,
+    coarse_interval_start: Option<CounterSnapshot>,
     /// When each other node last sent its history, as Unix time in seconds.
     pub(crate) last_received: BTreeMap<String, u64>,
 }
@@ -113,7 +114,7 @@ fn unix_seconds(at: Wall) -> u64 {
     at.0 / 1_000
 }
 
-fn is_due(begin: Option<&CounterSnapshot>, interval: u64, now: Wall) -> bool {
+fn is_sample_due(begin: Option<&CounterSnapshot>, interval: u64, now: Wall) -> bool {
     begin.is_none_or(|begin| unix_seconds(begin.at) / interval != unix_seconds(now) / interval)
 }
 
@@ -148,7 +149,7 @@ fn compute_sample(
 }
 
 impl NodeHistory {
-    fn since(&self, since: u64) -> Self {
+    fn entries_since(&self, since: u64) -> Self {
         let later = |points: &SamplesByTime| points.range(since..).map(|(at, sample)| (*at, *sample)).collect();
         let marks = self.marks.iter().filter(|mark| unix_seconds(mark.at.0) >= since).cloned().collect();
         Self { fine: later(&self.fine), coarse: later(&self.coarse), marks }
@@ -162,10 +163,10 @@ impl NodeHistory {
 
     /// Removes expired entries, and samples that lie in the future because the clock was set back.
     fn prune(&mut self, now: u64) {
-        self.fine.retain(|at, _| (now.saturating_sub(HOUR)..now + HOUR).contains(at));
-        self.coarse.retain(|at, _| (now.saturating_sub(DAY)..now + HOUR).contains(at));
-        self.marks.retain(|mark| unix_seconds(mark.at.0) + DAY >= now);
-        while self.marks.len() > MAX_MARKS {
+        self.fine.retain(|at, _| (now.saturating_sub(HOUR_SECONDS)..now + HOUR_SECONDS).contains(at));
+        self.coarse.retain(|at, _| (now.saturating_sub(DAY_SECONDS)..now + HOUR_SECONDS).contains(at));
+        self.marks.retain(|mark| unix_seconds(mark.at.0) + DAY_SECONDS >= now);
+        while self.marks.len() > MAX_CHART_EVENTS {
             self.marks.pop_first();
         }
     }
@@ -173,19 +174,19 @@ impl NodeHistory {
 
 impl History {
     /// Whether the next sample is due.
-    pub(crate) fn is_due(&self, now: Wall) -> bool {
-        is_due(self.fine_start.as_ref(), FINE_INTERVAL_SECONDS, now)
+    pub(crate) fn is_sample_due(&self, now: Wall) -> bool {
+        is_sample_due(self.fine_interval_start.as_ref(), FINE_INTERVAL_SECONDS, now)
     }
 
     /// Records a sample. `stored_drops` is the number of drops from replicated queues, which every node counts.
     pub(crate) fn record_sample(&mut self, snapshot: &Snapshot, stored_drops: u64, cpu_time: Duration) {
         let now = CounterSnapshot { at: snapshot.now, totals: snapshot.totals, stored_drops, cpu_time };
-        let Histories { own, others } = &mut self.known;
+        let Histories { own, others } = &mut self.histories;
         for (begin, points, interval) in [
-            (&mut self.fine_start, &mut own.fine, FINE_INTERVAL_SECONDS),
-            (&mut self.coarse_start, &mut own.coarse, COARSE_INTERVAL_SECONDS),
+            (&mut self.fine_interval_start, &mut own.fine, FINE_INTERVAL_SECONDS),
+            (&mut self.coarse_interval_start, &mut own.coarse, COARSE_INTERVAL_SECONDS),
         ] {
-            if is_due(begin.as_ref(), interval, now.at)
+            if is_sample_due(begin.as_ref(), interval, now.at)
                 && let Some(before) = begin.replace(now)
                 && let Some(sample) = compute_sample(snapshot, (&before, &now), interval)
             {
@@ -198,10 +199,10 @@ impl History {
         });
     }
 
-    /// Records an event.
-    pub(crate) fn mark(&mut self, at: Time, what: String, node: Option<String>) {
-        self.known.own.marks.insert(Mark { at, what, node });
-        self.known.own.prune(unix_seconds(at.0));
+    /// Records an event that the dashboard marks on its charts.
+    pub(crate) fn add_chart_event(&mut self, at: Time, what: String, node: Option<String>) {
+        self.histories.own.marks.insert(Mark { at, what, node });
+        self.histories.own.prune(unix_seconds(at.0));
     }
 
     /// Merges the histories received from the node `from`. `own` is this node's name.
@@ -209,18 +210,19 @@ impl History {
         self.last_received.insert(from.clone(), unix_seconds(now));
         for (node, node_history) in [(from, known.own)].into_iter().chain(known.others) {
             if node == own {
-                self.known.own.merge(node_history);
-            } else if self.known.others.len() < MAX_PEER_HISTORIES || self.known.others.contains_key(&node) {
-                self.known.others.entry(node).or_default().merge(node_history);
+                self.histories.own.merge(node_history);
+            } else if self.histories.others.len() < MAX_PEER_HISTORIES || self.histories.others.contains_key(&node) {
+                self.histories.others.entry(node).or_default().merge(node_history);
             }
         }
     }
 
-    /// This node's history since `since`, and the copies for the nodes that `is_wanted` selects.
-    pub(crate) fn since(&self, since: u64, is_wanted: impl Fn(&str) -> bool) -> Histories {
-        let others = self.known.others.iter().filter(|(name, _)| is_wanted(name));
-        let others = others.map(|(name, node_history)| (name.clone(), node_history.since(since))).collect();
-        Histories { own: self.known.own.since(since), others }
+    /// Returns the samples and events from the time `since` on, for this node and for the other nodes that `is_wanted`
+    /// selects.
+    pub(crate) fn entries_since(&self, since: u64, is_wanted: impl Fn(&str) -> bool) -> Histories {
+        let others = self.histories.others.iter().filter(|(name, _)| is_wanted(name));
+        let others = others.map(|(name, node_history)| (name.clone(), node_history.entries_since(since))).collect();
+        Histories { own: self.histories.own.entries_since(since), others }
     }
 
     /// The charts of the last `span` seconds, for the node `own` and optionally for all other nodes.
@@ -229,25 +231,29 @@ impl History {
         let mut histories: BTreeMap<&str, &NodeHistory> =
             missing.iter().map(|down| (down.node.as_str(), &empty)).collect();
         histories.extend(
-            self.known.others.iter().filter(|_| with_others).map(|(node, node_history)| (node.as_str(), node_history)),
+            self.histories
+                .others
+                .iter()
+                .filter(|_| with_others)
+                .map(|(node, node_history)| (node.as_str(), node_history)),
         );
-        histories.insert(own, &self.known.own);
-        aggregate(&histories.into_iter().collect::<Vec<_>>(), span, now, missing.to_vec())
+        histories.insert(own, &self.histories.own);
+        aggregate_into_charts(&histories.into_iter().collect::<Vec<_>>(), span, now, missing.to_vec())
     }
 
     /// The CPU usage of this process in the latest sample, in cores.
     pub(crate) fn cpu_cores_used(&self) -> f32 {
-        self.known.own.fine.last_key_value().map_or(0.0, |(_, sample)| sample[CPU_INDEX])
+        self.histories.own.fine.last_key_value().map_or(0.0, |(_, sample)| sample[CPU_SERIES_INDEX])
     }
 
     /// Hours until the disk is full at the recent growth rate, or `None` if usage is not growing.
     pub(crate) fn hours_until_disk_full(&self) -> Option<f64> {
-        let points = &self.known.own.coarse;
-        let (end, now) = points.last_key_value().map(|(at, sample)| (*at, sample[DISK_INDEX]))?;
+        let points = &self.histories.own.coarse;
+        let (end, now) = points.last_key_value().map(|(at, sample)| (*at, sample[DISK_SERIES_INDEX]))?;
         let (begin, then) = points
             .range(end.saturating_sub(MAX_GROWTH_WINDOW_SECONDS)..)
             .next()
-            .map(|(at, sample)| (*at, sample[DISK_INDEX]))?;
+            .map(|(at, sample)| (*at, sample[DISK_SERIES_INDEX]))?;
         let seconds = end - begin;
         if seconds < MIN_GROWTH_WINDOW_SECONDS || then - now < MIN_GROWTH_BYTES {
             return None;
@@ -293,9 +299,9 @@ struct Gap {
 }
 
 /// Aggregates the histories of several nodes, sample by sample, for the last `span` seconds.
-fn aggregate(histories: &[(&str, &NodeHistory)], span: u64, now: Wall, missing: Vec<Missing>) -> Charts {
+fn aggregate_into_charts(histories: &[(&str, &NodeHistory)], span: u64, now: Wall, missing: Vec<Missing>) -> Charts {
     let (step, begin) = (
-        if span <= HOUR { FINE_INTERVAL_SECONDS } else { COARSE_INTERVAL_SECONDS },
+        if span <= HOUR_SECONDS { FINE_INTERVAL_SECONDS } else { COARSE_INTERVAL_SECONDS },
         unix_seconds(now).saturating_sub(span),
     );
     let points = |node_history: &'_ NodeHistory| -> SamplesByTime {
@@ -308,16 +314,18 @@ fn aggregate(histories: &[(&str, &NodeHistory)], span: u64, now: Wall, missing: 
         histories.iter().map(|(node, node_history)| (*node, points(node_history))).collect();
     let mut all = SamplesByTime::new();
     for (at, more) in points_by_node.iter().flat_map(|(_, points)| points) {
-        all.entry(*at).and_modify(|known| aggregate_into(known, more)).or_insert(*more);
+        all.entry(*at).and_modify(|known| add_node_sample(known, more)).or_insert(*more);
     }
     let (first, last) = (all.keys().next().copied(), all.keys().next_back().copied());
     let times = || first.into_iter().flat_map(|first| (first..=last.unwrap_or(first)).step_by(step as usize));
-    // Charts show only three digits.
+    // Round the values, because the charts show only three digits.
     let rounded = |value: f32| if value >= 100.0 { value.round() } else { (value * 100.0).round() / 100.0 };
     let value = |name: &str, sample: &Sample| {
-        rounded(SERIES.iter().zip(sample).filter(|((series, _), _)| *series == name).map(|(_, value)| value).sum())
+        rounded(
+            CHART_SERIES.iter().zip(sample).filter(|((series, _), _)| *series == name).map(|(_, value)| value).sum(),
+        )
     };
-    let series = SERIES
+    let series = CHART_SERIES
         .iter()
         .map(|(name, _)| (*name, times().map(|at| all.get(&at).map(|sample| value(name, sample))).collect()));
     let marks = histories
@@ -338,8 +346,8 @@ fn time_from_seconds(seconds: u64) -> Time {
     Time(Wall(seconds * 1_000))
 }
 
-fn aggregate_into(known: &mut Sample, more: &Sample) {
-    for ((known, more), (_, how)) in known.iter_mut().zip(more).zip(SERIES) {
+fn add_node_sample(known: &mut Sample, more: &Sample) {
+    for ((known, more), (_, how)) in known.iter_mut().zip(more).zip(CHART_SERIES) {
         *known = match how {
             Aggregation::Sum => *known + more,
             Aggregation::Max => known.max(*more),
@@ -366,7 +374,7 @@ mod tests {
 
     fn node_history(points: &[(u64, f32)]) -> NodeHistory {
         NodeHistory {
-            fine: points.iter().map(|(at, value)| (*at, [*value; SERIES.len()])).collect(),
+            fine: points.iter().map(|(at, value)| (*at, [*value; CHART_SERIES.len()])).collect(),
             ..NodeHistory::default()
         }
     }
@@ -376,7 +384,7 @@ mod tests {
         let (one, mut two) =
             (node_history(&[(110, 1.0), (120, 1.0)]), node_history(&[(120, 3.0), (140, 5.0), (150, 9.0)]));
         two.marks = [5, 105].map(|at| Mark { at: time_from_seconds(at), what: "started".into(), node: None }).into();
-        let charts = aggregate(&[("n1", &one), ("n2", &two)], 60, Wall(151_000), Vec::new());
+        let charts = aggregate_into_charts(&[("n1", &one), ("n2", &two)], 60, Wall(151_000), Vec::new());
         assert_eq!(charts.series["connected"], [Some(1.0), Some(4.0), None, Some(5.0)]);
         assert_eq!(charts.series["queued"], [Some(1.0), Some(3.0), None, Some(5.0)]);
         assert_eq!(charts.series["disk_free_bytes"], [Some(1.0), Some(1.0), None, Some(5.0)]);
@@ -389,7 +397,7 @@ mod tests {
         let gap =
             |node: &str, at| Gap { node: node.into(), since: time_from_seconds(at), until: time_from_seconds(at) };
         assert_eq!(charts.gaps, [gap("n1", 140), gap("n2", 110)]);
-        assert_eq!(aggregate(&[], 60, Wall(0), Vec::new()).since, None);
+        assert_eq!(aggregate_into_charts(&[], 60, Wall(0), Vec::new()).since, None);
     }
 
     #[test]
@@ -398,7 +406,7 @@ mod tests {
         let others =
             [("n1".to_owned(), node_history(&[(10, 20.0)])), ("n3".to_owned(), node_history(&[(10, 3.0)]))].into();
         history.merge_from_peer("n1", "n2".into(), Histories { own: node_history(&[(10, 2.0)]), others }, Wall(0));
-        assert_eq!((history.known.own.fine[&10][0], history.known.others.len()), (20.0, 2));
+        assert_eq!((history.histories.own.fine[&10][0], history.histories.others.len()), (20.0, 2));
     }
 
     #[test]
@@ -407,8 +415,8 @@ mod tests {
             let mut history = History::default();
             for minute in 0..=60_u16 {
                 let mut sample = Sample::default();
-                sample[DISK_INDEX] = 10e9 - lost * f32::from(minute) / 60.0;
-                history.known.own.coarse.insert(u64::from(minute) * 60, sample);
+                sample[DISK_SERIES_INDEX] = 10e9 - lost * f32::from(minute) / 60.0;
+                history.histories.own.coarse.insert(u64::from(minute) * 60, sample);
             }
             history.hours_until_disk_full()
         };

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Semaphore;
 
 pub(crate) struct LocalFile {
-    /// `None` if the node stores nothing on disk.
+    /// The path of the file, or `None` if the node stores nothing on disk.
     path: Option<PathBuf>,
     exists: AtomicBool,
     has_failed: AtomicBool,
@@ -35,7 +35,8 @@ impl LocalFile {
         parsed.inspect_err(|error| tracing::warn!(file = %path.display(), %error, "ignoring an unreadable file")).ok()
     }
 
-    /// Replaces the contents, or deletes the file for `None`. A failure is logged once, and the state stays in memory.
+    /// Writes the value that `contents` returns, or deletes the file if it returns `None`. A failure is only logged,
+    /// once, because the state is still in memory.
     pub(crate) async fn write<T: Serialize>(&self, contents: impl FnOnce() -> Option<T>) {
         let Some(path) = &self.path else { return };
         let _permit = self.writer.acquire().await;

@@ -9,7 +9,7 @@
 //! ended, so the order in which a node receives the two states does not matter.
 
 use crate::http::caller::Principal;
-use crate::http::token::{Token, random};
+use crate::http::token::{Token, random_token};
 use crate::state::AdminState;
 use crate::state::accounts::Account;
 use crate::state::peers::parse_responses;
@@ -24,7 +24,7 @@ use std::time::Duration;
 
 /// How long a login is valid, in seconds.
 pub(crate) const LOGIN_LIFETIME_SECONDS: u64 = 12 * 3_600;
-/// The number of logins that are kept for one account or token. A further login ends the oldest.
+/// The maximum number of logins for one account or token. Beyond it, each new login ends the oldest one.
 pub(crate) const MAX_LOGINS_PER_OWNER: usize = 64;
 /// How long a request waits for the other nodes to answer a query about a login.
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ pub(crate) struct Login {
     pub(crate) expires: Wall,
 }
 
-/// One node's request to another: it reports a logout, or asks for a login.
+/// A request from one node to another that either reports a logout or asks for the state of a login.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LoginQuery {
     pub(crate) key: String,
@@ -71,7 +71,7 @@ impl AdminState {
         let (credential, principal, epoch) = match self.tokens.load().find_by_name(owner) {
             Some((token, principal)) => (token.to_hex(), principal, String::new()),
             None => {
-                let account = self.get::<Account>(owner).filter(|account| !account.disabled)?;
+                let account = self.get_record::<Account>(owner).filter(|account| !account.disabled)?;
                 let principal = Principal { name: owner.into(), role: account.role, method: "password" };
                 (account.login_epoch.clone(), principal, account.login_epoch)
             }
@@ -80,7 +80,7 @@ impl AdminState {
         Some((format!("{LOGIN_KEY_PREFIX}{owner}/{digest}"), principal, epoch))
     }
 
-    /// This node's state of a login, from its outbox or the replicated record.
+    /// Returns this node's copy of a login, from its outbox or from the replicated record.
     pub(crate) fn local_login(&self, key: &str) -> Option<Login> {
         // Read the outbox first, because a login leaves the outbox only after it is stored.
         let pending = self.outbox.login(key).filter(|login| login.expires > self.handle.now().0);
@@ -90,8 +90,8 @@ impl AdminState {
 
     async fn query_peers_for_login(self: &Arc<Self>, query: LoginQuery) -> Option<Login> {
         let query = json!(query);
-        let responses =
-            self.query_each(|node| (!node.this && !node.name.is_empty()).then(|| "/peer/login".into()), Some(&query));
+        let responses = self
+            .query_each_node(|node| (!node.this && !node.name.is_empty()).then(|| "/peer/login".into()), Some(&query));
         let (answers, _) = parse_responses::<Option<Login>>(task::timeout(PEER_QUERY_TIMEOUT, responses).await.ok()?);
         answers.into_iter().filter_map(|(_, login)| login).max_by_key(Login::has_ended)
     }
@@ -112,7 +112,7 @@ impl AdminState {
     /// Creates a login and returns its cookie. Returns `None` if the owner's `login_epoch` has changed from `epoch`,
     /// its value when the password was verified.
     pub(crate) fn begin_login(&self, owner: &str, epoch: &str) -> Option<String> {
-        let cookie = format!("{}.{owner}", random());
+        let cookie = format!("{}.{owner}", random_token());
         let (key, _, state) = self.locate_login(&cookie).filter(|(_, _, current)| current == epoch)?;
         let expires = Wall(self.handle.now().0.0 + LOGIN_LIFETIME_SECONDS * 1000);
         self.outbox.add_login(key, Login { state, expires });

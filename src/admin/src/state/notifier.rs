@@ -1,10 +1,10 @@
 //! Sends alert notifications: a log line, an MQTT message, and a request to each webhook.
 //!
-//! One node sends them for all nodes that it can reach. Webhooks are called directly and not through a queue, so they also
-//! report a lost quorum and a full disk.
+//! One node sends the notifications for all nodes that it can reach. Webhooks are called directly and not through a
+//! queue, so that they can also report a lost quorum or a full disk.
 
 use crate::diagnostics::alerts::Alert;
-use crate::diagnostics::notices::{Notice, Notices, Observation, PendingAlertChanges};
+use crate::diagnostics::notices::{AlertObservation, Notice, Notices, PendingAlertChanges};
 use crate::diagnostics::webhook::Webhook;
 use crate::state::AdminState;
 use crate::state::peers::parse_responses;
@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const ALERT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(5);
 /// A failing webhook is retried after a time that doubles up to this many milliseconds.
 const MAX_RETRY_DELAY_MS: u64 = 60_000;
@@ -28,18 +28,18 @@ const MAX_NOTICES_PER_CHECK: usize = 5;
 /// For this many milliseconds after startup, no alert is announced as cleared, because it may not have been detected
 /// again yet.
 const STARTUP_GRACE_MS: u64 = 60_000;
-/// The destination name of the MQTT message. No webhook can have this name.
+/// The destination name under which a notice is published over MQTT. No webhook can have this name.
 const MQTT_DESTINATION: &str = "$mqtt";
 
 impl StoredRecord for Webhook {
-    const PREFIX: &'static str = "alert-webhook/";
-    const KIND: &'static str = "webhook";
-    const LIMIT: usize = 16;
+    const RECORD_KEY_PREFIX: &'static str = "alert-webhook/";
+    const KIND_NAME: &'static str = "webhook";
+    const MAX_RECORDS: usize = 16;
 }
 
-/// The last request to a webhook.
+/// The time and result of the last request to a webhook.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Attempt {
+pub(crate) struct WebhookAttempt {
     pub(crate) at: Time,
     pub(crate) last_sent_at: Option<Time>,
     pub(crate) error: Option<String>,
@@ -49,23 +49,23 @@ pub(crate) struct Attempt {
 #[derive(Default)]
 pub(crate) struct Notifications {
     pub(crate) notices: Notices,
-    pub(crate) attempts: BTreeMap<String, Attempt>,
+    pub(crate) attempts: BTreeMap<String, WebhookAttempt>,
 }
 
 /// A node's notification state, as it is sent to other nodes.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NotifierReport {
-    /// Whether the node lacks a quorum, and its ID. The node with the lowest rank sends the notifications. Nodes with a
-    /// quorum come first, because only they can publish MQTT messages.
+    /// The node's priority for sending notifications: whether it lacks a quorum, then its ID. The node with the lowest
+    /// rank sends them. Nodes with a quorum come first, because only they can publish MQTT messages.
     rank: (bool, String),
-    /// `None` if the requesting node's digest shows that it has the same notices.
+    /// The node's notices, or `None` if the requesting node's digest shows that it already has the same ones.
     notices: Option<Notices>,
-    pub(crate) attempts: BTreeMap<String, Attempt>,
+    pub(crate) attempts: BTreeMap<String, WebhookAttempt>,
 }
 
 /// By name: each failing webhook's definition, its retry delay in milliseconds, and the time of its next attempt. A
 /// webhook whose definition changes is retried at once.
-type Backoffs = BTreeMap<String, (Webhook, u64, Tick)>;
+type WebhookBackoffs = BTreeMap<String, (Webhook, u64, Tick)>;
 
 impl AdminState {
     pub(crate) fn notifier_report(&self, known_digest: u64) -> NotifierReport {
@@ -75,10 +75,10 @@ impl AdminState {
         NotifierReport { rank, notices, attempts: attempts.clone() }
     }
 
-    /// The reports of the other nodes that respond and send notifications.
+    /// Fetches the notification state of the other nodes. Nodes that do not respond or lack this feature are skipped.
     pub(crate) async fn query_peer_notifiers(self: &Arc<Self>) -> Vec<NotifierReport> {
         let path = format!("/peer/notifier?digest={}", self.notifications.lock().notices.digest());
-        let (reports, _) = parse_responses(self.query_each(|node| (!node.this).then(|| path.clone()), None).await);
+        let (reports, _) = parse_responses(self.query_each_node(|node| (!node.this).then(|| path.clone()), None).await);
         reports.into_iter().map(|(_, report)| report).collect()
     }
 
@@ -88,7 +88,7 @@ impl AdminState {
 
     /// Sends one notice to a webhook, and records the result.
     pub(crate) async fn call_webhook(&self, name: &str, webhook: &Webhook, notice: &Notice) -> Result<(), String> {
-        let (headers, body) = webhook.request(notice, &self.sender_name());
+        let (headers, body) = webhook.build_request(notice, &self.sender_name());
         let url = webhook.url.clone();
         let post = move || nightjar_auth::internal::post(&url, &headers, &body, WEBHOOK_TIMEOUT);
         let result = match task::blocking("webhook", post).await.unwrap_or_else(|error| Err(error.to_string())) {
@@ -112,11 +112,11 @@ impl AdminState {
             tracing::warn!(webhook = name, url = webhook.masked_url(), error, "cannot send an alert notification");
         }
         let last_sent_at = if result.is_ok() { Some(at) } else { previous.and_then(|previous| previous.last_sent_at) };
-        attempts.insert(name.to_owned(), Attempt { at, last_sent_at, error });
+        attempts.insert(name.to_owned(), WebhookAttempt { at, last_sent_at, error });
         result
     }
 
-    /// Sends a webhook its notices in order. Returns false if that failed.
+    /// Sends a webhook its pending notices in order. Returns false if a request failed.
     async fn deliver_to_webhook(&self, name: &str, webhook: &Webhook) -> bool {
         for _ in 0..MAX_NOTICES_PER_CHECK {
             let Some(notice) = self.notifications.lock().notices.next_undelivered(name) else { break };
@@ -128,7 +128,7 @@ impl AdminState {
         true
     }
 
-    async fn deliver_all(&self, webhooks: &[(String, Webhook)], backoffs: &mut Backoffs) {
+    async fn deliver_pending_notices(&self, webhooks: &[(String, Webhook)], backoffs: &mut WebhookBackoffs) {
         let sender = self.sender_name();
         loop {
             let Some(notice) = self.notifications.lock().notices.next_undelivered(MQTT_DESTINATION) else { break };
@@ -151,12 +151,13 @@ impl AdminState {
         }
     }
 
-    /// Compares the alerts with the last notices, and logs the new ones.
+    /// Compares the current alerts with the latest notices, and adds and logs a notice for each alert that has begun or
+    /// cleared.
     async fn add_notices(self: &Arc<Self>, webhooks: &[(String, Webhook)], debounce: &mut PendingAlertChanges) {
         let attention = self.observe_alerts().await;
         let tick = self.handle.totals().0;
         let may_clear = tick.since(self.started_tick) >= STARTUP_GRACE_MS || !self.has_earlier_notices;
-        let observation = Observation {
+        let observation = AlertObservation {
             alerts: &attention.alerts,
             missing: &attention.missing,
             may_clear,
@@ -171,7 +172,7 @@ impl AdminState {
         for notice in added {
             let Alert { kind, node, text, severity, .. } = &notice.alert;
             let (severity, text) = (serde_json::json!(severity), escape_whole(text));
-            match notice.has_begun() {
+            match notice.announces_start() {
                 true => tracing::warn!(target: AUDIT, %kind, severity = severity.as_str(), node, %text, "alert began"),
                 false => {
                     tracing::info!(target: AUDIT, %kind, severity = severity.as_str(), node, %text, "alert cleared")
@@ -183,10 +184,10 @@ impl AdminState {
 
 pub(crate) async fn run(state: Arc<AdminState>) {
     let mut debounce = PendingAlertChanges::default();
-    let mut backoffs = Backoffs::new();
+    let mut backoffs = WebhookBackoffs::new();
     let mut saved = state.notifications.lock().notices.digest();
     loop {
-        task::sleep(CHECK_INTERVAL).await;
+        task::sleep(ALERT_CHECK_INTERVAL).await;
         let others = state.query_peer_notifiers().await;
         let own_rank = state.notifier_report(saved).rank;
         let is_notifier = others.iter().all(|other| own_rank < other.rank);
@@ -194,11 +195,11 @@ pub(crate) async fn run(state: Arc<AdminState>) {
             .into_iter()
             .flat_map(|other| other.notices)
             .for_each(|other| state.notifications.lock().notices.merge(other));
-        let webhooks = state.list::<Webhook>();
+        let webhooks = state.list_records::<Webhook>();
         let exists = |name: &str| name == MQTT_DESTINATION || webhooks.iter().any(|(known, _)| known == name);
         if is_notifier {
             state.add_notices(&webhooks, &mut debounce).await;
-            state.deliver_all(&webhooks, &mut backoffs).await;
+            state.deliver_pending_notices(&webhooks, &mut backoffs).await;
         } else {
             debounce = PendingAlertChanges::default();
         }
@@ -218,7 +219,7 @@ pub(crate) async fn run(state: Arc<AdminState>) {
         if std::mem::replace(&mut saved, digest) != digest {
             let write = state.notices_file.write(|| Some(state.notifications.lock().notices.clone()));
             // A stalled disk must not delay the next notification.
-            let _ = task::timeout(CHECK_INTERVAL, write).await;
+            let _ = task::timeout(ALERT_CHECK_INTERVAL, write).await;
         }
     }
 }

@@ -32,7 +32,7 @@ impl OutboxContents {
 
 pub(crate) struct Outbox {
     pending: Mutex<OutboxContents>,
-    pub(crate) added: Notify,
+    pub(crate) item_added: Notify,
     /// The highest [`OutboxContents::version`] whose contents are completely replicated.
     pub(crate) replicated_version: watch::Sender<u64>,
     file: LocalFile,
@@ -41,7 +41,7 @@ pub(crate) struct Outbox {
 impl Outbox {
     pub(crate) fn open(file: LocalFile) -> Self {
         let pending = Mutex::new(file.read().unwrap_or_default());
-        Self { pending, added: Notify::new(), replicated_version: watch::Sender::new(0), file }
+        Self { pending, item_added: Notify::new(), replicated_version: watch::Sender::new(0), file }
     }
 
     pub(crate) fn contents(&self) -> OutboxContents {
@@ -56,15 +56,15 @@ impl Outbox {
         self.pending.lock().logins.get(key).cloned()
     }
 
-    fn add(&self, change: impl FnOnce(&mut OutboxContents)) {
+    fn modify_and_notify(&self, change: impl FnOnce(&mut OutboxContents)) {
         let mut pending = self.pending.lock();
         change(&mut pending);
         pending.version += 1;
-        self.added.notify_one();
+        self.item_added.notify_one();
     }
 
     pub(crate) fn add_entry(&self, log: AuditLog, entry: AuditEntry) {
-        self.add(|OutboxContents { audit, .. }| {
+        self.modify_and_notify(|OutboxContents { audit, .. }| {
             audit.push((log, entry));
             if audit.len() > MAX_PENDING_AUDIT_ENTRIES {
                 let position = audit.iter().position(|(log, _)| *log != AuditLog::Changes).unwrap_or(0);
@@ -75,7 +75,7 @@ impl Outbox {
     }
 
     pub(crate) fn add_login(&self, key: String, login: Login) {
-        self.add(|OutboxContents { logins, .. }| {
+        self.modify_and_notify(|OutboxContents { logins, .. }| {
             if logins.get(&key).is_some_and(Login::has_ended) {
                 return;
             }
@@ -95,7 +95,7 @@ impl Outbox {
     }
 
     /// Removes the entries and logins that have been replicated.
-    pub(crate) fn remove(&self, stored: &OutboxContents) {
+    pub(crate) fn remove_replicated(&self, stored: &OutboxContents) {
         let OutboxContents { audit, logins, .. } = &mut *self.pending.lock();
         let ids: std::collections::HashSet<&str> = stored.audit.iter().map(|(_, entry)| entry.id.as_str()).collect();
         audit.retain(|(_, entry)| !ids.contains(entry.id.as_str()));
@@ -108,8 +108,8 @@ impl Outbox {
         self.file.write(|| Some(self.contents()).filter(|pending| !pending.is_empty())).await;
     }
 
-    /// Updates the file if there is one.
-    pub(crate) async fn update_file(&self) {
+    /// Saves the outbox, but only if its file already exists.
+    pub(crate) async fn save_if_file_exists(&self) {
         if self.file.exists() {
             self.save().await;
         }

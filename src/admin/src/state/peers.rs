@@ -30,7 +30,8 @@ const MAX_PENDING_QUERIES: usize = 64;
 const MAX_CONCURRENT_QUERIES: usize = 8;
 /// The maximum size of a response to another node, in bytes.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
-/// The error for a larger response. The protocol between nodes has no error codes, so this text must not change.
+/// The error for a response above [`MAX_RESPONSE_BYTES`]. The protocol between nodes has no error codes, so this text
+/// must not change.
 const TOO_LARGE_ERROR: &str = "the answer is too large: ask for less at a time";
 
 const NODE_DOWN_REASON: &str = "does not answer";
@@ -71,7 +72,7 @@ impl NodeResponse {
 }
 
 /// Creates the handler for queries from other nodes, and the channel into which it puts them.
-pub(crate) fn channel() -> (QueryHandler, mpsc::Receiver<PendingQuery>) {
+pub(crate) fn peer_query_channel() -> (QueryHandler, mpsc::Receiver<PendingQuery>) {
     let (sender, receiver) = mpsc::channel(MAX_PENDING_QUERIES);
     let handler = move |query: Bytes| {
         let (reply, answer) = oneshot::channel();
@@ -167,7 +168,11 @@ impl AdminState {
     }
 
     /// Asks one node for the JSON at `path`. Returns `None` if the node's release does not have that path.
-    pub(crate) async fn query_one(self: &Arc<Self>, node: &NodeStatus, path: String) -> Result<Option<Value>, String> {
+    pub(crate) async fn query_node_json(
+        self: &Arc<Self>,
+        node: &NodeStatus,
+        path: String,
+    ) -> Result<Option<Value>, String> {
         match self.query_node(node, PeerRequest { method: "GET".into(), path, body: None }).await {
             Ok((StatusCode::NOT_FOUND, _)) => Ok(None),
             answer => parse_response(answer).map(Some),
@@ -188,13 +193,13 @@ impl AdminState {
 
     /// Requests the JSON at `path` from every node, including this one. Nodes that are known to be down get an error
     /// immediately.
-    pub(crate) async fn query_all(self: &Arc<Self>, path: &str) -> Vec<NodeResponse> {
-        self.query_each(|_| Some(path.to_owned()), None).await
+    pub(crate) async fn query_all_nodes(self: &Arc<Self>, path: &str) -> Vec<NodeResponse> {
+        self.query_each_node(|_| Some(path.to_owned()), None).await
     }
 
-    /// Like [`Self::query_all`], but `path` returns each node's path, or `None` to skip the node. All nodes get the same
+    /// Like [`Self::query_all_nodes`], but `path` returns each node's path, or `None` to skip the node. All nodes get the same
     /// `body`.
-    pub(crate) async fn query_each(
+    pub(crate) async fn query_each_node(
         self: &Arc<Self>,
         path: impl Fn(Peer<'_>) -> Option<String>,
         body: Option<&Value>,
@@ -235,7 +240,7 @@ impl AdminState {
     }
 
     /// Forwards a request to the node called `name`, and returns its response unchanged.
-    pub(crate) async fn forward(
+    pub(crate) async fn forward_to_node(
         self: &Arc<Self>,
         name: &str,
         method: &Method,
@@ -277,7 +282,7 @@ pub(crate) fn parse_responses<T: DeserializeOwned>(all: Vec<NodeResponse>) -> (V
 }
 
 /// Separates the responses from the nodes that did not respond.
-pub(crate) fn split(all: Vec<NodeResponse>) -> (Vec<(Option<String>, Value)>, Vec<Missing>) {
+pub(crate) fn split_responses_from_missing(all: Vec<NodeResponse>) -> (Vec<(Option<String>, Value)>, Vec<Missing>) {
     parse_responses(all)
 }
 

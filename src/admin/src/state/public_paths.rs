@@ -6,7 +6,7 @@ use crate::state::AdminState;
 /// public.
 pub(crate) const PUBLIC_PATHS: &[&str] = &["/", "/livez", "/readyz", "/startupz", "/api/openapi.json", "/api/v1/login"];
 
-pub(crate) fn is_public(state: &AdminState, path: &str) -> bool {
+pub(crate) fn is_public_path(state: &AdminState, path: &str) -> bool {
     PUBLIC_PATHS.contains(&path)
         || path.starts_with("/page/")
         || (path == "/metrics" && state.settings.load().open_metrics)

@@ -10,7 +10,7 @@ const RATE_WINDOW_SECONDS: usize = 10;
 
 /// Recent samples of the counters, one per second.
 #[derive(Default)]
-pub(crate) struct Samples(VecDeque<(Tick, Totals)>);
+pub(crate) struct CounterSamples(VecDeque<(Tick, Totals)>);
 
 /// Per-second rates, averaged over the last 10 seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
@@ -28,7 +28,7 @@ pub(crate) struct Rates {
     pub(crate) dropped: f64,
 }
 
-impl Samples {
+impl CounterSamples {
     pub(crate) fn add(&mut self, now: Tick, totals: Totals) {
         self.0.push_back((now, totals));
         if self.0.len() > RATE_WINDOW_SECONDS + 1 {
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn rates_cover_the_last_seconds() {
-        let mut samples = Samples::default();
+        let mut samples = CounterSamples::default();
         let at = |count| Totals { publish_received: count, dropped_slow: count / 10, ..Totals::default() };
         assert_eq!(samples.rates(Tick(0), &at(5)), Rates::default());
         for second in 0..100 {

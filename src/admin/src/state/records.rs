@@ -12,22 +12,22 @@ use std::time::Duration;
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_NAME_BYTES: usize = 64;
-const UNAVAILABLE: &str = "nothing was changed: this node has no quorum, its disk is full, or another node runs an \
+const STORE_UNAVAILABLE_ERROR: &str = "nothing was changed: this node has no quorum, its disk is full, or another node runs an \
     older release; see `nightjar ctl status`";
 
-/// A kind of record. It is stored as JSON, so a later release can add optional fields.
+/// A type that is stored as a replicated record. The record is JSON, so a later release can add optional fields.
 pub(crate) trait StoredRecord: Serialize + DeserializeOwned {
     /// The key prefix of this kind of record.
-    const PREFIX: &'static str;
-    /// The name of the kind in messages.
-    const KIND: &'static str;
-    /// The maximum number of records.
-    const LIMIT: usize;
+    const RECORD_KEY_PREFIX: &'static str;
+    /// The name of this kind of record in error messages.
+    const KIND_NAME: &'static str;
+    /// The maximum number of records of this kind.
+    const MAX_RECORDS: usize;
 }
 
 /// Validates a record's name. Names appear in cookies, URLs and logs, so only characters that need no escaping are
 /// allowed.
-pub(crate) fn check_name(name: &str) -> Result<(), ApiError> {
+pub(crate) fn check_record_name(name: &str) -> Result<(), ApiError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._@-".contains(&byte);
     let starts_well = name.bytes().next().is_some_and(|first| first.is_ascii_alphanumeric());
     if starts_well && name.len() <= MAX_NAME_BYTES && name.bytes().all(is_allowed) {
@@ -38,38 +38,38 @@ pub(crate) fn check_name(name: &str) -> Result<(), ApiError> {
     ))
 }
 
-fn unavailable(why: impl Into<String>) -> ApiError {
+fn unavailable_error(why: impl Into<String>) -> ApiError {
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
 }
 
 impl AdminState {
     /// This node's copy of a record. A record that this release cannot parse counts as absent, and so grants no access.
-    pub(crate) fn get<T: StoredRecord>(&self, name: &str) -> Option<T> {
-        serde_json::from_str(&self.handle.record(&format!("{}{name}", T::PREFIX))?.value).ok()
+    pub(crate) fn get_record<T: StoredRecord>(&self, name: &str) -> Option<T> {
+        serde_json::from_str(&self.handle.record(&format!("{}{name}", T::RECORD_KEY_PREFIX))?.value).ok()
     }
 
     /// All records of a kind, by name.
-    pub(crate) fn list<T: StoredRecord>(&self) -> Vec<(String, T)> {
+    pub(crate) fn list_records<T: StoredRecord>(&self) -> Vec<(String, T)> {
         let parse = |(key, record): (Arc<str>, Record)| {
-            Some((key.strip_prefix(T::PREFIX)?.to_owned(), serde_json::from_str(&record.value).ok()?))
+            Some((key.strip_prefix(T::RECORD_KEY_PREFIX)?.to_owned(), serde_json::from_str(&record.value).ok()?))
         };
-        self.handle.records(T::PREFIX).into_iter().filter_map(parse).collect()
+        self.handle.records(T::RECORD_KEY_PREFIX).into_iter().filter_map(parse).collect()
     }
 
     /// Creates, changes or removes a record. Returns when every node with a quorum has the result.
-    pub(crate) async fn update<T: StoredRecord>(
+    pub(crate) async fn update_record<T: StoredRecord>(
         &self,
         name: &str,
         change: impl FnOnce(Option<T>) -> Result<Option<T>, ApiError>,
     ) -> Result<Option<T>, ApiError> {
         if self.handle.catch_up().await.is_err() || !self.handle.can_store_admin_data() {
-            return Err(unavailable(UNAVAILABLE));
+            return Err(unavailable_error(STORE_UNAVAILABLE_ERROR));
         }
-        let key: Arc<str> = format!("{}{name}", T::PREFIX).into();
+        let key: Arc<str> = format!("{}{name}", T::RECORD_KEY_PREFIX).into();
         let old = self.handle.record(&key).map(|record| record.value);
         let new = change(old.as_deref().and_then(|text| serde_json::from_str(text).ok()))?;
-        if old.is_none() && self.handle.records(T::PREFIX).len() >= T::LIMIT {
-            let text = format!("the limit of {} {}s is reached: remove one first", T::LIMIT, T::KIND);
+        if old.is_none() && self.handle.records(T::RECORD_KEY_PREFIX).len() >= T::MAX_RECORDS {
+            let text = format!("the limit of {} {}s is reached: remove one first", T::MAX_RECORDS, T::KIND_NAME);
             return Err(ApiError::new(StatusCode::CONFLICT, text));
         }
         let text = new.as_ref().map(serde_json::to_string).transpose().map_err(|error| ApiError::internal(&error))?;
@@ -78,9 +78,10 @@ impl AdminState {
         let change = RecordChange { key: Arc::clone(&key), expected, record: record.clone() };
         let committed = task::timeout(COMMIT_TIMEOUT, self.handle.change_records(vec![vec![change]])).await;
         let late = "the change was not committed in time, but may still be applied";
-        committed.map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, late))?.map_err(unavailable)?;
+        committed.map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, late))?.map_err(unavailable_error)?;
         if self.handle.record(&key) != record {
-            let text = format!("another request changed this {} at the same time: check it, and try again", T::KIND);
+            let text =
+                format!("another request changed this {} at the same time: check it, and try again", T::KIND_NAME);
             return Err(ApiError::new(StatusCode::CONFLICT, text));
         }
         // A timeout means that the other nodes have lost their quorum. They apply the change when they regain it.
@@ -89,20 +90,21 @@ impl AdminState {
     }
 
     /// Stores a record that must not exist yet.
-    pub(crate) async fn create<T: StoredRecord>(&self, name: &str, value: T) -> Result<(), ApiError> {
+    pub(crate) async fn create_record<T: StoredRecord>(&self, name: &str, value: T) -> Result<(), ApiError> {
         // Names that differ only in case would be confused in the audit log.
-        let create = |_| match self.list::<T>().into_iter().find(|(other, _)| other.eq_ignore_ascii_case(name)) {
+        let create = |_| match self.list_records::<T>().into_iter().find(|(other, _)| other.eq_ignore_ascii_case(name))
+        {
             Some((other, _)) => {
-                Err(ApiError::new(StatusCode::CONFLICT, format!("the {} {other} already exists", T::KIND)))
+                Err(ApiError::new(StatusCode::CONFLICT, format!("the {} {other} already exists", T::KIND_NAME)))
             }
             None => Ok(Some(value)),
         };
-        self.update(name, create).await.map(drop)
+        self.update_record(name, create).await.map(drop)
     }
 
     /// Removes a record that must exist.
-    pub(crate) async fn remove<T: StoredRecord>(&self, name: &str) -> Result<(), ApiError> {
-        self.update(name, |old: Option<T>| old.map(|_| None).ok_or_else(|| ApiError::not_found(T::KIND)))
+    pub(crate) async fn remove_record<T: StoredRecord>(&self, name: &str) -> Result<(), ApiError> {
+        self.update_record(name, |old: Option<T>| old.map(|_| None).ok_or_else(|| ApiError::not_found(T::KIND_NAME)))
             .await
             .map(drop)
     }

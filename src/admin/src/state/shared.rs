@@ -1,6 +1,6 @@
 //! The state that all requests share.
 
-use crate::http::caller::Tokens;
+use crate::http::caller::SharedTokens;
 use crate::http::token::Token;
 use crate::model::access::AccessSettings;
 use crate::model::{NodeApi, ReloadableSettings};
@@ -10,7 +10,7 @@ use crate::state::history::History;
 use crate::state::local_file::LocalFile;
 use crate::state::notifier::Notifications;
 use crate::state::outbox::Outbox;
-use crate::state::rates::Samples;
+use crate::state::rates::CounterSamples;
 use crate::state::traces::PolledTraces;
 use arc_swap::ArcSwap;
 use axum::Router;
@@ -36,7 +36,7 @@ pub(crate) struct AdminState {
     pub(crate) handle: Handle,
     pub(crate) node: Arc<dyn NodeApi>,
     pub(crate) settings: ArcSwap<ReloadableSettings>,
-    pub(crate) tokens: ArcSwap<Tokens>,
+    pub(crate) tokens: ArcSwap<SharedTokens>,
     pub(crate) access: ArcSwap<AccessSettings>,
     pub(crate) outbox: Outbox,
     /// Whether the node has received the account changes that it missed while offline, or has timed out waiting for
@@ -51,19 +51,20 @@ pub(crate) struct AdminState {
     pub(crate) notices_file: LocalFile,
     /// Whether alert notifications from an earlier run were found on disk at startup.
     pub(crate) has_earlier_notices: bool,
-    pub(crate) samples: Mutex<Samples>,
+    pub(crate) counter_samples: Mutex<CounterSamples>,
     pub(crate) history: Mutex<History>,
-    pub(crate) alerts: Mutex<AlertCache>,
+    pub(crate) alert_cache: Mutex<AlertCache>,
     pub(crate) alert_history: Mutex<AlertHistory>,
     pub(crate) traces: Mutex<PolledTraces>,
     /// When the node started.
     pub(crate) started_at: Time,
     pub(crate) started_tick: Tick,
     /// Whether the admin API listens on a loopback address.
-    pub(crate) loopback: bool,
+    pub(crate) listens_on_loopback: bool,
     /// The user id of this process.
     pub(crate) uid: u32,
-    /// Passed in to avoid a module cycle, because the router's handlers depend on this state.
+    /// Builds the router for queries from other nodes. It is passed in to avoid a module cycle, because the router's
+    /// handlers depend on this state.
     pub(crate) peer_router: PeerRouter,
 }
 
@@ -74,7 +75,7 @@ impl AdminState {
         settings: ReloadableSettings,
         access: AccessSettings,
         directory: Option<&Path>,
-        loopback: bool,
+        listens_on_loopback: bool,
         peer_router: PeerRouter,
     ) -> Self {
         let (since, _) = handle.totals();
@@ -94,12 +95,12 @@ impl AdminState {
             notifications: Mutex::new(Notifications { notices, ..Notifications::default() }),
             has_earlier_notices: notices_file.exists(),
             notices_file,
-            samples: Mutex::default(),
+            counter_samples: Mutex::default(),
             history: Mutex::default(),
-            alerts: Mutex::default(),
+            alert_cache: Mutex::default(),
             alert_history: Mutex::default(),
             traces: Mutex::default(),
-            loopback,
+            listens_on_loopback,
             uid: nightjar_platform::net::own_uid(),
             peer_router,
             handle,
@@ -108,9 +109,9 @@ impl AdminState {
     }
 
     /// Adds an event to the dashboard's charts, to explain a change in the statistics.
-    pub(crate) fn mark(&self, what: String) {
+    pub(crate) fn add_chart_event(&self, what: String) {
         let node = self.node.cluster().map(|cluster| cluster.name);
-        self.history.lock().mark(self.handle.now(), what, node);
+        self.history.lock().add_chart_event(self.handle.now(), what, node);
     }
 
     /// Applies the settings that a reload can change. Changing a token ends the logins and streamed responses that use
@@ -121,6 +122,9 @@ impl AdminState {
     }
 }
 
-fn parse_tokens(settings: &ReloadableSettings) -> Tokens {
-    Tokens { full: settings.token.as_deref().map(Token::new), read: settings.read_token.as_deref().map(Token::new) }
+fn parse_tokens(settings: &ReloadableSettings) -> SharedTokens {
+    SharedTokens {
+        full: settings.token.as_deref().map(Token::new),
+        read: settings.read_token.as_deref().map(Token::new),
+    }
 }

@@ -14,9 +14,9 @@ const IDLE_TIMEOUT_MS: u64 = 10_000;
 /// A batch of events ends once it exceeds this size, which is well below the size limit of a response between nodes.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// The events since the previous poll.
+/// The trace events that a node has recorded since the previous poll.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Batch {
+pub(crate) struct TraceEventBatch {
     /// Whether this poll started the trace, so that earlier events were not recorded.
     pub(crate) started: bool,
     pub(crate) events: Vec<Value>,
@@ -28,23 +28,23 @@ pub(crate) struct PolledTraces(BTreeMap<u64, (TraceStream, Tick)>);
 
 impl PolledTraces {
     /// Drops abandoned traces.
-    pub(crate) fn expire(&mut self, now: Tick) {
+    pub(crate) fn drop_abandoned(&mut self, now: Tick) {
         self.0.retain(|_, (_, polled)| now.since(*polled) < IDLE_TIMEOUT_MS);
     }
 
     /// Takes the buffered events, starting the trace if necessary. Returns `None` if there are too many traces.
-    pub(crate) fn take(
+    pub(crate) fn take_events(
         &mut self,
-        poll: &PollQuery,
+        poll: &TracePollQuery,
         filter: &TraceFilter,
         now: Tick,
         context: &mut Context<'_>,
-    ) -> Option<Batch> {
+    ) -> Option<TraceEventBatch> {
         let running = self.0.remove(&poll.id);
         if self.0.len() >= MAX_TRACES {
             return None;
         }
-        let mut batch = Batch { started: running.is_none(), events: Vec::new() };
+        let mut batch = TraceEventBatch { started: running.is_none(), events: Vec::new() };
         let mut stream = running.map_or_else(|| subscribe(filter.clone()), |(stream, _)| stream);
         let mut bytes = 0;
         while bytes < MAX_BATCH_BYTES
@@ -62,7 +62,7 @@ impl PolledTraces {
 
 /// Identifies the trace that is polled.
 #[derive(Deserialize)]
-pub(crate) struct PollQuery {
+pub(crate) struct TracePollQuery {
     id: u64,
     /// Whether the trace ends with this poll.
     last: bool,
@@ -75,18 +75,20 @@ mod tests {
 
     fn poll_starts_trace(traces: &mut PolledTraces, id: u64, last: bool) -> Option<bool> {
         let context = &mut Context::from_waker(Waker::noop());
-        traces.take(&PollQuery { id, last }, &TraceFilter::default(), Tick(0), context).map(|batch| batch.started)
+        traces
+            .take_events(&TracePollQuery { id, last }, &TraceFilter::default(), Tick(0), context)
+            .map(|batch| batch.started)
     }
 
     #[test]
     fn traces_are_limited_and_end_with_the_last_poll_or_when_abandoned() {
         let (mut traces, limit) = (PolledTraces::default(), MAX_TRACES as u64);
         assert!((0..limit).all(|id| poll_starts_trace(&mut traces, id, false) == Some(true)));
-        traces.expire(Tick(IDLE_TIMEOUT_MS - 1));
+        traces.drop_abandoned(Tick(IDLE_TIMEOUT_MS - 1));
         assert_eq!(poll_starts_trace(&mut traces, limit, false), None);
         assert_eq!(poll_starts_trace(&mut traces, 0, true), Some(false));
         assert_eq!(poll_starts_trace(&mut traces, limit, false), Some(true));
-        traces.expire(Tick(IDLE_TIMEOUT_MS));
+        traces.drop_abandoned(Tick(IDLE_TIMEOUT_MS));
         assert!(traces.0.is_empty());
     }
 }

@@ -1,8 +1,8 @@
 //! `nightjar ctl user init`, `on` and `import`: the commands that enable dynamic security and can cut off existing clients.
 
-use super::{AdminSession, labelled_lines, print_note};
+use super::{AdminSession, labelled_lines, print_dynsec_note};
 use crate::cli::Failure;
-use crate::cli::ctl::client::NOT_FOUND;
+use crate::cli::ctl::client::EXIT_NOT_FOUND;
 use crate::cli::ctl::prompt;
 use crate::cli::passwd::PasswordSource;
 use clap::Args;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 
 const PREVIEW_PATH: &str = "/api/v1/dynsec/preview";
-/// Every broker accepts a file of this size. `admin.max_body` can raise the limit.
+/// The size of users file that every broker accepts for import. `admin.max_body` can raise a broker's limit.
 const MAX_FILE_BYTES: u64 = 128 << 20;
 /// The maximum number of notes about an imported file that are printed. Further notes are only counted.
 const MAX_PRINTED_NOTES: usize = 20;
@@ -118,7 +118,7 @@ impl AdminSession {
                     prompt::confirm(&shown)?;
                 }
                 // An older broker has no preview.
-                Ok(_) | Err(Failure::Answered { code: NOT_FOUND, .. }) => {}
+                Ok(_) | Err(Failure::Answered { code: EXIT_NOT_FOUND, .. }) => {}
                 Err(failure) => return Err(failure),
             }
         }
@@ -126,7 +126,7 @@ impl AdminSession {
         if format_access_changes(&response) != shown {
             eprint!("{}", format_access_changes(&response));
         }
-        print_note(&response);
+        print_dynsec_note(&response);
         self.print(&response, |response| format!("{}{done}\n", format_file_notes(response)))
     }
 }

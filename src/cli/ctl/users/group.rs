@@ -1,6 +1,6 @@
 //! `nightjar ctl group`: manages dynamic security groups.
 
-use super::{AdminSession, Assignment, assignments_to_json, object_path, parse_assignment, with_priority};
+use super::{AdminSession, Assignment, assignments_to_json, dynsec_object_path, parse_assignment, with_priority};
 use crate::cli::Failure;
 use clap::Subcommand;
 use serde_json::json;
@@ -81,7 +81,7 @@ impl AdminSession {
                 let columns = [("GROUP", "/groupname"), ("ROLES", "/roles"), ("MEMBERS", "/clients")];
                 self.list_objects("/api/v1/groups", &columns)
             }
-            Group::Show { name } => self.show(&object_path("groups", &name)),
+            Group::Show { name } => self.fetch_and_print(&dynsec_object_path("groups", &name)),
             Group::Add { name, role } => {
                 let fields = json!({"groupname": name, "roles": assignments_to_json("rolename", role)});
                 self.run_dynsec_command("createGroup", fields, "added")

@@ -37,7 +37,8 @@ fn with_priority(mut object: Value, priority: Option<i32>) -> Value {
 }
 
 impl AdminSession {
-    /// Sends commands and reports the outcome of each: `done`, why it had no effect, or its error.
+    /// Sends dynamic security commands and prints the outcome: the text `done`, the reason why a command had no effect,
+    /// or its error.
     fn run_dynsec_commands(&self, commands: Vec<Value>, done: &str) -> Result<(), Failure> {
         let request = json!({"commands": commands});
         let mut response = self.client.call(Method::POST, "/api/v1/dynsec?explain=true", Some(&request))?;
@@ -46,8 +47,9 @@ impl AdminSession {
             // `--json` prints mosquitto's response format, so the explanation goes to standard error.
             let effect = entry.as_object_mut().and_then(|entry| entry.remove("effect")).unwrap_or_default();
             warnings.extend(labelled_lines("warning", &effect["warnings"]));
-            let no_effect = effect["no_effect"].as_str().map(|why| format!("no effect: {}", printable(why)));
-            let problem = explain_error(entry).or(no_effect);
+            let no_effect =
+                effect["no_effect"].as_str().map(|why| format!("no effect: {}", escape_control_characters(why)));
+            let problem = command_error_message(entry).or(no_effect);
             has_failed |= !entry["error"].is_null();
             is_done &= problem.is_none();
             let action = command["acltype"].as_str().filter(|_| commands.len() > 1);
@@ -66,7 +68,7 @@ impl AdminSession {
         }
         eprint!("{warnings}");
         // Ignore an error from this status request, because the change is already committed.
-        print_note(&self.client.call(Method::GET, "/api/v1/dynsec", None).unwrap_or_default());
+        print_dynsec_note(&self.client.call(Method::GET, "/api/v1/dynsec", None).unwrap_or_default());
         Ok(())
     }
 
@@ -90,7 +92,7 @@ impl AdminSession {
     }
 }
 
-fn object_path(kind: &str, name: &str) -> String {
+fn dynsec_object_path(kind: &str, name: &str) -> String {
     format!("/api/v1/{kind}/{}", percent_encode(name))
 }
 
@@ -112,15 +114,15 @@ fn summarize_for_table(object: &mut Value) {
     }
 }
 
-/// Prints the summary's note, if any, such as a warning that dynamic security is disabled.
-fn print_note(summary: &Value) {
+/// Prints the note in the dynamic security status, if any, such as a warning that dynamic security is disabled.
+fn print_dynsec_note(summary: &Value) {
     if let Some(note) = summary["note"].as_str() {
         eprintln!("note: {note}");
     }
 }
 
 /// Escapes control characters, which names chosen by clients may contain.
-fn printable(sentence: &str) -> String {
+fn escape_control_characters(sentence: &str) -> String {
     let quoted = escape_whole(sentence).to_string();
     quoted[1..quoted.len() - 1].replace("\\\"", "\"")
 }
@@ -128,12 +130,12 @@ fn printable(sentence: &str) -> String {
 /// Formats each sentence of a JSON list as a line `LABEL: SENTENCE`.
 fn labelled_lines(label: &str, sentences: &Value) -> impl Iterator<Item = String> {
     let sentences = sentences.as_array().into_iter().flatten().filter_map(Value::as_str);
-    sentences.map(move |sentence| format!("{label}: {}\n", printable(sentence)))
+    sentences.map(move |sentence| format!("{label}: {}\n", escape_control_characters(sentence)))
 }
 
 /// The error message in one command's response. The broker keeps mosquitto's error texts for compatibility, so the
 /// misleading "Internal error" for a duplicate role is replaced here.
-fn explain_error(entry: &Value) -> Option<String> {
+fn command_error_message(entry: &Value) -> Option<String> {
     let error = entry["error"].as_str()?;
     let is_duplicate_role = error == "Internal error" && entry["command"] == "addClientRole";
     Some(if is_duplicate_role { "the user already has this role".to_owned() } else { error.to_owned() })
@@ -153,7 +155,7 @@ mod tests {
     #[test]
     fn duplicate_role_error_is_explained() {
         let entry = json!({"command": "addClientRole", "error": "Internal error"});
-        assert_eq!(explain_error(&entry).as_deref(), Some("the user already has this role"));
-        assert_eq!(explain_error(&json!({"command": "addClientRole"})), None);
+        assert_eq!(command_error_message(&entry).as_deref(), Some("the user already has this role"));
+        assert_eq!(command_error_message(&json!({"command": "addClientRole"})), None);
     }
 }

@@ -1,6 +1,6 @@
 //! `nightjar ctl role`: manages dynamic security roles and their ACLs.
 
-use super::{AdminSession, object_path, table, with_priority};
+use super::{AdminSession, dynsec_object_path, table, with_priority};
 use crate::cli::Failure;
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
@@ -146,7 +146,7 @@ impl AdminSession {
                 self.list_objects("/api/v1/roles", &columns)
             }
             Role::Show { name } => {
-                let response = self.client.call(Method::GET, &object_path("roles", &name), None)?;
+                let response = self.client.call(Method::GET, &dynsec_object_path("roles", &name), None)?;
                 self.print(&response, |response| {
                     let acls = response["acls"].as_array().map_or(&[][..], Vec::as_slice);
                     table::table(

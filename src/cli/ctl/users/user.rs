@@ -2,10 +2,10 @@
 
 use super::enable::EnableOptions;
 use super::{
-    AdminSession, Assignment, assignments_to_json, labelled_lines, object_path, parse_assignment, with_priority,
+    AdminSession, Assignment, assignments_to_json, dynsec_object_path, labelled_lines, parse_assignment, with_priority,
 };
 use crate::cli::passwd::PasswordSource;
-use crate::cli::{Failure, input_path};
+use crate::cli::{Failure, input_path_parser};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Map, Value, json};
@@ -109,7 +109,7 @@ pub(in crate::cli::ctl) enum User {
     /// Replace all users, groups and roles with those in a mosquitto dynamic-security.json file
     Import {
         /// The dynamic-security.json file; - for standard input
-        #[arg(value_parser = input_path())]
+        #[arg(value_parser = input_path_parser())]
         file: PathBuf,
         #[command(flatten)]
         options: EnableOptions,
@@ -170,7 +170,7 @@ impl AdminSession {
                     ("CONNECTIONS", "/connections"),
                 ],
             ),
-            User::Show { name } => self.show(&object_path("users", &name)),
+            User::Show { name } => self.fetch_and_print(&dynsec_object_path("users", &name)),
             User::Init { name, from, options } => self.init_users(&name, &from, &options),
             User::On { options } => self.switch_users_on(&options),
             User::Off => {

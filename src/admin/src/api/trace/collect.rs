@@ -2,7 +2,7 @@
 
 use super::to_json_line;
 use crate::state::AdminState;
-use crate::state::traces::Batch;
+use crate::state::traces::TraceEventBatch;
 use axum::body::Bytes;
 use nightjar_broker::{Event, TraceFilter};
 use nightjar_cluster::NodeStatus;
@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 
 /// How often each node is polled for events. The interval is short enough for the output to appear live.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The maximum number of lines buffered for the reader. Further events wait on their nodes, which count any that they
-/// drop.
+/// The maximum number of lines buffered for the HTTP client. Further events stay buffered on the traced nodes, and each
+/// node counts the events that it has to drop.
 const MAX_WAITING_LINES: usize = 64;
 
 /// Starts a trace on `nodes` and returns its lines. The channel closes after every node has been polled a last time.
@@ -33,20 +33,20 @@ pub(super) fn start(
     }
     let (lines, receiver) = mpsc::channel(MAX_WAITING_LINES);
     for node in nodes {
-        let collector = Collector { state: Arc::clone(state), node, path: path.clone(), lines: lines.clone() };
+        let collector = NodeTraceCollector { state: Arc::clone(state), node, path: path.clone(), lines: lines.clone() };
         task::spawn_isolated(collector.run(seconds));
     }
     receiver
 }
 
-struct Collector {
+struct NodeTraceCollector {
     state: Arc<AdminState>,
     node: NodeStatus,
     path: String,
     lines: mpsc::Sender<Bytes>,
 }
 
-impl Collector {
+impl NodeTraceCollector {
     async fn run(self, seconds: u64) {
         let now = || self.state.handle.totals().0;
         let (start, mut is_failing) = (now(), false);
@@ -55,19 +55,19 @@ impl Collector {
             if last && is_failing {
                 return;
             }
-            let batch = self.poll(last).await;
+            let batch = self.poll_node(last).await;
             let was_failing = std::mem::replace(&mut is_failing, batch.is_err());
             match batch {
                 Ok(batch) => {
                     if batch.started || was_failing {
-                        self.notify("tracing", None).await;
+                        self.send_status_event("tracing", None).await;
                     }
                     for event in batch.events {
-                        self.send(event).await;
+                        self.send_event(event).await;
                     }
                 }
                 Err(_) if was_failing => {}
-                Err(why) => self.notify("not_tracing", Some(why)).await,
+                Err(why) => self.send_status_event("not_tracing", Some(why)).await,
             }
             if last {
                 return;
@@ -76,17 +76,17 @@ impl Collector {
         }
     }
 
-    async fn poll(&self, last: bool) -> Result<Batch, String> {
-        let batch = self.state.query_one(&self.node, format!("{}&last={last}", self.path)).await?;
+    async fn poll_node(&self, last: bool) -> Result<TraceEventBatch, String> {
+        let batch = self.state.query_node_json(&self.node, format!("{}&last={last}", self.path)).await?;
         let batch = batch.ok_or("runs an older release: run the trace on that node")?;
         serde_json::from_value(batch).map_err(|error| format!("sent an invalid response: {error}"))
     }
 
-    async fn notify(&self, event: &'static str, detail: Option<String>) {
-        self.send(json!(Event { at: self.state.handle.now().0.0, event, detail, ..Event::default() })).await;
+    async fn send_status_event(&self, event: &'static str, detail: Option<String>) {
+        self.send_event(json!(Event { at: self.state.handle.now().0.0, event, detail, ..Event::default() })).await;
     }
 
-    async fn send(&self, event: Value) {
+    async fn send_event(&self, event: Value) {
         let Value::Object(mut event) = event else { return };
         event.insert("node".to_owned(), self.node.name.as_str().into());
         // If the reader has disconnected, the next poll ends the trace.

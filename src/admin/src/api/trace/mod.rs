@@ -63,7 +63,7 @@ impl TraceQuery {
 }
 
 /// Streams events as they happen, one JSON object per line.
-pub(crate) async fn trace(
+pub(crate) async fn stream_trace_events(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<TraceQuery>,
     Query(nodes): Query<NodesQuery>,
@@ -75,12 +75,13 @@ pub(crate) async fn trace(
         None => Vec::new(),
     };
     let seconds = query.seconds.unwrap_or(DEFAULT_DURATION_SECONDS).clamp(1, MAX_DURATION_SECONDS);
-    // The first line tells the reader that the trace has started: an empty line, or a node's `tracing` event.
+    // The first line tells the reader that the trace has started. That line is either empty or a node's `tracing`
+    // event.
     let (source, first_keep_alive) = if nodes.is_empty() {
         let end = Box::pin(task::sleep(Duration::from_secs(seconds)));
-        (Source::Local { events: subscribe(filter), end }, Duration::ZERO)
+        (TraceLineSource::Local { events: subscribe(filter), end }, Duration::ZERO)
     } else {
-        (Source::Nodes(collect::start(&state, nodes, &filter, seconds)), KEEP_ALIVE_INTERVAL)
+        (TraceLineSource::Nodes(collect::start(&state, nodes, &filter, seconds)), KEEP_ALIVE_INTERVAL)
     };
     let lines = TraceBody { source, keep_alive: Box::pin(task::sleep(first_keep_alive)) };
     let headers = [(header::CONTENT_TYPE, "application/x-ndjson"), (header::CACHE_CONTROL, "no-store")];
@@ -90,12 +91,12 @@ pub(crate) async fn trace(
 type Sleep = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Where the lines of a trace come from.
-enum Source {
+enum TraceLineSource {
     Local { events: TraceStream, end: Sleep },
     Nodes(mpsc::Receiver<Bytes>),
 }
 
-impl Source {
+impl TraceLineSource {
     fn poll_line(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         match self {
             Self::Local { events, end } => match end.as_mut().poll(context) {
@@ -109,7 +110,7 @@ impl Source {
 
 /// The body of a trace response: one line per event, until the trace's duration has elapsed.
 struct TraceBody {
-    source: Source,
+    source: TraceLineSource,
     keep_alive: Sleep,
 }
 

@@ -15,7 +15,7 @@ operations! {
         post login = login::login {
             role = Anyone;
             200: LoggedIn => "The credentials are valid. `Set-Cookie` contains the login cookie.",
-            429 => THROTTLED,
+            429 => TOO_MANY_WRONG_PASSWORDS,
             503 => "Too many passwords are being checked.",
         }
         /// Logs out. The login and its open streams end on every node.
@@ -31,8 +31,8 @@ operations! {
             204 => "The password was changed. `Set-Cookie` contains a new login cookie.",
             403 => "The current password is wrong.",
             422 => "The new password is too short, or the caller did not log in with a password.",
-            429 => THROTTLED,
-            503 => NOT_STORED,
+            429 => TOO_MANY_WRONG_PASSWORDS,
+            503 => CHANGE_NOT_STORED,
         }
     }
     "/api/v1/accounts" in accounts {
@@ -47,7 +47,7 @@ operations! {
             200 => "The account exists on all nodes.",
             409 => "The account already exists, or there are too many.",
             422 => "The name is invalid, or the password is too short.",
-            503 => NOT_STORED,
+            503 => CHANGE_NOT_STORED,
         }
     }
     "/api/v1/accounts/{account}" in accounts {
@@ -55,16 +55,16 @@ operations! {
         patch change_account = accounts::change_account {
             role = Administrator, audit = "change account";
             200 => "The account was changed on all nodes.",
-            404 => NO_ACCOUNT,
+            404 => ACCOUNT_NOT_FOUND,
             422 => "The password is too short.",
-            503 => NOT_STORED,
+            503 => CHANGE_NOT_STORED,
         }
         /// Removes an account and ends its logins.
         delete remove_account = accounts::remove_account {
             role = Administrator, audit = "remove account";
             200 => "The account was removed on all nodes.",
-            404 => NO_ACCOUNT,
-            503 => NOT_STORED,
+            404 => ACCOUNT_NOT_FOUND,
+            503 => CHANGE_NOT_STORED,
         }
     }
     "/api/v1/accounts/{account}/logins" in accounts {
@@ -72,8 +72,8 @@ operations! {
         delete end_logins = accounts::end_logins {
             role = Administrator, audit = "end logins";
             204 => "The logins have ended on all nodes.",
-            404 => NO_ACCOUNT,
-            503 => NOT_STORED,
+            404 => ACCOUNT_NOT_FOUND,
+            503 => CHANGE_NOT_STORED,
         }
     }
     "/api/v1/api-keys" in accounts {
@@ -88,7 +88,7 @@ operations! {
             200 => "The key works on all nodes. No later response contains `key`.",
             409 => "The key already exists, or there are too many.",
             422 => "The name or the lifetime is invalid.",
-            503 => NOT_STORED,
+            503 => CHANGE_NOT_STORED,
         }
     }
     "/api/v1/api-keys/{key}" in accounts {
@@ -97,12 +97,12 @@ operations! {
             role = Administrator, audit = "remove API key";
             204 => "The key was removed on all nodes.",
             404 => "There is no such API key.",
-            503 => NOT_STORED,
+            503 => CHANGE_NOT_STORED,
         }
     }
     "/api/v1/audit" in accounts {
         /// Lists the audit log of the whole cluster.
-        get audit = audit::list_entries {
+        get audit = audit::list_audit_entries {
             role = Viewer;
             200 => "A page of entries, newest first. A short or empty page can still have a `next`.",
             422 => "`cursor` is not from a previous response.",

@@ -7,7 +7,7 @@ use {super::meanings::*, crate::model::BridgeStatus, crate::openapi::AtNode};
 operations! {
     "/api/v1/bridges" in bridges {
         /// Lists all bridges. With `nodes=all`, each status comes from the node that runs the bridge.
-        get bridges = bridges::bridges {
+        get bridges = bridges::list_bridges {
             role = Viewer;
             200: Vec<AtNode<BridgeStatus>> => "The status of each bridge, sorted by name.",
             422 => INVALID_NODES_PARAMETER,
@@ -15,13 +15,13 @@ operations! {
     }
     "/api/v1/bridges/{bridge}" in bridges {
         /// Returns the status of a bridge.
-        get bridge = bridges::bridge {
+        get bridge = bridges::show_bridge {
             role = Viewer;
             200 => "The bridge's status on this node.",
-            404 => NO_BRIDGE,
+            404 => BRIDGE_NOT_FOUND,
         }
         /// Adds a bridge. The bridge is stored in the data directory and overrides the configuration file.
-        put add = bridges::add {
+        put add = bridges::add_bridge {
             role = Administrator, audit = "change bridge";
             200 => "The bridge was added. It may not be connected yet.",
             409 => "The name belongs to an existing bridge or to a removed bridge in the configuration file, or \
@@ -33,16 +33,16 @@ operations! {
         patch set = bridges::update_settings {
             role = Administrator, audit = "change bridge";
             200 => "The settings were stored and applied. `changed` lists all settings that were changed at run time.",
-            404 => NO_BRIDGE,
+            404 => BRIDGE_NOT_FOUND,
             409 => CHANGE_REFUSED,
             422 => INVALID_BRIDGE_CONFIG,
             503 => COMMIT_TIMED_OUT,
         }
         /// Removes a bridge. A bridge from the configuration file stays removed until its settings are reset.
-        delete remove = bridges::remove {
+        delete remove = bridges::remove_bridge {
             role = Administrator, audit = "change bridge";
             204 => "The bridge was removed. Its queued messages are dead letters.",
-            404 => NO_BRIDGE,
+            404 => BRIDGE_NOT_FOUND,
             409 => CHANGE_REFUSED,
             422 => INVALID_BRIDGE_CONFIG,
             503 => COMMIT_TIMED_OUT,
@@ -50,16 +50,16 @@ operations! {
     }
     "/api/v1/bridges/{bridge}/settings" in bridges {
         /// Lists the settings of a bridge on this node.
-        get bridge_settings = bridges::settings {
+        get bridge_settings = bridges::list_bridge_settings {
             role = Viewer;
             200 => "The settings that apply to this kind of bridge, with secrets masked.",
-            404 => NO_BRIDGE,
+            404 => BRIDGE_NOT_FOUND,
         }
         /// Reverts all run-time changes to a bridge, including its removal.
-        delete reset = bridges::reset {
+        delete reset = bridges::reset_bridge {
             role = Administrator, audit = "change bridge";
             200 => "The bridge was reset to its settings in the configuration file.",
-            404 => NO_BRIDGE,
+            404 => BRIDGE_NOT_FOUND,
             409 => "The configuration file has no bridge with this name, or the cluster rejected the change.",
             422 => INVALID_BRIDGE_CONFIG,
             503 => COMMIT_TIMED_OUT,
@@ -71,7 +71,7 @@ operations! {
             role = Administrator, audit = "change bridge";
             200 => "The setting was reset to its value in the configuration file, or to its default if the file \
                  has none.",
-            404 => NO_BRIDGE,
+            404 => BRIDGE_NOT_FOUND,
             409 => CHANGE_REFUSED,
             422 => INVALID_BRIDGE_CONFIG,
             503 => COMMIT_TIMED_OUT,
@@ -79,10 +79,10 @@ operations! {
     }
     "/api/v1/bridges/{bridge}/pause" in bridges {
         /// Pauses a bridge. The bridge disconnects, and outgoing messages are queued.
-        post pause = bridges::pause {
+        post pause = bridges::pause_bridge {
             role = Operator, audit = "change bridge";
             200 => "The bridge's `mode` is `paused`.",
-            404 => NO_BRIDGE,
+            404 => BRIDGE_NOT_FOUND,
             409 => CHANGE_REFUSED,
             422 => INVALID_BRIDGE_CONFIG,
             503 => COMMIT_TIMED_OUT,
@@ -90,10 +90,10 @@ operations! {
     }
     "/api/v1/bridges/{bridge}/resume" in bridges {
         /// Reconnects a bridge that is paused or draining.
-        post resume = bridges::resume {
+        post resume = bridges::resume_bridge {
             role = Operator, audit = "change bridge";
             200 => "The bridge's `mode` is `running`; `state` indicates whether it is connected.",
-            404 => NO_BRIDGE,
+            404 => BRIDGE_NOT_FOUND,
             409 => CHANGE_REFUSED,
             422 => INVALID_BRIDGE_CONFIG,
             503 => COMMIT_TIMED_OUT,
@@ -101,10 +101,10 @@ operations! {
     }
     "/api/v1/bridges/{bridge}/drain" in bridges {
         /// Drains a bridge. The bridge stops accepting messages, forwards its backlog and then disconnects.
-        post drain = bridges::drain {
+        post drain = bridges::drain_bridge {
             role = Operator, audit = "change bridge";
             200 => "The bridge's `mode` is `draining`; its `state` becomes `drained` when the queue is empty.",
-            404 => NO_BRIDGE,
+            404 => BRIDGE_NOT_FOUND,
             409 => CHANGE_REFUSED,
             422 => INVALID_BRIDGE_CONFIG,
             503 => COMMIT_TIMED_OUT,
@@ -135,7 +135,7 @@ operations! {
         get map = bridges::map_topic {
             role = Viewer;
             200 => "The mapped topic name for each direction in which a rule forwards the topic.",
-            404 => NO_BRIDGE,
+            404 => BRIDGE_NOT_FOUND,
             422 => "`topic` is not a valid topic name.",
         }
     }

@@ -12,7 +12,7 @@ use {
 operations! {
     "/api/v1/clients" in clients {
         /// Lists connected clients.
-        get clients = clients::clients {
+        get clients = clients::list_clients {
             role = Viewer;
             sort = Handle::CLIENT_COLUMNS;
             200: Listed<WithActivity<ClientSummary>> => "A page of matching clients, sorted by client ID unless `sort` is given.",
@@ -21,22 +21,22 @@ operations! {
     }
     "/api/v1/clients/{client_id}" in clients {
         /// Returns the details of a client that is connected to any node.
-        get client = clients::client {
+        get client = clients::show_client {
             role = Viewer;
             200: WithActivity<ClientDetail> => "The client's connection, session, limits and subscriptions.",
-            404 => NO_CLIENT,
+            404 => CLIENT_NOT_CONNECTED,
         }
         /// Disconnects a client from any node. MQTT 5 clients receive reason code 0x98 (administrative action).
-        delete kick = clients::kick {
+        delete kick = clients::kick_client {
             role = Operator, audit = "disconnect client";
             204 => "The connection is being closed. The session is kept, and the last will is published.",
-            404 => NO_CLIENT,
+            404 => CLIENT_NOT_CONNECTED,
         }
     }
     "/api/v1/disconnected-clients" in clients {
         /// Lists the clients that have disconnected from any node and not returned. Each node keeps its last 16,384
         /// disconnections in memory.
-        get disconnected_clients = clients::list_disconnected {
+        get disconnected_clients = clients::list_disconnected_clients {
             role = Viewer;
             sort = Handle::DISCONNECTED_COLUMNS;
             200: Listed<DisconnectedClient> => "A page of matching clients, most recent first unless `sort` is given.",
@@ -45,7 +45,7 @@ operations! {
     }
     "/api/v1/sessions" in sessions {
         /// Lists online and offline persistent sessions. Every node has the complete list.
-        get sessions = clients::sessions {
+        get sessions = clients::list_sessions {
             role = Viewer;
             sort = Handle::SESSION_COLUMNS;
             200 => "A page of matching sessions, sorted by client ID unless `sort` is given.",
@@ -54,22 +54,22 @@ operations! {
     }
     "/api/v1/sessions/{client_id}" in sessions {
         /// Returns the details of a persistent session.
-        get session = clients::session {
+        get session = clients::show_session {
             role = Viewer;
             200 => "The session's queue, subscriptions and last will.",
-            404 => NO_SESSION,
+            404 => SESSION_NOT_FOUND,
         }
         /// Deletes a session permanently. A connected client is disconnected.
         delete end_session = clients::end_session {
             role = Operator, audit = "end session";
             204 => "The session was deleted. Its queued messages are dead letters.",
-            404 => NO_SESSION,
+            404 => SESSION_NOT_FOUND,
             409 => "The session belongs to a bridge. Remove the bridge instead.",
         }
     }
     "/api/v1/subscriptions" in subscriptions {
         /// Lists the subscriptions of persistent sessions and of this node's clients.
-        get subscriptions = subscriptions::subscriptions {
+        get subscriptions = subscriptions::list_subscriptions {
             role = Viewer;
             sort = Handle::SUBSCRIPTION_COLUMNS;
             200: Listed<SubscriptionSummary> =>

@@ -19,26 +19,27 @@ pub(crate) const PATH_PARAMETERS: &[(&str, &str)] = &[
     ("role", "The name of the role."),
 ];
 
-pub(crate) const NO_CLIENT: &str =
+pub(crate) const CLIENT_NOT_CONNECTED: &str =
     "No such client is connected. `missing` lists unreachable nodes that the client may be connected to.";
-pub(crate) const NO_SESSION: &str = "No session exists for this client ID.";
-pub(crate) const NO_RETAINED: &str = "The topic has no retained message.";
-pub(crate) const NO_BRIDGE: &str = "There is no such bridge.";
-pub(crate) const NO_NODE: &str = "The cluster has no such node, or this is a standalone node.";
-pub(crate) const NO_ACCOUNT: &str = "There is no such account.";
-pub(crate) const NO_STREAM: &str = "There is no such stream.";
-pub(crate) const CONFIGURED_STREAM: &str = "The stream is in the configuration of a node.";
-pub(crate) const NOT_RECORDED: &str = "No stream records these topics, or the named stream does not exist.";
+pub(crate) const SESSION_NOT_FOUND: &str = "No session exists for this client ID.";
+pub(crate) const RETAINED_MESSAGE_NOT_FOUND: &str = "The topic has no retained message.";
+pub(crate) const BRIDGE_NOT_FOUND: &str = "There is no such bridge.";
+pub(crate) const NODE_NOT_FOUND: &str = "The cluster has no such node, or this is a standalone node.";
+pub(crate) const ACCOUNT_NOT_FOUND: &str = "There is no such account.";
+pub(crate) const STREAM_NOT_FOUND: &str = "There is no such stream.";
+pub(crate) const STREAM_DEFINED_IN_CONFIG: &str = "The stream is in the configuration of a node.";
+pub(crate) const TOPICS_NOT_RECORDED: &str = "No stream records these topics, or the named stream does not exist.";
 pub(crate) const NOTHING_TO_REPLAY: &str = "There is no such bridge, or no stream records these topics.";
 pub(crate) const INVALID_PERIOD: &str = "The filter or a time is invalid, or several streams record these topics.";
 pub(crate) const UNREADABLE_STREAM: &str = "This node cannot read the stream.";
-pub(crate) const NO_WEBHOOK: &str = "There is no such webhook.";
-pub(crate) const THROTTLED: &str = "There were too many wrong passwords. The error says how long to wait.";
-pub(crate) const NOT_STORED: &str = "The node has no quorum, its disk is full, or a node runs an older release.";
-pub(crate) const NO_USER: &str = "There is no such user.";
-pub(crate) const NO_GROUP: &str = "There is no such group.";
-pub(crate) const NO_ROLE: &str = "There is no such role.";
-pub(crate) const STANDALONE: &str = "This is a standalone node: `cluster.listen` is not set.";
+pub(crate) const WEBHOOK_NOT_FOUND: &str = "There is no such webhook.";
+pub(crate) const TOO_MANY_WRONG_PASSWORDS: &str =
+    "There were too many wrong passwords. The error says how long to wait.";
+pub(crate) const CHANGE_NOT_STORED: &str = "The node has no quorum, its disk is full, or a node runs an older release.";
+pub(crate) const USER_NOT_FOUND: &str = "There is no such user.";
+pub(crate) const GROUP_NOT_FOUND: &str = "There is no such group.";
+pub(crate) const ROLE_NOT_FOUND: &str = "There is no such role.";
+pub(crate) const NODE_IS_STANDALONE: &str = "This is a standalone node: `cluster.listen` is not set.";
 pub(crate) const INVALID_NODES_PARAMETER: &str = "`nodes` is not `all`.";
 pub(crate) const INVALID_BRIDGE_CONFIG: &str =
     "The resulting configuration is invalid, so nothing was changed. `mistakes` lists the errors.";
@@ -46,7 +47,7 @@ pub(crate) const INVALID_FIELDS: &str = "A field is unknown, is invalid or refer
      cannot be committed now.";
 pub(crate) const CHANGE_REFUSED: &str =
     "The cluster rejected the change, for example because this node has not joined yet.";
-pub(crate) const NOT_COMMITTED: &str = "The change cannot be committed now.";
+pub(crate) const CHANGE_NOT_COMMITTED: &str = "The change cannot be committed now.";
 pub(crate) const COMMIT_TIMED_OUT: &str =
     "The cluster did not commit the change in time. The change may still be applied.";
 pub(crate) const LOST_CLUSTER_CONTACT: &str =

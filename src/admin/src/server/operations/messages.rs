@@ -7,7 +7,7 @@ use {super::meanings::*, nightjar_broker::Handle};
 operations! {
     "/api/v1/retained" in retained {
         /// Lists retained messages. Without `sort`, the order is arbitrary but stable.
-        get list = retained::list {
+        get list = retained::list_retained_messages {
             role = Viewer;
             sort = Handle::RETAINED_COLUMNS;
             200 => "A page of matching messages. Each request scans a limited number of topics, so a short or \
@@ -15,7 +15,7 @@ operations! {
             422 => "`filter` is invalid or matches too many messages to sort, or `sort` or `order` has an unknown value.",
         }
         /// Deletes all retained messages that a filter matches.
-        delete forget_all = retained::delete_all {
+        delete forget_all = retained::delete_matching_retained {
             role = Operator, audit = "remove retained messages";
             200 => "The number of deleted messages. If `more` is true, repeat the request to delete the rest.",
             409 => "A limit prevented the deletion of a message. Other messages may have been deleted.",
@@ -25,25 +25,25 @@ operations! {
     }
     "/api/v1/retained/{topic}" in retained {
         /// Returns the retained message of a topic.
-        get read = retained::read {
+        get read = retained::show_retained_message {
             role = Viewer;
             200 => "The message, with its full payload and properties.",
-            404 => NO_RETAINED,
+            404 => RETAINED_MESSAGE_NOT_FOUND,
         }
         /// Replaces the payload of a retained message. Its other fields are kept, and subscribers receive the update.
-        put edit = retained::edit {
+        put edit = retained::edit_retained_message {
             role = Operator, audit = "edit retained message";
             200 => "The payload was updated. The response contains a PUBACK reason code.",
-            404 => NO_RETAINED,
+            404 => RETAINED_MESSAGE_NOT_FOUND,
             409 => "A limit was reached. The message is unchanged.",
             422 => "The payload is empty, given twice or not valid base64, or the topic is reserved.",
             503 => LOST_CLUSTER_CONTACT,
         }
         /// Deletes the retained message of a topic. Subscribers are notified only with `notify=true`.
-        delete forget = retained::delete {
+        delete forget = retained::delete_retained_message {
             role = Operator, audit = "remove retained message";
             204 => "The retained message was deleted.",
-            404 => NO_RETAINED,
+            404 => RETAINED_MESSAGE_NOT_FOUND,
             409 => "A limit prevented the deletion. The message is unchanged.",
             422 => "The topic is a presence topic, or `notify` is set for a reserved topic.",
             503 => LOST_CLUSTER_CONTACT,
@@ -51,14 +51,14 @@ operations! {
     }
     "/api/v1/delayed" in publish {
         /// Lists pending delayed messages, in the order in which they are due.
-        get delayed = delayed::list {
+        get delayed = delayed::list_delayed_messages {
             role = Viewer;
             200 => "A page of matching messages. Each request scans a limited number of messages, so a short or \
                  empty page can still have a `next`.",
             422 => "`filter` is not a valid topic filter.",
         }
         /// Cancels all delayed messages whose topics match a filter.
-        delete cancel_all_delayed = delayed::cancel_all {
+        delete cancel_all_delayed = delayed::cancel_matching_messages {
             role = Operator, audit = "cancel delayed messages";
             200 => "The number of cancelled messages. If `next` is set, repeat the request with that value as `after`.",
             422 => "`filter` is missing or invalid.",
@@ -67,7 +67,7 @@ operations! {
     }
     "/api/v1/delayed/{id}" in publish {
         /// Cancels a delayed message. A message that is already due may still be published.
-        delete cancel_delayed = delayed::cancel {
+        delete cancel_delayed = delayed::cancel_delayed_message {
             role = Operator, audit = "cancel delayed message";
             204 => "The message was cancelled.",
             404 => "No pending message has this ID.",
@@ -76,7 +76,7 @@ operations! {
     }
     "/api/v1/publish" in publish {
         /// Publishes a message. Access rules do not apply.
-        post publish = publish::publish {
+        post publish = publish::publish_message {
             role = Operator, audit = "publish";
             200 => "The result of the publish, with the same timing and durability as a PUBACK. `code` indicates \
                  whether the message was accepted.",

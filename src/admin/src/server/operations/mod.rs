@@ -39,9 +39,9 @@ use crate::state::AdminState;
 use axum::Router;
 use axum::http::Method;
 use std::sync::Arc;
-use table::Table;
+use table::OperationTable;
 
-const TABLES: &[Table] = &[
+const OPERATION_TABLES: &[OperationTable] = &[
     accounts::TABLE,
     bridges::TABLE,
     clients::TABLE,
@@ -55,13 +55,13 @@ const TABLES: &[Table] = &[
     users::TABLE,
 ];
 
-/// The path of the console's WebSocket, which is in no table.
+/// The path of the MQTT console's WebSocket. No table of operations lists this path.
 pub(crate) const CONSOLE_PATH: &str = "/mqtt";
 
-/// Who may call an operation, and how it is recorded.
+/// The role that an operation requires, and the action under which the audit log records the operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Requirement {
-    /// `None` if the operation is public.
+    /// The lowest role that may call the operation. `None` if the operation is public.
     pub(crate) role: Option<Role>,
     /// The action in the audit log.
     pub(crate) action: Option<&'static str>,
@@ -85,18 +85,18 @@ impl Requirement {
 
 /// The method, route and requirement of each operation.
 fn requirements() -> impl Iterator<Item = &'static (&'static str, &'static str, Requirement)> {
-    TABLES.iter().flat_map(|table| table.requirements)
+    OPERATION_TABLES.iter().flat_map(|table| table.requirements)
 }
 
 /// Builds the router for all operations.
 pub(crate) fn routes() -> Router<Arc<AdminState>> {
-    TABLES.iter().fold(Router::new(), |router, table| (table.add_routes)(router))
+    OPERATION_TABLES.iter().fold(Router::new(), |router, table| (table.add_routes)(router))
 }
 
 /// Adds all operations to the OpenAPI document.
 #[cfg(feature = "openapi")]
-pub(crate) fn describe(document: &mut crate::openapi::Document) {
-    TABLES.iter().for_each(|table| (table.describe)(document));
+pub(crate) fn describe_all_operations(document: &mut crate::openapi::Document) {
+    OPERATION_TABLES.iter().for_each(|table| (table.describe)(document));
 }
 
 #[cfg(test)]
@@ -108,7 +108,7 @@ mod tests {
     fn every_change_needs_an_operator_and_is_audited() {
         for (method, path, Requirement { role, action }) in requirements() {
             assert_eq!(role.is_none(), PUBLIC_PATHS.contains(path), "{method} {path}");
-            // Logins write their own entries.
+            // The login handlers write their own audit entries.
             if *method != "get" && role.is_some() {
                 assert!(action.is_some() || path.ends_with("/preview"), "{method} {path} needs an audit action");
                 assert!(*role > Some(Role::Viewer) || *path == "/api/v1/login/password", "{method} {path}");

@@ -31,14 +31,14 @@ operations! {
     }
     "/metrics" in health {
         /// Returns this node's Prometheus metrics. A token is required only with `admin.open_metrics = false`.
-        get metrics = openmetrics::metrics {
+        get metrics = openmetrics::serve_metrics {
             role = Viewer;
             200: MetricsText => "The metrics as OpenMetrics 1.0, or in Prometheus's text format 0.0.4 if `Accept` prefers that.",
         }
     }
     "/api/v1/status" in status {
         /// Returns the status of this node.
-        get status = status::status {
+        get status = status::node_status {
             role = Viewer;
             200 => "The node's current statistics, and its counters since startup.",
         }
@@ -59,26 +59,26 @@ operations! {
     }
     "/api/v1/alert-webhooks" in broker {
         /// Lists the webhooks that receive alert notifications.
-        get webhooks = webhooks::list {
+        get webhooks = webhooks::list_webhooks {
             role = Viewer;
             200 => "All webhooks, each with the result of its last request.",
         }
     }
     "/api/v1/alert-webhooks/{webhook}" in broker {
         /// Creates or replaces a webhook for alert notifications.
-        put put_webhook = webhooks::put {
+        put put_webhook = webhooks::put_webhook {
             role = Administrator, audit = "set webhook";
             200 => "The webhook was stored on all nodes.",
             409 => "There are too many webhooks.",
             422 => "The name, the URL or the authorization is invalid.",
-            503 => NOT_STORED,
+            503 => CHANGE_NOT_STORED,
         }
         /// Removes a webhook for alert notifications.
-        delete remove_webhook = webhooks::remove {
+        delete remove_webhook = webhooks::remove_webhook {
             role = Administrator, audit = "remove webhook";
             204 => "The webhook was removed on all nodes.",
-            404 => NO_WEBHOOK,
-            503 => NOT_STORED,
+            404 => WEBHOOK_NOT_FOUND,
+            503 => CHANGE_NOT_STORED,
         }
     }
     "/api/v1/alert-webhooks/{webhook}/test" in broker {
@@ -86,19 +86,19 @@ operations! {
         post test_webhook = webhooks::send_test_notification {
             role = Operator, audit = "test webhook";
             200 => "The result, also if the webhook rejected the request.",
-            404 => NO_WEBHOOK,
+            404 => WEBHOOK_NOT_FOUND,
         }
     }
     "/api/v1/counts" in broker {
         /// Counts the clients, sessions, subscriptions, and retained and queued messages of the whole cluster.
-        get counts = counts::counts {
+        get counts = counts::cluster_counts {
             role = Viewer;
             200 => "The `total` of each of these lists, without filters and with `nodes=all`.",
         }
     }
     "/api/v1/history" in broker {
         /// Returns cluster-wide statistics for the last few hours.
-        get history = history::charts {
+        get history = history::show_charts {
             role = Viewer;
             200 => "A time series for each statistic, oldest value first.",
         }

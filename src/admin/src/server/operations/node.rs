@@ -11,7 +11,7 @@ use {
 operations! {
     "/api/v1/listeners" in status {
         /// Lists the open listeners.
-        get listeners = status::listeners {
+        get listeners = status::list_listeners {
             role = Viewer;
             200: Vec<AtNode<ListenerStatus>> => "The listeners of this node, or of every reachable node with `nodes=all`.",
             422 => INVALID_NODES_PARAMETER,
@@ -19,26 +19,26 @@ operations! {
     }
     "/api/v1/store" in operate {
         /// Returns the disk usage of this node.
-        get store_status = store::status {
+        get store_status = store::store_status {
             role = Viewer;
             200 => "Live and allocated bytes, and the state of the compaction.",
         }
     }
     "/api/v1/store/compact" in operate {
         /// Starts a compaction of this node's database, unless one is running. Clients are served meanwhile.
-        post compact_store = store::compact {
+        post compact_store = store::start_compaction {
             role = Operator, audit = "compact store";
             200 => "The compaction was requested. Poll `GET /api/v1/store` until `compacting` is false.",
         }
     }
     "/api/v1/backup" in operate {
         /// Returns the backup status of this node.
-        get backup_status = backup::status {
+        get backup_status = backup::backup_status {
             role = Viewer;
             200 => "Whether a backup is running, the schedule, and the result of the last backup.",
         }
         /// Creates and streams a full backup. The backup contains all stored messages and bridge passwords.
-        post backup = backup::create {
+        post backup = backup::create_backup {
             role = Administrator, audit = "make a backup";
             200: Binary => "A backup file for `nightjar store restore`, which verifies that the file is complete. The \
                  `nightjar-expected-bytes` header gives the approximate size.",
@@ -55,7 +55,7 @@ operations! {
     }
     "/api/v1/config/diff" in operate {
         /// Compares the configurations of the nodes with each other and with their files.
-        get config_diff = config::diff {
+        get config_diff = config::compare_node_configs {
             role = Viewer;
             200 => "The differences. Secrets and the contents of files are never included.",
         }
@@ -69,7 +69,7 @@ operations! {
     }
     "/api/v1/reload" in operate {
         /// Reloads the configuration and the files that it references. A failed reload changes nothing.
-        post reload = node::reload {
+        post reload = node::reload_config {
             role = Operator, audit = "reload";
             200 => "This node reloaded its configuration. The lists name the changed settings, and `others` \
                  gives the result for each other node.",

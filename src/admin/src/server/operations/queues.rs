@@ -25,13 +25,13 @@ operations! {
     }
     "/api/v1/dead-letters" in sessions {
         /// Lists the dead letters, grouped into queues by destination, reason and hour.
-        get dead_letters = dead_letters::list {
+        get dead_letters = dead_letters::list_dead_letter_queues {
             role = Viewer;
             200 => "A page of dead-letter queues.",
             422 => "A condition is invalid.",
         }
         /// Deletes the selected dead letters permanently.
-        delete discard_dead_letters = dead_letters::discard {
+        delete discard_dead_letters = dead_letters::discard_dead_letters {
             role = Operator, audit = "discard dead letters";
             200 => "The number of deleted messages.",
             422 => "A condition is invalid, or there is none.",
@@ -40,7 +40,7 @@ operations! {
     }
     "/api/v1/dead-letters/messages" in sessions {
         /// Lists the selected dead letters.
-        get dead_letter_messages = dead_letters::list_messages {
+        get dead_letter_messages = dead_letters::list_dead_letters {
             role = Viewer;
             200 => "A page of messages. A short or empty page can still have a `next`.",
             422 => "A condition is invalid.",
@@ -49,7 +49,7 @@ operations! {
     }
     "/api/v1/dead-letters/replay" in sessions {
         /// Returns the selected dead letters to their original destinations, or to another one.
-        post replay_dead_letters = dead_letters::replay {
+        post replay_dead_letters = dead_letters::replay_dead_letters {
             role = Operator, audit = "replay dead letters";
             200 => "The number of queued messages, and of those that remain dead letters.",
             422 => "A condition is invalid, or there is none.",

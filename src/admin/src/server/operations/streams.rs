@@ -7,52 +7,52 @@ use {super::meanings::*, crate::openapi::MessagePage};
 operations! {
     "/api/v1/streams" in streams {
         /// Lists the streams, which record the history of topics.
-        get streams = streams::list {
+        get streams = streams::list_streams {
             role = Viewer;
             200 => "The streams, sorted by name.",
         }
     }
     "/api/v1/streams/{stream}" in streams {
         /// Returns the settings and the size of a stream.
-        get stream = streams::show {
+        get stream = streams::show_stream {
             role = Viewer;
             200 => "The stream as this node has it.",
-            404 => NO_STREAM,
+            404 => STREAM_NOT_FOUND,
         }
         /// Creates a stream, changes the given settings, or resumes recording. A lowered limit applies after an hour.
-        put set_stream = streams::set {
+        put set_stream = streams::create_or_update_stream {
             role = Administrator, audit = "set stream";
             200 => "Every node records the stream's topics.",
             409 => "The stream is in the configuration, or there are too many streams.",
             422 => "The name or a setting is invalid.",
-            503 => NOT_STORED,
+            503 => CHANGE_NOT_STORED,
         }
         /// Removes a stream, and deletes its messages permanently.
-        delete remove_stream = streams::remove {
+        delete remove_stream = streams::remove_stream {
             role = Administrator, audit = "remove stream";
             204 => "The stream and its messages were removed.",
-            404 => NO_STREAM,
-            409 => CONFIGURED_STREAM,
-            503 => NOT_STORED,
+            404 => STREAM_NOT_FOUND,
+            409 => STREAM_DEFINED_IN_CONFIG,
+            503 => CHANGE_NOT_STORED,
         }
     }
     "/api/v1/streams/{stream}/stop" in streams {
         /// Stops recording. The stream keeps its messages, whatever their age.
-        post stop_stream = streams::stop {
+        post stop_stream = streams::stop_stream {
             role = Administrator, audit = "stop stream";
             200 => "No node records the stream any longer.",
-            404 => NO_STREAM,
-            409 => CONFIGURED_STREAM,
-            503 => NOT_STORED,
+            404 => STREAM_NOT_FOUND,
+            409 => STREAM_DEFINED_IN_CONFIG,
+            503 => CHANGE_NOT_STORED,
         }
     }
     "/api/v1/streams/{stream}/trim" in streams {
         /// Applies a stream's lowered limits now.
-        post trim_stream = streams::trim {
+        post trim_stream = streams::trim_stream {
             role = Administrator, audit = "trim stream";
             200 => "The messages beyond the limits were deleted.",
-            404 => NO_STREAM,
-            503 => NOT_STORED,
+            404 => STREAM_NOT_FOUND,
+            503 => CHANGE_NOT_STORED,
         }
     }
     "/api/v1/stream-messages" in streams {
@@ -60,40 +60,40 @@ operations! {
         get stream_messages = stream_messages::list_messages {
             role = Viewer;
             200: MessagePage => "A page of messages, oldest first. A short or empty page can still have a `next`.",
-            404 => NOT_RECORDED,
+            404 => TOPICS_NOT_RECORDED,
             422 => INVALID_PERIOD,
             503 => UNREADABLE_STREAM,
         }
     }
     "/api/v1/stream-plot/{topic}" in streams {
         /// Returns the numbers in a topic's recorded messages, reduced to the extremes of each interval.
-        get stream_plot = stream_messages::plot {
+        get stream_plot = stream_messages::plot_topic_values {
             role = Viewer;
             200 => "The points of a plot, for the period or for its first part.",
-            404 => NOT_RECORDED,
+            404 => TOPICS_NOT_RECORDED,
             422 => INVALID_PERIOD,
             503 => UNREADABLE_STREAM,
         }
     }
     "/api/v1/replays" in streams {
         /// Lists the replays of streams into bridges and sinks.
-        get replays = replays::list {
+        get replays = replays::list_replays {
             role = Viewer;
             200 => "The running and recent replays, newest first.",
         }
         /// Starts a replay. It continues in the background, also after a restart or failover.
-        post start_replay = replays::start {
+        post start_replay = replays::start_replay {
             role = Operator, audit = "start replay";
             200 => "The replay is stored, and begins within a second.",
             404 => NOTHING_TO_REPLAY,
             409 => "Too many replays are running.",
             422 => INVALID_PERIOD,
-            503 => NOT_STORED,
+            503 => CHANGE_NOT_STORED,
         }
     }
     "/api/v1/replays/preview" in streams {
         /// Counts the messages that a replay would queue.
-        post preview_replay = replays::preview {
+        post preview_replay = replays::preview_replay {
             role = Operator;
             200 => "The counts, and the period as absolute times.",
             404 => NOTHING_TO_REPLAY,
@@ -103,11 +103,11 @@ operations! {
     }
     "/api/v1/replays/{replay}" in streams {
         /// Cancels a replay. The messages that it has queued are still delivered.
-        delete cancel_replay = replays::cancel {
+        delete cancel_replay = replays::cancel_replay {
             role = Operator, audit = "cancel replay";
             200 => "The replay is no longer running.",
             404 => "There is no such replay.",
-            503 => NOT_STORED,
+            503 => CHANGE_NOT_STORED,
         }
     }
 }

@@ -6,7 +6,7 @@ use axum::Router;
 use std::sync::Arc;
 
 /// The operations on one resource.
-pub(super) struct Table {
+pub(super) struct OperationTable {
     /// The method, route and requirement of each operation.
     pub(super) requirements: &'static [(&'static str, &'static str, Requirement)],
     pub(super) add_routes: fn(Router<Arc<AdminState>>) -> Router<Arc<AdminState>>,
@@ -27,7 +27,7 @@ macro_rules! requirement {
     };
 }
 
-/// Defines the constant `TABLE` in a submodule of `operations`, which documents the syntax.
+/// Defines the constant `TABLE` in a submodule of `operations`. The documentation of `operations` describes the syntax.
 macro_rules! operations {
     ($($path:literal in $tag:ident {$(
         $(#[doc = $about:literal])+
@@ -37,14 +37,14 @@ macro_rules! operations {
             $($status:literal $(: $body:ty)? => $meaning:expr,)+
         }
     )+})+) => {
-        pub(super) const TABLE: super::Table = super::Table {
+        pub(super) const TABLE: super::OperationTable = super::OperationTable {
             requirements: &[$($((stringify!($method), $path, requirement!($role $($action)?)),)+)+],
             add_routes: |router| router$(.route($path, axum::routing::MethodRouter::new()$(.$method($handler))+))+,
             #[cfg(feature = "openapi")]
             describe: |document| {$($(
                 let mut operation = document.operation(stringify!($method), $path, $handler);
-                $(operation.sorts_by($columns);)?
-                $(operation.add_response($status, $meaning); $(operation.with_body::<$body>($status);)?)+
+                $(operation.set_sort_columns($columns);)?
+                $(operation.add_response($status, $meaning); $(operation.set_response_body::<$body>($status);)?)+
                 operation.finish(stringify!($id), stringify!($tag), concat!($($about),+));
             )+)+},
         };

@@ -10,17 +10,17 @@ use {
 operations! {
     "/api/v1/dynsec" in users {
         /// Returns the status of dynamic security.
-        get dynsec = users::summary {
+        get dynsec = users::dynsec_status {
             role = Viewer;
             200 => "Whether dynamic security is enabled, and the number of users, groups and roles.",
         }
         /// Runs `$CONTROL/dynamic-security/v1` commands.
-        post dynsec_request = users::run_commands {
+        post dynsec_request = users::run_dynsec_commands {
             role = Administrator, audit = "change users";
             200 => "One entry per command, in order. The entry of a failed command contains `error`.",
         }
         /// Enables or disables dynamic security. Existing users, groups and roles are kept.
-        patch dynsec_switch = users::set_enabled {
+        patch dynsec_switch = users::set_dynsec_enabled {
             role = Administrator, audit = "switch dynamic security";
             200 => "The setting was applied on all nodes.",
             422 => "No user exists yet, or the change cannot be committed now.",
@@ -28,7 +28,7 @@ operations! {
     }
     "/api/v1/dynsec/init" in users {
         /// Enables dynamic security and creates the initial administrator with the role `admin`.
-        post dynsec_init = users::initialize {
+        post dynsec_init = users::initialize_dynsec {
             role = Administrator, audit = "initialize dynamic security";
             200 => "Dynamic security is enabled, and the administrator can log in.",
             409 => "Dynamic security is already enabled, or the user already exists.",
@@ -38,7 +38,7 @@ operations! {
     }
     "/api/v1/dynsec/preview" in users {
         /// Shows who would keep or lose access if dynamic security were enabled.
-        get dynsec_preview = users::preview {
+        get dynsec_preview = users::preview_enabling_dynsec {
             role = Viewer;
             200 => "The clients that would be affected.",
             409 => "`username` is given, but dynamic security is already on or the user exists.",
@@ -60,13 +60,13 @@ operations! {
     }
     "/api/v1/dynsec/file" in users {
         /// Exports all users, groups and roles as mosquitto's `dynamic-security.json`.
-        get dynsec_export = users::export {
+        get dynsec_export = users::export_dynsec_file {
             role = Administrator, audit = "export users";
             200 => "The exported file, with notes on anything that mosquitto would interpret differently.",
             422 => "`mosquitto` is neither `2.0` nor `2.1`.",
         }
         /// Imports a `dynamic-security.json`. Atomically replaces all users, groups and roles, and enables them.
-        put dynsec_import = users::import {
+        put dynsec_import = users::import_dynsec_file {
             role = Administrator, audit = "import users";
             200 => "The file was imported. The notes list entries that were skipped or are interpreted differently.",
             422 => "The file is invalid and nothing was changed, or the change cannot be committed now.",
@@ -74,7 +74,7 @@ operations! {
     }
     "/api/v1/users" in users {
         /// Lists users.
-        get users = users::users {
+        get users = users::list_users {
             role = Viewer;
             200 => "A page of the users, sorted by name.",
         }
@@ -84,7 +84,7 @@ operations! {
         get user = users::user {
             role = Viewer;
             200: UserView => "The user, with its roles, groups and connections.",
-            404 => NO_USER,
+            404 => USER_NOT_FOUND,
         }
         /// Creates a user, or updates the given fields of an existing user.
         put put_user = users::put_user {
@@ -96,13 +96,13 @@ operations! {
         delete delete_user = users::delete_user {
             role = Administrator, audit = "remove user";
             200 => "The user was removed on all nodes.",
-            404 => NO_USER,
-            422 => NOT_COMMITTED,
+            404 => USER_NOT_FOUND,
+            422 => CHANGE_NOT_COMMITTED,
         }
     }
     "/api/v1/groups" in users {
         /// Lists groups.
-        get groups = users::groups {
+        get groups = users::list_groups {
             role = Viewer;
             200 => "A page of the groups, sorted by name.",
         }
@@ -112,7 +112,7 @@ operations! {
         get group = users::group {
             role = Viewer;
             200: GroupView => "The group, with its members and roles.",
-            404 => NO_GROUP,
+            404 => GROUP_NOT_FOUND,
         }
         /// Creates a group, or updates the given fields of an existing group.
         put put_group = users::put_group {
@@ -124,13 +124,13 @@ operations! {
         delete delete_group = users::delete_group {
             role = Administrator, audit = "remove group";
             200 => "The group was removed on all nodes. Its users were kept.",
-            404 => NO_GROUP,
+            404 => GROUP_NOT_FOUND,
             422 => "The group is assigned to anonymous clients, or the change cannot be committed now.",
         }
     }
     "/api/v1/roles" in users {
         /// Lists roles.
-        get roles = users::roles {
+        get roles = users::list_roles {
             role = Viewer;
             200 => "A page of the roles, sorted by name.",
         }
@@ -140,7 +140,7 @@ operations! {
         get role = users::role {
             role = Viewer;
             200: RoleView => "The role, with its rules.",
-            404 => NO_ROLE,
+            404 => ROLE_NOT_FOUND,
         }
         /// Creates a role, or updates the given fields of an existing role.
         put put_role = users::put_role {
@@ -152,8 +152,8 @@ operations! {
         delete delete_role = users::delete_role {
             role = Administrator, audit = "remove role";
             200 => "The role was removed on all nodes, and from every user and group.",
-            404 => NO_ROLE,
-            422 => NOT_COMMITTED,
+            404 => ROLE_NOT_FOUND,
+            422 => CHANGE_NOT_COMMITTED,
         }
     }
 }
