@@ -27,15 +27,16 @@ impl BridgeConfig {
     }
 
     /// The subscriptions that receive the messages of this `direction`: at this broker for `Out`, at the remote for
-    /// `In`. If several rules have the same filter, the highest QoS is used, as for overlapping subscriptions.
-    pub(crate) fn filters(&self, direction: Direction) -> Vec<(String, SubscriptionOptions)> {
+    /// `In`. If several rules have the same filter, its subscription gets the highest of their QoS levels.
+    pub(crate) fn subscriptions(&self, direction: Direction) -> Vec<(String, SubscriptionOptions)> {
         let max_qos = match direction {
             Direction::Out => QoS::ExactlyOnce,
             Direction::In => self.max_qos(),
         };
-        let mut filters = filters(&self.rules, direction, max_qos);
+        let mut filters = rule_subscriptions(&self.rules, direction, max_qos);
         if self.bridge.sink.is_some() {
-            // A rule without a QoS must not lose messages, and QoS 2 would add nothing to the sink's own commit.
+            // A sink subscribes at QoS 1: a rule without a QoS must not lose messages, and QoS 2 would add nothing to
+            // the sink's own commit.
             filters.iter_mut().for_each(|(_, options)| options.qos = QoS::AtLeastOnce);
         }
         filters
@@ -43,7 +44,11 @@ impl BridgeConfig {
 }
 
 /// The subscriptions of these rules for messages in this `direction`, at no more than `max_qos`.
-pub(crate) fn filters(rules: &TopicRules, direction: Direction, max_qos: QoS) -> Vec<(String, SubscriptionOptions)> {
+pub(crate) fn rule_subscriptions(
+    rules: &TopicRules,
+    direction: Direction,
+    max_qos: QoS,
+) -> Vec<(String, SubscriptionOptions)> {
     let mut filters: Vec<(String, SubscriptionOptions)> = Vec::new();
     for rule in rules.rules().iter().filter(|rule| rule.carries(direction)) {
         let qos = rule.qos().min(max_qos);

@@ -5,7 +5,7 @@ use nightjar_mqtt::{DecodeError, Packet, Version, decode, frame};
 use nightjar_transport::Socket;
 use std::io;
 
-/// Bytes read at a time.
+/// How many bytes are read from the socket at a time.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// The size of one write of small messages to a remote, which is less than a TCP segment. A broker that reads messages
 /// field by field, as mosquitto does, is faster with less data in its buffer: 5.4 us per message instead of 6.3.
@@ -16,13 +16,13 @@ pub(super) struct MqttConnection {
     pub(super) socket: Socket,
     /// The read buffer. Reading directly into the caller's input would require zeroing its spare capacity each time.
     read_buffer: Vec<u8>,
-    /// The output. Bytes before `output_offset` are already written.
+    /// The bytes to send. Those before `output_offset` are already written to the socket.
     pub(super) output: Vec<u8>,
     output_offset: usize,
     /// How many bytes were written since the connection began.
     total_written_bytes: u64,
     writes_in_segments: bool,
-    /// Plain TCP, without TLS or WebSocket.
+    /// Whether the connection is plain TCP, without TLS or WebSocket.
     pub(super) is_plain_tcp: bool,
 }
 
@@ -72,20 +72,20 @@ impl MqttConnection {
     }
 
     /// How many bytes of the output are not written yet.
-    pub(super) fn pending_bytes(&self) -> usize {
+    pub(super) fn unwritten_bytes(&self) -> usize {
         self.output.len() - self.output_offset
     }
 
     /// Whether output is pending, in this buffer or in a lower layer.
     pub(super) fn wants_write(&self) -> bool {
-        self.pending_bytes() > 0 || self.socket.holds_back()
+        self.unwritten_bytes() > 0 || self.socket.holds_back()
     }
 
     /// Writes as much as the socket accepts now.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         let max_bytes = if self.writes_in_segments && self.is_plain_tcp { SMALL_WRITE_BYTES } else { usize::MAX };
-        while self.pending_bytes() > 0 {
-            let end = self.output_offset + self.pending_bytes().min(max_bytes);
+        while self.unwritten_bytes() > 0 {
+            let end = self.output_offset + self.unwritten_bytes().min(max_bytes);
             match self.socket.try_write(&self.output[self.output_offset..end]) {
                 Ok(count) => {
                     self.output_offset += count;
@@ -95,7 +95,7 @@ impl MqttConnection {
                 Err(error) => return Err(error),
             }
         }
-        if self.pending_bytes() == 0 {
+        if self.unwritten_bytes() == 0 {
             self.output_offset = 0;
             self.output.clear();
             self.output.shrink_to(READ_BUFFER_BYTES * 4);
@@ -108,7 +108,7 @@ impl MqttConnection {
 
     /// Writes all output and waits until the peer has closed the connection. Reconnecting earlier would be a session
     /// takeover, and the remote would publish the will.
-    pub(super) async fn finish(&mut self) -> Result<(), ConnectionError> {
+    pub(super) async fn flush_and_await_close(&mut self) -> Result<(), ConnectionError> {
         self.flush_all().await?;
         self.socket.finish();
         loop {
@@ -132,7 +132,11 @@ impl MqttConnection {
     }
 
     /// Waits for the next packet, which must be smaller than [`MAX_RESPONSE_BYTES`], and removes it from `input`.
-    pub(super) async fn receive(&mut self, version: Version, input: &mut Vec<u8>) -> Result<Packet, ConnectionError> {
+    pub(super) async fn receive_packet(
+        &mut self,
+        version: Version,
+        input: &mut Vec<u8>,
+    ) -> Result<Packet, ConnectionError> {
         loop {
             if let Some(frame) = frame::peek(input, MAX_RESPONSE_BYTES, version)? {
                 let (packet, size) = (decode(&frame, version)?, frame.size);

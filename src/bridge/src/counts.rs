@@ -19,7 +19,7 @@ impl Count {
     }
 }
 
-/// Messages, and bytes of their payloads.
+/// Counts messages and the bytes of their payloads.
 #[derive(Debug, Default)]
 pub struct Traffic {
     /// The number of messages.
@@ -76,7 +76,7 @@ impl Counts {
         Self { rules: (0..rules).map(|_| RuleCounts::default()).collect(), ..Self::default() }
     }
 
-    /// Messages that the remote will never accept.
+    /// The number of messages that were not forwarded because the remote will never accept them.
     #[must_use]
     pub fn dead_letters(&self) -> u64 {
         self.too_large.get() + self.refused.get() + self.closed_at.get()

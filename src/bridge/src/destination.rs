@@ -3,19 +3,19 @@
 use crate::mqtt::MqttRemote;
 use crate::queue::Queue;
 use crate::sink::SinkRemote;
-use crate::task::Commands;
+use crate::task::CommandReceiver;
 use nightjar_broker::{BridgeQueue, BridgeSessionState};
 
 /// How a connection attempt ended.
 #[derive(Debug, Default)]
-pub(crate) struct Outcome {
+pub(crate) struct ConnectionOutcome {
     /// How long the connection lasted. `None` if it was not established.
     pub(crate) uptime_ms: Option<u64>,
     /// Why the connection failed. Without an error, the task may connect again immediately.
     pub(crate) error: Option<String>,
 }
 
-/// How the last connection affects the delay before the next attempt.
+/// How the bridge's last connection affects the delay before its next connection attempt.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RetryHint {
     /// The remote has accepted messages, so the backoff is reset.
@@ -52,7 +52,7 @@ impl Destination {
     }
 
     /// Connects and forwards messages until the connection ends or the manager sends another command.
-    pub(crate) async fn run(&mut self, queue: &mut Queue, commands: Commands) -> Outcome {
+    pub(crate) async fn run(&mut self, queue: &mut Queue, commands: CommandReceiver) -> ConnectionOutcome {
         match self {
             Self::Mqtt(remote) => remote.run(queue, commands).await,
             Self::Sink(remote) => remote.run(queue, commands).await,

@@ -16,7 +16,7 @@ const MAX_PAGES_PER_SEARCH: usize = 256;
 
 /// The progress of the search for a control message since the remote last accepted a message.
 #[derive(Debug, Default)]
-pub(crate) struct LookAhead {
+pub(crate) struct ControlMessageSearch {
     tried_topic_hashes: HashSet<u64>,
     next_sequence: u64,
     /// The queue sequence numbers of the control messages that were found so far.
@@ -25,7 +25,7 @@ pub(crate) struct LookAhead {
     remaining_repeats: usize,
 }
 
-impl LookAhead {
+impl ControlMessageSearch {
     /// Records a failure on the topic with this hash.
     pub(crate) fn record_failed_topic(&mut self, topic: u64) {
         if self.tried_topic_hashes.len() < MAX_TRIED_TOPICS {
@@ -35,11 +35,11 @@ impl LookAhead {
 
     /// Allows up to `limit` earlier control messages to be sent again once no untried topic is left, because the remote
     /// may accept some topics by now.
-    pub(crate) fn allow_repeats(&mut self, limit: usize) {
+    pub(crate) fn allow_control_repeats(&mut self, limit: usize) {
         self.remaining_repeats = self.control_sequences.len().min(limit);
     }
 
-    pub(crate) fn has_tried(&self, topic: u64) -> bool {
+    pub(crate) fn has_tried_topic(&self, topic: u64) -> bool {
         self.tried_topic_hashes.contains(&topic)
     }
 

@@ -6,7 +6,7 @@ use super::status::{BridgeActivity, BridgeState, BridgeStatus};
 use super::{BridgeHost, Counts};
 use crate::mqtt::MqttRemote;
 use crate::mqtt::selection::exclusion_reason;
-use crate::queue::{self, Node, Queue, client_id, session_settings};
+use crate::queue::{self, NodeContext, Queue, local_client_id, session_settings};
 use crate::task::{BridgeCommand, BridgeTask, StartupGuard};
 use crate::trial::{self, Sample, Trial};
 use nightjar_base::{Wall, millis};
@@ -30,7 +30,7 @@ use tokio::sync::{mpsc, watch};
 /// accepts no writes.
 const SESSION_CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long bridges may take to stop. They have to publish their state, which needs a durable write.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const BRIDGE_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often [`Bridges::stop`] checks whether a thread has finished.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of queued messages on which a changed filter is tested.
@@ -38,31 +38,32 @@ const FILTER_SAMPLE_MESSAGES: usize = 100;
 
 /// The bridges of a node.
 pub struct Bridges {
-    node: Node,
+    node: NodeContext,
     state: Mutex<BridgeSet>,
 }
 
 #[derive(Default)]
 struct BridgeSet {
     bridges: BTreeMap<String, BridgeEntry>,
-    /// Removed or reassigned bridges that are still running. A new bridge waits until its namesake here has stopped.
-    stopping: HashMap<String, mpsc::Sender<()>>,
+    /// Removed or reassigned bridges that are still running, by name. A new bridge with the same name waits until the
+    /// old one has stopped.
+    stopping_bridges: HashMap<String, mpsc::Sender<()>>,
     threads: Vec<JoinHandle<()>>,
     /// The bridges that this cluster node runs; `None` for a standalone node, which runs all.
-    assigned: Option<BTreeSet<String>>,
+    assigned_names: Option<BTreeSet<String>>,
 }
 
 impl BridgeSet {
     fn is_assigned(&self, name: &str) -> bool {
-        self.assigned.as_ref().is_none_or(|owned| owned.contains(name))
+        self.assigned_names.as_ref().is_none_or(|owned| owned.contains(name))
     }
 }
 
 struct BridgeEntry {
     config: BridgeConfig,
     commands: watch::Sender<BridgeCommand>,
-    /// Closes when the task has finished.
-    finished: mpsc::Sender<()>,
+    /// A channel that closes when the bridge's task has finished.
+    finished_signal: mpsc::Sender<()>,
     status: Arc<BridgeStatus>,
     listener: Arc<Listener>,
     /// Whether the bridge runs at this node.
@@ -70,13 +71,13 @@ struct BridgeEntry {
 }
 
 impl BridgeEntry {
-    /// A bridge that another node runs.
+    /// Creates the entry for a bridge that another node runs.
     fn on_other_node(config: BridgeConfig, now: Wall) -> Self {
         let commands = watch::channel(BridgeCommand::Stop).0;
         let status = Arc::new(BridgeStatus::new(config.rules.rules().len()));
         status.set_state(BridgeState::Elsewhere, now);
-        let listener = queue::listener(&config);
-        Self { config, commands, finished: mpsc::channel(1).0, status, listener, runs_here: false }
+        let listener = queue::new_bridge_listener(&config);
+        Self { config, commands, finished_signal: mpsc::channel(1).0, status, listener, runs_here: false }
     }
 }
 
@@ -98,10 +99,10 @@ pub struct BridgeSnapshot {
 }
 
 impl Bridges {
-    /// A manager without bridges.
+    /// Creates a manager without bridges.
     #[must_use]
     pub fn new(host: Arc<dyn BridgeHost>, handle: Handle, clock: Clock) -> Self {
-        Self { node: Node { host, handle, clock, parallel_bridges: Arc::default() }, state: Mutex::default() }
+        Self { node: NodeContext { host, handle, clock, parallel_bridges: Arc::default() }, state: Mutex::default() }
     }
 
     /// Replaces all bridges: starts new ones, reconfigures changed ones, and stops those that `configs` does not name.
@@ -152,9 +153,9 @@ impl Bridges {
         let missing: Vec<String> = state.bridges.keys().filter(|name| !is_configured(name)).cloned().collect();
         for name in missing {
             if let Some(entry) = state.bridges.remove(&name) {
-                let queued = self.node.handle.bridge_queue(&client_id(&name)).messages;
+                let queued = self.node.handle.bridge_queue(&local_client_id(&name)).messages;
                 // In a cluster another node may still run the bridge and need its session.
-                let command = if state.assigned.is_none() && removed.contains(&name) {
+                let command = if state.assigned_names.is_none() && removed.contains(&name) {
                     match queued {
                         0 => tracing::info!(bridge = name, "bridge removed"),
                         _ => tracing::warn!(bridge = name, queued, "bridge removed before its queue was drained"),
@@ -168,8 +169,8 @@ impl Bridges {
                     );
                     BridgeCommand::Stop
                 };
-                state.stopping.retain(|_, finished| !finished.is_closed());
-                state.stopping.insert(name, entry.finished);
+                state.stopping_bridges.retain(|_, finished| !finished.is_closed());
+                state.stopping_bridges.insert(name, entry.finished_signal);
                 // Sending fails only if the bridge's thread has already ended.
                 let _ = entry.commands.send(command);
             }
@@ -182,7 +183,7 @@ impl Bridges {
                         (entry.config.bridge == config.bridge, entry.config.limits == config.limits);
                     let (old, new) = (&entry.config.bridge, &config.bridge);
                     if (&old.filter, &old.exclude) == (&new.filter, &new.exclude) {
-                        // The existing selector remembers which fields it has seen in messages.
+                        // Keep the existing selector, because it remembers which fields it has seen in messages.
                         config.selector.clone_from(&entry.config.selector);
                     } else if entry.runs_here {
                         self.test_filter_on_backlog(&config);
@@ -191,8 +192,8 @@ impl Bridges {
                     if !is_same && entry.runs_here {
                         let _ = entry.commands.send(BridgeCommand::Run(Box::new(config)));
                     } else if !has_same_limits && entry.runs_here {
-                        // Changed limits need no new connection.
-                        self.node.handle.set_queue_limits(&client_id(&config.bridge.name), config.limits.queue());
+                        // Changed queue limits are applied directly, without a new connection.
+                        self.node.handle.set_queue_limits(&local_client_id(&config.bridge.name), config.limits.queue());
                         entry.listener.replace(queue::listener_settings(&config));
                     }
                 }
@@ -211,7 +212,8 @@ impl Bridges {
     /// is discarded.
     fn test_filter_on_backlog(&self, config: &BridgeConfig) {
         let Some(selector) = config.selector.as_deref() else { return };
-        let page = self.node.handle.browse(&client_id(&config.bridge.name), Start::Sequence(0), FILTER_SAMPLE_MESSAGES);
+        let page =
+            self.node.handle.browse(&local_client_id(&config.bridge.name), Start::Sequence(0), FILTER_SAMPLE_MESSAGES);
         for message in page.iter().flatten().map(|entry| &entry.message) {
             let _ = exclusion_reason(Some(selector), Direction::Out, message.topic(), message, self.node.clock.now());
         }
@@ -220,7 +222,7 @@ impl Bridges {
     fn start_bridge(&self, state: &mut BridgeSet, config: BridgeConfig, startup_guard: StartupGuard) -> io::Result<()> {
         let (commands, receiver) = watch::channel(BridgeCommand::Run(Box::new(config.clone())));
         let (finished, alive) = mpsc::channel(1);
-        let predecessor = state.stopping.remove(&config.bridge.name);
+        let predecessor = state.stopping_bridges.remove(&config.bridge.name);
         let queue = Queue::new(self.node.clone(), config.clone());
         let (status, listener) = (Arc::clone(&queue.status), Arc::clone(&queue.listener));
         let (handle, name) = (self.node.handle.clone(), format!("bridge {}", config.bridge.name));
@@ -239,11 +241,14 @@ impl Bridges {
         state.threads.push(task::thread(&name, move || {
             handle.enter_thread();
             runtime.block_on(run());
-            // Do not wait for a name lookup that is still running.
+            // Do not wait for a DNS lookup that is still running.
             runtime.shutdown_background();
         })?);
         let name = config.bridge.name.clone();
-        state.bridges.insert(name, BridgeEntry { config, commands, finished, status, listener, runs_here: true });
+        state.bridges.insert(
+            name,
+            BridgeEntry { config, commands, finished_signal: finished, status, listener, runs_here: true },
+        );
         Ok(())
     }
 
@@ -259,7 +264,7 @@ impl Bridges {
     ) -> io::Result<Vec<(String, mpsc::Sender<()>)>> {
         let (startup_guard, _) = sync_channel(1);
         let mut state = self.state.lock();
-        state.assigned = Some(run);
+        state.assigned_names = Some(run);
         let names: Vec<String> = state.bridges.keys().cloned().collect();
         for name in names {
             let is_assigned = state.is_assigned(&name);
@@ -268,14 +273,14 @@ impl Bridges {
                 self.start_bridge(&mut state, entry.config, startup_guard.clone())?;
             } else if !is_assigned && entry.runs_here {
                 let _ = entry.commands.send(BridgeCommand::Stop);
-                state.stopping.insert(name.clone(), entry.finished);
+                state.stopping_bridges.insert(name.clone(), entry.finished_signal);
                 state.bridges.insert(name, BridgeEntry::on_other_node(entry.config, self.node.clock.now()));
             } else {
                 state.bridges.insert(name, entry);
             }
         }
         // A bridge that is not in this map has stopped already, or never ran here.
-        let finished = |name: &String| state.stopping.get(name).cloned().unwrap_or_else(|| mpsc::channel(1).0);
+        let finished = |name: &String| state.stopping_bridges.get(name).cloned().unwrap_or_else(|| mpsc::channel(1).0);
         Ok(release.into_iter().map(|name| (name.clone(), finished(&name))).collect())
     }
 
@@ -296,18 +301,21 @@ impl Bridges {
     #[doc(hidden)]
     pub fn is_subscribed(&self, name: &str) -> bool {
         let Some(config) = self.state.lock().bridges.get(name).map(|entry| entry.config.clone()) else { return true };
-        let id = client_id(name);
+        let id = local_client_id(name);
         config.bridge.mode == Mode::Draining
             || config.bridge.clean_local
-            || config.filters(Direction::Out).iter().all(|(filter, _)| self.node.handle.has_subscription(&id, filter))
+            || config
+                .subscriptions(Direction::Out)
+                .iter()
+                .all(|(filter, _)| self.node.handle.has_subscription(&id, filter))
     }
 
     /// Waits for a bridge that is stopping on this node.
     #[doc(hidden)]
     pub async fn stopped(&self, name: &str) {
-        let stopping = self.state.lock().stopping.get(name).cloned();
+        let stopping = self.state.lock().stopping_bridges.get(name).cloned();
         if let Some(stopping) = stopping {
-            let _ = task::timeout(STOP_TIMEOUT, stopping.closed()).await;
+            let _ = task::timeout(BRIDGE_STOP_TIMEOUT, stopping.closed()).await;
         }
     }
 
@@ -326,7 +334,7 @@ impl Bridges {
                 handle.publish(deletion).await;
             }
         }
-        handle.end_session(&client_id(name)).await;
+        handle.end_session(&local_client_id(name)).await;
     }
 
     /// The state of all bridges, by name.
@@ -347,7 +355,12 @@ impl Bridges {
     #[must_use]
     #[doc(hidden)]
     pub fn filtered(&self) -> BTreeMap<String, u64> {
-        self.state.lock().bridges.iter().map(|(name, entry)| (name.clone(), entry.status.filtered.get())).collect()
+        self.state
+            .lock()
+            .bridges
+            .iter()
+            .map(|(name, entry)| (name.clone(), entry.status.filtered_count.get()))
+            .collect()
     }
 
     /// The bridges on this node whose filter probably has a misspelled field, each with a description.
@@ -369,7 +382,7 @@ impl Bridges {
         let run = move || {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let trial = runtime.block_on(trial::run(&queue, sample, sends));
-            // Do not wait for a name lookup that is still running.
+            // Do not wait for a DNS lookup that is still running.
             runtime.shutdown_background();
             Ok(trial)
         };
@@ -377,19 +390,20 @@ impl Bridges {
     }
 
     fn take_snapshot(&self, entry: &BridgeEntry) -> BridgeSnapshot {
-        let client_id = client_id(&entry.config.bridge.name);
+        let client_id = local_client_id(&entry.config.bridge.name);
         let queue = self.node.handle.bridge_queue(&client_id);
         BridgeSnapshot {
             config: entry.config.clone(),
             activity: entry.status.activity(),
             counts: entry.status.counts(),
-            oldest_ms: entry.status.oldest_ms(&queue, self.node.clock.tick()),
+            oldest_ms: entry.status.oldest_message_age_ms(&queue, self.node.clock.tick()),
             queue,
             loop_drops: self.node.handle.loop_drops(&client_id),
         }
     }
 
-    /// Stops all bridges and keeps their sessions. Returns when they have disconnected, or after [`STOP_TIMEOUT`].
+    /// Stops all bridges and keeps their sessions. Returns when they have disconnected, or after
+    /// [`BRIDGE_STOP_TIMEOUT`].
     pub fn stop(&self) {
         let begin = self.node.clock.tick();
         let mut state = self.state.lock();
@@ -401,7 +415,7 @@ impl Bridges {
         drop(state);
         for thread in threads {
             // A bridge may wait for a durable write that never completes, without a quorum or with a full disk.
-            while !thread.is_finished() && self.node.clock.tick().since(begin) < millis(STOP_TIMEOUT) {
+            while !thread.is_finished() && self.node.clock.tick().since(begin) < millis(BRIDGE_STOP_TIMEOUT) {
                 std::thread::sleep(STOP_POLL_INTERVAL);
             }
             if thread.is_finished() {

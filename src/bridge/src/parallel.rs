@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// A bridge that is connected, with all its subscriptions.
 #[derive(Debug)]
 struct ConnectedBridge {
-    bridge: String,
+    bridge_name: String,
     remote: String,
     rules: Arc<TopicRules>,
     /// Whether the bridge sends retain flags.
@@ -24,26 +24,26 @@ struct ConnectedBridge {
 pub(crate) struct ParallelBridges {
     bridges: Mutex<Vec<ConnectedBridge>>,
     /// The number of connected bridges, readable without the lock.
-    count: AtomicUsize,
+    connected_count: AtomicUsize,
 }
 
 impl ParallelBridges {
     pub(crate) fn register_connected(&self, bridge: &str, remote: &str, rules: &Arc<TopicRules>, sends_retain: bool) {
         let mut bridges = self.bridges.lock();
-        bridges.retain(|other| other.bridge != bridge);
+        bridges.retain(|other| other.bridge_name != bridge);
         bridges.push(ConnectedBridge {
-            bridge: bridge.to_owned(),
+            bridge_name: bridge.to_owned(),
             remote: remote.to_owned(),
             rules: Arc::clone(rules),
             sends_retain,
         });
-        self.count.store(bridges.len(), Ordering::Relaxed);
+        self.connected_count.store(bridges.len(), Ordering::Relaxed);
     }
 
     pub(crate) fn unregister(&self, bridge: &str) {
         let mut bridges = self.bridges.lock();
-        bridges.retain(|other| other.bridge != bridge);
-        self.count.store(bridges.len(), Ordering::Relaxed);
+        bridges.retain(|other| other.bridge_name != bridge);
+        self.connected_count.store(bridges.len(), Ordering::Relaxed);
     }
 }
 
@@ -51,7 +51,7 @@ impl ParallelBridges {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ParallelView {
     pub(crate) parallel_bridges: Arc<ParallelBridges>,
-    pub(crate) bridge: String,
+    pub(crate) bridge_name: String,
     pub(crate) remote: String,
 }
 
@@ -66,7 +66,7 @@ impl ParallelView {
         topics: (&str, &str),
         retain: bool,
     ) -> bool {
-        self.parallel_bridges.count.load(Ordering::Relaxed) > 1
+        self.parallel_bridges.connected_count.load(Ordering::Relaxed) > 1
             && self.has_better_bridge(rules, direction, topics, retain)
     }
 
@@ -87,8 +87,10 @@ impl ParallelView {
             keeps && (direction == Direction::In || other.sends_retain)
         };
         let bridges = self.parallel_bridges.bridges.lock();
-        let mut others =
-            bridges.iter().filter(|other| other.remote == self.remote && other.bridge != self.bridge).peekable();
+        let mut others = bridges
+            .iter()
+            .filter(|other| other.remote == self.remote && other.bridge_name != self.bridge_name)
+            .peekable();
         others.peek().is_some()
             && !has_qos(rules)
             && others.any(|other| has_qos(&other.rules) && (!retain || retains(other)))
@@ -107,7 +109,7 @@ mod tests {
         let parallel_bridges = Arc::new(ParallelBridges::default());
         let view = |bridge: &str| ParallelView {
             parallel_bridges: Arc::clone(&parallel_bridges),
-            bridge: bridge.to_owned(),
+            bridge_name: bridge.to_owned(),
             remote: "hub".to_owned(),
         };
         let has_better_copy = |topic| view("all").has_preferred_copy(&all, Direction::In, (topic, topic), true);

@@ -25,15 +25,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout for this broker's CONNACK.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const LOCAL_CONNACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a node without a quorum checks whether it still runs the bridge.
 const QUORUM_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Messages that were not forwarded are logged once in this interval, with a count.
-pub(crate) const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Messages that were not forwarded are logged at most once in this interval, with a count.
+pub(crate) const DROPPED_MESSAGE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What all bridges of a node share.
+/// The services and state that all bridges of a node share.
 #[derive(Clone)]
-pub(crate) struct Node {
+pub(crate) struct NodeContext {
     pub(crate) host: Arc<dyn BridgeHost>,
     pub(crate) handle: Handle,
     pub(crate) clock: Clock,
@@ -42,7 +42,7 @@ pub(crate) struct Node {
 
 /// The session of one bridge at this broker.
 pub(crate) struct Queue {
-    pub(crate) node: Node,
+    pub(crate) node: NodeContext,
     pub(crate) config: BridgeConfig,
     pub(crate) status: Arc<BridgeStatus>,
     /// The bridge's own listener, which holds its current limits. A reload can change them without a new connection.
@@ -52,25 +52,25 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    pub(crate) fn new(node: Node, config: BridgeConfig) -> Self {
+    pub(crate) fn new(node: NodeContext, config: BridgeConfig) -> Self {
         let status = Arc::new(BridgeStatus::new(config.rules.rules().len()));
-        let (listener, client_id) = (listener(&config), client_id(&config.bridge.name));
-        let log_throttle = LogThrottle::new(LOG_INTERVAL);
+        let (listener, client_id) = (new_bridge_listener(&config), local_client_id(&config.bridge.name));
+        let log_throttle = LogThrottle::new(DROPPED_MESSAGE_LOG_INTERVAL);
         Self { node, config, status, listener, client_id, log_throttle }
     }
 
     /// Creates or updates the session and its subscriptions, durably.
-    pub(crate) async fn prepare(&self) -> BridgeSessionState {
-        self.prepare_session(true, false).await
+    pub(crate) async fn prepare_session(&self) -> BridgeSessionState {
+        self.configure_session(true, false).await
     }
 
     /// Deletes the queued messages and the subscriptions until the next connection. A lazy bridge keeps its
     /// subscriptions, because only queued messages make it connect.
     pub(crate) async fn discard_session(&self) {
-        self.prepare_session(self.config.bridge.start == Start::Lazy, true).await;
+        self.configure_session(self.config.bridge.start == Start::Lazy, true).await;
     }
 
-    async fn prepare_session(&self, subscribes: bool, clean: bool) -> BridgeSessionState {
+    async fn configure_session(&self, subscribes: bool, clean: bool) -> BridgeSessionState {
         let subscribes = subscribes && self.config.bridge.mode != Mode::Draining;
         let limits = Arc::clone(&self.listener.settings().limits);
         self.node.handle.prepare_bridge(&session_settings(&self.config, &limits, subscribes, clean)).await
@@ -87,8 +87,9 @@ impl Queue {
         if !has_changed {
             return None;
         }
-        self.status.update(|status| (status.last_error, status.last_error_at, status.suspect) = (None, None, None));
-        let session = self.prepare().await;
+        self.status
+            .update_activity(|status| (status.last_error, status.last_error_at, status.suspect) = (None, None, None));
+        let session = self.prepare_session().await;
         if !self.config.bridge.notifications || old_topic != self.state_topic() {
             self.publish_retained(&old_topic, b"").await;
         }
@@ -107,7 +108,7 @@ impl Queue {
         self.node.handle.bridge_queue(&self.client_id)
     }
 
-    pub(crate) fn set_state(&self, state: BridgeState) {
+    pub(crate) fn set_bridge_state(&self, state: BridgeState) {
         self.status.set_state(state, self.node.clock.now());
     }
 
@@ -130,9 +131,9 @@ impl Queue {
             let mut connection = MqttConnection::new(Socket::unix(ours));
             encode(&Packet::Connect(Box::new(connect)), Version::V5, &mut connection.output);
             connection.flush_all().await?;
-            Ok::<_, ConnectionError>((connection.receive(Version::V5, input).await?, connection))
+            Ok::<_, ConnectionError>((connection.receive_packet(Version::V5, input).await?, connection))
         };
-        match task::timeout(CONNECT_TIMEOUT, connecting).await {
+        match task::timeout(LOCAL_CONNACK_TIMEOUT, connecting).await {
             Ok(Ok((Packet::ConnAck(connack), _))) if connack.reason.is_error() => {
                 Err(format!("the local broker rejected the bridge: {}", connack.reason))
             }
@@ -205,12 +206,12 @@ impl Queue {
 }
 
 /// The client ID of the bridge `name` at this broker.
-pub(crate) fn client_id(name: &str) -> String {
+pub(crate) fn local_client_id(name: &str) -> String {
     format!("{BRIDGE_PREFIX}{name}")
 }
 
-/// The listener through which a bridge connects.
-pub(crate) fn listener(config: &BridgeConfig) -> Arc<Listener> {
+/// Creates the internal listener through which a bridge connects to this broker.
+pub(crate) fn new_bridge_listener(config: &BridgeConfig) -> Arc<Listener> {
     Listener::new(format!("bridge {}", config.bridge.name).into(), listener_settings(config))
 }
 
@@ -219,9 +220,9 @@ pub(crate) fn listener_settings(config: &BridgeConfig) -> ListenerSettings {
         address: ListenAddress::Unix("bridge".into()),
         anonymous: true,
         anonymous_is_local: false,
-        known: Some(identity(config)),
+        known: Some(bridge_identity(config)),
         bridge: true,
-        // One for the bridge's current connection, and one for a new connection that takes over its session.
+        // Allow the bridge's current connection, plus a new connection that takes over its session.
         max_connections: 2,
         connection_rate: 0,
         strict: false,
@@ -231,7 +232,7 @@ pub(crate) fn listener_settings(config: &BridgeConfig) -> ListenerSettings {
     }
 }
 
-fn identity(config: &BridgeConfig) -> Arc<Identity> {
+fn bridge_identity(config: &BridgeConfig) -> Arc<Identity> {
     Arc::new(Identity::bridge(config.bridge.local_user.as_deref()))
 }
 
@@ -240,9 +241,9 @@ fn identity(config: &BridgeConfig) -> Arc<Identity> {
 pub(crate) fn session_settings(config: &BridgeConfig, limits: &Limits, subscribes: bool, clean: bool) -> BridgeSession {
     let bridge = &config.bridge;
     BridgeSession {
-        client_id: client_id(&bridge.name),
-        identity: identity(config),
-        filters: if subscribes { config.filters(Direction::Out) } else { Vec::new() },
+        client_id: local_client_id(&bridge.name),
+        identity: bridge_identity(config),
+        filters: if subscribes { config.subscriptions(Direction::Out) } else { Vec::new() },
         limits: limits.queue(),
         max_age: bridge.queue_age.map_or(0, millis),
         queue_qos0: bridge.queue_qos0,

@@ -17,7 +17,7 @@ pub enum BridgeState {
     Connected,
     /// The remote was unreachable, or the connection was lost. The bridge will try again.
     Waiting,
-    /// A lazy bridge that has nothing to do.
+    /// The bridge is lazy (it connects only when it has messages), and has nothing to forward.
     Idle,
     /// An operator has paused the bridge.
     Paused,
@@ -80,7 +80,7 @@ pub struct BridgeActivity {
     pub since: Wall,
     /// The address of the current connection, or of the last attempt.
     pub address: Option<String>,
-    /// The protocol variant in use.
+    /// The protocol and version that the connection uses.
     pub protocol: Option<String>,
     /// Why the last connection failed or was lost.
     pub last_error: Option<String>,
@@ -112,7 +112,7 @@ pub(super) struct BridgeStatus {
     activity: Mutex<BridgeActivity>,
     counts: Mutex<Arc<Counts>>,
     /// Messages that `exclude` or `filter` has removed, in either direction.
-    pub(super) filtered: Arc<Count>,
+    pub(super) filtered_count: Arc<Count>,
     queue_ages: Mutex<QueueAges>,
 }
 
@@ -121,7 +121,7 @@ impl BridgeStatus {
         Self {
             activity: Mutex::default(),
             counts: Mutex::new(Arc::new(Counts::new(rules))),
-            filtered: Arc::default(),
+            filtered_count: Arc::default(),
             queue_ages: Mutex::default(),
         }
     }
@@ -140,7 +140,7 @@ impl BridgeStatus {
         *self.counts.lock() = Arc::new(Counts::new(rules));
     }
 
-    pub(super) fn update(&self, change: impl FnOnce(&mut BridgeActivity)) {
+    pub(super) fn update_activity(&self, change: impl FnOnce(&mut BridgeActivity)) {
         change(&mut self.activity.lock());
     }
 
@@ -158,17 +158,17 @@ impl BridgeStatus {
     }
 
     pub(super) fn set_error(&self, error: &str, now: Wall) {
-        self.update(|status| (status.last_error, status.last_error_at) = (Some(error.to_owned()), Some(now)));
+        self.update_activity(|status| (status.last_error, status.last_error_at) = (Some(error.to_owned()), Some(now)));
     }
 
     /// Records the state of the queue at this time.
-    pub(super) fn record_queue(&self, queue: &BridgeQueue, now: Tick) {
-        self.queue_ages.lock().record(queue, now);
+    pub(super) fn record_queue_sample(&self, queue: &BridgeQueue, now: Tick) {
+        self.queue_ages.lock().record_sample(queue, now);
     }
 
     /// Age of the oldest queued message in milliseconds, accurate to the recording interval.
-    pub(super) fn oldest_ms(&self, queue: &BridgeQueue, now: Tick) -> Option<u64> {
-        self.queue_ages.lock().oldest_ms(queue, now)
+    pub(super) fn oldest_message_age_ms(&self, queue: &BridgeQueue, now: Tick) -> Option<u64> {
+        self.queue_ages.lock().oldest_message_age_ms(queue, now)
     }
 }
 
@@ -181,13 +181,13 @@ const MAX_QUEUE_SAMPLES: usize = 1024;
 struct QueueAges(VecDeque<(u64, Tick)>);
 
 impl QueueAges {
-    fn record(&mut self, queue: &BridgeQueue, now: Tick) {
+    fn record_sample(&mut self, queue: &BridgeQueue, now: Tick) {
         while self.0.len() > 1 && self.0[1].0 <= queue.head {
             self.0.pop_front();
         }
         if self.0.back().is_none_or(|(next, _)| *next != queue.next) {
             if self.0.len() == MAX_QUEUE_SAMPLES {
-                // Thin out: drop every other sample, except the first two, which enclose the oldest message.
+                // Drop every other sample, except the first two, which determine the age of the oldest message.
                 let mut index = 0;
                 self.0.retain(|_| {
                     index += 1;
@@ -198,7 +198,7 @@ impl QueueAges {
         }
     }
 
-    fn oldest_ms(&self, queue: &BridgeQueue, now: Tick) -> Option<u64> {
+    fn oldest_message_age_ms(&self, queue: &BridgeQueue, now: Tick) -> Option<u64> {
         if queue.messages == 0 {
             return None;
         }
@@ -215,17 +215,17 @@ mod tests {
     fn age_of_the_oldest_message_follows_from_samples() {
         let queue = |head, next| BridgeQueue { messages: next - head, head, next, ..BridgeQueue::default() };
         let mut ages = QueueAges::default();
-        ages.record(&queue(1, 1), Tick(0));
-        assert_eq!(ages.oldest_ms(&queue(1, 1), Tick(5)), None);
-        ages.record(&queue(1, 3), Tick(1_000));
-        ages.record(&queue(1, 5), Tick(2_000));
-        assert_eq!(ages.oldest_ms(&queue(1, 5), Tick(9_000)), Some(8_000));
-        assert_eq!(ages.oldest_ms(&queue(3, 5), Tick(9_000)), Some(7_000));
-        assert_eq!(ages.oldest_ms(&queue(5, 6), Tick(9_000)), Some(0));
+        ages.record_sample(&queue(1, 1), Tick(0));
+        assert_eq!(ages.oldest_message_age_ms(&queue(1, 1), Tick(5)), None);
+        ages.record_sample(&queue(1, 3), Tick(1_000));
+        ages.record_sample(&queue(1, 5), Tick(2_000));
+        assert_eq!(ages.oldest_message_age_ms(&queue(1, 5), Tick(9_000)), Some(8_000));
+        assert_eq!(ages.oldest_message_age_ms(&queue(3, 5), Tick(9_000)), Some(7_000));
+        assert_eq!(ages.oldest_message_age_ms(&queue(5, 6), Tick(9_000)), Some(0));
         for number in 0..10_000 {
-            ages.record(&queue(1, 6 + number), Tick(3_000 + number));
+            ages.record_sample(&queue(1, 6 + number), Tick(3_000 + number));
         }
         assert!(ages.0.len() <= MAX_QUEUE_SAMPLES);
-        assert_eq!(ages.oldest_ms(&queue(1, 10_006), Tick(20_000)), Some(19_000));
+        assert_eq!(ages.oldest_message_age_ms(&queue(1, 10_006), Tick(20_000)), Some(19_000));
     }
 }

@@ -13,7 +13,7 @@ use nightjar_sink::{Record, Sink};
 use std::time::Duration;
 
 /// The time limit for testing a bridge. It is shorter than the timeout of an API request.
-const TEST_TIMEOUT: Duration = Duration::from_secs(25);
+const BRIDGE_TEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The message with which a bridge is tested.
 pub enum Sample {
@@ -25,7 +25,7 @@ pub enum Sample {
 
 /// What the bridge would do with a message.
 pub struct Preview {
-    /// `written`, or the reason with which the message would leave the queue.
+    /// `written` if the message would be written. Otherwise, the reason why it would be removed from the queue.
     pub outcome: &'static str,
     /// The output that would be written, or why there would be none.
     pub text: String,
@@ -58,8 +58,9 @@ pub(crate) async fn run(queue: &Queue, sample: Option<Sample>, sends: bool) -> T
             None => test_connection::run(queue, record.as_ref()).await.map(|()| true),
         }
     };
-    let connection =
-        task::timeout(TEST_TIMEOUT, connect).await.unwrap_or_else(|_| Err("the remote did not respond".to_owned()));
+    let connection = task::timeout(BRIDGE_TEST_TIMEOUT, connect)
+        .await
+        .unwrap_or_else(|_| Err("the remote did not respond".to_owned()));
     Trial { is_sent: record.is_some() && connection.is_ok(), connection, preview }
 }
 

@@ -38,14 +38,14 @@ const MAX_PENDING_DELIVERIES: u64 = 10_000_000;
 /// Size of a queue entry without its message, as the store counts it.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
-/// Settings that affect sessions.
+/// The settings that determine how mosquitto's sessions are converted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SessionRules {
     /// The current time.
     pub(crate) now: Wall,
     /// The lifetime in seconds of sessions that have no expiry of their own.
     pub(crate) default_expiry_seconds: Option<u64>,
-    /// Whether user names are authenticated. Then a session belongs to its user.
+    /// Whether user names are authenticated. If so, an imported session belongs to its user.
     pub(crate) authenticates_users: bool,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct Conversion {
     pub(crate) sessions: Vec<Session>,
     pub(crate) retained: Vec<Arc<Message>>,
     /// The commands that create the users, groups and roles.
-    pub(crate) users: Vec<Command>,
+    pub(crate) user_commands: Vec<Command>,
     pub(crate) counts: Counts,
 }
 
@@ -65,21 +65,21 @@ pub(crate) struct Session {
     pub(crate) client_id: Arc<str>,
     pub(crate) user: Option<Arc<str>>,
     /// The session expiry interval.
-    pub(crate) expiry: u32,
+    pub(crate) expiry_seconds: u32,
     /// When the client disconnected.
     pub(crate) disconnected_at: Wall,
     pub(crate) subscriptions: Vec<Subscription>,
     /// The queue, sorted by sequence.
-    pub(crate) entries: Vec<Entry>,
+    pub(crate) entries: Vec<QueueEntry>,
     /// Packet identifiers of the client's unreleased QoS 2 messages.
     pub(crate) unreleased_packet_ids: Vec<u16>,
     /// The first queue sequence that mosquitto never sent to the client.
     pub(crate) first_unsent_sequence: u64,
 }
 
-/// A message in a queue.
+/// A converted message in the queue of an imported session.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Entry {
+pub(crate) struct QueueEntry {
     pub(crate) sequence: u64,
     /// The message's ID in mosquitto's database.
     pub(crate) message_id: u64,
@@ -94,9 +94,9 @@ pub(crate) struct Entry {
 /// Numbers of imported and omitted items.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Sessions.
+    /// The number of imported sessions.
     pub sessions: u64,
-    /// Subscriptions of those sessions.
+    /// The number of subscriptions in the imported sessions.
     pub subscriptions: u64,
     /// Queued messages that were never sent.
     pub queued: u64,
@@ -104,21 +104,21 @@ pub struct Counts {
     pub in_flight: u64,
     /// QoS 2 messages that the client has received, with PUBREL still to be sent.
     pub to_release: u64,
-    /// QoS 2 messages from clients without PUBREL.
+    /// Incoming QoS 2 messages for which the client has not sent PUBREL yet.
     pub from_clients: u64,
-    /// Retained messages.
+    /// The number of imported retained messages.
     pub retained: u64,
-    /// Expired sessions.
+    /// The number of sessions that were omitted because they had expired.
     pub expired_sessions: u64,
-    /// Messages in expired sessions.
+    /// The number of messages that were omitted together with an expired session.
     pub expired_with_session: u64,
-    /// Expired messages, and messages missing in the file.
+    /// The number of messages that were omitted because they had expired or were missing from the file.
     pub expired_messages: u64,
     /// QoS 2 messages from clients that mosquitto had not acknowledged, so the clients send them again.
     pub unacknowledged: u64,
     /// Messages in flight that get another packet identifier.
     pub renumbered: u64,
-    /// Renumbered messages that have QoS 2.
+    /// The number of in-flight QoS 2 messages that get another packet identifier.
     pub renumbered_qos2: u64,
     /// Skipped records that belong to a client without a session in the file.
     pub orphans: u64,
@@ -131,14 +131,14 @@ pub struct Counts {
 }
 
 impl Conversion {
-    /// Converts a database.
+    /// Converts the sessions and retained messages of a mosquitto database.
     ///
     /// # Errors
     /// If delivering the unreleased QoS 2 messages would create more queue entries than mosquitto could have stored.
     pub(crate) fn new(database: Database, rules: &SessionRules) -> Result<Self, String> {
-        let Database { messages, clients, retained, orphans, .. } = database;
+        let Database { messages, clients, retained_message_ids: retained, orphan_record_count: orphans, .. } = database;
         let counts = Counts { orphans, ..Counts::default() };
-        let outgoing: u64 = clients.iter().map(|client| client.outgoing.len() as u64).sum();
+        let outgoing: u64 = clients.iter().map(|client| client.outgoing_messages.len() as u64).sum();
         let gap_budget = outgoing.saturating_mul(SKIP_BUDGET_PER_MESSAGE);
         let (qos1_skip_budget, qos2_skip_budget) =
             ((PACKET_ID_COUNT + gap_budget).min(BASE_SKIP_BUDGET), BASE_SKIP_BUDGET.saturating_add(gap_budget));
@@ -147,13 +147,13 @@ impl Conversion {
         let mut incoming = Vec::new();
         for client in clients {
             let id: Arc<str> = client.id.as_str().into();
-            incoming.extend(client.incoming.iter().map(|message| (Arc::clone(&id), *message)));
+            incoming.extend(client.incoming_messages.iter().map(|message| (Arc::clone(&id), *message)));
             sessions.extend(converter.convert_session(client));
         }
         let mut retained = converter.convert_retained(&retained);
-        let mut deliverer = Deliverer::new(&sessions);
+        let mut deliverer = PendingQos2Deliverer::new(&sessions);
         for (source, message) in incoming {
-            converter.convert_incoming(&source, &message, &mut sessions, &mut deliverer, &mut retained);
+            converter.deliver_unreleased_message(&source, &message, &mut sessions, &mut deliverer, &mut retained);
             if deliverer.delivery_count > MAX_PENDING_DELIVERIES {
                 return Err(format!(
                     "expected at most {MAX_PENDING_DELIVERIES} pending deliveries of incoming messages"
@@ -172,13 +172,13 @@ impl Conversion {
         }
         let mut retained: Vec<_> = retained.into_values().collect();
         retained.sort_by(|one, other| one.topic().cmp(other.topic()));
-        Ok(Self { sessions, retained, users: Vec::new(), counts })
+        Ok(Self { sessions, retained, user_commands: Vec::new(), counts })
     }
 }
 
 /// An upper bound for the bytes that the store counts for a queue entry. The store rounds sizes to eleven significant
 /// bits.
-fn counted_entry_bytes(entry: &Entry) -> u64 {
+fn counted_entry_bytes(entry: &QueueEntry) -> u64 {
     let message = &entry.message;
     let body =
         message.topic().len() + message.properties().len() + message.payload().len() + 4 * entry.subscription_ids.len();
@@ -197,7 +197,7 @@ struct Converter<'r> {
 }
 
 impl Converter<'_> {
-    /// The message with this number, unless it has expired.
+    /// The message with this ID in mosquitto's database, unless it has expired.
     fn unexpired_message(&self, number: u64) -> Option<Arc<Message>> {
         self.messages.get(&number).filter(|message| !message.is_expired(self.rules.now)).cloned()
     }
@@ -206,16 +206,16 @@ impl Converter<'_> {
     fn convert_session(&mut self, client: Client) -> Option<Session> {
         let Some((expiry, detached)) = self.expiry_and_disconnect_time(&client) else {
             self.counts.expired_sessions += 1;
-            self.counts.expired_with_session += client.outgoing.len() as u64;
+            self.counts.expired_with_session += client.outgoing_messages.len() as u64;
             return None;
         };
-        let Client { id, user, outgoing, subscriptions, .. } = client;
+        let Client { id, user, outgoing_messages: outgoing, subscriptions, .. } = client;
         let subscription =
             |(filter, options): (String, _)| Subscription { filter: filter.into(), options, replay: false };
         let mut session = Session {
             client_id: id.into(),
             user: user.filter(|_| self.rules.authenticates_users).map(Into::into),
-            expiry,
+            expiry_seconds: expiry,
             disconnected_at: detached,
             subscriptions: subscriptions.into_iter().map(subscription).collect(),
             entries: Vec::with_capacity(outgoing.len()),
@@ -230,7 +230,7 @@ impl Converter<'_> {
     /// expired.
     fn expiry_and_disconnect_time(&self, client: &Client) -> Option<(u32, Wall)> {
         let max_expiry = self.rules.default_expiry_seconds.and_then(|span| u32::try_from(span).ok()).unwrap_or(NEVER);
-        let expiry = client.expiry.min(max_expiry);
+        let expiry = client.expiry_seconds.min(max_expiry);
         let now = self.rules.now;
         if expiry == 0 {
             return None;
@@ -252,7 +252,7 @@ impl Converter<'_> {
         let mut next = 1;
         for delivery in outgoing.iter().filter(is_in_flight) {
             let received = delivery.state == DeliveryState::Released;
-            let message = match self.unexpired_message(delivery.message) {
+            let message = match self.unexpired_message(delivery.message_id) {
                 Some(message) => message,
                 // The message has expired or is missing, but only PUBREL remains to be sent, so an empty message will
                 // do.
@@ -277,7 +277,7 @@ impl Converter<'_> {
             next = sequence + 1;
         }
         for delivery in outgoing.iter().filter(|delivery| !is_in_flight(delivery)) {
-            let Some(message) = self.unexpired_message(delivery.message) else {
+            let Some(message) = self.unexpired_message(delivery.message_id) else {
                 self.counts.expired_messages += 1;
                 continue;
             };
@@ -304,7 +304,7 @@ impl Converter<'_> {
         next + gap
     }
 
-    /// The retained messages by topic.
+    /// Converts the retained messages with these database IDs. Returns them by topic.
     fn convert_retained(&mut self, numbers: &[u64]) -> HashMap<String, Arc<Message>> {
         let mut kept = HashMap::new();
         for &number in numbers {
@@ -320,12 +320,12 @@ impl Converter<'_> {
     }
 
     /// Delivers a client's unreleased QoS 2 message to all subscribers and stores its packet identifier.
-    fn convert_incoming(
+    fn deliver_unreleased_message(
         &mut self,
         source: &Arc<str>,
         delivery: &ClientMessage,
         sessions: &mut [Session],
-        deliverer: &mut Deliverer,
+        deliverer: &mut PendingQos2Deliverer,
         retained: &mut HashMap<String, Arc<Message>>,
     ) {
         if delivery.qos != QoS::ExactlyOnce || delivery.state != DeliveryState::AwaitsRelease || delivery.packet_id == 0
@@ -339,7 +339,7 @@ impl Converter<'_> {
         {
             session.unreleased_packet_ids.insert(at, delivery.packet_id);
         }
-        let Some(message) = self.unexpired_message(delivery.message) else {
+        let Some(message) = self.unexpired_message(delivery.message_id) else {
             self.counts.expired_messages += 1;
             return;
         };
@@ -354,11 +354,11 @@ impl Converter<'_> {
     }
 }
 
-fn queue_entry(delivery: &ClientMessage, sequence: u64, message: Arc<Message>, received: bool) -> Entry {
-    let identifiers = delivery.identifier.into_iter().collect();
-    Entry {
+fn queue_entry(delivery: &ClientMessage, sequence: u64, message: Arc<Message>, received: bool) -> QueueEntry {
+    let identifiers = delivery.subscription_id.into_iter().collect();
+    QueueEntry {
         sequence,
-        message_id: delivery.message,
+        message_id: delivery.message_id,
         message,
         qos: delivery.qos,
         retain: delivery.retain,
@@ -377,14 +377,14 @@ fn as_retained(message: Arc<Message>) -> Arc<Message> {
 }
 
 /// Delivers clients' unreleased QoS 2 messages to the imported sessions, using the broker's router.
-struct Deliverer {
+struct PendingQos2Deliverer {
     session_by_id: HashMap<Arc<str>, usize>,
     router: Router<()>,
     /// The number of queue entries created so far.
     delivery_count: u64,
 }
 
-impl Deliverer {
+impl PendingQos2Deliverer {
     fn new(sessions: &[Session]) -> Self {
         let by_id = sessions.iter().enumerate().map(|(at, session)| (Arc::clone(&session.client_id), at)).collect();
         let mut router = Router::new();
@@ -411,9 +411,9 @@ impl Deliverer {
         for receiver in self.router.plan(message.topic(), publisher).receivers {
             let session = usize::try_from(receiver.id - 1).ok().and_then(|at| sessions.get_mut(at));
             let Some(session) = session.filter(|_| receiver.qos > QoS::AtMostOnce) else { continue };
-            session.entries.push(Entry {
+            session.entries.push(QueueEntry {
                 sequence: session.entries.last().map_or(1, |last| last.sequence + 1),
-                message_id: delivery.message,
+                message_id: delivery.message_id,
                 message: Arc::clone(message),
                 qos: receiver.qos,
                 retain: (delivery.retain || message.retain) && receiver.retain_as_published,

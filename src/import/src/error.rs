@@ -16,22 +16,22 @@ pub enum ImportError {
     /// The database is damaged or not a mosquitto database.
     #[error("{}: at offset {offset}: {what}\nnothing was imported", path.display())]
     Database {
-        /// The file.
+        /// The path of the database file.
         path: PathBuf,
         /// The offset in the file.
         offset: u64,
-        /// What was expected there.
+        /// What was expected at that offset.
         what: String,
     },
     /// A file cannot be read.
     #[error("{}: {why}\nnothing was imported", path.display())]
     Unreadable {
-        /// The file.
+        /// The path of the unreadable file.
         path: PathBuf,
-        /// The reason and what is needed.
+        /// Why the file cannot be read, and how to fix that.
         why: String,
     },
-    /// The output exists already.
+    /// An output file or directory exists already.
     #[error("{}\nnothing was imported", .0.join("\n"))]
     OutputExists(Vec<String>),
     /// The generated configuration is invalid.
@@ -40,7 +40,7 @@ pub enum ImportError {
     /// A file or directory cannot be written.
     #[error("{}: {source}\nnothing was imported", path.display())]
     Write {
-        /// The file or directory.
+        /// The path of the file or directory that cannot be written.
         path: PathBuf,
         /// The system's error.
         source: std::io::Error,

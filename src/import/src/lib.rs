@@ -32,7 +32,7 @@ use nightjar_base::Wall;
 use nightjar_config::internal::Config;
 use nightjar_config::{Sources, access};
 use nightjar_store::StoreConfig;
-use output::{UnfinishedOutput, move_content, write_file};
+use output::{UnfinishedOutput, move_directory_content, write_private_file};
 use persistence::{convert_database, queue_limits, read_database, set_queue_limits, set_subscription_limit};
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -50,7 +50,7 @@ const STAGING_DIR: &str = "mosquitto.unfinished";
 const PASSWORD_FILE: &str = "passwords";
 /// The access rules file that is created if a plugin may have controlled access. It denies everything.
 const RULES_FILE: &str = "rules";
-const RULES_TEXT: &str = "# Anything that no rule allows is denied. See docs/access-rules.md.
+const DENY_ALL_RULES_TEXT: &str = "# Anything that no rule allows is denied. See docs/access-rules.md.
 #
 # allow user ann to all on ann/#
 ";
@@ -79,20 +79,20 @@ pub struct ImportPlan {
     header_comment: String,
     toml: Toml,
     /// The text of the config file, rendered from `header_comment` and `toml`.
-    config: String,
+    config_text: String,
     needs_empty_password_file: bool,
     needs_deny_all_rules: bool,
     converted_files: Vec<(PathBuf, String)>,
     conversion: Option<Conversion>,
     now: Wall,
-    /// What happens to each option.
+    /// The report of what happens to each of mosquitto's options.
     pub report: Report,
-    /// The database and its format, if there is one.
+    /// The path and format version of mosquitto's database, if there is one.
     pub database: Option<(PathBuf, u32)>,
 }
 
 impl ImportPlan {
-    /// Reads and checks everything. Writes nothing.
+    /// Reads and checks mosquitto's configuration and database, without writing anything.
     ///
     /// # Errors
     /// When the configuration or the database is invalid.
@@ -117,15 +117,15 @@ impl ImportPlan {
         let found = read_database(request.db.as_deref(), running, &mut translation)?;
         let (database, mut conversion) = match found {
             Some((path, database)) => {
-                let version = database.version;
+                let version = database.format_version;
                 let conversion = convert_database(database, &mut translation, now)
                     .map_err(|why| ImportError::Unreadable { path: path.clone(), why })?;
                 (Some((path, version)), Some(conversion))
             }
             None => (None, None),
         };
-        if !translation.users.is_empty() {
-            conversion.get_or_insert_default().users = std::mem::take(&mut translation.users);
+        if !translation.user_commands.is_empty() {
+            conversion.get_or_insert_default().user_commands = std::mem::take(&mut translation.user_commands);
         }
         let counts = conversion.as_ref().map(|conversion| conversion.counts).unwrap_or_default();
         set_queue_limits(&mut translation, counts);
@@ -142,7 +142,7 @@ impl ImportPlan {
             output_dir: out,
             data_dir: data,
             force: request.force,
-            config: toml.render(&head),
+            config_text: toml.render(&head),
             header_comment: head,
             toml,
             needs_empty_password_file,
@@ -164,7 +164,7 @@ impl ImportPlan {
     /// The text of the config file.
     #[must_use]
     pub fn config(&self) -> &str {
-        &self.config
+        &self.config_text
     }
 
     /// Rewrites the paths of mosquitto's files in the configuration. `place` returns the new path, or `None` to keep
@@ -172,13 +172,13 @@ impl ImportPlan {
     pub fn replace_paths(&mut self, mut place: impl FnMut(&Path) -> Option<PathBuf>) {
         let is_converted = |path: &Path| self.converted_files.iter().any(|(converted, _)| converted == path);
         self.toml.replace_paths(|path| if is_converted(path) { None } else { place(path) });
-        self.config = self.toml.render(&self.header_comment);
+        self.config_text = self.toml.render(&self.header_comment);
     }
 
     /// Rewrites the paths of Unix socket listeners. `place` returns the new path, or `None` to keep it.
     pub fn replace_sockets(&mut self, place: impl FnMut(&Path) -> Option<PathBuf>) {
         self.toml.replace_sockets(place);
-        self.config = self.toml.render(&self.header_comment);
+        self.config_text = self.toml.render(&self.header_comment);
     }
 
     /// The path of the config file.
@@ -247,39 +247,41 @@ impl ImportPlan {
             move |source| ImportError::Write { path, source }
         };
         fs::create_dir_all(&self.output_dir).map_err(failed(&self.output_dir))?;
-        let mut unfinished =
-            UnfinishedOutput { config: self.output_dir.join(format!("{CONFIG_FILE}.new")), data: Vec::new() };
-        write_file(&unfinished.config, &self.config).map_err(failed(&unfinished.config))?;
+        let mut unfinished = UnfinishedOutput {
+            config_path: self.output_dir.join(format!("{CONFIG_FILE}.new")),
+            data_paths: Vec::new(),
+        };
+        write_private_file(&unfinished.config_path, &self.config_text).map_err(failed(&unfinished.config_path))?;
         // Check the generated configuration.
-        let sources = Sources { file: Some(unfinished.config.clone()), ..Sources::default() };
+        let sources = Sources { file: Some(unfinished.config_path.clone()), ..Sources::default() };
         let config = Config::load(&sources).map_err(ImportError::InvalidResult)?.config;
         if let Some(conversion) = &self.conversion {
             let dir = self.data_dir.join(STAGING_DIR);
-            unfinished.data.push(if self.data_dir.exists() { dir.clone() } else { self.data_dir.clone() });
+            unfinished.data_paths.push(if self.data_dir.exists() { dir.clone() } else { self.data_dir.clone() });
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(failed(&dir))?;
             let store = StoreConfig { shards: config.store.shards, ..StoreConfig::new(&dir) };
-            load::load(store, conversion, queue_limits(&config), self.now)?;
-            move_content(&dir, &self.data_dir, &mut unfinished.data).map_err(failed(&self.data_dir))?;
+            load::load_into_store(store, conversion, queue_limits(&config), self.now)?;
+            move_directory_content(&dir, &self.data_dir, &mut unfinished.data_paths).map_err(failed(&self.data_dir))?;
         }
         for (needed, name, text) in [
             (self.needs_empty_password_file, PASSWORD_FILE, "# Add users with `nightjar passwd add`.\n"),
-            (self.needs_deny_all_rules, RULES_FILE, RULES_TEXT),
+            (self.needs_deny_all_rules, RULES_FILE, DENY_ALL_RULES_TEXT),
         ] {
             let path = self.output_dir.join(name);
             if needed && !path.exists() {
-                write_file(&path, text).map_err(failed(&path))?;
+                write_private_file(&path, text).map_err(failed(&path))?;
             }
         }
         for (path, text) in &self.converted_files {
             let new_path = path.with_added_extension("new");
-            unfinished.data.push(new_path.clone());
-            write_file(&new_path, text).map_err(failed(path))?;
+            unfinished.data_paths.push(new_path.clone());
+            write_private_file(&new_path, text).map_err(failed(path))?;
         }
         for path in self.converted_files() {
             fs::rename(path.with_added_extension("new"), &path).map_err(failed(&path))?;
         }
-        fs::rename(&unfinished.config, self.config_path()).map_err(failed(&self.config_path()))?;
-        unfinished.data.clear();
+        fs::rename(&unfinished.config_path, self.config_path()).map_err(failed(&self.config_path()))?;
+        unfinished.data_paths.clear();
         fs::File::open(&self.output_dir).and_then(|dir| dir.sync_all()).map_err(failed(&self.output_dir))
     }
 }

@@ -1,6 +1,6 @@
 //! Writes the converted data into a new store with ordinary operations.
 
-use crate::convert::{Conversion, Entry, Session};
+use crate::convert::{Conversion, QueueEntry, Session};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_dynsec::Command;
 use nightjar_mqtt::Message;
@@ -17,10 +17,10 @@ const MAX_BATCH_OPS: usize = 1024;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 /// The maximum number of sequences that one op skips.
 const MAX_SKIPPED_PER_OP: u64 = 4096;
-/// The connection epochs of an imported session. It is attached twice: without queue limits for loading, and then with
-/// them.
-const FIRST_EPOCH: u64 = 1;
-const LAST_EPOCH: u64 = 2;
+/// The connection epochs of an imported session. Each session is attached twice: first without queue limits, to load
+/// its messages, and then with the limits.
+const LOADING_EPOCH: u64 = 1;
+const FINAL_EPOCH: u64 = 2;
 
 /// Why the data could not be stored.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +37,7 @@ pub enum LoadError {
 }
 
 /// Creates a store with all converted data. `limits` apply to the queues afterwards.
-pub(super) fn load(
+pub(super) fn load_into_store(
     config: StoreConfig,
     conversion: &Conversion,
     limits: QueueLimits,
@@ -47,7 +47,7 @@ pub(super) fn load(
     let store = Store::open(config)?.start_standalone(Box::new(DropCounter(Arc::clone(&dropped))))?;
     let mut loader = Loader { store: store.clone(), ops: Vec::new(), batch_bytes: 0, now, session_ids: Vec::new() };
     let done = loader.load_all(conversion, limits).and_then(|()| match dropped.load(Ordering::Relaxed) {
-        0 => loader.verify(conversion),
+        0 => loader.verify_store_content(conversion),
         lost => Err(LoadError::Differs(format!("{lost} messages did not fit in their queues"))),
     });
     store.stop();
@@ -71,21 +71,21 @@ struct Loader {
     ops: Vec<(ShardId, Op)>,
     batch_bytes: usize,
     now: Wall,
-    /// Shard and session id of each session.
+    /// The shard and session ID of each imported session.
     session_ids: Vec<(ShardId, SessionId)>,
 }
 
 impl Loader {
     fn load_all(&mut self, conversion: &Conversion, limits: QueueLimits) -> Result<(), LoadError> {
-        if !conversion.users.is_empty() {
-            let commands = conversion.users.clone();
+        if !conversion.user_commands.is_empty() {
+            let commands = conversion.user_commands.clone();
             let bytes = 256 * commands.len();
             self.add_op(ShardId(0), Op::ChangeUsers { request: 0, commands }, bytes)?;
         }
         for session in &conversion.sessions {
             // Attach without queue limits at first, because the filler entries for skipped sequences count towards the
             // limits until they are removed.
-            self.attach(session, FIRST_EPOCH, QueueLimits::UNLIMITED)?;
+            self.attach_session(session, LOADING_EPOCH, QueueLimits::UNLIMITED)?;
         }
         self.flush()?;
         for session in &conversion.sessions {
@@ -103,7 +103,7 @@ impl Loader {
             self.fill_queues(ShardId(shard), &conversion.sessions)?;
         }
         for (at, session) in conversion.sessions.iter().enumerate() {
-            self.detach(self.session_ids[at], session, limits)?;
+            self.detach_session(self.session_ids[at], session, limits)?;
         }
         for message in &conversion.retained {
             let op = Op::Retain { message: Arc::clone(message), now: self.now };
@@ -112,12 +112,12 @@ impl Loader {
         self.flush()
     }
 
-    fn attach(&mut self, session: &Session, epoch: u64, limits: QueueLimits) -> Result<(), LoadError> {
+    fn attach_session(&mut self, session: &Session, epoch: u64, limits: QueueLimits) -> Result<(), LoadError> {
         let op = Op::Attach {
             client_id: Arc::clone(&session.client_id),
             user: session.user.clone(),
             clean_start: false,
-            expiry: session.expiry,
+            expiry: session.expiry_seconds,
             epoch,
             will: None,
             limits,
@@ -187,7 +187,7 @@ impl Loader {
     }
 
     /// Stores the remaining state of a session and detaches it.
-    fn detach(
+    fn detach_session(
         &mut self,
         (shard, id): (ShardId, SessionId),
         session: &Session,
@@ -201,11 +201,11 @@ impl Loader {
         for &packet_id in &session.unreleased_packet_ids {
             self.add_op(shard, Op::InboundReceived { session: id, packet_id }, 0)?;
         }
-        self.attach(session, LAST_EPOCH, limits)?;
+        self.attach_session(session, FINAL_EPOCH, limits)?;
         let (sent, now) = (session.first_unsent_sequence | FIRST_UNSENT_IS_EXACT, session.disconnected_at);
         self.add_op(
             shard,
-            Op::Detach { session: id, epoch: LAST_EPOCH, expiry: None, discard_will: true, first_unsent: sent, now },
+            Op::Detach { session: id, epoch: FINAL_EPOCH, expiry: None, discard_will: true, first_unsent: sent, now },
             0,
         )
     }
@@ -222,8 +222,8 @@ impl Loader {
         self.store.apply_ops_blocking(&mut self.ops).map_err(LoadError::Stalled)
     }
 
-    /// Checks that the store contains everything.
-    fn verify(&self, conversion: &Conversion) -> Result<(), LoadError> {
+    /// Checks that the store contains all the converted data.
+    fn verify_store_content(&self, conversion: &Conversion) -> Result<(), LoadError> {
         for (session, &(shard, id)) in conversion.sessions.iter().zip(&self.session_ids) {
             let shard = self.store.lock(shard);
             let found = shard.session(id).ok_or_else(|| mismatch_error(session, "is missing"))?;
@@ -242,7 +242,7 @@ impl Loader {
         }
         let is_user = |command: &&Command| matches!(command, Command::CreateUser(..));
         let (wanted, found) = (
-            conversion.users.iter().filter(is_user).count(),
+            conversion.user_commands.iter().filter(is_user).count(),
             self.store.lock(ShardId(0)).directory().read().counts().0,
         );
         if found != wanted {
@@ -271,7 +271,7 @@ fn mismatch_error(session: &Session, how: &str) -> LoadError {
     LoadError::Differs(format!("the session of {} {how}", nightjar_telemetry::escape(&session.client_id)))
 }
 
-fn queue_target(session: SessionId, entry: &Entry) -> Target {
+fn queue_target(session: SessionId, entry: &QueueEntry) -> Target {
     Target { session, qos: entry.qos, retain: entry.retain, identifiers: entry.subscription_ids.clone(), share: None }
 }
 

@@ -22,7 +22,7 @@ pub fn content_of(data: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 /// Moves the content of `dir` into `data`, records the new paths in `moved`, and removes `dir`.
-pub(crate) fn move_content(dir: &Path, data: &Path, moved: &mut Vec<PathBuf>) -> std::io::Result<()> {
+pub(crate) fn move_directory_content(dir: &Path, data: &Path, moved: &mut Vec<PathBuf>) -> std::io::Result<()> {
     for entry in fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()? {
         let to = data.join(entry.file_name());
         fs::rename(entry.path(), &to)?;
@@ -34,20 +34,20 @@ pub(crate) fn move_content(dir: &Path, data: &Path, moved: &mut Vec<PathBuf>) ->
 
 /// The output written so far. Dropping it deletes these paths, unless they were renamed or removed from the list.
 pub(crate) struct UnfinishedOutput {
-    pub(crate) config: PathBuf,
-    pub(crate) data: Vec<PathBuf>,
+    pub(crate) config_path: PathBuf,
+    pub(crate) data_paths: Vec<PathBuf>,
 }
 
 impl Drop for UnfinishedOutput {
     fn drop(&mut self) {
-        for path in self.data.iter().chain([&self.config]) {
+        for path in self.data_paths.iter().chain([&self.config_path]) {
             let _ = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
         }
     }
 }
 
 /// Writes a file that may contain secrets, readable by its owner and group only, whatever the umask is.
-pub(crate) fn write_file(path: &Path, text: &str) -> std::io::Result<()> {
+pub(crate) fn write_private_file(path: &Path, text: &str) -> std::io::Result<()> {
     let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o640).open(path)?;
     file.set_permissions(fs::Permissions::from_mode(0o640))?;
     file.write_all(text.as_bytes())?;

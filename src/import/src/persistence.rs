@@ -20,8 +20,8 @@ pub(crate) fn read_database(
     running: Option<u32>,
     translation: &mut Translation,
 ) -> Result<Option<(PathBuf, Database)>, ImportError> {
-    let Some(path) = named.map(Path::to_owned).or_else(|| translation.database.clone()) else {
-        translation.note(
+    let Some(path) = named.map(Path::to_owned).or_else(|| translation.database_path.clone()) else {
+        translation.add_note(
             "mosquitto's persistence is disabled (no `persistence true`): there are no sessions or messages to \
                  import",
         );
@@ -35,11 +35,11 @@ pub(crate) fn read_database(
         Err(error) if error.kind() == ErrorKind::NotFound && named.is_none() => {
             let path = path.display();
             match running {
-                Some(process) => translation.note(format!(
+                Some(process) => translation.add_note(format!(
                     "NO DATA WAS FOUND: mosquitto is running (process {process}) and has not saved yet, so {path} \
                      does not exist. Stop mosquitto and import again"
                 )),
-                None => translation.note_loss(format!(
+                None => translation.add_loss_note(format!(
                     "NO DATA WAS FOUND: {path} does not exist; use --db FILE to specify another database"
                 )),
             }
@@ -48,7 +48,7 @@ pub(crate) fn read_database(
         opened => opened.map_err(unreadable)?,
     };
     if let Some(process) = running {
-        translation.note(format!(
+        translation.add_note(format!(
             "mosquitto is running (process {process}): {} lacks any data received since the last save. Stop mosquitto \
              and import again",
             path.display()
@@ -58,15 +58,15 @@ pub(crate) fn read_database(
     if !found.is_file() {
         return Err(ImportError::Unreadable { why: "expected a file".to_owned(), path });
     }
-    let mut header = [0; db::sqlite::HEADER.len()];
-    if file.read(&mut header).map_err(unreadable)? == header.len() && header == *db::sqlite::HEADER {
+    let mut header = [0; db::sqlite::SQLITE_MAGIC.len()];
+    if file.read(&mut header).map_err(unreadable)? == header.len() && header == *db::sqlite::SQLITE_MAGIC {
         let database = db::sqlite::read(&path).map_err(|why| ImportError::Unreadable { path: path.clone(), why })?;
         return Ok(Some((path, database)));
     }
     file.rewind().map_err(unreadable)?;
     let database = db::read(&mut BufReader::with_capacity(1 << 20, file), found.len());
     let database = database.map_err(|failure| match failure {
-        db::ReadError::Damaged(db::Damage { offset, what }) => {
+        db::ReadError::Damaged(db::FormatError { offset, problem: what }) => {
             ImportError::Database { path: path.clone(), offset, what }
         }
         db::ReadError::Io(error) => unreadable(error),
@@ -81,15 +81,15 @@ pub(crate) fn convert_database(
     now: Wall,
 ) -> Result<Conversion, String> {
     if !database.is_complete {
-        translation.note(
+        translation.add_note(
             "mosquitto was running when it wrote the database, so any data received later is missing. Stop mosquitto \
              and import again",
         );
     }
     convert_bridge_sessions(&mut database, translation);
-    std::mem::take(&mut database.invalid_record_notes).into_iter().for_each(|what| translation.note_loss(what));
+    std::mem::take(&mut database.invalid_record_notes).into_iter().for_each(|what| translation.add_loss_note(what));
     if database.undescribed_invalid_count > 0 {
-        translation.note_loss(format!("{} more records are not valid in MQTT", database.undescribed_invalid_count));
+        translation.add_loss_note(format!("{} more records are not valid in MQTT", database.undescribed_invalid_count));
     }
     // Drop the user names that may come from a listener that did not verify them. Newer mosquitto versions store port 0
     // for an offline client, which could be any listener.
@@ -103,32 +103,33 @@ pub(crate) fn convert_database(
     };
     let conversion = Conversion::new(database, &rules)?;
     let counts = conversion.counts;
-    let mut note_loss = |number: u64, text: &str| {
+    let mut add_loss_note = |number: u64, text: &str| {
         if number > 0 {
-            translation.note(format!("{number} {text}"));
+            translation.add_note(format!("{number} {text}"));
         }
     };
-    note_loss(
+    add_loss_note(
         counts.expired_sessions,
         "sessions are skipped: they have expired or belong to bridges that are not imported",
     );
-    note_loss(counts.expired_with_session, "messages queued in those sessions are skipped");
-    note_loss(counts.expired_messages, "messages are skipped: they have expired or are missing from the database");
-    note_loss(
+    add_loss_note(counts.expired_with_session, "messages queued in those sessions are skipped");
+    add_loss_note(counts.expired_messages, "messages are skipped: they have expired or are missing from the database");
+    add_loss_note(
         counts.unacknowledged,
         "incoming messages are skipped: mosquitto had not acknowledged them, so their publishers will resend them",
     );
-    note_loss(counts.orphans, "records are skipped: the database has no session for their clients");
-    note_loss(
+    add_loss_note(counts.orphans, "records are skipped: the database has no session for their clients");
+    add_loss_note(
         counts.renumbered,
         "in-flight messages get new packet identifiers; at QoS 1, clients will treat them as new messages",
     );
-    note_loss(
+    add_loss_note(
         counts.renumbered_qos2,
         "renumbered messages have QoS 2: clients that received but did not acknowledge them will get duplicates",
     );
-    translation
-        .note("mosquitto's database does not store shared subscriptions: clients that use them must subscribe again");
+    translation.add_note(
+        "mosquitto's database does not store shared subscriptions: clients that use them must subscribe again",
+    );
     Ok(conversion)
 }
 
@@ -138,26 +139,30 @@ fn convert_bridge_sessions(database: &mut Database, translation: &mut Translatio
     let before = database.clients.len();
     database.clients.retain(|client| !reserved(client));
     if database.clients.len() < before {
-        translation.note(format!(
+        translation.add_note(format!(
             "sessions are skipped because their client IDs begin with {BRIDGE_PREFIX}, which is reserved for bridges"
         ));
     }
     for bridge in translation.bridges.clone() {
         let Some(client) = database.clients.iter_mut().find(|client| bridge.owns_session(&client.id)) else { continue };
-        if let Some(id) = bridge.remote_id(&client.id) {
+        if let Some(id) = bridge.default_remote_client_id(&client.id) {
             bridge.write_client_id(&mut translation.toml, id);
         }
         (client.id, client.user) = (format!("{BRIDGE_PREFIX}{}", bridge.name), None);
         // mosquitto stores no expiry interval for bridges, since their sessions never end.
-        (client.expiry, client.expiry_time) = (NEVER, 0);
-        translation.note(format!("bridge {} keeps its queue of {} messages", bridge.name, client.outgoing.len()));
+        (client.expiry_seconds, client.expiry_time) = (NEVER, 0);
+        translation.add_note(format!(
+            "bridge {} keeps its queue of {} messages",
+            bridge.name,
+            client.outgoing_messages.len()
+        ));
     }
 }
 
 /// Sets the queue limits from the configuration, raised if an imported queue is larger.
 pub(crate) fn set_queue_limits(translation: &mut Translation, counts: Counts) {
     let default = Config::default().session;
-    let queues = translation.queues;
+    let queues = translation.queue_bounds;
     for (key, configured, default, needed, what) in [
         ("queue_messages", queues.messages, default.queue_messages, counts.longest_queue, "messages"),
         ("queue_bytes", queues.bytes, default.queue_bytes, counts.largest_queue, "bytes"),
@@ -165,7 +170,7 @@ pub(crate) fn set_queue_limits(translation: &mut Translation, counts: Counts) {
         let limit = configured.unwrap_or(default);
         let raised = if needed > limit { needed.saturating_mul(2) } else { limit };
         if raised > limit {
-            translation.note(format!(
+            translation.add_note(format!(
                 "session.{key} = {raised}, not {limit}: a session has {needed} {what} queued, so the limit is raised \
                  to avoid data loss"
             ));
@@ -184,7 +189,7 @@ pub(crate) fn set_subscription_limit(translation: &mut Translation, counts: Coun
         let raised = needed * 2;
         translation.toml.set("mqtt", "max_subscriptions", raised.to_string());
         translation
-            .note(format!("mqtt.max_subscriptions = {raised}, not {limit}: a session has {needed} subscriptions"));
+            .add_note(format!("mqtt.max_subscriptions = {raised}, not {limit}: a session has {needed} subscriptions"));
     }
 }
 

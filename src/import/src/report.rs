@@ -26,10 +26,10 @@ impl fmt::Display for OptionOutcome {
     }
 }
 
-/// The report of one option.
+/// The report entry for one of mosquitto's options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// File and line.
+    /// The config file and line number of the option.
     pub location: String,
     /// The option's name in the file.
     pub option: String,
@@ -65,7 +65,7 @@ impl fmt::Display for Report {
 }
 
 /// Shortens the text and replaces control characters, which could come from values in the files and affect a terminal.
-fn printable(text: String) -> String {
+fn make_printable(text: String) -> String {
     let text = access::shorten(text);
     if text.contains(char::is_control) { text.replace(char::is_control, "\u{fffd}") } else { text }
 }
@@ -75,9 +75,9 @@ fn printable(text: String) -> String {
 pub(super) struct ReportDraft {
     outcomes: Vec<Option<(OptionOutcome, String)>>,
     pub(super) notes: Vec<String>,
-    /// The options and notes to list in [`Report::losses`].
-    lost_options: BTreeSet<usize>,
-    lost_notes: Vec<String>,
+    /// The indices of the options to list in [`Report::losses`]. `loss_notes` has the notes to list there.
+    loss_option_indices: BTreeSet<usize>,
+    loss_notes: Vec<String>,
 }
 
 impl ReportDraft {
@@ -86,7 +86,7 @@ impl ReportDraft {
         let outcomes = conf
             .options
             .iter()
-            .map(|option| option.definition.outcome.map(|(outcome, text)| (outcome, text.to_owned())));
+            .map(|option| option.definition.fixed_outcome.map(|(outcome, text)| (outcome, text.to_owned())));
         let mut draft = Self { outcomes: outcomes.collect(), ..Self::default() };
         for group in conf.listeners.iter().chain(&conf.bridges).chain([&conf.global]) {
             for (at, successor) in conf.overridden_options(group) {
@@ -108,20 +108,20 @@ impl ReportDraft {
     }
 
     /// Replaces the outcome of an option, and lists it in [`Report::losses`].
-    pub(super) fn set_loss(&mut self, at: usize, outcome: OptionOutcome, text: impl Into<String>) {
+    pub(super) fn set_outcome_as_loss(&mut self, at: usize, outcome: OptionOutcome, text: impl Into<String>) {
         self.replace_outcome(at, outcome, text);
-        self.lost_options.insert(at);
+        self.loss_option_indices.insert(at);
     }
 
     /// Adds a note, and lists it in [`Report::losses`].
-    pub(super) fn note_loss(&mut self, text: impl Into<String>) {
-        let text = printable(text.into());
-        self.lost_notes.push(text.clone());
-        self.note(text);
+    pub(super) fn add_loss_note(&mut self, text: impl Into<String>) {
+        let text = make_printable(text.into());
+        self.loss_notes.push(text.clone());
+        self.add_note(text);
     }
 
-    pub(super) fn note(&mut self, text: impl Into<String>) {
-        let text = printable(text.into());
+    pub(super) fn add_note(&mut self, text: impl Into<String>) {
+        let text = make_printable(text.into());
         if !self.notes.contains(&text) {
             self.notes.push(text);
         }
@@ -131,11 +131,12 @@ impl ReportDraft {
         let entry = |(option, outcome): (&super::conf::ConfOption, Option<(OptionOutcome, String)>)| {
             let (outcome, text) =
                 outcome.unwrap_or((OptionOutcome::Unsupported, "Nightjar has no equivalent".to_owned()));
-            let [location, option, text] = [option.location.to_string(), option.name.clone(), text].map(printable);
+            let [location, option, text] = [option.location.to_string(), option.name.clone(), text].map(make_printable);
             Entry { location, option, outcome, text }
         };
         let entries: Vec<Entry> = conf.options.iter().zip(self.outcomes).map(entry).collect();
-        let losses = self.lost_options.iter().map(|&at| entries[at].to_string()).chain(self.lost_notes).collect();
+        let losses =
+            self.loss_option_indices.iter().map(|&at| entries[at].to_string()).chain(self.loss_notes).collect();
         Report { entries, notes: self.notes, losses }
     }
 }

@@ -9,7 +9,7 @@ pub fn process_of(conf: &Path) -> Option<u32> {
     process::find_with_argument("mosquitto", conf)
 }
 
-/// The working directory of that process, if it is running and this process may inspect it.
+/// The working directory of the mosquitto process that uses `conf`, if it is running and may be inspected.
 #[must_use]
 pub fn working_folder_of(conf: &Path) -> Option<PathBuf> {
     process::working_directory(process_of(conf)?)

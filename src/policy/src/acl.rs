@@ -21,16 +21,16 @@ const MAX_COMPARED_DENY_LINES: usize = 64;
 #[derive(Debug, Default)]
 pub struct Acl {
     file: Arc<str>,
-    users: BTreeMap<String, Vec<Entry>>,
-    anonymous: Vec<Entry>,
-    patterns: Vec<Entry>,
+    lines_by_user: BTreeMap<String, Vec<Entry>>,
+    anonymous_lines: Vec<Entry>,
+    pattern_lines: Vec<Entry>,
     /// Warnings about probable typos.
-    typos: Vec<FileError>,
+    typo_warnings: Vec<FileError>,
 }
 
 impl Acl {
     pub(crate) fn names_users(&self) -> bool {
-        !self.users.is_empty() || self.patterns.iter().any(|line| line.filter.contains("%u"))
+        !self.lines_by_user.is_empty() || self.pattern_lines.iter().any(|line| line.filter.contains("%u"))
     }
 
     /// Parses `text`, the content of `file`.
@@ -42,7 +42,7 @@ impl Acl {
         let mut user: Option<String> = None;
         parse_lines(text, |number, line| acl.add_line(number, without_comment(line), &mut user))?;
         // Deny lines first. The sort is stable, so the others keep their order.
-        let lists = acl.users.values_mut().chain([&mut acl.anonymous, &mut acl.patterns]);
+        let lists = acl.lines_by_user.values_mut().chain([&mut acl.anonymous_lines, &mut acl.pattern_lines]);
         lists.for_each(|list| list.sort_by_key(|line| line.allow));
         Ok(acl)
     }
@@ -54,8 +54,8 @@ impl Acl {
         match keyword {
             "user" if rest.is_empty() => Err("expected a name after user".to_owned()),
             "user" => {
-                self.users.entry(rest.to_owned()).or_default();
-                self.typos.extend(typo(rest));
+                self.lines_by_user.entry(rest.to_owned()).or_default();
+                self.typo_warnings.extend(typo(rest));
                 *user = Some(rest.to_owned());
                 Ok(())
             }
@@ -63,25 +63,25 @@ impl Acl {
                 let (allow, actions, filter) = parse_access(rest)?;
                 topic::validate_filter(filter)
                     .map_err(|error| format!("{filter:?} is not a valid topic filter: {error}"))?;
-                self.typos.extend(typo(filter));
+                self.typo_warnings.extend(typo(filter));
                 if keyword == "topic" && (filter.contains("%u") || filter.contains("%c")) {
                     let problem = format!("{filter:?} is matched literally: %u and %c need a pattern line");
-                    self.typos.push(FileError { line: number, problem });
+                    self.typo_warnings.push(FileError { line: number, problem });
                 }
                 let source = Arc::new(RuleSource { file: Arc::clone(&self.file), line: number, text: text.into() });
                 let line = Entry {
                     allow,
                     actions,
-                    qos: bits::ANY_QOS,
+                    qos_mask: bits::ANY_QOS,
                     filter: filter.into(),
                     exact: false,
                     is_relative: false,
                     source,
                 };
                 let list = match (keyword, user) {
-                    ("pattern", _) => &mut self.patterns,
-                    (_, Some(user)) => self.users.entry(user.clone()).or_default(),
-                    (_, None) => &mut self.anonymous,
+                    ("pattern", _) => &mut self.pattern_lines,
+                    (_, Some(user)) => self.lines_by_user.entry(user.clone()).or_default(),
+                    (_, None) => &mut self.anonymous_lines,
                 };
                 list.push(line);
                 Ok(())
@@ -91,26 +91,26 @@ impl Acl {
     }
 
     pub(crate) fn lines(&self) -> impl Iterator<Item = &Entry> {
-        self.users.values().flatten().chain(&self.anonymous).chain(&self.patterns)
+        self.lines_by_user.values().flatten().chain(&self.anonymous_lines).chain(&self.pattern_lines)
     }
 
     /// Warnings about typos, and about lines that have no effect because of mosquitto's evaluation order.
     pub(crate) fn warnings(&self) -> Vec<FileError> {
-        fn denies(list: &[Entry]) -> impl Iterator<Item = &Entry> {
+        fn compared_deny_lines(list: &[Entry]) -> impl Iterator<Item = &Entry> {
             list.iter().take_while(|line| !line.allow).take(MAX_COMPARED_DENY_LINES)
         }
-        let mut warnings = self.typos.clone();
-        let topic_lists = || self.users.values().chain([&self.anonymous]);
-        for list in topic_lists().chain([&self.patterns]) {
+        let mut warnings = self.typo_warnings.clone();
+        let topic_lists = || self.lines_by_user.values().chain([&self.anonymous_lines]);
+        for list in topic_lists().chain([&self.pattern_lines]) {
             warnings.extend(list.iter().filter(|line| line.allow).filter_map(|allow| {
-                let deny = denies(list).find(|deny| covers(&deny.filter, &allow.filter))?.source.line;
+                let deny = compared_deny_lines(list).find(|deny| covers(&deny.filter, &allow.filter))?.source.line;
                 let problem =
                     format!("this line never matches: line {deny} denies its topics, and deny lines are checked first");
                 Some(FileError { line: allow.source.line, problem })
             }));
         }
-        warnings.extend(denies(&self.patterns).filter_map(|deny| {
-            let exposed = topic_lists().filter(|list| !denies(list).any(|own| covers(&own.filter, &deny.filter)));
+        warnings.extend(compared_deny_lines(&self.pattern_lines).filter_map(|deny| {
+            let exposed = topic_lists().filter(|list| !compared_deny_lines(list).any(|own| covers(&own.filter, &deny.filter)));
             let allow = exposed.flatten().find(|line| line.allow && overlaps(&line.filter, &deny.filter))?.source.line;
             let problem = format!("line {allow} overrides this deny, because topic lines are checked before pattern lines; add a `topic deny` line there");
             Some(FileError { line: deny.source.line, problem })
@@ -119,10 +119,10 @@ impl Acl {
         warnings
     }
 
-    pub(crate) fn for_client(&self, subject: &Subject<'_>) -> File {
+    pub(crate) fn entries_for_client(&self, subject: &Subject<'_>) -> File {
         let list = match subject.user {
-            Some(user) => self.users.get(user).map_or(&[][..], Vec::as_slice),
-            None => &self.anonymous,
+            Some(user) => self.lines_by_user.get(user).map_or(&[][..], Vec::as_slice),
+            None => &self.anonymous_lines,
         };
         // A wildcard in a name would change the meaning of the pattern (CVE-2017-7650).
         let is_unsafe = |name: &str| name.contains(['+', '#']);
@@ -130,7 +130,7 @@ impl Acl {
         let filled = |line: &Entry| {
             Some(Entry { filter: substitute_placeholders(&line.filter, subject)?.into(), ..line.clone() })
         };
-        let patterns = self.patterns.iter().filter(|_| !unsafe_name).filter_map(filled);
+        let patterns = self.pattern_lines.iter().filter(|_| !unsafe_name).filter_map(filled);
         File::Mosquitto(list.iter().cloned().chain(patterns).collect())
     }
 }

@@ -61,7 +61,7 @@ impl FromStr for TopicRule {
     /// # Errors
     /// Returns a description of the expected syntax if the line is invalid.
     fn from_str(line: &str) -> Result<Self, String> {
-        let mut words = tokens::split(line)?;
+        let mut words = tokens::split_words(line)?;
         let drops_retain = match words.last().and_then(|word| word.text.strip_prefix("retain=")) {
             None => false,
             Some("keep") => words.pop().is_none(),
@@ -94,7 +94,7 @@ impl FromStr for TopicRule {
             local_filter: format!("{}{}", text(3), text(0)),
             remote_filter: format!("{}{}", text(4), text(0)),
         };
-        rule.check().map(|()| rule)
+        rule.validate().map(|()| rule)
     }
 }
 
@@ -114,7 +114,7 @@ impl fmt::Display for TopicRule {
 }
 
 impl TopicRule {
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         for prefix in [&self.local_prefix, &self.remote_prefix] {
             if prefix.contains(['+', '#']) {
                 return Err(format!("expected a prefix without wildcards, found {prefix:?}"));
@@ -168,18 +168,18 @@ impl TopicRule {
     /// The topic that a message on `name` gets at the receiving broker; `None` if the rule does not apply.
     #[must_use]
     pub fn map(&self, direction: Direction, name: &str) -> Option<String> {
-        self.carries(direction).then(|| self.rename(direction, name))?
+        self.carries(direction).then(|| self.map_topic(direction, name))?
     }
 
     /// The inverse of [`Self::map`]: the topic that this rule maps to `name`; `None` if the rule does not apply. Used
     /// for response topics.
     #[must_use]
     pub fn map_back(&self, direction: Direction, name: &str) -> Option<String> {
-        self.carries(direction).then(|| self.rename(direction.reverse(), name))?
+        self.carries(direction).then(|| self.map_topic(direction.reverse(), name))?
     }
 
     /// Replaces the prefix of `name` for a message that travels in `direction`; `None` if the filter does not match.
-    fn rename(&self, direction: Direction, name: &str) -> Option<String> {
+    fn map_topic(&self, direction: Direction, name: &str) -> Option<String> {
         let (filter, from, to) = match direction {
             Direction::Out => (&self.local_filter, &self.local_prefix, &self.remote_prefix),
             Direction::In => (&self.remote_filter, &self.remote_prefix, &self.local_prefix),
@@ -284,7 +284,7 @@ impl TopicRules {
 mod tests {
     use super::*;
 
-    fn rules(lines: &[&str]) -> Result<TopicRules, String> {
+    fn parse_rules(lines: &[&str]) -> Result<TopicRules, String> {
         TopicRules::new(lines.iter().map(|line| line.parse().expect("a rule")).collect())
     }
 
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn the_first_matching_rule_maps_the_topic() {
-        let rules = rules(&["a/# out 1 \"\" x/", "a/b out 2 \"\" y/"]).expect("compatible rules");
+        let rules = parse_rules(&["a/# out 1 \"\" x/", "a/b out 2 \"\" y/"]).expect("compatible rules");
         assert_eq!(rules.map(Direction::Out, "a/b"), Some((0, "x/a/b".to_owned())));
         assert_eq!(rules.map(Direction::In, "a/b"), None);
     }
@@ -351,7 +351,7 @@ mod tests {
 
     #[test]
     fn response_topics_are_mapped_back() {
-        let rules = rules(&["ask/# out 1 \"\" hub/", "answer/# in 1 here/ hub/"]).expect("compatible rules");
+        let rules = parse_rules(&["ask/# out 1 \"\" hub/", "answer/# in 1 here/ hub/"]).expect("compatible rules");
         assert_eq!(rules.map_back(Direction::In, "here/answer/7").as_deref(), Some("hub/answer/7"));
         assert_eq!(rules.map_back(Direction::In, "ask/7"), None);
         assert_eq!(rules.map_back(Direction::Out, "hub/ask/7").as_deref(), Some("ask/7"));
@@ -359,15 +359,15 @@ mod tests {
 
     #[test]
     fn loops_under_other_names_are_rejected() {
-        assert!(rules(&["# both 1"]).is_ok());
-        assert!(rules(&["# both 1", "# both 1"]).is_ok_and(|rules| rules.rules().len() == 1));
-        assert!(rules(&["# out 1", "cmd/# in 1"]).is_ok());
-        assert!(rules(&["s/# out 1 \"\" site/", "# in 1 hub/ \"\""]).is_ok());
-        assert!(rules(&["b/# out 1 a/ x/", "# in 1 a/b/ x/b/"]).is_ok());
+        assert!(parse_rules(&["# both 1"]).is_ok());
+        assert!(parse_rules(&["# both 1", "# both 1"]).is_ok_and(|rules| rules.rules().len() == 1));
+        assert!(parse_rules(&["# out 1", "cmd/# in 1"]).is_ok());
+        assert!(parse_rules(&["s/# out 1 \"\" site/", "# in 1 hub/ \"\""]).is_ok());
+        assert!(parse_rules(&["b/# out 1 a/ x/", "# in 1 a/b/ x/b/"]).is_ok());
         let four = ["# out 1 a/ p/", "# in 1 b/ p/", "# out 1 b/ q/", "# in 1 a/ q/"];
-        assert!(rules(&four[..3]).is_ok());
-        assert!(rules(&four).expect_err("a loop").contains("endless loop"));
-        let error = rules(&["# out 1 \"\" a/", "# in 1 b/ \"\""]).expect_err("a loop");
+        assert!(parse_rules(&four[..3]).is_ok());
+        assert!(parse_rules(&four).expect_err("a loop").contains("endless loop"));
+        let error = parse_rules(&["# out 1 \"\" a/", "# in 1 b/ \"\""]).expect_err("a loop");
         assert!(error.contains("on a different topic"), "{error}");
     }
 }

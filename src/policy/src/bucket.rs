@@ -5,15 +5,15 @@ use nightjar_base::Tick;
 /// One token, in thousandths, so that the refill per millisecond is a whole number.
 const MILLITOKENS_PER_TOKEN: u64 = 1_000;
 
-/// A token bucket. The caller passes the time.
+/// A token bucket for rate limits. It has no clock: the caller passes the current time.
 #[derive(Clone, Debug)]
 pub struct Bucket {
-    /// Tokens per second, which equals thousandths per millisecond.
+    /// The refill rate in tokens per second, which equals thousandths of a token per millisecond.
     tokens_per_second: u64,
     max_millitokens: i64,
     /// The available tokens, in thousandths; negative after an overdraft.
     millitokens: i64,
-    last_refill: Tick,
+    last_refill_at: Tick,
 }
 
 impl Bucket {
@@ -25,14 +25,14 @@ impl Bucket {
             tokens_per_second: rate_per_second.max(1),
             max_millitokens: burst,
             millitokens: burst,
-            last_refill: Tick(0),
+            last_refill_at: Tick(0),
         }
     }
 
     fn refill(&mut self, now: Tick) {
-        let gained = now.since(self.last_refill).saturating_mul(self.tokens_per_second);
+        let gained = now.since(self.last_refill_at).saturating_mul(self.tokens_per_second);
         self.millitokens = self.millitokens.saturating_add_unsigned(gained).min(self.max_millitokens);
-        self.last_refill = self.last_refill.max(now);
+        self.last_refill_at = self.last_refill_at.max(now);
     }
 
     /// Takes `amount` tokens, overdrawing the bucket if necessary. Returns the milliseconds until the overdraft is

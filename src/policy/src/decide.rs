@@ -32,7 +32,8 @@ pub enum Request {
 pub(crate) enum Decision<'r> {
     OutsideMountPoint,
     Credentials(&'r Entry),
-    /// A dynamic security role or its default access. If they leave the request open, there was no other source to ask.
+    /// A dynamic security role, or the default access of dynamic security, has decided. This is also the result if the
+    /// roles leave the request undecided and no other source of permissions exists.
     Roles(RoleDecision<'r>),
     Superuser,
     File(&'r Entry),
@@ -55,16 +56,17 @@ impl Decision<'_> {
 }
 
 impl Rights {
-    /// Combines all sources of permissions. Every other method that allows, denies or explains calls this one.
+    /// Decides a request by combining all sources of permissions. Every other method that allows, denies or explains a
+    /// request calls this one.
     #[inline]
     pub(crate) fn decide(&self, request: Request, name: &Name<'_>) -> Decision<'_> {
         let Some(sources) = self.sources() else { return Decision::NoRules };
-        let decision = sources.first_decision(request, name);
+        let decision = sources.first_source_decision(request, name);
         if !name.is_shared() || sources.roles.is_empty() || !decision.allows() {
             return decision;
         }
         // Roles match the filter with its `$share/GROUP/` prefix, which could hide the topic from a deny rule.
-        match sources.first_decision(request, &Name::routed(name.topic())) {
+        match sources.first_source_decision(request, &Name::routed(name.topic())) {
             unshared if unshared.allows() => decision,
             reserved @ Decision::Roles(RoleDecision::Reserved) => reserved,
             _ => {
@@ -76,7 +78,7 @@ impl Rights {
 }
 
 impl Sources {
-    fn first_decision(&self, request: Request, name: &Name<'_>) -> Decision<'_> {
+    fn first_source_decision(&self, request: Request, name: &Name<'_>) -> Decision<'_> {
         // The filter `a/#` also matches `a` and `a/`, which have no name below the mount point `a/`.
         if request == Request::Receive
             && self.mount_point.is_some()
@@ -84,7 +86,7 @@ impl Sources {
         {
             return Decision::OutsideMountPoint;
         }
-        let credentials = self.credentials.iter().find(|entry| self.entry_applies(entry, request, name));
+        let credentials = self.credential_rules.iter().find(|entry| self.entry_applies(entry, request, name));
         if let Some(deny) = credentials.filter(|entry| !entry.allow) {
             return Decision::Credentials(deny);
         }
@@ -119,8 +121,8 @@ impl Sources {
             Request::Unsubscribe => return roles.decide(Act::Unsubscribe, name.stored()),
             Request::Receive => roles.decide(Act::Receive, name.topic()),
         };
-        // Roles allow receiving on the assumption that they authorized the subscription. The assumption fails if the
-        // file granted the subscription, or if it comes from a bridge's topic rule.
+        // Roles allow receiving on the assumption that they authorized the subscription. That assumption is wrong if
+        // the rules file granted the subscription, or if the subscription comes from a bridge's topic rule.
         let has_file = !matches!(self.file, File::Absent) && !self.may_be_exempt;
         let is_assumed = self.is_bridge || (decision == RoleDecision::Default && has_file);
         if decision.allows() != Some(true) || !is_assumed {
@@ -139,7 +141,7 @@ impl Sources {
         roles.acls().any(|(_, acl, filter)| {
             acl.allow
                 && acl.kind.act() == Act::Subscribe
-                && shared_topics(&filter).is_some_and(|topics| topic::matches(topics, name.topic()))
+                && strip_share_prefix(&filter).is_some_and(|topics| topic::matches(topics, name.topic()))
                 && self.find_shared_deny(Request::Receive, name, Some(acl)).is_none()
         })
     }
@@ -150,7 +152,9 @@ impl Sources {
     fn find_shared_deny(&self, request: Request, name: &Name<'_>, allow: Option<&Acl>) -> Option<Decision<'_>> {
         let act = if request == Request::Unsubscribe { Act::Unsubscribe } else { Act::Subscribe };
         let is_exception = |allowed: Option<&str>, denied: &str| {
-            allowed.and_then(shared_topics).is_some_and(|allowed| covers(denied, allowed) && !covers(allowed, denied))
+            allowed
+                .and_then(strip_share_prefix)
+                .is_some_and(|allowed| covers(denied, allowed) && !covers(allowed, denied))
         };
         let mut allowed = None;
         for (role, acl, filter) in
@@ -177,8 +181,8 @@ impl Sources {
     #[inline]
     fn entry_applies(&self, entry: &Entry, request: Request, name: &Name<'_>) -> bool {
         let (action, qos) = match request {
-            Request::Publish { qos, retain } => (bits::publish(retain), 1 << qos as u8),
-            Request::Subscribe(qos) => (bits::subscribe(name.is_shared()), 1 << qos as u8),
+            Request::Publish { qos, retain } => (bits::publish_bit(retain), 1 << qos as u8),
+            Request::Subscribe(qos) => (bits::subscribe_bit(name.is_shared()), 1 << qos as u8),
             Request::Receive => (bits::RECEIVE, bits::ANY_QOS),
             Request::Unsubscribe => return false,
         };
@@ -191,14 +195,14 @@ impl Sources {
             Request::Subscribe(_) => overlaps(&entry.filter, text),
             _ => topic::matches(&entry.filter, text),
         };
-        if entry.actions & action == 0 || entry.qos & qos == 0 {
+        if entry.actions & action == 0 || entry.qos_mask & qos == 0 {
             return false;
         }
         let Some(mount_point) = self.mount_point.as_deref().filter(|_| entry.is_relative) else {
             return matches(name.topic());
         };
-        // Earlier releases compared relative rules with the full topic, including the mount point. A deny that was
-        // written that way still applies.
+        // Earlier releases compared relative rules with the full topic, including the mount point. A deny rule that was
+        // written with the mount point therefore still applies.
         let is_full_deny = !entry.allow && entry.filter.starts_with(mount_point);
         self.strip_mount_point(name).is_some_and(matches) || (is_full_deny && matches(name.topic()))
     }
@@ -209,6 +213,6 @@ impl Sources {
 }
 
 /// The filter of a shared-subscription ACL without its `$share/GROUP/` prefix. `$share/#` covers all topics.
-pub(crate) fn shared_topics(filter: &str) -> Option<&str> {
+pub(crate) fn strip_share_prefix(filter: &str) -> Option<&str> {
     filter.strip_prefix("$share/").map(|rest| rest.split_once('/').map_or(rest, |(_, topics)| topics))
 }

@@ -1,7 +1,7 @@
 //! Answers questions about a client's access to whole filters by checking example topics. A decision can change only at
 //! the boundary of a rule, so the examples are derived from the client's rules.
 
-use crate::decide::{Request, shared_topics};
+use crate::decide::{Request, strip_share_prefix};
 use crate::filter_sets::common_topic;
 use crate::name::Name;
 use crate::{Rights, Verdict};
@@ -10,7 +10,7 @@ use nightjar_mqtt::{QoS, topic};
 use std::sync::Arc;
 
 /// Example topics that match `filter`: first topics that also match one of `rules`, then arbitrary ones.
-pub(crate) fn examples<'a>(filter: &'a str, rules: &'a [Arc<str>]) -> impl Iterator<Item = String> + 'a {
+pub(crate) fn example_topics<'a>(filter: &'a str, rules: &'a [Arc<str>]) -> impl Iterator<Item = String> + 'a {
     let valid = rules.iter().map(|rule| &**rule).filter(|rule| topic::validate_filter(rule).is_ok());
     // `a/#` also matches `a`, but `a/x` is the better example.
     let variants = valid.chain([filter]).flat_map(|within| [within.replace('#', "+"), within.to_owned()]);
@@ -24,19 +24,21 @@ impl Rights {
     pub fn filters(&self, allow: bool) -> Vec<Arc<str>> {
         let Some(sources) = self.sources() else { return Vec::new() };
         let acls = sources.roles.iter().flat_map(RoleRights::acls).filter(|(_, acl, _)| acl.allow == allow);
-        let entries = sources.credentials.iter().chain(sources.file.entries()).filter(|entry| entry.allow == allow);
+        let entries =
+            sources.credential_rules.iter().chain(sources.file.entries()).filter(|entry| entry.allow == allow);
         let mounted = entries.map(|entry| match self.mount_point().filter(|_| entry.is_relative) {
             Some(mount_point) => format!("{mount_point}{}", entry.filter).into(),
             None => Arc::clone(&entry.filter),
         });
-        acls.map(|(.., filter)| shared_topics(&filter).unwrap_or(&filter).into()).chain(mounted).collect()
+        acls.map(|(.., filter)| strip_share_prefix(&filter).unwrap_or(&filter).into()).chain(mounted).collect()
     }
 
     /// Finds a topic of `filter` (without `$share`) that the client may not receive, and the reason. Tries topics that
     /// match `denials`, then an arbitrary topic, which catches denial by default.
     #[must_use]
     pub fn withheld(&self, filter: &str, denials: &[Arc<str>]) -> Option<(String, Verdict)> {
-        let name = examples(filter, denials).find(|name| self.is_below_mount_point(name) && !self.receive(name))?;
+        let name =
+            example_topics(filter, denials).find(|name| self.is_below_mount_point(name) && !self.receive(name))?;
         let verdict = self.verdict(Request::Receive, &Name::routed(&name));
         Some((name, verdict))
     }
@@ -45,12 +47,12 @@ impl Rights {
     #[doc(hidden)]
     #[must_use]
     pub fn withholds_all(&self, filter: &str) -> Option<Verdict> {
-        let receives_some = examples(filter, &self.filters(true)).any(|name| self.receive(&name));
+        let receives_some = example_topics(filter, &self.filters(true)).any(|name| self.receive(&name));
         self.withheld(filter, &[]).filter(|_| !receives_some).map(|(_, verdict)| verdict)
     }
 
-    /// Finds a request that these rights allow and `new` denies, and its filter. Receiving is checked only for the
-    /// topics of `subscriptions`.
+    /// Finds a request that these rights allow but the rights `new` deny. Returns the request and its topic filter.
+    /// Receiving is checked only for the topics of `subscriptions`.
     #[doc(hidden)]
     #[must_use]
     pub fn lost_in(&self, new: &Self, subscriptions: &[Arc<str>]) -> Option<(Request, Arc<str>)> {
@@ -66,10 +68,10 @@ impl Rights {
         let publish = Request::Publish { qos: QoS::AtLeastOnce, retain: false };
         rules.into_iter().find_map(|rule| {
             let is_subscribed = |name: &String| subscribed.iter().any(|filter| topic::matches(filter, name));
-            if examples(&rule, &subscribed).filter(is_subscribed).any(|name| is_lost(Request::Receive, name)) {
+            if example_topics(&rule, &subscribed).filter(is_subscribed).any(|name| is_lost(Request::Receive, name)) {
                 return Some((Request::Receive, rule));
             }
-            let loses_publish = examples(&rule, &reachable).any(|name| is_lost(publish, name));
+            let loses_publish = example_topics(&rule, &reachable).any(|name| is_lost(publish, name));
             loses_publish.then_some((publish, rule))
         })
     }
@@ -84,7 +86,7 @@ impl Rights {
 mod tests {
     use crate::{Acl, Policy, Rules, Subject};
 
-    fn withheld(policy: &Policy, user: &str, filter: &str) -> Option<(String, Option<usize>)> {
+    fn first_withheld_topic(policy: &Policy, user: &str, filter: &str) -> Option<(String, Option<usize>)> {
         let subject = Subject { user: Some(user), client_id: "c", ..Subject::default() };
         let rights = policy.rights_from(&subject, None);
         let found = rights.withheld(filter, &rights.filters(false));
@@ -95,12 +97,15 @@ mod tests {
     fn withheld_finds_a_denied_topic_and_its_rule() {
         let text = "deny user display to receive on hall/oven/#\nallow everyone to subscribe on hall/#\n";
         let rules = Policy::Rules(Rules::parse("rules", text).expect("valid rules"));
-        assert_eq!(withheld(&rules, "display", "hall/#"), Some(("hall/oven/x".into(), Some(1))));
-        assert_eq!(withheld(&rules, "display", "hall/+/temp"), Some(("hall/oven/temp".into(), Some(1))));
-        assert_eq!((withheld(&rules, "display", "hall/lamp/#"), withheld(&rules, "other", "hall/#")), (None, None));
+        assert_eq!(first_withheld_topic(&rules, "display", "hall/#"), Some(("hall/oven/x".into(), Some(1))));
+        assert_eq!(first_withheld_topic(&rules, "display", "hall/+/temp"), Some(("hall/oven/temp".into(), Some(1))));
+        assert_eq!(
+            (first_withheld_topic(&rules, "display", "hall/lamp/#"), first_withheld_topic(&rules, "other", "hall/#")),
+            (None, None)
+        );
         let text = "user u\npattern read a/#\ntopic read b/1\npattern deny a/%u\n";
         let acl = Policy::Mosquitto(Acl::parse("acl", text).expect("valid ACL"));
-        assert_eq!(withheld(&acl, "u", "a/+"), Some(("a/u".into(), Some(4))));
-        assert_eq!(withheld(&acl, "u", "b/+"), Some(("b/x".into(), None)));
+        assert_eq!(first_withheld_topic(&acl, "u", "a/+"), Some(("a/u".into(), Some(4))));
+        assert_eq!(first_withheld_topic(&acl, "u", "b/+"), Some(("b/x".into(), None)));
     }
 }

@@ -8,7 +8,7 @@ use nightjar_dynsec::Decision as RoleDecision;
 use nightjar_mqtt::topic;
 
 impl Rights {
-    /// Decides a request, and gives the deciding rule.
+    /// Decides a request, and returns the decision together with the rule that made it.
     #[doc(hidden)]
     #[must_use]
     pub fn verdict(&self, request: Request, name: &Name<'_>) -> Verdict {

@@ -9,8 +9,8 @@ use crate::tokens::{Word, first_word};
 const AMBIGUOUS_HASH_ERROR: &str = "this # could be a comment or the filter for all topics: expected \"#\" in double \
                                     quotes for the filter, or ## for a comment";
 
-/// After a filter, these words show that the rule was meant to continue, as in `on a/# except a/b`.
-const MISPLACED_KEYWORDS: [&str; 12] =
+/// Words that, after a filter, show that the author meant the rule to continue, as in `on a/# except a/b`.
+const RULE_CONTINUATION_WORDS: [&str; 12] =
     ["allow", "and", "at", "but", "deny", "except", "if", "not", "on", "qos", "to", "unless"];
 
 /// Splits the text after `on` into filters and the comment, which may be empty.
@@ -24,7 +24,7 @@ pub(crate) fn split_filters(mut rest: &str) -> Result<(Vec<Word>, &str), String>
         if !word.quoted && ["//", "/*", ";", "--"].iter().any(|marker| word.text.starts_with(marker)) {
             return Err(format!("expected # before a comment, found {:?}; quote it if it is a filter", word.text));
         }
-        if !filters.is_empty() && MISPLACED_KEYWORDS.iter().any(|keyword| word.is_keyword(keyword)) {
+        if !filters.is_empty() && RULE_CONTINUATION_WORDS.iter().any(|keyword| word.is_keyword(keyword)) {
             return Err(format!(
                 "expected only topic filters after \"on\", found {:?}; quote it if it is a filter",
                 word.text

@@ -59,7 +59,7 @@ pub fn overlaps(one: &str, other: &str) -> bool {
 /// A topic that matches both filters, if there is one. They must be valid and without `$share`.
 #[must_use]
 pub fn common_topic(one: &str, other: &str) -> Option<String> {
-    /// The filter's level at an index; `#` repeats for ever.
+    /// The filter's level at `index`. A trailing `#` also stands for all deeper levels.
     fn level_at<'a>(filter: &[&'a str], index: usize) -> Option<&'a str> {
         filter.get(index).or_else(|| filter.last().filter(|last| **last == "#")).copied()
     }
@@ -160,7 +160,7 @@ mod tests {
             prop_assert_eq!(found.is_some(), both);
             prop_assert!(found.is_none_or(|topic| matches(&one, &topic) && matches(&other, &topic)));
             let all = topics.iter().filter(|topic| matches(&other, topic)).all(|topic| matches(&one, topic));
-            // `covers` may be false if no topic shows the difference, but never true if one does.
+            // `covers` may miss that one filter covers the other, but it must never be true if some topic disproves it.
             prop_assert!(!covers(&one, &other) || all);
             prop_assert!(covers(&one, &one));
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grants {
     rules: Vec<ParsedGrant>,
-    /// Whether everything else is denied, regardless of the rules file.
+    /// Whether every request that these rules do not allow is denied, regardless of the rules file.
     pub(crate) is_exclusive: bool,
     pub(crate) is_superuser: bool,
 }
@@ -38,7 +38,7 @@ pub struct Grant {
 struct ParsedGrant {
     allow: bool,
     actions: u8,
-    qos: u8,
+    qos_mask: u8,
     exact: bool,
     is_relative: bool,
     pattern: Pattern,
@@ -72,9 +72,9 @@ impl Grants {
         let pattern = Pattern::parse(filter)?;
         let pattern = if exact { pattern.without_placeholders() } else { pattern };
         let qos = grant.qos.map_or(bits::ANY_QOS, |levels| (0..3).map(|qos| u8::from(levels[qos]) << qos).sum());
-        let publish = if grant.publish { grant.retain.map_or(bits::PUBLISH, bits::publish) } else { 0 };
-        let actions = bits::at_qos(publish | if grant.subscribe { bits::SUBSCRIBE } else { 0 }, allow, qos);
-        let rule = ParsedGrant { allow, actions, qos, exact, is_relative: grant.relative, pattern };
+        let publish = if grant.publish { grant.retain.map_or(bits::PUBLISH, bits::publish_bit) } else { 0 };
+        let actions = bits::actions_at_qos(publish | if grant.subscribe { bits::SUBSCRIBE } else { 0 }, allow, qos);
+        let rule = ParsedGrant { allow, actions, qos_mask: qos, exact, is_relative: grant.relative, pattern };
         if allow && exact && grant.subscribe {
             // The subscription must equal the filter literally, but the topics of its messages only match the filter.
             self.rules.push(ParsedGrant { actions: bits::RECEIVE, exact: false, ..rule.clone() });
@@ -91,11 +91,11 @@ impl Grants {
     pub(crate) fn entries(&self, subject: &Subject<'_>) -> Vec<Entry> {
         let source = |text: &str| Arc::new(RuleSource { file: "credentials".into(), line: 0, text: text.into() });
         let granted = source("granted by the credentials");
-        let entry = |&ParsedGrant { allow, actions, qos, exact, is_relative, ref pattern }: &ParsedGrant| {
+        let entry = |&ParsedGrant { allow, actions, qos_mask: qos, exact, is_relative, ref pattern }: &ParsedGrant| {
             // A client must not escape a deny rule by choosing an identifier that does not fit into the filter.
             let filter = pattern.for_subject(subject).or_else(|| (!allow).then(|| widest_filter(pattern.text())))?;
             let source = if allow { Arc::clone(&granted) } else { source("denied by the credentials") };
-            Some(Entry { allow, actions, qos, filter, exact, is_relative, source })
+            Some(Entry { allow, actions, qos_mask: qos, filter, exact, is_relative, source })
         };
         self.rules.iter().filter_map(entry).collect()
     }

@@ -110,8 +110,8 @@ impl Policy {
             (_, Some(grants)) if grants.is_superuser => File::Superuser,
             (_, Some(grants)) if grants.is_exclusive => File::Rules(Box::default()),
             (Self::Open, Some(_)) => File::Rules(Box::default()),
-            (Self::Rules(rules), _) => rules.for_client(subject, address),
-            (Self::Mosquitto(acl), _) => acl.for_client(subject),
+            (Self::Rules(rules), _) => rules.entries_for_client(subject, address),
+            (Self::Mosquitto(acl), _) => acl.entries_for_client(subject),
         };
         Rights::new(subject.grants.map_or_else(Vec::new, |grants| grants.entries(subject)), file)
     }
@@ -122,7 +122,7 @@ impl Policy {
     #[must_use]
     pub fn widest_rights(&self, subject: &Subject<'_>, any_group: bool) -> Rights {
         match self {
-            Self::Rules(rules) => Rights::new(Vec::new(), rules.widest(subject, any_group)),
+            Self::Rules(rules) => Rights::new(Vec::new(), rules.widest_entries(subject, any_group)),
             _ => self.rights_from(subject, None),
         }
     }
@@ -133,7 +133,7 @@ impl Policy {
     pub fn warnings(&self, external_groups: bool) -> Vec<FileError> {
         match self {
             Self::Open => Vec::new(),
-            Self::Rules(rules) => lint::warnings(rules, external_groups),
+            Self::Rules(rules) => lint::rules_file_warnings(rules, external_groups),
             Self::Mosquitto(acl) => acl.warnings(),
         }
     }
@@ -171,7 +171,7 @@ impl Policy {
 /// A mistake in a rules file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct FileError {
-    /// The line, counted from 1.
+    /// The line number, counted from 1.
     pub line: usize,
     /// What is wrong and what was expected.
     pub problem: String,

@@ -4,7 +4,7 @@ use crate::FileError;
 
 /// These limits bound the memory used to parse a malformed file.
 const MAX_LINE_BYTES: usize = 4 << 20;
-const MAX_ERRORS: usize = 100_000;
+const MAX_REPORTED_ERRORS: usize = 100_000;
 
 /// Calls `parse` with the number and trimmed text of each line that is neither empty nor a comment.
 pub(crate) fn parse_lines(
@@ -22,6 +22,6 @@ pub(crate) fn parse_lines(
         };
         result.err().map(|problem| FileError { line, problem })
     };
-    let errors: Vec<_> = (1..).zip(text.lines()).filter_map(error).take(MAX_ERRORS).collect();
+    let errors: Vec<_> = (1..).zip(text.lines()).filter_map(error).take(MAX_REPORTED_ERRORS).collect();
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }

@@ -13,8 +13,8 @@ const MAX_SHADOWING_CANDIDATES: usize = 64;
 
 /// A warning if a name or filter uses syntax that has no special meaning in access rules, such as `*` or `${user}`.
 pub(crate) fn suspicious_text_warning(text: &str) -> Option<String> {
-    const QUOTES: [char; 8] = ['\'', '"', '`', '‘', '’', '“', '”', '„'];
-    let cause = if text.starts_with(QUOTES) || text.ends_with(QUOTES) {
+    const QUOTE_CHARACTERS: [char; 8] = ['\'', '"', '`', '‘', '’', '“', '”', '„'];
+    let cause = if text.starts_with(QUOTE_CHARACTERS) || text.ends_with(QUOTE_CHARACTERS) {
         "these quotes are part of the text; remove them"
     } else if text.contains('*') {
         "* is not a wildcard here; topic filters use + and #"
@@ -40,12 +40,13 @@ pub(crate) fn suspicious_text_warning(text: &str) -> Option<String> {
 
 /// The warnings for a rules file, ordered by line. `external_groups` says that credentials can name groups that the
 /// file does not define.
-pub(crate) fn warnings(rules: &Rules, external_groups: bool) -> Vec<FileError> {
-    let mut warnings = rules.typos.clone();
+pub(crate) fn rules_file_warnings(rules: &Rules, external_groups: bool) -> Vec<FileError> {
+    let mut warnings = rules.typo_warnings.clone();
     warnings.extend(group_warnings(rules, external_groups));
     let mut earlier = EarlierRules::new(rules);
     for (name, parents) in rules.groups.keys().filter_map(|name| Some((name, earlier.groups_by_user.get(&**name)?))) {
-        // If a group lists its own name as a member, a user has that name, so listing it elsewhere is no mistake.
+        // If a group lists its own name as a member, that name is also a user's, so listing it in another group is no
+        // mistake.
         if !parents.contains(&&**name) {
             let problem = format!("{name:?} is read as a user name: a group cannot contain another group");
             warnings.push(FileError { line: rules.groups[parents[0]].line, problem });
@@ -75,7 +76,7 @@ fn group_warnings(rules: &Rules, external_groups: bool) -> Vec<FileError> {
     if unknown.is_empty() || !external_groups {
         return unknown;
     }
-    // A token can name any group, so the only sign of a misspelling is that the intended group is unused.
+    // A token can name any group, so the only sign of a misspelled group name is that the intended group is unused.
     let unused = rules.groups.iter().filter(|(name, _)| !used.contains(name));
     let problem = |name| format!("no rule uses group {name:?}; check the spelling of the groups in the rules");
     unused.map(|(name, group)| FileError { line: group.line, problem: problem(name) }).collect()
@@ -102,7 +103,7 @@ fn contradiction_warning(rule: &Rule) -> Option<String> {
 }
 
 /// One filter of a rule.
-struct Candidate<'r> {
+struct EarlierFilter<'r> {
     rule: &'r Rule,
     exact: bool,
     filter: &'r str,
@@ -112,7 +113,7 @@ struct Candidate<'r> {
 struct EarlierRules<'r> {
     /// The filters of earlier rules, indexed by one condition of their rule, then by the levels before the first
     /// wildcard.
-    filters: HashMap<&'r Condition, HashMap<&'r str, Vec<Candidate<'r>>>>,
+    filters: HashMap<&'r Condition, HashMap<&'r str, Vec<EarlierFilter<'r>>>>,
     groups_by_user: HashMap<&'r str, Vec<&'r str>>,
     /// The lengths of the prefixes in all `user NAME*` and `client NAME*` conditions so far.
     prefix_lengths: BTreeSet<usize>,
@@ -133,13 +134,14 @@ impl<'r> EarlierRules<'r> {
                 self.prefix_lengths.insert(prefix.len());
             }
         }
-        let subject = rule.conditions.iter().find(|condition| condition.is_name()).unwrap_or(&rule.conditions[0]);
+        let subject =
+            rule.conditions.iter().find(|condition| condition.matches_by_name()).unwrap_or(&rule.conditions[0]);
         for (exact, pattern) in &rule.filters {
             let filter = pattern.text();
             let prefix = filter.find(['+', '#']).map_or(filter, |wildcard| &filter[..wildcard.saturating_sub(1)]);
             let candidates = self.filters.entry(subject).or_default().entry(prefix).or_default();
             if candidates.len() < MAX_SHADOWING_CANDIDATES {
-                candidates.push(Candidate { rule, exact: *exact, filter });
+                candidates.push(EarlierFilter { rule, exact: *exact, filter });
             }
         }
     }
@@ -208,5 +210,5 @@ impl<'r> EarlierRules<'r> {
 
 /// One bit for each pair of action and QoS that a rule covers.
 fn operation_bits(rule: &Rule) -> u32 {
-    (0..3).filter(|qos| rule.qos >> qos & 1 == 1).map(|qos| u32::from(rule.actions) << (8 * qos)).sum()
+    (0..3).filter(|qos| rule.qos_mask >> qos & 1 == 1).map(|qos| u32::from(rule.actions) << (8 * qos)).sum()
 }

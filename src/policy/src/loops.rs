@@ -32,11 +32,11 @@ use nightjar_mqtt::QoS;
 use seen::SeenStamps;
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
-use streak::{Streak, StreakAction, TRIAL_EXEMPTION_MS};
+use streak::{RepetitionStreak, StreakAction, TRIAL_EXEMPTION_MS};
 
 /// For how many topics the newest retained message is remembered. This cache covers messages that are not yet stored,
 /// or were deleted.
-const REMEMBERED_TOPICS: usize = 14_336;
+const REMEMBERED_RETAINED_TOPICS: usize = 14_336;
 /// How many messages must come back, each within the time limit for a loop and all within [`EVIDENCE_WINDOW_MS`], to
 /// detect a loop.
 const RETURNS_TO_CONFIRM_LOOP: usize = 3;
@@ -45,7 +45,7 @@ const RETURNS_TO_CONFIRM_LOOP: usize = 3;
 const LOCAL_RETURNS_TO_CONFIRM_LOOP: u32 = 2;
 /// How many times a message may come back without counting as evidence of a loop, if no other source has sent it within
 /// the loop window.
-const UNCOUNTED_RETURNS: u32 = 3;
+const RETURNS_IGNORED_AS_EVIDENCE: u32 = 3;
 /// This many equal messages within two loop windows prove a loop, even if they arrive over one-way bridges.
 const COPIES_THAT_PROVE_LOOP: u32 = 1_000;
 /// The minimum time limit within which a returning message counts as having looped, in milliseconds.
@@ -62,7 +62,8 @@ const EVIDENCE_TTL_MS: u64 = 3_600_000;
 pub enum PublisherKind {
     /// A client of this broker.
     Client,
-    /// The bridge with this number: either one of this broker's, or another broker's that connects here.
+    /// The bridge with this number. It is either a bridge of this broker, or another broker's bridge that connects
+    /// here.
     Bridge(u64),
 }
 
@@ -74,7 +75,7 @@ pub struct Quality {
     /// The copy is retained, and its QoS is known to be the publisher's.
     has_publisher_qos: bool,
     /// No MQTT bridge forwards the copy from this broker, so it cannot circulate.
-    ends_here: bool,
+    ends_at_this_broker: bool,
     /// The bridge that delivered the copy carries its topic in one direction only.
     is_one_way: bool,
 }
@@ -90,7 +91,7 @@ impl Quality {
     #[doc(hidden)]
     #[must_use]
     pub fn forwarded(self, is_forwarded: bool) -> Self {
-        Self { ends_here: !is_forwarded, ..self }
+        Self { ends_at_this_broker: !is_forwarded, ..self }
     }
 
     /// The quality of a copy with this QoS and retain flag.
@@ -100,7 +101,7 @@ impl Quality {
             is_acknowledged: !matches!(qos, QoS::AtMostOnce),
             retain,
             has_publisher_qos: false,
-            ends_here: false,
+            ends_at_this_broker: false,
             is_one_way: false,
         }
     }
@@ -119,7 +120,7 @@ impl Quality {
         self.is_acknowledged >= needs_qos && self.retain >= other.retain
     }
 
-    fn add(&mut self, other: Self) {
+    fn merge(&mut self, other: Self) {
         self.is_acknowledged |= other.is_acknowledged;
         self.retain |= other.retain;
     }
@@ -138,41 +139,41 @@ struct Arrival {
 #[derive(Debug)]
 pub struct LoopGuard {
     hasher: RandomState,
-    stamps: SeenStamps,
+    seen_stamps: SeenStamps,
     /// The publication time of each topic's newest retained message.
-    values: RecentMap<Published>,
-    contents: ExpiringMap<ContentHistory>,
+    newest_retained_times: RecentMap<Published>,
+    content_histories: ExpiringMap<ContentHistory>,
     /// The hash of the topic and payload that were last retained, by the hash of the topic.
     last_retained_content: RecentMap<u64>,
     /// When a trial drop showed that a client, not a loop, repeats a message, by the hash of its topic and payload.
     /// Such a message is exempt from further trials.
-    exempt_since: RecentMap<Tick>,
+    trial_exempt_since: RecentMap<Tick>,
     /// The topics on which a looping copy of a message was dropped.
     looping_topics: RecentMap<()>,
     evidence: LoopEvidence,
-    /// Whether the last checked message must lose its retain flag as a test for a loop, see [`Self::take_marking`].
+    /// Whether the last checked message must lose its retain flag as a test for a loop. See [`Self::take_marking`].
     should_clear_retain_of_last: bool,
-    /// The slowest recent round trip to a remote, in milliseconds, and when it was measured.
+    /// The slowest recent round trip to a remote in milliseconds, with the time at which it was measured.
     slowest_round_trip: (u64, Tick),
 }
 
-/// Evidence of a loop.
+/// The evidence so far that messages go around a loop of bridges.
 #[derive(Debug, Default)]
 struct LoopEvidence {
     /// The recent times at which a forwarded message came back quickly enough to suggest a loop.
-    returns: VecDeque<Tick>,
+    return_times: VecDeque<Tick>,
     /// When the evidence last sufficed to confirm a loop.
     confirmed_at: Option<Tick>,
-    /// The loop was reported.
+    /// Whether the detected loop has already been reported.
     is_reported: bool,
 }
 
 /// The history of all messages with the same topic and payload.
 #[derive(Debug, Default)]
 struct ContentHistory {
-    sources: Vec<SourceCounts>,
+    source_counts: Vec<SourceCounts>,
     /// How often a message with this content came back quickly enough to suggest a loop.
-    returns: u32,
+    return_count: u32,
     /// The start of the loop window to which the current counts belong.
     window_start: Tick,
     /// When this node last accepted a message with this content.
@@ -181,7 +182,7 @@ struct ContentHistory {
     best_quality: Quality,
     /// The source of the latest copy.
     last_source: Option<PublisherKind>,
-    streak: Streak,
+    streak: RepetitionStreak,
 }
 
 /// How many messages with one content have come from one source, in the current and the previous loop window.
@@ -190,38 +191,39 @@ struct SourceCounts {
     source: PublisherKind,
     stamped: bool,
     /// How many messages were accepted.
-    accepted: [u32; 2],
+    accepted_per_window: [u32; 2],
     /// How many messages were dropped as repetitions.
-    dropped: [u32; 2],
+    dropped_per_window: [u32; 2],
     /// How many messages were accepted in the latest non-empty window before the current and the previous one.
     accepted_earlier: u32,
 }
 
 impl SourceCounts {
     fn new(source: PublisherKind, stamped: bool) -> Self {
-        Self { source, stamped, accepted: [0; 2], dropped: [0; 2], accepted_earlier: 0 }
+        Self { source, stamped, accepted_per_window: [0; 2], dropped_per_window: [0; 2], accepted_earlier: 0 }
     }
 
-    /// Starts a new window: the current counts become the previous ones.
+    /// Starts a new loop window: the current counts become the previous ones.
     fn start_next_window(&mut self) {
-        if self.accepted[1] > 0 {
-            self.accepted_earlier = self.accepted[1];
+        if self.accepted_per_window[1] > 0 {
+            self.accepted_earlier = self.accepted_per_window[1];
         }
-        (self.accepted, self.dropped) = ([0, self.accepted[0]], [0, self.dropped[0]]);
+        (self.accepted_per_window, self.dropped_per_window) =
+            ([0, self.accepted_per_window[0]], [0, self.dropped_per_window[0]]);
     }
 }
 
 impl ContentHistory {
-    /// Ages the counts by the windows that have elapsed. Keeps `returns` while the message still `comes_back`, because
-    /// a slow loop has few returns per window.
+    /// Ages the counts by the number of loop windows that have elapsed. If the message still `comes_back`, the count of
+    /// its returns is kept, because a slow loop has few returns per window.
     fn advance_windows(&mut self, now: Tick, window: u64, comes_back: bool) {
         let windows = now.since(self.window_start) / window.max(1);
         if windows == 0 {
             return;
         }
-        (self.window_start, self.returns) = (now, if comes_back { self.returns } else { 0 });
+        (self.window_start, self.return_count) = (now, if comes_back { self.return_count } else { 0 });
         for _ in 0..windows.min(2) {
-            self.sources.iter_mut().for_each(SourceCounts::start_next_window);
+            self.source_counts.iter_mut().for_each(SourceCounts::start_next_window);
         }
         if windows > 1 {
             self.best_quality = Quality::default();
@@ -233,12 +235,12 @@ impl Default for LoopGuard {
     fn default() -> Self {
         Self {
             hasher: RandomState::new(),
-            stamps: SeenStamps::default(),
-            values: RecentMap::new(REMEMBERED_TOPICS),
-            contents: ExpiringMap::default(),
-            last_retained_content: RecentMap::new(REMEMBERED_TOPICS),
-            exempt_since: RecentMap::new(REMEMBERED_TOPICS),
-            looping_topics: RecentMap::new(REMEMBERED_TOPICS),
+            seen_stamps: SeenStamps::default(),
+            newest_retained_times: RecentMap::new(REMEMBERED_RETAINED_TOPICS),
+            content_histories: ExpiringMap::default(),
+            last_retained_content: RecentMap::new(REMEMBERED_RETAINED_TOPICS),
+            trial_exempt_since: RecentMap::new(REMEMBERED_RETAINED_TOPICS),
+            looping_topics: RecentMap::new(REMEMBERED_RETAINED_TOPICS),
             evidence: LoopEvidence::default(),
             should_clear_retain_of_last: false,
             slowest_round_trip: (0, Tick::default()),
@@ -250,23 +252,23 @@ impl LoopGuard {
     /// Creates a guard that stores the last `kept` stamps individually, and older ones as ranges.
     #[must_use]
     pub fn with_recent_stamps(kept: usize) -> Self {
-        Self { stamps: SeenStamps::new(kept), ..Self::default() }
+        Self { seen_stamps: SeenStamps::new(kept), ..Self::default() }
     }
 
     /// Whether this stamped message has already arrived over another path, on the same topic and with at least this
     /// quality.
     pub fn is_duplicate(&mut self, stamp: &Stamp, topic: &str, way: Way, quality: Quality) -> bool {
-        self.stamps.is_duplicate(stamp, topic, way, quality)
+        self.seen_stamps.is_duplicate(stamp, topic, way, quality)
     }
 
     /// Whether this node has seen a newer retained message on `topic`: the `stored` one, or one that is not yet stored
     /// or was deleted. If not, records `value` as the newest publication time.
     pub fn is_outdated(&mut self, topic: &str, value: Published, stored: Option<Published>) -> bool {
         let key = self.hasher.hash_one(topic);
-        let newest = self.values.get(key).copied().max(stored);
+        let newest = self.newest_retained_times.get(key).copied().max(stored);
         let is_outdated = newest.is_some_and(|newest| newest > value);
         if !is_outdated {
-            self.values.insert(key, value);
+            self.newest_retained_times.insert(key, value);
         }
         is_outdated
     }
@@ -274,7 +276,7 @@ impl LoopGuard {
     /// Whether the publication time of the newest retained message on `topic` is known.
     #[must_use]
     pub fn knows_value(&self, topic: &str) -> bool {
-        self.values.get(self.hasher.hash_one(topic)).is_some()
+        self.newest_retained_times.get(self.hasher.hash_one(topic)).is_some()
     }
 
     /// Whether a message has already arrived over another path with at least this quality. Stamped messages are
@@ -318,8 +320,8 @@ impl LoopGuard {
     /// because its first transmission was lost.
     #[must_use]
     pub fn has_come_by(&self, content: (&str, &[u8]), by: PublisherKind) -> bool {
-        let known = self.contents.values.get(&self.hasher.hash_one(content)).and_then(Option::as_ref);
-        known.is_some_and(|content| content.sources.iter().any(|counts| counts.source == by))
+        let known = self.content_histories.values.get(&self.hasher.hash_one(content)).and_then(Option::as_ref);
+        known.is_some_and(|content| content.source_counts.iter().any(|counts| counts.source == by))
     }
 
     fn record_and_check_repetition(
@@ -332,79 +334,82 @@ impl LoopGuard {
         let (Arrival { source: by, stamped, is_original, quality }, name) = (arrival, content.0);
         let topic = || self.hasher.hash_one(name);
         let (key, max_lap_ms) = (self.hasher.hash_one(content), self.max_lap_ms().min(window));
-        self.contents.remove_expired(now, window);
+        self.content_histories.remove_expired(now, window);
         let content = self
-            .contents
+            .content_histories
             .entry(key, now)
             .get_or_insert_with(|| ContentHistory { window_start: now, ..ContentHistory::default() });
-        // Only a message that was forwarded can come back.
+        // A message can have come back around a loop only if this node has recently accepted and forwarded it.
         let comes_back = content.accepted_at.is_some_and(|at| now.since(at) <= max_lap_ms);
         content.advance_windows(now, window, comes_back);
         let (mut accepted_elsewhere, mut earlier, mut from_client) = (0_u32, 0_u32, false);
         let is_other_message =
             |other: &SourceCounts| (stamped && other.stamped) || (is_original && other.source == PublisherKind::Client);
-        for other in content.sources.iter().filter(|other| other.source != by && !is_other_message(other)) {
-            accepted_elsewhere = accepted_elsewhere.saturating_add(other.accepted[0]).saturating_add(other.accepted[1]);
+        for other in content.source_counts.iter().filter(|other| other.source != by && !is_other_message(other)) {
+            accepted_elsewhere = accepted_elsewhere
+                .saturating_add(other.accepted_per_window[0])
+                .saturating_add(other.accepted_per_window[1]);
             earlier = earlier.saturating_add(other.accepted_earlier);
             from_client |= other.source == PublisherKind::Client;
         }
-        let index = content.sources.iter().position(|known| known.source == by).unwrap_or_else(|| {
-            content.sources.push(SourceCounts::new(by, stamped));
-            content.sources.len() - 1
+        let index = content.source_counts.iter().position(|known| known.source == by).unwrap_or_else(|| {
+            content.source_counts.push(SourceCounts::new(by, stamped));
+            content.source_counts.len() - 1
         });
-        let source = &mut content.sources[index];
+        let source = &mut content.source_counts[index];
         source.stamped &= stamped;
-        let dropped = source.dropped[0].saturating_add(source.dropped[1]);
+        let dropped = source.dropped_per_window[0].saturating_add(source.dropped_per_window[1]);
         let is_recent = dropped < accepted_elsewhere;
         let is_equal = by != PublisherKind::Client
             && (is_recent || (comes_back && dropped < accepted_elsewhere.saturating_add(earlier)));
         // Equal messages that no bridge forwards may come from two sites, so they never count as first evidence of a
         // loop.
-        if is_equal && comes_back && (!quality.ends_here || self.evidence.is_confirmed(now)) {
-            content.returns = content.returns.saturating_add(1);
-            let uncounted = if is_recent { 0 } else { UNCOUNTED_RETURNS };
+        if is_equal && comes_back && (!quality.ends_at_this_broker || self.evidence.is_loop_confirmed(now)) {
+            content.return_count = content.return_count.saturating_add(1);
+            let uncounted = if is_recent { 0 } else { RETURNS_IGNORED_AS_EVIDENCE };
             // Sites that feed a hub may send equal messages, so this is only weak evidence unless the copies multiply.
             // If it is a loop, the `streak` module ends it with a trial drop.
             if quality.is_one_way && !from_client && accepted_elsewhere < COPIES_THAT_PROVE_LOOP {
                 self.evidence.record_weak_evidence(now);
-            } else if content.returns > uncounted {
-                let is_sufficient = from_client && content.returns >= LOCAL_RETURNS_TO_CONFIRM_LOOP + uncounted;
-                self.evidence.add_return(is_sufficient, now);
+            } else if content.return_count > uncounted {
+                let is_sufficient = from_client && content.return_count >= LOCAL_RETURNS_TO_CONFIRM_LOOP + uncounted;
+                self.evidence.record_return(is_sufficient, now);
             }
         }
-        let is_dropped = is_equal && self.evidence.is_confirmed(now) && content.best_quality.covers(quality);
+        let is_dropped = is_equal && self.evidence.is_loop_confirmed(now) && content.best_quality.covers(quality);
         let is_same_source = content.last_source.replace(by) == Some(by);
         if is_dropped {
             self.looping_topics.insert(topic(), ());
-        } else if !stamped && by != PublisherKind::Client && is_same_source && !quality.ends_here {
+        } else if !stamped && by != PublisherKind::Client && is_same_source && !quality.ends_at_this_broker {
             // A trip around the loop takes longer when many messages circulate, so a known loop gets the whole window.
-            let is_looping = self.evidence.is_confirmed(now) && self.looping_topics.get(topic()).is_some();
+            let is_looping = self.evidence.is_loop_confirmed(now) && self.looping_topics.get(topic()).is_some();
             let longest = if is_looping { window } else { max_lap_ms };
             let continues = content.accepted_at.is_some_and(|at| now.since(at) <= longest);
             if !quality.retain && content.streak.is_marked_copy(now, window) {
                 self.evidence.record_weak_evidence(now);
             }
-            let has_evidence = self.evidence.is_suspected(now);
-            let may_start_trial =
-                || has_evidence && self.exempt_since.get(key).is_none_or(|at| now.since(*at) > TRIAL_EXEMPTION_MS);
+            let has_evidence = self.evidence.is_loop_suspected(now);
+            let may_start_trial = || {
+                has_evidence && self.trial_exempt_since.get(key).is_none_or(|at| now.since(*at) > TRIAL_EXEMPTION_MS)
+            };
             match content.streak.record_repetition(continues, now, (max_lap_ms, longest), may_start_trial) {
                 StreakAction::Drop if has_evidence => return true,
                 StreakAction::Pass | StreakAction::Drop => {}
-                StreakAction::Exempt => self.exempt_since.insert(key, now),
+                StreakAction::Exempt => self.trial_exempt_since.insert(key, now),
             }
             let repeats_value = quality.retain && self.last_retained_content.get(topic()) == Some(&key);
             self.should_clear_retain_of_last =
-                !has_evidence && repeats_value && content.streak.should_mark(now, max_lap_ms);
+                !has_evidence && repeats_value && content.streak.should_clear_retain(now, max_lap_ms);
         }
         if !is_same_source {
-            content.streak = Streak::default();
+            content.streak = RepetitionStreak::default();
         }
         if is_dropped {
-            source.dropped[0] = source.dropped[0].saturating_add(1);
+            source.dropped_per_window[0] = source.dropped_per_window[0].saturating_add(1);
         } else {
-            source.accepted[0] = source.accepted[0].saturating_add(1);
+            source.accepted_per_window[0] = source.accepted_per_window[0].saturating_add(1);
             content.accepted_at = Some(now);
-            content.best_quality.add(quality);
+            content.best_quality.merge(quality);
             if quality.retain {
                 self.last_retained_content.insert(topic(), key);
             }
@@ -421,12 +426,12 @@ impl LoopGuard {
     /// Forgets a message that was refused, so that its next attempt is not a duplicate.
     #[doc(hidden)]
     pub fn forget_refused(&mut self, stamp: &Stamp, topic: &str) {
-        self.stamps.forget(stamp, topic);
+        self.seen_stamps.forget_stamp(stamp, topic);
     }
 
     /// Records a loop that the caller has detected by other means.
     pub fn confirm_loop(&mut self, now: Tick) {
-        self.evidence.confirm(now);
+        self.evidence.confirm_loop(now);
     }
 
     /// Returns true once for each detected loop, so that the caller reports it only once.
@@ -453,35 +458,36 @@ impl LoopEvidence {
     /// Records weak evidence of a loop, which permits a trial drop of a repeated message but never confirms a loop by
     /// itself.
     fn record_weak_evidence(&mut self, now: Tick) {
-        self.returns.pop_back();
-        self.returns.push_back(now);
+        self.return_times.pop_back();
+        self.return_times.push_back(now);
     }
 
     /// Records that a forwarded message came back in time to suggest a loop. With `is_sufficient`, this alone confirms
     /// the loop.
-    fn add_return(&mut self, is_sufficient: bool, now: Tick) {
-        self.returns.push_back(now);
-        if self.returns.len() > RETURNS_TO_CONFIRM_LOOP {
-            self.returns.pop_front();
+    fn record_return(&mut self, is_sufficient: bool, now: Tick) {
+        self.return_times.push_back(now);
+        if self.return_times.len() > RETURNS_TO_CONFIRM_LOOP {
+            self.return_times.pop_front();
         }
         if is_sufficient
-            || (self.returns.len() == RETURNS_TO_CONFIRM_LOOP && now.since(self.returns[0]) <= EVIDENCE_WINDOW_MS)
+            || (self.return_times.len() == RETURNS_TO_CONFIRM_LOOP
+                && now.since(self.return_times[0]) <= EVIDENCE_WINDOW_MS)
         {
-            self.confirm(now);
+            self.confirm_loop(now);
         }
     }
 
-    fn confirm(&mut self, now: Tick) {
-        self.is_reported &= self.is_confirmed(now);
+    fn confirm_loop(&mut self, now: Tick) {
+        self.is_reported &= self.is_loop_confirmed(now);
         self.confirmed_at = Some(now);
     }
 
     /// Whether there is any recent evidence, even if it is too weak to confirm a loop.
-    fn is_suspected(&self, now: Tick) -> bool {
-        self.is_confirmed(now) || self.returns.back().is_some_and(|at| now.since(*at) <= EVIDENCE_TTL_MS)
+    fn is_loop_suspected(&self, now: Tick) -> bool {
+        self.is_loop_confirmed(now) || self.return_times.back().is_some_and(|at| now.since(*at) <= EVIDENCE_TTL_MS)
     }
 
-    fn is_confirmed(&self, now: Tick) -> bool {
+    fn is_loop_confirmed(&self, now: Tick) -> bool {
         self.confirmed_at.is_some_and(|since| now.since(since) <= EVIDENCE_TTL_MS)
     }
 }

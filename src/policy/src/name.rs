@@ -59,10 +59,10 @@ impl Resolver<'_> {
     #[must_use]
     pub fn topic<'t>(&self, sent: &'t str) -> Name<'t> {
         let (prefix, target) = match sent.strip_prefix("$delayed/").filter(|_| self.delayed_publish) {
-            Some(rest) => split_delay(rest).unwrap_or((Prefix::MalformedDelay, sent)),
+            Some(rest) => split_delay_prefix(rest).unwrap_or((Prefix::MalformedDelay, sent)),
             None => (Prefix::None, sent),
         };
-        self.mount(Name { sent, prefix, stored: sent.into(), topic_start: sent.len() - target.len() })
+        self.insert_mount_point(Name { sent, prefix, stored: sent.into(), topic_start: sent.len() - target.len() })
     }
 
     /// Resolves the filter of a SUBSCRIBE or an UNSUBSCRIBE.
@@ -79,7 +79,7 @@ impl Resolver<'_> {
             (if topic::is_shared(sent) { Prefix::Share } else { Prefix::None }, sent.into())
         };
         let topic_start = stored.len() - topic::parse_filter(&stored)?.filter.len();
-        let name = self.mount(Name { sent, prefix, stored, topic_start });
+        let name = self.insert_mount_point(Name { sent, prefix, stored, topic_start });
         if self.mount_point.is_some() {
             topic::parse_filter(&name.stored)?;
         }
@@ -96,12 +96,12 @@ impl Resolver<'_> {
             None if self.mount_point.is_some() => (format!("{sent}/#").into(), sent.len() + 1),
             None => (sent.into(), sent.len()),
         };
-        let name = self.mount(Name { sent, prefix: Prefix::Stream, stored, topic_start });
+        let name = self.insert_mount_point(Name { sent, prefix: Prefix::Stream, stored, topic_start });
         topic::parse_filter(&name.stored)?;
         Ok(name)
     }
 
-    fn mount<'t>(&self, mut name: Name<'t>) -> Name<'t> {
+    fn insert_mount_point<'t>(&self, mut name: Name<'t>) -> Name<'t> {
         if let Some(mount_point) = self.mount_point {
             name.stored.to_mut().insert_str(name.topic_start, mount_point);
         }
@@ -109,7 +109,7 @@ impl Resolver<'_> {
     }
 }
 
-fn split_delay(text: &str) -> Option<(Prefix, &str)> {
+fn split_delay_prefix(text: &str) -> Option<(Prefix, &str)> {
     let (number, target) = text.split_once('/')?;
     let is_valid =
         number.bytes().all(|byte| byte.is_ascii_digit()) && !target.is_empty() && !target.starts_with("$delayed/");
@@ -179,7 +179,7 @@ impl<'t> Name<'t> {
 mod tests {
     use super::*;
 
-    const MOUNTED: Resolver<'_> =
+    const MOUNTED_RESOLVER: Resolver<'_> =
         Resolver { mount_point: Some("m/"), queue_prefix: true, delayed_publish: true, stream_prefix: true };
 
     #[test]
@@ -190,17 +190,19 @@ mod tests {
             ("$share/g/+", "m/+", "$share/g/m/+"),
             ("$queue/a", "m/a", "$share/$queue/m/a"),
         ] {
-            let name = MOUNTED.filter(sent).expect("valid filter");
+            let name = MOUNTED_RESOLVER.filter(sent).expect("valid filter");
             assert_eq!((name.sent(), name.topic(), name.stored()), (sent, topic, stored));
             assert_eq!(Name::subscribed(stored).topic(), topic);
         }
-        let name = MOUNTED.topic("$delayed/5/a");
+        let name = MOUNTED_RESOLVER.topic("$delayed/5/a");
         assert_eq!((name.prefix(), name.topic(), name.stored()), (Prefix::Delay(5), "m/a", "$delayed/5/m/a"));
     }
 
     #[test]
     fn mounting_never_repairs_or_breaks_a_filter_unnoticed() {
-        assert!(["", "$share/g", "$share/g/", "$queue/", "a#"].iter().all(|sent| MOUNTED.filter(sent).is_err()));
-        assert!(Resolver { mount_point: Some("m"), ..MOUNTED }.filter("#").is_err());
+        assert!(
+            ["", "$share/g", "$share/g/", "$queue/", "a#"].iter().all(|sent| MOUNTED_RESOLVER.filter(sent).is_err())
+        );
+        assert!(Resolver { mount_point: Some("m"), ..MOUNTED_RESOLVER }.filter("#").is_err());
     }
 }

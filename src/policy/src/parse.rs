@@ -18,7 +18,7 @@ use ipnet::IpNet;
 use std::sync::Arc;
 
 const CONDITIONS_HELP: &str = "everyone, anonymous, authenticated, user NAME, client ID, group NAME or address NETWORK";
-const ACTIONS: &[(&str, u8)] = &[
+const ACTION_KEYWORDS: &[(&str, u8)] = &[
     ("publish", bits::PUBLISH),
     ("subscribe", bits::SUBSCRIBE),
     ("receive", bits::RECEIVE),
@@ -41,7 +41,7 @@ fn parse_line(file: &Arc<str>, number: usize, line: &str, rules: &mut Rules) -> 
         verb @ ("allow" | "deny") => rules.rules.push(parse_rule(verb == "allow", &mut words, file, number)?),
         _ => return Err("expected a line that begins with allow, deny, group or #".to_owned()),
     }
-    rules.typos.extend(words.warnings.into_iter().map(|problem| FileError { line: number, problem }));
+    rules.typo_warnings.extend(words.warnings.into_iter().map(|problem| FileError { line: number, problem }));
     Ok(())
 }
 
@@ -77,7 +77,7 @@ impl Words<'_> {
 
     fn take_name(&mut self, after: &str) -> Result<String, String> {
         let word = self.take_name_word(after)?;
-        self.check_name(&word);
+        self.warn_about_name(&word);
         Ok(word.text)
     }
 
@@ -85,18 +85,18 @@ impl Words<'_> {
         let mut word = self.take_name_word(after)?;
         let is_prefix = !word.quoted && word.text.ends_with('*');
         word.text.truncate(word.text.len() - usize::from(is_prefix));
-        self.check_name(&word);
+        self.warn_about_name(&word);
         Ok(if is_prefix { Name::Prefix(word.text) } else { Name::Whole(word.text) })
     }
 
-    fn take_member(&mut self, after: &str) -> Result<String, String> {
+    fn take_group_member(&mut self, after: &str) -> Result<String, String> {
         if self.rest.starts_with('#') {
             return Err(format!("expected a name after {after}, found a comment; quote a name that begins with #"));
         }
         self.take_name(after)
     }
 
-    fn check_name(&mut self, word: &Word) {
+    fn warn_about_name(&mut self, word: &Word) {
         if !word.quoted && matches!(&*word.text, "%u" | "%c") {
             self.warnings.push(format!("{:?} is matched literally: placeholders work only in filters", word.text));
         }
@@ -114,9 +114,9 @@ fn parse_group(words: &mut Words<'_>, line: usize, rules: &mut Rules) -> Result<
     if !words.skip_keyword("=") {
         return Err(format!("expected = and the members of group {name:?}"));
     }
-    let mut members = vec![words.take_member("=")?];
+    let mut members = vec![words.take_group_member("=")?];
     while words.skip_keyword(",") {
-        members.push(words.take_member("the comma")?);
+        members.push(words.take_group_member("the comma")?);
     }
     if !words.rest.starts_with('#')
         && let Some(word) = words.next()?
@@ -144,7 +144,7 @@ fn parse_rule(allow: bool, words: &mut Words<'_>, file: &Arc<str>, line: usize) 
         actions |= parse_action(words)?;
     }
     let qos = if words.skip_keyword("at") { parse_qos_levels(words)? } else { bits::ANY_QOS };
-    let actions = bits::at_qos(actions, allow, qos);
+    let actions = bits::actions_at_qos(actions, allow, qos);
     if !words.skip_keyword("on") {
         return Err("expected \"on\" and topic filters".to_owned());
     }
@@ -160,7 +160,7 @@ fn parse_rule(allow: bool, words: &mut Words<'_>, file: &Arc<str>, line: usize) 
     }
     let text = words.line[..words.line.len() - comment.len()].trim_end().to_owned();
     let source = RuleSource { file: Arc::clone(file), line, text };
-    Ok(Rule { allow, conditions, actions, qos, filters, source: Arc::new(source) })
+    Ok(Rule { allow, conditions, actions, qos_mask: qos, filters, source: Arc::new(source) })
 }
 
 fn allowed_or_denied(allow: bool) -> &'static str {
@@ -198,9 +198,9 @@ fn parse_networks(words: &mut Words<'_>) -> Result<Vec<IpNet>, String> {
 
 fn parse_action(words: &mut Words<'_>) -> Result<u8, String> {
     let word = words.take_keyword()?;
-    let bits = ACTIONS.iter().find(|(name, _)| *name == word).map(|(_, bits)| *bits);
+    let bits = ACTION_KEYWORDS.iter().find(|(name, _)| *name == word).map(|(_, bits)| *bits);
     bits.ok_or_else(|| {
-        let names: Vec<_> = ACTIONS.iter().map(|(name, _)| *name).collect();
+        let names: Vec<_> = ACTION_KEYWORDS.iter().map(|(name, _)| *name).collect();
         format!("expected one of {}, found {word:?}", names.join(", "))
     })
 }

@@ -23,15 +23,15 @@ pub(crate) mod bits {
     /// The effective actions of a rule that is limited to the QoS levels in the bit set `qos`. A deny for only some
     /// levels does not deny receiving, because the subscription is granted at a lower level and its messages must be
     /// delivered.
-    pub(crate) fn at_qos(actions: u8, allow: bool, qos: u8) -> u8 {
+    pub(crate) fn actions_at_qos(actions: u8, allow: bool, qos: u8) -> u8 {
         if allow || qos == ANY_QOS { actions } else { actions & !RECEIVE }
     }
 
-    pub(crate) fn publish(retain: bool) -> u8 {
+    pub(crate) fn publish_bit(retain: bool) -> u8 {
         if retain { RETAIN } else { PLAIN_PUBLISH }
     }
 
-    pub(crate) fn subscribe(shared: bool) -> u8 {
+    pub(crate) fn subscribe_bit(shared: bool) -> u8 {
         if shared { SHARE } else { PLAIN_SUBSCRIBE }
     }
 }
@@ -49,7 +49,7 @@ pub(crate) struct RuleSource {
 pub(crate) struct Entry {
     pub(crate) allow: bool,
     pub(crate) actions: u8,
-    pub(crate) qos: u8,
+    pub(crate) qos_mask: u8,
     pub(crate) filter: Arc<str>,
     /// Whether the filter is compared literally instead of matching topics.
     pub(crate) exact: bool,
@@ -58,7 +58,7 @@ pub(crate) struct Entry {
     pub(crate) source: Arc<RuleSource>,
 }
 
-/// An action that needs a right.
+/// An action of a client that needs permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Publish a message.
@@ -79,7 +79,7 @@ pub enum Action {
     Receive,
 }
 
-/// The rule behind a verdict.
+/// Identifies the access rule that has decided a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RuleRef {
     /// The name of the rules file, or of the role, that contains the rule.
@@ -90,7 +90,7 @@ pub struct RuleRef {
     pub text: String,
 }
 
-/// A decision with its reason.
+/// An authorization decision, with its reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
     /// Whether the request is allowed.
@@ -105,20 +105,20 @@ pub struct Verdict {
 #[derive(Clone, Debug)]
 pub struct Rights(Option<Arc<Sources>>);
 
-/// Everything that can allow or deny a client's requests.
+/// All sources of permissions that can allow or deny a client's requests.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sources {
     pub(crate) mount_point: Option<Arc<str>>,
     /// The client's dynamic security roles. Empty while dynamic security is off.
     pub(crate) roles: Box<[RoleRights]>,
     /// The rules from a token or the login service.
-    pub(crate) credentials: Box<[Entry]>,
+    pub(crate) credential_rules: Box<[Entry]>,
     pub(crate) file: File,
     /// Whether the client is a bridge. Its subscriptions come from the configuration, so only its messages are
     /// authorized.
     pub(crate) is_bridge: bool,
-    /// The client may be on a listener without a rules file, so the file must not restrict anything that the roles
-    /// allow.
+    /// Whether the client may be on a listener without a rules file. If so, the file must not restrict anything that
+    /// the client's roles allow.
     pub(crate) may_be_exempt: bool,
 }
 
@@ -165,7 +165,7 @@ impl Rights {
     }
 
     pub(crate) fn new(credentials: Vec<Entry>, file: File) -> Self {
-        Self(Some(Arc::new(Sources { credentials: credentials.into(), file, ..Sources::default() })))
+        Self(Some(Arc::new(Sources { credential_rules: credentials.into(), file, ..Sources::default() })))
     }
 
     #[inline]
@@ -202,7 +202,7 @@ impl Rights {
         self
     }
 
-    /// Widens these rights by those that the client's roles would give it on a listener without rules.
+    /// Extends these rights with those that the client's roles would give it on a listener without a rules file.
     #[doc(hidden)]
     #[must_use]
     pub fn or_exempt(mut self) -> Self {

@@ -14,7 +14,7 @@ pub struct Rules {
     pub(crate) rules: Vec<Rule>,
     pub(crate) groups: BTreeMap<String, Group>,
     /// Warnings about probable typos.
-    pub(crate) typos: Vec<FileError>,
+    pub(crate) typo_warnings: Vec<FileError>,
 }
 
 /// A group of users, merged from all `group` lines with its name.
@@ -25,20 +25,20 @@ pub(crate) struct Group {
     pub(crate) members: Vec<String>,
 }
 
-/// An allow or deny line.
+/// An `allow` or `deny` line of a rules file.
 #[derive(Debug)]
 pub(crate) struct Rule {
     pub(crate) allow: bool,
     /// Conditions that must all be met.
     pub(crate) conditions: Vec<Condition>,
     pub(crate) actions: u8,
-    pub(crate) qos: u8,
-    /// Filters, each with whether it is compared literally.
+    pub(crate) qos_mask: u8,
+    /// The rule's topic filters, each with a flag that says whether it is compared literally.
     pub(crate) filters: Vec<(bool, Pattern)>,
     pub(crate) source: Arc<RuleSource>,
 }
 
-/// A condition on the client.
+/// A condition that a client must meet for a rule to apply to it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Condition {
     Everyone,
@@ -52,13 +52,13 @@ pub(crate) enum Condition {
 }
 
 impl Rule {
-    fn has_address(&self) -> bool {
+    fn has_address_condition(&self) -> bool {
         self.conditions.iter().any(|condition| matches!(condition, Condition::Address(_)))
     }
 }
 
 impl Condition {
-    pub(crate) fn is_name(&self) -> bool {
+    pub(crate) fn matches_by_name(&self) -> bool {
         matches!(self, Self::User(_) | Self::Client(_) | Self::Group(_))
     }
 }
@@ -105,21 +105,23 @@ impl Rules {
     }
 
     pub(crate) fn names_addresses(&self) -> bool {
-        self.rules.iter().any(Rule::has_address)
+        self.rules.iter().any(Rule::has_address_condition)
     }
 
-    pub(crate) fn for_client(&self, subject: &Subject<'_>, address: Option<IpAddr>) -> File {
+    pub(crate) fn entries_for_client(&self, subject: &Subject<'_>, address: Option<IpAddr>) -> File {
         // A dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`.
         let address = address.map(|address| address.to_canonical());
-        self.select(subject, |rule| rule.conditions.iter().all(|condition| self.is_met(condition, subject, address)))
+        self.select_entries(subject, |rule| {
+            rule.conditions.iter().all(|condition| self.is_met(condition, subject, address))
+        })
     }
 
     /// Selects the allow rules that may apply to the client, and the deny rules that certainly apply.
-    pub(crate) fn widest(&self, subject: &Subject<'_>, any_group: bool) -> File {
+    pub(crate) fn widest_entries(&self, subject: &Subject<'_>, any_group: bool) -> File {
         let is_unknown = |condition: &Condition| {
             matches!((condition, any_group), (Condition::Address(_), _) | (Condition::Group(_), true))
         };
-        self.select(subject, |rule| {
+        self.select_entries(subject, |rule| {
             rule.conditions
                 .iter()
                 .all(|condition| (rule.allow && is_unknown(condition)) || self.is_met(condition, subject, None))
@@ -131,23 +133,27 @@ impl Rules {
     pub(crate) fn rules_naming_client(&self, subject: &Subject<'_>) -> File {
         let may_be_met =
             |condition: &Condition| matches!(condition, Condition::Address(_)) || self.is_met(condition, subject, None);
-        self.select(subject, |rule| {
-            let counts = if rule.has_address() { rule.allow } else { rule.conditions.iter().any(Condition::is_name) };
+        self.select_entries(subject, |rule| {
+            let counts = if rule.has_address_condition() {
+                rule.allow
+            } else {
+                rule.conditions.iter().any(Condition::matches_by_name)
+            };
             counts && rule.conditions.iter().all(may_be_met)
         })
     }
 
-    fn select(&self, subject: &Subject<'_>, applies: impl Fn(&Rule) -> bool) -> File {
+    fn select_entries(&self, subject: &Subject<'_>, applies: impl Fn(&Rule) -> bool) -> File {
         let mut entries = Vec::new();
         for rule in self.rules.iter().filter(|rule| applies(rule)) {
             let filters =
                 rule.filters.iter().filter_map(|(exact, pattern)| Some((*exact, pattern.for_subject(subject)?)));
             for (exact, filter) in filters {
-                let (allow, actions, qos) = (rule.allow, rule.actions, rule.qos);
+                let (allow, actions, qos) = (rule.allow, rule.actions, rule.qos_mask);
                 entries.push(Entry {
                     allow,
                     actions,
-                    qos,
+                    qos_mask: qos,
                     filter,
                     exact,
                     is_relative: false,

@@ -16,7 +16,7 @@ impl Word {
 
 /// Splits `line` at white space. Words may be quoted with `"`, in which `\"` and `\\` are escapes. A comma outside
 /// quotes is a separate word.
-pub(crate) fn split(line: &str) -> Result<Vec<Word>, String> {
+pub(crate) fn split_words(line: &str) -> Result<Vec<Word>, String> {
     let (mut words, mut rest) = (Vec::new(), line);
     while let Some((word, after)) = first_word(rest)? {
         words.push(word);
@@ -25,7 +25,7 @@ pub(crate) fn split(line: &str) -> Result<Vec<Word>, String> {
     Ok(words)
 }
 
-/// The first word of `text` as [`split`] reads it, and the text from the next word on.
+/// The first word of `text` as [`split_words`] reads it, and the text from the next word on.
 pub(crate) fn first_word(text: &str) -> Result<Option<(Word, &str)>, String> {
     let text = text.trim_start();
     let is_separator = |c: char| c.is_whitespace() || c == ',';
@@ -75,12 +75,12 @@ mod tests {
 
     #[test]
     fn lines_are_split() {
-        let texts = |line: &str| split(line).unwrap().into_iter().map(|word| word.text).collect::<Vec<_>>();
+        let texts = |line: &str| split_words(line).unwrap().into_iter().map(|word| word.text).collect::<Vec<_>>();
         assert_eq!(texts("  a b,c ,d\t#"), ["a", "b", ",", "c", ",", "d", "#"]);
         assert_eq!(texts(r#"user "a b, \"c\" \\" x"#), ["user", r#"a b, "c" \"#, "x"]);
         assert_eq!(texts(""), [""; 0]);
         for wrong in ["\"a", "\"a\"b", "a\"b\"", r#""\x""#] {
-            assert!(split(wrong).is_err(), "{wrong}");
+            assert!(split_words(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Finds the mistakes that every source of rules can have: a filter that cannot match, and a deny that another source
 //! overrides.
 
-use crate::decide::{Decision, Request, shared_topics};
-use crate::examples::examples;
+use crate::decide::{Decision, Request, strip_share_prefix};
+use crate::examples::example_topics;
 use crate::filter_sets::overlaps;
 use crate::lint::suspicious_text_warning;
 use crate::name::Name;
@@ -60,13 +60,13 @@ impl Reach {
         }
     }
 
-    /// A warning about an ACL of a role.
+    /// A warning about an ACL of a dynamic security role, if it is probably a mistake.
     #[must_use]
     pub fn acl_warning(&self, acl: &Acl) -> Option<String> {
         if self.queue_prefix && acl.topic.starts_with("$queue/") {
             return Some(format!("{:?} never matches: roles see it as \"$share/{}\"", acl.topic, acl.topic));
         }
-        let topics = shared_topics(&acl.topic).unwrap_or(&acl.topic);
+        let topics = strip_share_prefix(&acl.topic).unwrap_or(&acl.topic);
         acl.typo().or_else(|| suspicious_text_warning(topics)).or_else(|| self.why_never_matches(topics))
     }
 
@@ -75,7 +75,7 @@ impl Reach {
     pub fn credentials_warning(&self, rights: &Rights) -> Option<String> {
         let mounted = Self { mount_points: rights.mount_point().map(str::to_owned).into_iter().collect(), ..*self };
         let unmounted = Self { mount_points: Vec::new(), ..*self };
-        rights.sources()?.credentials.iter().find_map(|Entry { filter, is_relative, allow, .. }| {
+        rights.sources()?.credential_rules.iter().find_map(|Entry { filter, is_relative, allow, .. }| {
             if *is_relative && *allow && rights.mount_point().is_some_and(|prefix| filter.starts_with(prefix)) {
                 return Some(format!("{filter:?} probably never matches: write EMQX rules without the mount point"));
             }
@@ -136,10 +136,11 @@ impl Rights {
         // A deny rule for `#` only states the default, so overriding it deserves no warning.
         let denies = sources.file.entries().iter().filter(|entry| !entry.allow && &*entry.filter != "#");
         let overridden = denies.take(MAX_COMPARED_RULES).filter_map(|deny| {
-            let qos = QoS::from_bits(deny.qos.trailing_zeros().try_into().ok()?)?;
-            let retain = deny.actions & bits::publish(false) == 0;
+            let qos = QoS::from_bits(deny.qos_mask.trailing_zeros().try_into().ok()?)?;
+            let retain = deny.actions & bits::publish_bit(false) == 0;
             let requests = [Request::Publish { qos, retain }, Request::Subscribe(qos), Request::Receive];
-            let mut reachable = examples(&deny.filter, &allows).filter(|example| self.is_below_mount_point(example));
+            let mut reachable =
+                example_topics(&deny.filter, &allows).filter(|example| self.is_below_mount_point(example));
             reachable.find_map(|example| requests.into_iter().find_map(|request| describe(deny, request, &example)))
         });
         overridden.collect()

@@ -28,7 +28,7 @@ struct Ring {
     arrivals: BTreeMap<(u64, usize), Arrival>,
     /// The arrival time of the last message for each (bridge, broker) pair.
     last_arrival: HashMap<(usize, usize), u64>,
-    delays: Vec<u64>,
+    hop_delays_ms: Vec<u64>,
     scheduled_count: usize,
     is_one_way: bool,
     /// A link that is down, and the time at which it recovers. Its messages wait until then.
@@ -44,7 +44,7 @@ impl Ring {
             guards: (0..size).map(|_| LoopGuard::default()).collect(),
             arrivals: BTreeMap::new(),
             last_arrival: HashMap::new(),
-            delays: delays.to_vec(),
+            hop_delays_ms: delays.to_vec(),
             scheduled_count: 0,
             is_one_way: false,
             outage: None,
@@ -79,7 +79,7 @@ impl Ring {
                 if by == PublisherKind::Bridge(link as u64) {
                     continue;
                 }
-                let delay = self.delays[self.scheduled_count % self.delays.len()];
+                let delay = self.hop_delays_ms[self.scheduled_count % self.hop_delays_ms.len()];
                 let last_arrival = self.last_arrival.entry((link, to)).or_insert(0);
                 let down_until = self.outage.filter(|(down, _)| *down == link).map_or(0, |(_, until)| until);
                 *last_arrival = (*last_arrival).max(time + delay).max(down_until + delay);

@@ -7,13 +7,13 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 
-const TOPICS: [&str; 8] = ["a", "a/b", "c/b", "lobby", "door/open", "$SYS/x", "$other", "x y"];
+const SAMPLE_TOPICS: [&str; 8] = ["a", "a/b", "c/b", "lobby", "door/open", "$SYS/x", "$other", "x y"];
 
 /// Every decision for a few clients and topics.
-fn decisions(policy: &Policy) -> Vec<bool> {
+fn sample_decisions(policy: &Policy) -> Vec<bool> {
     let for_user = |user| {
         let rights = policy.rights(&Subject { user, client_id: "c", ..Subject::default() });
-        TOPICS.map(|topic| {
+        SAMPLE_TOPICS.map(|topic| {
             let may_subscribe = rights.subscribe(topic, false, AtMostOnce).is_some();
             [rights.publish(topic, AtMostOnce, false), rights.receive(topic), may_subscribe]
         })
@@ -44,7 +44,7 @@ fn a_hash_is_a_comment_or_a_filter_by_its_context() {
         ("# $SYS/# # operators", "\"#\" $SYS/#"),
     ] {
         let [found, expected] =
-            [written, meant].map(|on| decisions(&rules_policy(&format!("allow everyone to all on {on}"))));
+            [written, meant].map(|on| sample_decisions(&rules_policy(&format!("allow everyone to all on {on}"))));
         assert_eq!(found, expected, "{written}");
     }
 }
@@ -74,7 +74,10 @@ fn an_ambiguous_line_is_an_error() {
 #[test]
 fn a_mosquitto_acl_file_may_have_trailing_comments() {
     let plain = "pattern read #\nuser ann\ntopic deny a/#\ntopic write x y\nuser bob\ntopic #\n";
-    assert_eq!(decisions(&acl_policy(&plain.replace('\n', " # lobby\n  # more\n"))), decisions(&acl_policy(plain)));
+    assert_eq!(
+        sample_decisions(&acl_policy(&plain.replace('\n', " # lobby\n  # more\n"))),
+        sample_decisions(&acl_policy(plain))
+    );
     assert!(Acl::parse("acl", "topic read # lobby").is_err());
     let warnings =
         acl_policy("topic a/#\nuser ann #lobby\ntopic deny a/*\ntopic deny %u/x\ntopic deny \"a\"").warnings(false);
@@ -150,7 +153,7 @@ proptest! {
             .map(|(words, gap, comment)| format!("{gap}{comment}\n{gap}{}{gap}{comment}{gap}", words.join(gap)))
             .collect();
         match Rules::parse("rules", &edited.join("\r\n")) {
-            Ok(parsed) => prop_assert_eq!(decisions(&Policy::Rules(parsed)), decisions(&rules_policy(&plain))),
+            Ok(parsed) => prop_assert_eq!(sample_decisions(&Policy::Rules(parsed)), sample_decisions(&rules_policy(&plain))),
             Err(errors) => for error in errors {
                 let (words, _, comment) = &lines[error.line / 2 - 1];
                 let is_ordinary = comment.is_empty() || (comment.starts_with("# lobby ") && !words.contains(&"$SYS/# #"));

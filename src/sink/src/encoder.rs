@@ -1,6 +1,6 @@
 //! Applies the expressions of a sink to a message, and encodes the results in the sink's format.
 
-use crate::expression::{Expression, Failure, MissingFieldHandling, Scope, Selector, time};
+use crate::expression::{EvaluationError, EvaluationScope, Expression, MissingFieldHandling, Selector, time};
 use crate::format::influx::{self, Series};
 use crate::format::{json, lines, payload};
 use crate::record::{MappedOutput, Reading};
@@ -24,20 +24,20 @@ pub enum NotWritten {
     Format(&'static str),
 }
 
-/// An encoding error before it becomes a [`NotWritten`]. Which variant a failed expression becomes depends on the
+/// An encoding error before it is converted to a [`NotWritten`]. The conversion of a failed expression depends on the
 /// payload.
-enum Error {
-    Expression(Failure),
+enum EncodeError {
+    Expression(EvaluationError),
     Other(NotWritten),
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
+impl From<EvaluationError> for EncodeError {
+    fn from(failure: EvaluationError) -> Self {
         Self::Expression(failure)
     }
 }
 
-impl From<&'static str> for Error {
+impl From<&'static str> for EncodeError {
     fn from(why: &'static str) -> Self {
         Self::Other(NotWritten::Format(why))
     }
@@ -48,21 +48,21 @@ pub(crate) struct Encoder {
     kind: SinkKind,
     format: SinkFormat,
     influx_topic: Option<String>,
-    /// Whether any of the expressions from `each` to `key` is set.
+    /// Whether any of the following expressions, which transform a message, is set.
     has_mappings: bool,
-    each: Option<Expression>,
-    time: Option<Expression>,
+    each_expression: Option<Expression>,
+    time_expression: Option<Expression>,
     /// The expression of the setting `body` or `fields`.
-    content: Option<Expression>,
-    measurement: Option<Expression>,
-    tags: Option<Expression>,
-    key: Option<Expression>,
+    content_expression: Option<Expression>,
+    measurement_expression: Option<Expression>,
+    tags_expression: Option<Expression>,
+    key_expression: Option<Expression>,
 }
 
 impl Encoder {
     pub(crate) fn new(settings: &Sink) -> Result<Self, SettingError> {
         if let Some(template) = &settings.influx_topic {
-            influx::check_template(template).map_err(|problem| ("influx_topic", problem))?;
+            influx::check_topic_template(template).map_err(|problem| ("influx_topic", problem))?;
         }
         let per_item =
             |name, source: &Option<String>| Expression::compile(name, source.as_deref(), settings.each.is_some());
@@ -73,29 +73,29 @@ impl Encoder {
             format: if kind == SinkKind::Kafka { SinkFormat::Raw } else { settings.format },
             influx_topic: settings.influx_topic.clone(),
             has_mappings: [each, time, body, fields, measurement, tags, kafka_key].into_iter().any(Option::is_some),
-            each: Expression::compile("each", each.as_deref(), false)?,
-            time: per_item("time", time)?,
-            content: per_item("body", body)?.or(per_item("fields", fields)?),
-            measurement: per_item("measurement", measurement)?,
-            tags: per_item("tags", tags)?,
-            key: Expression::compile("kafka_key", kafka_key.as_deref(), false)?,
+            each_expression: Expression::compile("each", each.as_deref(), false)?,
+            time_expression: per_item("time", time)?,
+            content_expression: per_item("body", body)?.or(per_item("fields", fields)?),
+            measurement_expression: per_item("measurement", measurement)?,
+            tags_expression: per_item("tags", tags)?,
+            key_expression: Expression::compile("kafka_key", kafka_key.as_deref(), false)?,
         })
     }
 
     pub(crate) fn encode(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
         if selector.is_some() || self.has_mappings {
-            self.evaluate(record, selector)?;
+            self.filter_and_map(record, selector)?;
         }
-        match (self.kind, self.format, &record.encoded) {
-            (SinkKind::Http, SinkFormat::Json, None) => record.encoded = Some(json::encode_object(record)),
+        match (self.kind, self.format, &record.encoded_body) {
+            (SinkKind::Http, SinkFormat::Json, None) => record.encoded_body = Some(json::encode_object(record)),
             (SinkKind::Http, SinkFormat::Influx, None) => {
                 let payload = influx::parse(record.message.payload()).map_err(NotWritten::Format)?;
-                let line =
-                    influx::encode_line(&self.series(record), &payload, record.time_ns).map_err(NotWritten::Format)?;
+                let line = influx::encode_line(&self.influx_series(record), &payload, record.time_ns)
+                    .map_err(NotWritten::Format)?;
                 if line.is_empty() {
                     return Err(NotWritten::NoValues);
                 }
-                record.encoded = Some(line.into_bytes());
+                record.encoded_body = Some(line.into_bytes());
             }
             (SinkKind::Kafka, ..) => record.overhead_bytes = crate::kafka::overhead_bytes(record),
             _ => {}
@@ -104,54 +104,55 @@ impl Encoder {
     }
 
     #[inline(never)]
-    fn evaluate(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
-        self.try_evaluate(record, selector).map_err(|error| match error {
+    fn filter_and_map(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), NotWritten> {
+        self.try_filter_and_map(record, selector).map_err(|error| match error {
             // An empty payload usually deletes a retained message, so its missing fields are not reported as an error.
-            Error::Expression(failure)
-                if failure.is_missing && matches!(payload::text(record.message.payload()), Some("" | "null")) =>
+            EncodeError::Expression(failure)
+                if failure.is_field_missing
+                    && matches!(payload::trimmed_text(record.message.payload()), Some("" | "null")) =>
             {
                 NotWritten::NoValues
             }
-            Error::Expression(failure) => NotWritten::Expression(failure.to_string()),
-            Error::Other(other) => other,
+            EncodeError::Expression(failure) => NotWritten::Expression(failure.to_string()),
+            EncodeError::Other(other) => other,
         })
     }
 
-    fn try_evaluate(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), Error> {
-        let mut scope = Scope::new(record.input());
+    fn try_filter_and_map(&self, record: &mut Record, selector: Option<&Selector>) -> Result<(), EncodeError> {
+        let mut scope = EvaluationScope::new(record.expression_input());
         if let Some(why) = selector.map_or(Ok(None), |selector| selector.rejection_reason(&mut scope))? {
-            return Err(Error::Other(NotWritten::Filtered(why)));
+            return Err(EncodeError::Other(NotWritten::Filtered(why)));
         }
         if !self.has_mappings {
             return Ok(());
         }
         let mut mapped = self.apply_mappings(record, &mut scope)?;
-        let first = mapped.readings.first().ok_or(Error::Other(NotWritten::NoValues))?;
+        let first = mapped.readings.first().ok_or(EncodeError::Other(NotWritten::NoValues))?;
         if self.kind == SinkKind::Http {
             record.time_ns = first.time_ns;
             let bodies: Option<Vec<_>> = mapped.readings.drain(..).map(|reading| reading.body).collect();
-            record.encoded = bodies.map(|bodies| match bodies.concat() {
+            record.encoded_body = bodies.map(|bodies| match bodies.concat() {
                 points if bodies.len() > 1 => {
                     lines::make_timestamps_distinct(&String::from_utf8_lossy(&points)).into_bytes()
                 }
                 body => body,
             });
         }
-        record.mapped = Some(Box::new(mapped));
+        record.mapped_output = Some(Box::new(mapped));
         Ok(())
     }
 
-    fn series<'a>(&'a self, record: &'a Record) -> Series<'a> {
+    fn influx_series<'a>(&'a self, record: &'a Record) -> Series<'a> {
         Series::from_topic(self.influx_topic.as_deref(), &record.topic)
     }
 
-    fn apply_mappings(&self, record: &Record, scope: &mut Scope<'_>) -> Result<MappedOutput, Error> {
+    fn apply_mappings(&self, record: &Record, scope: &mut EvaluationScope<'_>) -> Result<MappedOutput, EncodeError> {
         let mut mapped = MappedOutput::default();
-        if let Some(key) = &self.key {
+        if let Some(key) = &self.key_expression {
             let value = scope.evaluate(key)?;
             mapped.key = Some((!value.is_none()).then(|| scope.convert_to_name(key, &value)).transpose()?);
         }
-        let Some(each) = &self.each else {
+        let Some(each) = &self.each_expression else {
             return self.add_reading(record, scope, None, &mut mapped).map(|()| mapped);
         };
         let list = scope.evaluate(each)?;
@@ -179,19 +180,21 @@ impl Encoder {
     fn add_reading(
         &self,
         record: &Record,
-        scope: &mut Scope<'_>,
+        scope: &mut EvaluationScope<'_>,
         item: Option<(&Expression, Value)>,
         mapped: &mut MappedOutput,
-    ) -> Result<(), Error> {
-        let content = match &self.content {
+    ) -> Result<(), EncodeError> {
+        let content = match &self.content_expression {
             Some(content) => Some((content, scope.evaluate(content)?)),
             None => item,
         };
         if content.as_ref().is_some_and(|(_, value)| value.is_none()) {
             return Ok(());
         }
-        let time_ns = match &self.time {
-            Some(expression) => time::nanos(&scope.evaluate(expression)?).map_err(|why| expression.error(&why))?,
+        let time_ns = match &self.time_expression {
+            Some(expression) => {
+                time::to_unix_nanos(&scope.evaluate(expression)?).map_err(|why| expression.error(&why))?
+            }
             None => record.time_ns,
         };
         let (body, content_type) = match content {
@@ -210,10 +213,10 @@ impl Encoder {
     /// Converts a result of `expression` to a body and its content type.
     fn encode_body(
         &self,
-        scope: &mut Scope<'_>,
+        scope: &mut EvaluationScope<'_>,
         expression: &Expression,
         value: &Value,
-    ) -> Result<(Vec<u8>, &'static str), Failure> {
+    ) -> Result<(Vec<u8>, &'static str), EvaluationError> {
         let Some(bytes) = value.as_bytes().filter(|_| self.format == SinkFormat::Raw) else {
             return Ok((
                 scope.convert_to_json(expression, value, MissingFieldHandling::Error)?.to_string().into_bytes(),
@@ -228,14 +231,15 @@ impl Encoder {
     fn encode_point(
         &self,
         record: &Record,
-        scope: &mut Scope<'_>,
+        scope: &mut EvaluationScope<'_>,
         fields: Option<(&Expression, Value)>,
         time_ns: u64,
-    ) -> Result<String, Error> {
+    ) -> Result<String, EncodeError> {
         let name = |expression| scope.evaluate(expression).and_then(|value| scope.convert_to_name(expression, &value));
-        let measurement = self.measurement.as_ref().map(name).transpose()?.filter(|name| !name.is_empty());
-        let tags = self.tags.as_ref().map_or(Ok(Vec::new()), |expression| evaluate_tags(scope, expression))?;
-        let mut series = self.series(record);
+        let measurement = self.measurement_expression.as_ref().map(name).transpose()?.filter(|name| !name.is_empty());
+        let tags =
+            self.tags_expression.as_ref().map_or(Ok(Vec::new()), |expression| evaluate_tags(scope, expression))?;
+        let mut series = self.influx_series(record);
         series.measurement = measurement.as_deref().unwrap_or(series.measurement);
         series.tags.extend(tags.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         // InfluxDB line protocol does not allow empty tag values.
@@ -249,7 +253,8 @@ impl Encoder {
             time_ns,
         )?;
         scope.charge_output(expression, line.len())?;
-        // Devices differ in their fields, but a message without any of them suggests a typo.
+        // Devices differ in their fields, so single fields may be missing. If a message lacks all of them, the
+        // expression probably has a typo.
         let is_missing = |key| fields.get_item(&key).is_ok_and(|value| value.is_undefined());
         if line.is_empty()
             && fields.kind() == ValueKind::Map
@@ -264,14 +269,17 @@ impl Encoder {
 
 /// Evaluates the `tags` expression. A missing tag is an error, because the points of different devices could otherwise
 /// overwrite each other.
-fn evaluate_tags(scope: &mut Scope<'_>, expression: &Expression) -> Result<Vec<(String, String)>, Failure> {
+fn evaluate_tags(
+    scope: &mut EvaluationScope<'_>,
+    expression: &Expression,
+) -> Result<Vec<(String, String)>, EvaluationError> {
     let tags = scope.evaluate(expression)?;
     let pairs = tags.as_object().filter(|_| tags.kind() == ValueKind::Map).and_then(|map| map.try_iter_pairs());
     let pairs = pairs.ok_or_else(|| expression.error("expected a map, such as {'room': payload.room}"))?;
     let tag = |(name, value): (Value, Value)| {
         let name = scope.convert_to_name(expression, &name)?;
         let value = if value.is_none() { String::new() } else { scope.convert_to_name(expression, &value)? };
-        Ok((if influx::is_reserved(&name) { name + "_" } else { name }, value))
+        Ok((if influx::is_reserved_name(&name) { name + "_" } else { name }, value))
     };
     pairs.map(tag).collect()
 }

@@ -81,7 +81,7 @@ pub struct Connection {
     pub protocol: &'static str,
 }
 
-/// Writes one batch at a time.
+/// Writes batches to a sink, one at a time.
 pub struct Writer(WriterKind);
 
 enum WriterKind {
@@ -94,7 +94,7 @@ enum WriterKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WriteError {
-    /// The description, without secrets.
+    /// The description of the error, without secrets.
     pub why: String,
     /// Set if the server has rejected the batch's content. Otherwise the same batch must be retried later.
     pub rejection: Option<Rejection>,
@@ -199,7 +199,7 @@ impl Sink {
     /// # Errors
     /// Returns a description that contains no secrets.
     pub async fn connect(&mut self, tls: Option<DialTls>, broker: u64, clock: &Clock) -> Result<Connection, String> {
-        let dialer = self.dialer(tls);
+        let dialer = self.new_dialer(tls);
         let (writers, protocol) = match self.settings.address.kind {
             SinkKind::Postgres => {
                 let connection = postgres::connect(self, &dialer, broker).await?;
@@ -219,11 +219,11 @@ impl Sink {
         Ok(Connection { writers, progress: None, lost: None, protocol })
     }
 
-    fn dialer(&self, tls: Option<DialTls>) -> Dialer {
+    fn new_dialer(&self, tls: Option<DialTls>) -> Dialer {
         Dialer { tls, server_name: self.bridge.server_name.clone() }
     }
 
-    fn endpoint(&self) -> Result<http::Endpoint, String> {
+    fn new_http_endpoint(&self) -> Result<http::Endpoint, String> {
         http::Endpoint::new(&self.bridge, &self.settings).map_err(|(_, problem)| problem)
     }
 }
@@ -261,7 +261,8 @@ impl Writer {
         }
     }
 
-    /// Whether the sink records a position, so that it must commit the messages in the order of the queue.
+    /// Whether the sink records how far it has stored the queue. Such a sink must commit the messages in the order of
+    /// the queue.
     #[must_use]
     pub fn is_ordered(&self) -> bool {
         matches!(self.0, WriterKind::Postgres(_))
@@ -280,14 +281,14 @@ impl Writer {
     }
 }
 
-fn password(bridge: &Bridge) -> Result<Option<String>, SettingError> {
+fn load_password(bridge: &Bridge) -> Result<Option<String>, SettingError> {
     match &bridge.password {
         Some(password) => Ok(Some(password.reveal().to_owned())),
-        None => read_file("password_file", bridge.password_file.as_deref(), access::read_password),
+        None => read_setting_file("password_file", bridge.password_file.as_deref(), access::read_password),
     }
 }
 
-fn read_file<T>(
+fn read_setting_file<T>(
     setting: &'static str,
     path: Option<&Path>,
     read: impl Fn(&Path) -> Result<T, String>,
@@ -296,7 +297,7 @@ fn read_file<T>(
 }
 
 /// Shortens a server's text to one line of bounded length.
-fn excerpt(text: &str) -> String {
+fn one_line_excerpt(text: &str) -> String {
     let printable = |character: char| if character.is_control() { ' ' } else { character };
     text.trim().chars().map(printable).take(MAX_QUOTED_CHARS).collect()
 }

@@ -12,7 +12,7 @@ use ring::digest::{Context, SHA256};
 const EARLIEST_UNTIMED_STAMP_TIME: Wall = Wall(1_577_836_800_000);
 /// How many bits of a stamp number count the messages of one process within a millisecond.
 const COUNTER_BITS: u32 = 11;
-const ID_BYTES: usize = 16;
+const IDEMPOTENCY_ID_BYTES: usize = 16;
 
 /// Identifies a message among all messages of all brokers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,13 +29,13 @@ pub struct Origin {
     /// The arrival time in microseconds, which replaces the stamp in the ID. Messages of older releases have none.
     #[doc(hidden)]
     pub arrived: Option<u64>,
-    /// For a replayed dead letter: the session ID and sequence number that it first had, which determine its ID.
+    /// For a replayed dead letter: its original session ID and sequence number, which determine its idempotency ID.
     #[doc(hidden)]
     pub first_position: Option<(u64, u64)>,
 }
 
 impl Origin {
-    /// An origin with a nonce of 0.
+    /// Creates an origin with a nonce of 0.
     #[must_use]
     pub fn new(queue: (u64, u64), sequence: Option<u64>, stamp: Option<Stamp>) -> Self {
         Self { queue, sequence, stamp, nonce: 0, arrived: None, first_position: None }
@@ -46,7 +46,7 @@ impl Origin {
         self.stamp.filter(|_| self.arrived.is_none())
     }
 
-    fn position(&self) -> (u64, u64) {
+    fn session_and_sequence(&self) -> (u64, u64) {
         self.first_position.unwrap_or((self.queue.1, self.sequence.unwrap_or(0)))
     }
 
@@ -58,7 +58,7 @@ impl Origin {
         let Some(micros) = self.arrived else { return self.stamp.and_then(stamped) };
         // The sequence number supplies the nanoseconds, which keeps timestamps distinct even if the nodes' clocks
         // differ.
-        let arrived = micros.saturating_mul(1_000).saturating_add(self.position().1 % 1_000);
+        let arrived = micros.saturating_mul(1_000).saturating_add(self.session_and_sequence().1 % 1_000);
         // A message from another Nightjar broker keeps its publication time, unless that is after its arrival.
         let published = self.stamp.filter(|stamp| stamp.hops > 0).and_then(stamped);
         Some(published.map_or(arrived, |published| published.min(arrived)))
@@ -69,14 +69,14 @@ impl Origin {
     pub fn id(&self, message: &Message) -> String {
         let (node, number) =
             self.identifying_stamp().map_or((0, self.arrived.unwrap_or(0)), |stamp| (stamp.node, stamp.number));
-        let (session, sequence) = self.position();
+        let (session, sequence) = self.session_and_sequence();
         let topic = fnv1a(message.topic_bytes());
         let mut hash = Context::new(&SHA256);
         for part in [self.queue.0, session, sequence, node, number, self.nonce, topic] {
             hash.update(&part.to_be_bytes());
         }
         hash.update(message.payload());
-        format!("msg_{}", hex(&hash.finish().as_ref()[..ID_BYTES]))
+        format!("msg_{}", hex(&hash.finish().as_ref()[..IDEMPOTENCY_ID_BYTES]))
     }
 }
 
@@ -93,8 +93,8 @@ pub struct Record {
     /// The arrival time in nanoseconds since 1970.
     pub time_ns: u64,
     /// The record's part of a request body, or `None` if the payload is sent unchanged.
-    pub(crate) encoded: Option<Vec<u8>>,
-    pub(crate) mapped: Option<Box<MappedOutput>>,
+    pub(crate) encoded_body: Option<Vec<u8>>,
+    pub(crate) mapped_output: Option<Box<MappedOutput>>,
     /// The bytes that the sink's protocol adds to each row or Kafka record of this message.
     pub(crate) overhead_bytes: usize,
 }
@@ -104,7 +104,7 @@ pub struct Record {
 pub(crate) struct MappedOutput {
     /// The time and body of each row or Kafka record that the message produces.
     pub(crate) readings: Vec<Reading>,
-    /// The result of `kafka_key`, if that is set.
+    /// The result of the expression in the setting `kafka_key`, if that is set.
     pub(crate) key: Option<Option<String>>,
     /// The content type of the mapped body, which replaces that of the message.
     pub(crate) content_type: Option<&'static str>,
@@ -127,13 +127,13 @@ impl Record {
             topic,
             origin,
             time_ns: time_ns.unwrap_or(now.0.saturating_mul(1_000_000)),
-            encoded: None,
-            mapped: None,
+            encoded_body: None,
+            mapped_output: None,
             overhead_bytes: 0,
         }
     }
 
-    /// The idempotency ID.
+    /// The record's idempotency ID, which is the same on every attempt to write it.
     #[must_use]
     pub fn id(&self) -> String {
         self.origin.id(&self.message)
@@ -143,7 +143,7 @@ impl Record {
     #[must_use]
     #[inline]
     pub fn size(&self) -> usize {
-        match (&self.encoded, &self.mapped) {
+        match (&self.encoded_body, &self.mapped_output) {
             (Some(encoded), _) => encoded.len(),
             (None, Some(mapped)) if !mapped.readings.is_empty() => self.size_of_readings(),
             (None, _) => self.topic.len() + self.message.payload().len() + self.overhead_bytes,
@@ -157,7 +157,7 @@ impl Record {
 
     /// The time and the body of each row or Kafka record.
     pub(crate) fn readings(&self) -> impl ExactSizeIterator<Item = (u64, &[u8])> {
-        let (payload, mapped) = (self.message.payload(), self.mapped.as_deref());
+        let (payload, mapped) = (self.message.payload(), self.mapped_output.as_deref());
         (0..mapped.map_or(1, |mapped| mapped.readings.len())).map(move |index| match mapped {
             Some(MappedOutput { readings, .. }) => {
                 (readings[index].time_ns, readings[index].body.as_deref().unwrap_or(payload))
@@ -169,11 +169,11 @@ impl Record {
     /// The content type of the body, if it is known.
     pub(crate) fn content_type(&self) -> Option<&str> {
         let declared = |property| if let Forwarded::ContentType(text) = property { Some(text) } else { None };
-        let mapped = self.mapped.as_ref().and_then(|mapped| mapped.content_type);
+        let mapped = self.mapped_output.as_ref().and_then(|mapped| mapped.content_type);
         mapped.or_else(|| forwarded_in(self.message.properties()).find_map(declared))
     }
 
-    pub(crate) fn input(&self) -> Input<'_> {
+    pub(crate) fn expression_input(&self) -> Input<'_> {
         let message = &self.message;
         let (topic, payload, properties) = (message.topic(), message.payload(), message.properties());
         Input {
@@ -187,11 +187,11 @@ impl Record {
     }
 
     pub(crate) fn body(&self) -> &[u8] {
-        self.encoded.as_deref().unwrap_or(self.message.payload())
+        self.encoded_body.as_deref().unwrap_or(self.message.payload())
     }
 
     /// The arrival time in RFC 3339 format, with milliseconds.
-    pub(crate) fn date_time(&self) -> String {
+    pub(crate) fn rfc3339_time(&self) -> String {
         Wall(self.time_ns / 1_000_000).to_date_time()
     }
 }
@@ -201,7 +201,7 @@ impl Record {
 pub(crate) fn batch_id(batch: &[&Record]) -> String {
     let mut hash = Context::new(&SHA256);
     batch.iter().for_each(|record| hash.update(record.id().as_bytes()));
-    format!("batch_{}", hex(&hash.finish().as_ref()[..ID_BYTES]))
+    format!("batch_{}", hex(&hash.finish().as_ref()[..IDEMPOTENCY_ID_BYTES]))
 }
 
 /// The time in a stamp. The digits below a millisecond come from its counter, because databases overwrite or reject
@@ -229,7 +229,7 @@ pub(crate) mod tests {
         Stamp { node: 1, number: Stamp::first_number(NOW) + 2 * counter + 1, hops: 0, payload_hash: 0, is_timed: true }
     }
 
-    pub(crate) fn record(topic: &str, payload: &[u8]) -> Record {
+    pub(crate) fn sample_record(topic: &str, payload: &[u8]) -> Record {
         let origin = Origin::new((1, 1), Some(1), Some(stamp(0)));
         Record::new(Message::new(topic, &[], payload), topic.to_owned(), origin, NOW)
     }
@@ -246,16 +246,16 @@ pub(crate) mod tests {
 
     #[test]
     fn every_part_of_the_origin_changes_the_id() {
-        let first = record("a", b"1");
+        let first = sample_record("a", b"1");
         let with = |origin| Record { origin, ..first.clone() };
         let all = [
             with(Origin { queue: (2, 1), ..first.origin }),
             with(Origin { queue: (1, 2), ..first.origin }),
             with(Origin { sequence: Some(2), ..first.origin }),
             with(Origin { stamp: Some(stamp(1)), ..first.origin }),
-            record("b", b"1"),
-            record("a", b""),
-            record("a", b"1"),
+            sample_record("b", b"1"),
+            sample_record("a", b""),
+            sample_record("a", b"1"),
         ];
         assert_eq!(all.iter().map(Record::id).collect::<HashSet<_>>().len(), all.len());
         assert_ne!(batch_id(&[&all[0], &all[1]]), batch_id(&[&all[0]]));

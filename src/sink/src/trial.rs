@@ -17,7 +17,7 @@ impl Sink {
         Ok(match self.settings.address.kind {
             SinkKind::Postgres => postgres::preview(record),
             SinkKind::Kafka => kafka::preview(record),
-            _ => self.endpoint()?.preview(record, now),
+            _ => self.new_http_endpoint()?.preview(record, now),
         })
     }
 
@@ -27,12 +27,12 @@ impl Sink {
     /// Returns a description that contains no secrets.
     #[doc(hidden)]
     pub async fn test(&self, tls: Option<DialTls>, record: Option<&Record>, clock: &Clock) -> Result<bool, String> {
-        let (dialer, batch) = (self.dialer(tls), record.as_slice());
+        let (dialer, batch) = (self.new_dialer(tls), record.as_slice());
         match self.settings.address.kind {
-            SinkKind::Postgres => postgres::test(self, &dialer, batch).await?,
+            SinkKind::Postgres => postgres::test_connection(self, &dialer, batch).await?,
             SinkKind::Kafka => {
                 let mut client = kafka::Client::connect(self, dialer, record.is_some(), clock).await?;
-                client.check_leaders()?;
+                client.check_leaders_reachable()?;
                 client.write(batch).await.map_err(|error| error.why)?;
             }
             _ => {

@@ -20,58 +20,58 @@ const MAX_ACK_HOLD_MS: u64 = 1;
 pub(super) struct AckCoalescer {
     /// Whether to pause before the next read from the remote.
     is_pause_due: bool,
-    pause: Duration,
+    read_pause: Duration,
     /// Deadline for acknowledgements that are held back for this broker.
-    hold_until: Option<Tick>,
-    /// The size of the held acknowledgements.
-    held_bytes: usize,
+    hold_acks_until: Option<Tick>,
+    /// The size of the acknowledgements that are held back, in bytes.
+    held_ack_bytes: usize,
 }
 
 impl Default for AckCoalescer {
     fn default() -> Self {
-        Self { is_pause_due: false, pause: MAX_READ_PAUSE, hold_until: None, held_bytes: 0 }
+        Self { is_pause_due: false, read_pause: MAX_READ_PAUSE, hold_acks_until: None, held_ack_bytes: 0 }
     }
 }
 
 impl AckCoalescer {
-    /// Schedules a pause after a read that returned this many acknowledgements.
-    pub(super) fn schedule_pause(&mut self, acknowledgements: usize) {
+    /// Schedules a pause before the next read from the remote, after a read that returned this many acknowledgements.
+    pub(super) fn schedule_read_pause(&mut self, acknowledgements: usize) {
         self.is_pause_due = true;
         if acknowledgements > MANY_ACKS_PER_READ {
-            self.pause = (self.pause / 2).max(MIN_READ_PAUSE);
+            self.read_pause = (self.read_pause / 2).max(MIN_READ_PAUSE);
         } else if acknowledgements < FEW_ACKS_PER_READ {
-            self.pause = (self.pause * 2).min(MAX_READ_PAUSE);
+            self.read_pause = (self.read_pause * 2).min(MAX_READ_PAUSE);
         }
     }
 
     /// The pause before the next read, if one is scheduled.
-    pub(super) fn take_pause(&mut self) -> Option<Duration> {
-        std::mem::take(&mut self.is_pause_due).then_some(self.pause)
+    pub(super) fn take_read_pause(&mut self) -> Option<Duration> {
+        std::mem::take(&mut self.is_pause_due).then_some(self.read_pause)
     }
 
     /// Deadline for acknowledgements that are held back, if there are any.
-    pub(super) fn hold_until(&self) -> Option<Tick> {
-        self.hold_until
+    pub(super) fn hold_acks_until(&self) -> Option<Tick> {
+        self.hold_acks_until
     }
 
     /// Records `bytes` of new output for this broker. The output is held back only if it consists of acknowledgements.
     pub(super) fn record_output(&mut self, bytes: usize, only_acks: bool, now: Tick) {
         if only_acks {
-            self.hold_until.get_or_insert_with(|| now.plus_millis(MAX_ACK_HOLD_MS));
-            self.held_bytes += bytes;
+            self.hold_acks_until.get_or_insert_with(|| now.plus_millis(MAX_ACK_HOLD_MS));
+            self.held_ack_bytes += bytes;
         } else {
             self.release_held_acks();
-            self.held_bytes = usize::MAX;
+            self.held_ack_bytes = usize::MAX;
         }
     }
 
     /// Whether the pending output can wait longer: it is below `max_held` bytes and its deadline has not passed.
-    pub(super) fn should_hold(&self, max_held: usize, now: Tick) -> bool {
-        self.held_bytes < max_held && self.hold_until.is_some_and(|until| now < until)
+    pub(super) fn should_hold_acks(&self, max_held: usize, now: Tick) -> bool {
+        self.held_ack_bytes < max_held && self.hold_acks_until.is_some_and(|until| now < until)
     }
 
     /// Stops holding back acknowledgements.
     pub(super) fn release_held_acks(&mut self) {
-        (self.hold_until, self.held_bytes) = (None, 0);
+        (self.hold_acks_until, self.held_ack_bytes) = (None, 0);
     }
 }

@@ -16,23 +16,23 @@ pub(crate) const POSSIBLY_FULL_QUEUE_LENGTH: usize = 100;
 
 /// The QoS 1 and 2 messages that the remote delivers at the start of a connection.
 #[derive(Debug, Default)]
-pub(crate) struct Backlog {
+pub(crate) struct RemoteBacklog {
     is_watched: bool,
-    /// Messages have arrived without a gap since the connection began.
+    /// Whether the backlog is still arriving: messages have come without a gap since the connection began.
     is_arriving: bool,
     /// The packet identifiers of the incoming QoS 1 and 2 messages that are not fully acknowledged.
     open_packet_ids: HashSet<u16>,
     /// How many packets arrived while `is_arriving` was set.
     packet_count: usize,
     last_activity_at: Tick,
-    /// When the last PINGREQ was sent, and whether there has been no activity since.
+    /// The time of the last PINGREQ, and a flag that is true if no incoming message has been in flight since then.
     last_ping: (Tick, bool),
     /// For how many milliseconds the remote is known to have had nothing to send.
     quiet_ms: Option<u64>,
 }
 
-impl Backlog {
-    /// Starts watching a new connection. `session_present`: the remote has kept the session.
+impl RemoteBacklog {
+    /// Starts watching the backlog of a new connection. `session_present` is true if the remote has kept the session.
     pub(crate) fn new(session_present: bool, now: Tick) -> Self {
         Self { is_watched: true, is_arriving: session_present, last_activity_at: now, ..Self::default() }
     }
@@ -56,7 +56,7 @@ impl Backlog {
         }
     }
 
-    /// Records activity, after which the remote may have more to send.
+    /// Records that a message or acknowledgement was exchanged, after which the remote may have more to send.
     pub(crate) fn record_activity(&mut self, now: Tick) {
         (self.last_activity_at, self.last_ping.1, self.quiet_ms) = (now, false, None);
     }
@@ -127,14 +127,14 @@ impl Backlog {
 mod tests {
     use super::*;
 
-    fn complete_ping(backlog: &mut Backlog, now: u64) {
+    fn complete_ping(backlog: &mut RemoteBacklog, now: u64) {
         backlog.record_ping_sent(Tick(now));
         backlog.record_ping_answered();
     }
 
     #[test]
     fn a_backlog_runs_until_a_ping_is_answered_before_another_message() {
-        let mut backlog = Backlog::new(true, Tick(0));
+        let mut backlog = RemoteBacklog::new(true, Tick(0));
         backlog.record_ping_sent(Tick(0));
         backlog.record_exchange_open(1, Tick(1));
         backlog.record_ping_answered();

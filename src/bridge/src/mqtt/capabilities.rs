@@ -19,7 +19,7 @@ const FINDING_EXPIRY_MS: u64 = 3_600_000;
 /// costs an extra connection, on which queued QoS 0 messages are lost.
 const REMOTE_STARTUP_MS: u64 = 30_000;
 
-/// Something that a bridge can omit if the remote fails on it.
+/// A protocol feature or message that a bridge can omit if it makes connections to the remote fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Feature {
     Mqtt5,
@@ -44,7 +44,7 @@ pub(super) enum Feature {
 
 /// The phase of a connection in which a failure or success is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum ConnectionStage {
     Connect,
     /// The packets that the bridge sends after CONNACK.
     Opening,
@@ -52,30 +52,36 @@ pub(super) enum Stage {
     Verification,
 }
 
-/// A failed connection.
+/// Describes a failed connection to the remote, and the features that may have caused the failure.
 #[derive(Debug)]
-pub(super) struct Failure {
-    pub(super) stage: Stage,
+pub(super) struct ConnectionFailure {
+    pub(super) stage: ConnectionStage,
     /// Identifies what failed within the stage, such as a message's sequence number. Only consecutive failures with the
     /// same subject count toward `failure_threshold`.
-    pub(super) subject: u64,
+    pub(super) subject_id: u64,
     /// The features that may have caused the failure, in the order in which to omit them.
-    pub(super) suspects: Vec<Feature>,
+    pub(super) suspected_features: Vec<Feature>,
     /// After this many consecutive failures, the bridge starts to omit suspected features.
     pub(super) failure_threshold: u32,
     /// How often a suspected feature must fail again, after a success without it, to be marked as missing.
-    pub(super) confirmations: u32,
+    pub(super) required_confirmations: u32,
 }
 
-impl Failure {
-    pub(super) fn new(stage: Stage, suspects: Vec<Feature>, threshold: u32) -> Self {
-        Self { stage, subject: 0, suspects, failure_threshold: threshold, confirmations: 1 }
+impl ConnectionFailure {
+    pub(super) fn new(stage: ConnectionStage, suspects: Vec<Feature>, threshold: u32) -> Self {
+        Self {
+            stage,
+            subject_id: 0,
+            suspected_features: suspects,
+            failure_threshold: threshold,
+            required_confirmations: 1,
+        }
     }
 }
 
-/// The conclusion from a failure.
+/// What the bridge concludes about the remote's features from a failed connection.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum FailureVerdict {
     /// No feature is blamed. The next connection is unchanged, or restarts the search for the cause.
     Inconclusive,
     /// The next connection omits one more feature.
@@ -91,23 +97,23 @@ enum FeatureStatus {
     /// A connection succeeded without the feature. The bridge uses the feature again to confirm that it fails.
     Unconfirmed,
     Missing(Tick),
-    /// The feature worked at this time.
+    /// The remote was last seen to support the feature at this time.
     Proven(Tick),
 }
 
 #[derive(Debug)]
 struct FeatureFinding {
     feature: Feature,
-    stage: Stage,
+    stage: ConnectionStage,
     status: FeatureStatus,
     /// How often the feature has failed while it was unconfirmed.
-    confirmations: u32,
+    confirmation_count: u32,
 }
 
-/// Consecutive failures of one stage.
+/// Counts the consecutive connections that have failed at the same [`ConnectionStage`].
 #[derive(Clone, Copy, Debug, Default)]
 struct FailureStreak {
-    subject: u64,
+    subject_id: u64,
     failures: u32,
 }
 
@@ -115,13 +121,13 @@ struct FailureStreak {
 #[derive(Debug, Default)]
 pub(super) struct Capabilities {
     findings: Vec<FeatureFinding>,
-    /// The consecutive failures of each [`Stage`], indexed by the stage.
-    streaks: [FailureStreak; 4],
+    /// The consecutive failures of each [`ConnectionStage`], indexed by the stage.
+    failure_streaks: [FailureStreak; 4],
 }
 
 impl Capabilities {
     /// Whether the next connection uses `feature`.
-    pub(super) fn uses(&self, feature: &Feature) -> bool {
+    pub(super) fn should_use(&self, feature: &Feature) -> bool {
         !self.has_status(feature, |status| matches!(status, FeatureStatus::Omitted | FeatureStatus::Missing(_)))
     }
 
@@ -140,59 +146,66 @@ impl Capabilities {
     }
 
     /// Whether the next connection omits a suspected feature at `stage`.
-    pub(super) fn is_omitting_suspect(&self, stage: Stage) -> bool {
+    pub(super) fn is_omitting_suspect(&self, stage: ConnectionStage) -> bool {
         self.findings.iter().any(|finding| finding.stage == stage && finding.status == FeatureStatus::Omitted)
     }
 
     /// The subject of the last failure at `stage`, and the number of its consecutive failures.
-    pub(super) fn failure_streak(&self, stage: Stage) -> (u64, u32) {
-        let FailureStreak { subject, failures } = self.streaks[stage as usize];
+    pub(super) fn failure_streak(&self, stage: ConnectionStage) -> (u64, u32) {
+        let FailureStreak { subject_id: subject, failures } = self.failure_streaks[stage as usize];
         (subject, failures)
     }
 
-    /// Records a failure.
-    pub(super) fn record_failure(&mut self, failure: &Failure, now: Tick) -> Verdict {
-        let Failure { stage, subject, ref suspects, failure_threshold: threshold, confirmations } = *failure;
-        if self.streaks[stage as usize].subject != subject {
+    /// Records a failed connection. Returns whether a feature is to be omitted, or is known to be missing.
+    pub(super) fn record_failure(&mut self, failure: &ConnectionFailure, now: Tick) -> FailureVerdict {
+        let ConnectionFailure {
+            stage,
+            subject_id: subject,
+            suspected_features: ref suspects,
+            failure_threshold: threshold,
+            required_confirmations: confirmations,
+        } = *failure;
+        if self.failure_streaks[stage as usize].subject_id != subject {
             self.reset_suspicion(stage);
         }
-        let streak = &mut self.streaks[stage as usize];
-        *streak = FailureStreak { subject, failures: streak.failures.saturating_add(1) };
+        let streak = &mut self.failure_streaks[stage as usize];
+        *streak = FailureStreak { subject_id: subject, failures: streak.failures.saturating_add(1) };
         let is_persistent = streak.failures >= threshold;
-        // If omitting features led to a success, the feature that was omitted last is the likely cause.
+        // If a connection succeeded after omitting features, the feature that was omitted last is the likely cause.
         let is_unconfirmed = |feature: &&Feature| self.status(stage, feature) == Some(FeatureStatus::Unconfirmed);
         if let Some(feature) = suspects.iter().rfind(is_unconfirmed) {
             let finding = self.set_status(stage, feature, FeatureStatus::Missing(now));
-            finding.confirmations += 1;
-            if finding.confirmations >= confirmations {
-                return Verdict::Missing(feature.clone());
+            finding.confirmation_count += 1;
+            if finding.confirmation_count >= confirmations {
+                return FailureVerdict::Missing(feature.clone());
             }
             finding.status = FeatureStatus::Omitted;
-            return Verdict::Omit;
+            return FailureVerdict::Omit;
         }
         if !is_persistent {
-            return Verdict::Inconclusive;
+            return FailureVerdict::Inconclusive;
         }
-        let Some(feature) = suspects.iter().find(|feature| !self.is_proven(stage, feature, now)) else {
+        let Some(feature) = suspects.iter().find(|feature| !self.is_recently_proven(stage, feature, now)) else {
             self.reset_suspicion(stage);
             if suspects.is_empty() {
-                // The stage fails without every optional feature, so earlier findings may have had the same cause.
+                // The stage fails even without any optional feature, so earlier failures may have been blamed on a
+                // feature by mistake.
                 self.findings
                     .retain(|finding| finding.stage != stage || !matches!(finding.status, FeatureStatus::Missing(_)));
             }
-            return Verdict::Inconclusive;
+            return FailureVerdict::Inconclusive;
         };
         if matches!(feature, Feature::Message(_)) {
             // Omitting features such as QoS 2 did not help this message, so other messages use them again.
             self.findings.retain(|finding| finding.stage != stage || finding.status != FeatureStatus::Omitted);
         }
         self.set_status(stage, feature, FeatureStatus::Omitted);
-        Verdict::Omit
+        FailureVerdict::Omit
     }
 
     /// Records that `stage` has succeeded. The next connection uses its omitted features again.
-    pub(super) fn record_success(&mut self, stage: Stage) {
-        self.streaks[stage as usize].failures = 0;
+    pub(super) fn record_success(&mut self, stage: ConnectionStage) {
+        self.failure_streaks[stage as usize].failures = 0;
         for finding in self.findings.iter_mut().filter(|finding| finding.stage == stage) {
             if finding.status == FeatureStatus::Omitted {
                 finding.status = FeatureStatus::Unconfirmed;
@@ -201,23 +214,23 @@ impl Capabilities {
     }
 
     /// Records that `feature` has worked.
-    pub(super) fn mark_working(&mut self, stage: Stage, feature: &Feature, now: Tick) {
+    pub(super) fn mark_working(&mut self, stage: ConnectionStage, feature: &Feature, now: Tick) {
         self.set_status(stage, feature, FeatureStatus::Proven(now));
     }
 
     /// Records that `stage` is known to succeed without `feature`, so no retry is needed to show that.
-    pub(super) fn mark_unconfirmed(&mut self, stage: Stage, feature: &Feature) {
+    pub(super) fn mark_unconfirmed(&mut self, stage: ConnectionStage, feature: &Feature) {
         self.set_status(stage, feature, FeatureStatus::Unconfirmed);
     }
 
     /// Records that the remote has explicitly rejected `feature`.
-    pub(super) fn mark_missing(&mut self, stage: Stage, feature: &Feature, now: Tick) {
+    pub(super) fn mark_missing(&mut self, stage: ConnectionStage, feature: &Feature, now: Tick) {
         self.set_status(stage, feature, FeatureStatus::Missing(now));
     }
 
     /// Resets the failure count of `stage`, and stops omitting its suspected features and messages.
-    pub(super) fn reset_suspicion(&mut self, stage: Stage) {
-        self.streaks[stage as usize].failures = 0;
+    pub(super) fn reset_suspicion(&mut self, stage: ConnectionStage) {
+        self.failure_streaks[stage as usize].failures = 0;
         self.findings.retain(|finding| {
             finding.stage != stage
                 || !(finding.status == FeatureStatus::Omitted || matches!(finding.feature, Feature::Message(_)))
@@ -226,7 +239,7 @@ impl Capabilities {
 
     /// Schedules another try of the features that were marked as missing long ago. Omitting a filter or the will's
     /// retain flag loses data, so these are also retried after every connection that `has_worked`.
-    pub(super) fn expire_findings(&mut self, has_worked: bool, now: Tick) {
+    pub(super) fn expire_missing_features(&mut self, has_worked: bool, now: Tick) {
         for finding in &mut self.findings {
             let is_urgent = has_worked && matches!(finding.feature, Feature::Filter(_) | Feature::RetainedWill);
             if matches!(finding.status, FeatureStatus::Missing(since) if is_urgent || now.since(since) >= FINDING_EXPIRY_MS)
@@ -236,27 +249,27 @@ impl Capabilities {
         }
     }
 
-    fn is_proven(&self, stage: Stage, feature: &Feature, now: Tick) -> bool {
+    fn is_recently_proven(&self, stage: ConnectionStage, feature: &Feature, now: Tick) -> bool {
         let valid_ms = match feature {
             Feature::Qos2 | Feature::Retain => FINDING_EXPIRY_MS,
-            _ if stage == Stage::Connect => REMOTE_STARTUP_MS,
+            _ if stage == ConnectionStage::Connect => REMOTE_STARTUP_MS,
             // Other features depend on the remote's permissions, which can change at any time.
             _ => 0,
         };
         matches!(self.status(stage, feature), Some(FeatureStatus::Proven(at)) if now.since(at) < valid_ms)
     }
 
-    fn finding_index(&self, stage: Stage, feature: &Feature) -> Option<usize> {
+    fn finding_index(&self, stage: ConnectionStage, feature: &Feature) -> Option<usize> {
         self.findings.iter().position(|finding| finding.stage == stage && finding.feature == *feature)
     }
 
-    fn status(&self, stage: Stage, feature: &Feature) -> Option<FeatureStatus> {
+    fn status(&self, stage: ConnectionStage, feature: &Feature) -> Option<FeatureStatus> {
         self.finding_index(stage, feature).map(|index| self.findings[index].status)
     }
 
-    fn set_status(&mut self, stage: Stage, feature: &Feature, status: FeatureStatus) -> &mut FeatureFinding {
+    fn set_status(&mut self, stage: ConnectionStage, feature: &Feature, status: FeatureStatus) -> &mut FeatureFinding {
         let index = self.finding_index(stage, feature).unwrap_or_else(|| {
-            self.findings.push(FeatureFinding { feature: feature.clone(), stage, status, confirmations: 0 });
+            self.findings.push(FeatureFinding { feature: feature.clone(), stage, status, confirmation_count: 0 });
             self.findings.len() - 1
         });
         self.findings[index].status = status;
@@ -274,12 +287,12 @@ mod tests {
     /// The features that the next CONNECT would use.
     fn offered_features(capabilities: &Capabilities) -> Vec<Feature> {
         let applies = |feature: &Feature| match feature {
-            BridgeFlag => !capabilities.uses(&Mqtt5),
-            Identity => capabilities.uses(&Mqtt5),
-            RetainedWill => capabilities.uses(&Will),
+            BridgeFlag => !capabilities.should_use(&Mqtt5),
+            Identity => capabilities.should_use(&Mqtt5),
+            RetainedWill => capabilities.should_use(&Will),
             _ => true,
         };
-        CONNECT_FEATURES.into_iter().filter(|feature| capabilities.uses(feature) && applies(feature)).collect()
+        CONNECT_FEATURES.into_iter().filter(|feature| capabilities.should_use(feature) && applies(feature)).collect()
     }
 
     /// Connects until a connection stays open. Returns its features and the number of attempts.
@@ -288,16 +301,16 @@ mod tests {
         now: Tick,
         mut closes: impl FnMut(&[Feature]) -> bool,
     ) -> (Vec<Feature>, usize) {
-        capabilities.expire_findings(false, now);
+        capabilities.expire_missing_features(false, now);
         for attempt in 1..=30 {
             let features = offered_features(capabilities);
             if closes(&features) {
-                capabilities.record_failure(&Failure::new(Stage::Connect, features, 1), now);
+                capabilities.record_failure(&ConnectionFailure::new(ConnectionStage::Connect, features, 1), now);
                 continue;
             }
-            let is_retry = capabilities.is_omitting_suspect(Stage::Connect);
-            capabilities.record_success(Stage::Connect);
-            features.iter().for_each(|feature| capabilities.mark_working(Stage::Connect, feature, now));
+            let is_retry = capabilities.is_omitting_suspect(ConnectionStage::Connect);
+            capabilities.record_success(ConnectionStage::Connect);
+            features.iter().for_each(|feature| capabilities.mark_working(ConnectionStage::Connect, feature, now));
             if !is_retry {
                 return (features, attempt);
             }
@@ -347,36 +360,45 @@ mod tests {
     fn a_feature_that_has_just_worked_is_not_suspected() {
         let mut capabilities = Capabilities::default();
         let (features, _) = connect_until_accepted(&mut capabilities, Tick(0), |_| false);
-        let failure = Failure::new(Stage::Connect, features, 1);
-        assert_eq!(capabilities.record_failure(&failure, Tick(REMOTE_STARTUP_MS - 1)), Verdict::Inconclusive);
-        assert_eq!(capabilities.record_failure(&failure, Tick(REMOTE_STARTUP_MS)), Verdict::Omit);
+        let failure = ConnectionFailure::new(ConnectionStage::Connect, features, 1);
+        assert_eq!(capabilities.record_failure(&failure, Tick(REMOTE_STARTUP_MS - 1)), FailureVerdict::Inconclusive);
+        assert_eq!(capabilities.record_failure(&failure, Tick(REMOTE_STARTUP_MS)), FailureVerdict::Omit);
     }
 
     /// Records a failure of the message with this sequence number, which is retained and has QoS 2.
-    fn fail_message(capabilities: &mut Capabilities, sequence: u64, confirmations: u32) -> Verdict {
-        let suspects = [Qos2, Retain, Message(sequence)].into_iter().filter(|feature| capabilities.uses(feature));
-        let failure = Failure::new(Stage::Publish, suspects.collect(), 2);
-        capabilities.record_failure(&Failure { subject: sequence, confirmations, ..failure }, Tick(0))
+    fn record_message_failure(capabilities: &mut Capabilities, sequence: u64, confirmations: u32) -> FailureVerdict {
+        let suspects = [Qos2, Retain, Message(sequence)].into_iter().filter(|feature| capabilities.should_use(feature));
+        let failure = ConnectionFailure::new(ConnectionStage::Publish, suspects.collect(), 2);
+        capabilities.record_failure(
+            &ConnectionFailure { subject_id: sequence, required_confirmations: confirmations, ..failure },
+            Tick(0),
+        )
     }
 
     #[test]
     fn a_message_is_blamed_only_after_others_have_succeeded_in_each_round() {
         let mut capabilities = Capabilities::default();
-        assert_eq!(fail_message(&mut capabilities, 7, 2), Verdict::Inconclusive);
+        assert_eq!(record_message_failure(&mut capabilities, 7, 2), FailureVerdict::Inconclusive);
         for omitted in [Qos2, Retain, Message(7)] {
-            assert_eq!(fail_message(&mut capabilities, 7, 2), Verdict::Omit);
-            assert!(!capabilities.uses(&omitted));
+            assert_eq!(record_message_failure(&mut capabilities, 7, 2), FailureVerdict::Omit);
+            assert!(!capabilities.should_use(&omitted));
         }
-        assert!(capabilities.uses(&Qos2) && capabilities.uses(&Retain), "the other messages are sent unchanged");
-        for verdict in [Verdict::Omit, Verdict::Missing(Message(7))] {
-            capabilities.record_success(Stage::Publish);
-            assert_eq!(fail_message(&mut capabilities, 7, 2), verdict);
+        assert!(
+            capabilities.should_use(&Qos2) && capabilities.should_use(&Retain),
+            "the other messages are sent unchanged"
+        );
+        for verdict in [FailureVerdict::Omit, FailureVerdict::Missing(Message(7))] {
+            capabilities.record_success(ConnectionStage::Publish);
+            assert_eq!(record_message_failure(&mut capabilities, 7, 2), verdict);
         }
     }
 
     #[test]
     fn a_failure_of_another_message_restarts_the_count() {
         let mut capabilities = Capabilities::default();
-        assert!((0..100).all(|sequence| fail_message(&mut capabilities, sequence, 1) == Verdict::Inconclusive));
+        assert!(
+            (0..100)
+                .all(|sequence| record_message_failure(&mut capabilities, sequence, 1) == FailureVerdict::Inconclusive)
+        );
     }
 }

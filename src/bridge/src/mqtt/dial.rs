@@ -15,13 +15,13 @@ pub(super) struct Dialer {
     host: Arc<dyn BridgeHost>,
     bridge: Bridge,
     /// The largest packet that this broker accepts.
-    max_packet: usize,
+    max_packet_bytes: usize,
 }
 
 impl Dialer {
     pub(super) fn new(queue: &Queue) -> Self {
         let max_packet = queue.listener.settings().limits.largest_packet();
-        Self { host: Arc::clone(&queue.node.host), bridge: queue.config.bridge.clone(), max_packet }
+        Self { host: Arc::clone(&queue.node.host), bridge: queue.config.bridge.clone(), max_packet_bytes: max_packet }
     }
 
     /// Connects to `address` within `connect_timeout`.
@@ -37,7 +37,7 @@ impl Dialer {
             subprotocol: if version == Version::V31 { "mqttv3.1" } else { "mqtt" },
             // A remote may put several packets into one frame. A frame is not buffered as a whole, so the limit may be
             // generous.
-            max_frame: self.max_packet.saturating_mul(2).saturating_add(MAX_RESPONSE_BYTES),
+            max_frame: self.max_packet_bytes.saturating_mul(2).saturating_add(MAX_RESPONSE_BYTES),
         };
         let dialed = task::timeout(self.bridge.connect_timeout, nightjar_transport::dial(&target)).await;
         let socket = dialed.map_err(|_| "connection timed out".to_owned())?.map_err(|error| error.to_string())?;
@@ -61,7 +61,7 @@ pub fn tls_settings(bridge: &Bridge) -> DialTlsSettings {
 }
 
 /// The password for the next connection. The file is read each time, so that a renewed token takes effect.
-pub(super) fn password(bridge: &Bridge) -> Result<Option<Vec<u8>>, String> {
+pub(super) fn load_password(bridge: &Bridge) -> Result<Option<Vec<u8>>, String> {
     match (&bridge.password, &bridge.password_file) {
         (Some(password), _) => Ok(Some(password.reveal().as_bytes().to_vec())),
         (None, Some(path)) => match nightjar_config::access::read_password(path) {

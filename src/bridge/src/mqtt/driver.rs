@@ -1,14 +1,14 @@
 //! Runs a [`Link`] on sockets: moves its bytes, keeps its timer and performs its actions at this broker.
 
 use crate::connection::{ConnectionError, MqttConnection};
-use crate::destination::Outcome;
+use crate::destination::ConnectionOutcome;
 use crate::mqtt::ack_coalescer::AckCoalescer;
 use crate::mqtt::dial::{self, Dialer};
-use crate::mqtt::link::{Action, BrokerIdentity, EndReason, Link, LocalBroker, Now, StateRecord};
+use crate::mqtt::link::{BrokerIdentity, DriverAction, EndReason, Link, LocalBroker, Now, StateRecord};
 use crate::mqtt::selection::exclusion_reason;
 use crate::mqtt::splice::LocalLimits;
-use crate::queue::{Node, Queue};
-use crate::task::{BridgeCommand, Commands};
+use crate::queue::{NodeContext, Queue};
+use crate::task::{BridgeCommand, CommandReceiver};
 use nightjar_broker::internal::Reason;
 use nightjar_broker::internal::StoredEntry;
 use nightjar_broker::{
@@ -34,9 +34,9 @@ const MAX_BUFFERED_BYTES: usize = 16 * HIGH_WATERMARK_BYTES;
 const MIN_IN_FLIGHT_FOR_BATCHED_READS: usize = 128;
 /// Average size below which messages are written in small segments, see [`MqttConnection::set_writes_in_segments`].
 const SMALL_MESSAGE_BYTES: usize = 512;
-/// Bytes of a PUBACK, PUBREC or PUBCOMP without properties.
-const ACK_BYTES: usize = 4;
-/// Timeout for a clean disconnect from both sides.
+/// The size in bytes of a PUBACK, PUBREC or PUBCOMP without properties.
+const ACK_PACKET_BYTES: usize = 4;
+/// The timeout for disconnecting cleanly from both this broker and the remote.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A destination that is another MQTT broker. It drives the [`Link`] to that broker.
@@ -44,19 +44,19 @@ pub(crate) struct MqttRemote {
     link: Link,
 }
 
-/// The sockets of one connection.
+/// The bridge's sockets to this broker and to the remote, for one connection.
 #[derive(Default)]
 struct Sockets {
     local: Option<MqttConnection>,
     remote: Option<MqttConnection>,
     /// How many messages this broker may have in flight to the bridge.
     local_send_window: usize,
-    acks: AckCoalescer,
+    ack_coalescer: AckCoalescer,
 }
 
 impl MqttRemote {
-    /// Creates the link from the bridge's saved state, which this node or the one that ran the bridge before has
-    /// written.
+    /// Creates the link from the bridge's saved state. That state was written by this node, or by the node that ran the
+    /// bridge before.
     pub(crate) fn restore(queue: &Queue, session: &BridgeSessionState) -> Self {
         let (node, listener) = (queue.node.clone(), Arc::clone(&queue.listener));
         let broker = Arc::new(ThisBroker { node, listener, client_id: queue.client_id.clone() });
@@ -67,8 +67,8 @@ impl MqttRemote {
             Arc::clone(&queue.node.parallel_bridges),
         );
         for record in StateRecord::all() {
-            if let Some(payload) = queue.retained_payload(&record_topic(queue, record)) {
-                link.restore(record, &payload, session);
+            if let Some(payload) = queue.retained_payload(&topic_for_state_record(queue, record)) {
+                link.restore_state_record(record, &payload, session);
             }
         }
         Self { link }
@@ -97,7 +97,7 @@ impl MqttRemote {
 
     pub(crate) async fn delete_saved_state(queue: &Queue) {
         for topic in StateRecord::all()
-            .map(|record| record_topic(queue, record))
+            .map(|record| topic_for_state_record(queue, record))
             .filter(|topic| queue.retained_payload(topic).is_some())
         {
             queue.publish_retained(&topic, b"").await;
@@ -110,7 +110,7 @@ impl MqttRemote {
     }
 
     /// Connects to the remote and forwards messages until the connection ends or the manager sends another command.
-    pub(crate) async fn run(&mut self, queue: &mut Queue, mut commands: Commands) -> Outcome {
+    pub(crate) async fn run(&mut self, queue: &mut Queue, mut commands: CommandReceiver) -> ConnectionOutcome {
         let interrupted = async {
             let _ = commands.changed().await;
             if matches!(*commands.borrow(), BridgeCommand::Remove) { EndReason::Removed } else { EndReason::Stopped }
@@ -128,15 +128,19 @@ impl MqttRemote {
         outcome
     }
 
-    async fn run_connection(&mut self, queue: &mut Queue, interrupted: impl Future<Output = EndReason>) -> Outcome {
+    async fn run_connection(
+        &mut self,
+        queue: &mut Queue,
+        interrupted: impl Future<Output = EndReason>,
+    ) -> ConnectionOutcome {
         let mut sockets = Sockets::default();
-        let Err(end) = self.drive(queue, &mut sockets, interrupted).await;
+        let Err(end) = self.run_event_loop(queue, &mut sockets, interrupted).await;
         // Acknowledgements and dead letters from before the connection ended are still valid.
         let _ = self.perform_actions(queue, &mut sockets).await;
         let before = self.link.io.output.remote.len();
-        let outcome = self.link.close(end, now(queue));
+        let outcome = self.link.close(end, current_time(queue));
         let sends_disconnect = self.link.io.output.remote.len() > before;
-        sockets.acks.release_held_acks();
+        sockets.ack_coalescer.release_held_acks();
         self.move_output_to_sockets(&mut sockets);
         let _ = sockets.local.as_mut().map(MqttConnection::flush);
         self.save_state(queue).await;
@@ -146,7 +150,7 @@ impl MqttRemote {
                 if let Some(local) = &mut sockets.local {
                     let _ = local.flush_all().await;
                 }
-                remote.finish().await
+                remote.flush_and_await_close().await
             })
             .await;
         }
@@ -154,21 +158,21 @@ impl MqttRemote {
     }
 
     /// The event loop of one connection.
-    async fn drive(
+    async fn run_event_loop(
         &mut self,
         queue: &mut Queue,
         sockets: &mut Sockets,
         interrupted: impl Future<Output = EndReason>,
     ) -> Result<std::convert::Infallible, EndReason> {
-        let password = dial::password(&queue.config.bridge);
-        let (address, version) = self.link.connect(password.clone().unwrap_or_default(), now(queue));
+        let password = dial::load_password(&queue.config.bridge);
+        let (address, version) = self.link.connect(password.clone().unwrap_or_default(), current_time(queue));
         password.map_err(EndReason::Lost)?;
         let (dialer, mut interrupted) = (Dialer::new(queue), pin!(interrupted));
         sockets.remote = Some(tokio::select! {
             end = &mut interrupted => return Err(end),
             dialed = dialer.dial(&address, version) => dialed.map_err(EndReason::Lost)?,
         });
-        let primary = self.link.primary_probe();
+        let primary = self.link.primary_address_probe();
         let mut primary_is_back = pin!(async {
             let Some((address, interval)) = primary else { return pending().await };
             loop {
@@ -180,64 +184,70 @@ impl MqttRemote {
         });
         let mut probes_primary = true;
         loop {
-            if self.link.has_actions() {
+            if self.link.has_pending_actions() {
                 self.perform_actions(queue, sockets).await?;
                 // An action may have unblocked input that has already been read.
-                self.link.poll(now(queue))?;
+                self.link.poll(current_time(queue))?;
                 continue;
             }
             self.flush(queue, sockets)?;
-            if let Some(pause) = sockets.acks.take_pause() {
+            if let Some(pause) = sockets.ack_coalescer.take_read_pause() {
                 std::thread::sleep(pause);
             }
             let tick = queue.node.clock.tick();
-            let wake_at = sockets.acks.hold_until().into_iter().fold(self.link.next_wake(), Ord::min);
-            let (reads_local, reads_remote) = self.wants_input(sockets);
+            let verification_wake_at =
+                sockets.ack_coalescer.hold_acks_until().into_iter().fold(self.link.next_wake_at(), Ord::min);
+            let (reads_local, reads_remote) = self.sides_to_read(sockets);
             let (local, remote) = (sockets.local.as_ref(), sockets.remote.as_ref());
-            let writes_local = local.filter(|local| local.wants_write() && sockets.acks.hold_until().is_none());
+            let writes_local =
+                local.filter(|local| local.wants_write() && sockets.ack_coalescer.hold_acks_until().is_none());
             tokio::select! {
                 end = &mut interrupted => return Err(end),
                 () = &mut primary_is_back, if probes_primary => probes_primary = false,
-                () = task::sleep_until(tick, wake_at) => {}
+                () = task::sleep_until(tick, verification_wake_at) => {}
                 ready = wait_readable(remote.filter(|_| reads_remote)) => {
                     ready.map_err(|error| EndReason::from_socket_error(&error))?;
                 }
-                ready = wait_readable(local.filter(|_| reads_local)) => ready.map_err(|error| local_error(&error))?,
+                ready = wait_readable(local.filter(|_| reads_local)) => ready.map_err(|error| local_broker_error(&error))?,
                 ready = wait_writable(remote.filter(|remote| remote.wants_write())) => {
                     ready.map_err(|error| EndReason::from_socket_error(&error))?;
                 }
-                ready = wait_writable(writes_local) => ready.map_err(|error| local_error(&error))?,
+                ready = wait_writable(writes_local) => ready.map_err(|error| local_broker_error(&error))?,
             }
             if !probes_primary {
-                self.link.return_to_primary(now(queue));
+                self.link.return_to_primary(current_time(queue));
             }
             // Input is read before timeouts are checked, so a pause of this process is not blamed on the remote.
-            let has_received = self.read(sockets, (reads_local, reads_remote))?;
-            self.link.poll(now(queue))?;
-            if has_received && self.link.in_flight() >= MIN_IN_FLIGHT_FOR_BATCHED_READS {
-                sockets.acks.schedule_pause(self.link.io.output.local.len() / ACK_BYTES);
+            let has_received = self.read_sockets(sockets, (reads_local, reads_remote))?;
+            self.link.poll(current_time(queue))?;
+            if has_received && self.link.in_flight_count() >= MIN_IN_FLIGHT_FOR_BATCHED_READS {
+                sockets.ack_coalescer.schedule_read_pause(self.link.io.output.local.len() / ACK_PACKET_BYTES);
             }
         }
     }
 
     /// Whether to read from this broker, and from the remote. A side is not read while the other side is congested.
-    fn wants_input(&self, sockets: &Sockets) -> (bool, bool) {
-        let pending = |side: &Option<MqttConnection>| side.as_ref().map_or(0, MqttConnection::pending_bytes);
+    fn sides_to_read(&self, sockets: &Sockets) -> (bool, bool) {
+        let pending = |side: &Option<MqttConnection>| side.as_ref().map_or(0, MqttConnection::unwritten_bytes);
         let (local, remote) = (pending(&sockets.local), pending(&sockets.remote));
         let local_limit = if remote < HIGH_WATERMARK_BYTES { HIGH_WATERMARK_BYTES } else { MAX_BUFFERED_BYTES };
         (remote < HIGH_WATERMARK_BYTES && self.link.accepts_local_input(), local < local_limit)
     }
 
     /// Reads the available input. Returns whether the remote has sent any.
-    fn read(&mut self, sockets: &mut Sockets, (reads_local, reads_remote): (bool, bool)) -> Result<bool, EndReason> {
+    fn read_sockets(
+        &mut self,
+        sockets: &mut Sockets,
+        (reads_local, reads_remote): (bool, bool),
+    ) -> Result<bool, EndReason> {
         let input = &mut self.link.io.input;
         if let Some(local) = sockets.local.as_mut().filter(|_| reads_local) {
-            local.read(&mut input.local).map_err(|error| local_error(&error))?;
+            local.read(&mut input.local).map_err(|error| local_broker_error(&error))?;
         }
         let before = input.remote.len();
         match sockets.remote.as_mut().filter(|_| reads_remote).map(|remote| remote.read(&mut input.remote)) {
             Some(Err(ConnectionError::Io(error))) => Err(EndReason::from_socket_error(&error)),
-            Some(Err(_)) => Err(EndReason::closed()),
+            Some(Err(_)) => Err(EndReason::closed_without_disconnect()),
             _ => Ok(input.remote.len() > before),
         }
     }
@@ -248,19 +258,23 @@ impl MqttRemote {
         }
         if let Some(remote) = sockets.remote.as_mut().filter(|_| !self.link.io.output.remote.is_empty()) {
             self.link.io.take_remote_output(&mut remote.output);
-            remote.set_writes_in_segments(remote.pending_bytes() / self.link.in_flight().max(1) < SMALL_MESSAGE_BYTES);
+            remote.set_writes_in_segments(
+                remote.unwritten_bytes() / self.link.in_flight_count().max(1) < SMALL_MESSAGE_BYTES,
+            );
         }
     }
 
     fn flush(&mut self, queue: &Queue, sockets: &mut Sockets) -> Result<(), EndReason> {
         let (tick, bytes) = (queue.node.clock.tick(), self.link.io.output.local.len());
         if bytes > 0 {
-            sockets.acks.record_output(bytes, !self.link.take_has_new_messages(), tick);
+            sockets.ack_coalescer.record_output(bytes, !self.link.take_has_new_messages(), tick);
         }
         self.move_output_to_sockets(sockets);
-        if self.link.in_flight() == 0 || !sockets.acks.should_hold(sockets.local_send_window / 8 * ACK_BYTES, tick) {
-            sockets.acks.release_held_acks();
-            sockets.local.as_mut().map_or(Ok(()), MqttConnection::flush).map_err(|error| local_error(&error))?;
+        if self.link.in_flight_count() == 0
+            || !sockets.ack_coalescer.should_hold_acks(sockets.local_send_window / 8 * ACK_PACKET_BYTES, tick)
+        {
+            sockets.ack_coalescer.release_held_acks();
+            sockets.local.as_mut().map_or(Ok(()), MqttConnection::flush).map_err(|error| local_broker_error(&error))?;
         }
         if let Some(remote) = &mut sockets.remote {
             remote.flush().map_err(|error| EndReason::from_socket_error(&error))?;
@@ -275,13 +289,13 @@ impl MqttRemote {
         let _ = self.perform_actions(queue, &mut Sockets::default()).await;
     }
 
-    /// Performs the consecutive [`Action::DeadLetter`]s at the front of the action queue: stores their messages with
-    /// one disk sync, and then acknowledges them.
+    /// Performs the consecutive [`DriverAction::DeadLetter`]s at the front of the action queue: stores their messages
+    /// with one disk sync, and then acknowledges them.
     async fn store_dead_letters(&mut self, queue: &mut Queue) -> Result<(), String> {
         let (mut letters, mut filtered) = (Vec::new(), Vec::new());
         let mut finished = Vec::new();
-        while let Some(Action::DeadLetter { packet_id, qos, why, message }) =
-            self.link.io.actions.pop_front_if(|action| matches!(action, Action::DeadLetter { .. }))
+        while let Some(DriverAction::DeadLetter { packet_id, qos, why, message }) =
+            self.link.io.actions.pop_front_if(|action| matches!(action, DriverAction::DeadLetter { .. }))
         {
             let reason = why.to_stored_reason();
             // The action does not carry the text of a filter error, so the filter runs again to produce it.
@@ -303,15 +317,15 @@ impl MqttRemote {
         }
         queue.node.handle.discard_filtered(&queue.client_id, filtered);
         queue.node.handle.set_aside(&queue.client_id, letters).await?;
-        finished.into_iter().for_each(|(packet_id, qos)| self.link.dead_letter_stored(packet_id, qos));
+        finished.into_iter().for_each(|(packet_id, qos)| self.link.on_dead_letter_stored(packet_id, qos));
         Ok(())
     }
 
     /// Stores the pending incoming messages that match no rule with one disk sync, and then acknowledges them.
-    async fn store_unmatched(&mut self, queue: &mut Queue) -> Result<(), String> {
+    async fn store_unmatched_messages(&mut self, queue: &mut Queue) -> Result<(), String> {
         let (mut finished, mut messages) = (Vec::new(), Vec::new());
         for action in std::mem::take(&mut self.link.io.actions) {
-            if let Action::KeepUnmatched { packet_id, message } = action {
+            if let DriverAction::KeepUnmatched { packet_id, message } = action {
                 finished.push((packet_id, message.qos));
                 messages.push(Arc::new(message));
             } else {
@@ -319,7 +333,7 @@ impl MqttRemote {
             }
         }
         queue.node.handle.keep_unmatched(&queue.client_id, messages).await?;
-        finished.into_iter().for_each(|(packet_id, qos)| self.link.unmatched_stored(packet_id, qos));
+        finished.into_iter().for_each(|(packet_id, qos)| self.link.on_unmatched_stored(packet_id, qos));
         Ok(())
     }
 
@@ -328,11 +342,11 @@ impl MqttRemote {
         let handle = queue.node.handle.clone();
         while let Some(action) = self.link.io.actions.pop_front() {
             match action {
-                Action::PrepareSession => {
-                    let session = queue.prepare().await;
-                    self.link.resume(session, now(queue));
+                DriverAction::PrepareSession => {
+                    let session = queue.prepare_session().await;
+                    self.link.resume(session, current_time(queue));
                 }
-                Action::Attach { window, nightjar } => {
+                DriverAction::Attach { window, nightjar } => {
                     let connected = queue.connect(window, nightjar, &mut self.link.io.input.local).await;
                     (sockets.local, sockets.local_send_window) =
                         (Some(connected.map_err(EndReason::Lost)?), window.into());
@@ -344,35 +358,37 @@ impl MqttRemote {
                     };
                     handle.publish_unmatched(&queue.client_id, local_topic).await.map_err(EndReason::Lost)?;
                 }
-                Action::Save(record @ StateRecord::Values(_), payload) => {
-                    handle.note(&record_topic(queue, record), &payload)
+                DriverAction::Save(record @ StateRecord::Values(_), payload) => {
+                    handle.note(&topic_for_state_record(queue, record), &payload)
                 }
-                Action::Save(record, payload) => queue.publish_retained(&record_topic(queue, record), &payload).await,
-                Action::Announce(state) => {
-                    queue.set_state(state);
+                DriverAction::Save(record, payload) => {
+                    queue.publish_retained(&topic_for_state_record(queue, record), &payload).await
+                }
+                DriverAction::Announce(state) => {
+                    queue.set_bridge_state(state);
                     queue.publish_state(true).await;
                 }
-                Action::DeadLetter { .. } => {
+                DriverAction::DeadLetter { .. } => {
                     self.link.io.actions.push_front(action);
                     if let Err(error) = self.store_dead_letters(queue).await {
                         // The remaining messages also stay in the queue, which preserves their order.
-                        self.link.io.actions.retain(|action| !matches!(action, Action::DeadLetter { .. }));
+                        self.link.io.actions.retain(|action| !matches!(action, DriverAction::DeadLetter { .. }));
                         return Err(EndReason::Lost(error));
                     }
                 }
-                Action::KeepUnmatched { .. } => {
+                DriverAction::KeepUnmatched { .. } => {
                     self.link.io.actions.push_front(action);
-                    self.store_unmatched(queue).await.map_err(EndReason::Lost)?;
+                    self.store_unmatched_messages(queue).await.map_err(EndReason::Lost)?;
                 }
-                Action::ResendRetained { topic, qos, older } => {
+                DriverAction::ResendRetained { topic, qos, older } => {
                     handle.send_retained_again(&queue.client_id, &topic, qos, older);
                 }
-                Action::Acknowledge { sequence } => {
+                DriverAction::Acknowledge { sequence } => {
                     handle.acknowledge_peeked(&queue.client_id, sequence).await.map_err(EndReason::Lost)?
                 }
-                Action::ObserveClock(clock) => handle.observe_clock(&clock),
-                Action::RecordRoundTrip(time) => handle.record_round_trip(time),
-                Action::RecordReverseBridge { client_id, is_connected } => {
+                DriverAction::ObserveClock(clock) => handle.observe_clock(&clock),
+                DriverAction::RecordRoundTrip(time) => handle.record_round_trip(time),
+                DriverAction::RecordReverseBridge { client_id, is_connected } => {
                     let address = sockets.remote.as_ref().and_then(|remote| remote.socket.peer_ip());
                     handle.record_reverse_bridge(&queue.client_id, &client_id, is_connected, address);
                     if is_connected && handle.has_reverse_bridge(&queue.client_id) {
@@ -385,11 +401,11 @@ impl MqttRemote {
     }
 }
 
-fn now(queue: &Queue) -> Now {
+fn current_time(queue: &Queue) -> Now {
     Now { tick: queue.node.clock.tick(), wall: queue.node.clock.now() }
 }
 
-fn local_error(error: &impl std::fmt::Display) -> EndReason {
+fn local_broker_error(error: &impl std::fmt::Display) -> EndReason {
     EndReason::Lost(format!("local broker error: {error}"))
 }
 
@@ -409,7 +425,7 @@ async fn wait_writable(connection: Option<&MqttConnection>) -> io::Result<()> {
 
 /// The topic on which a record of the bridge's state is saved as a retained message. That makes the record durable, and
 /// available to another cluster node that takes over the bridge.
-fn record_topic(queue: &Queue, record: StateRecord) -> String {
+fn topic_for_state_record(queue: &Queue, record: StateRecord) -> String {
     state_record_topic(&queue.config.bridge.name, record)
 }
 
@@ -421,9 +437,9 @@ fn state_record_topic(name: &str, record: StateRecord) -> String {
     }
 }
 
-/// The link's view of this broker.
+/// Gives the link read access to this broker, by implementing [`LocalBroker`].
 struct ThisBroker {
-    node: Node,
+    node: NodeContext,
     listener: Arc<Listener>,
     client_id: String,
 }
@@ -445,7 +461,7 @@ impl LocalBroker for ThisBroker {
 
     fn limits(&self) -> LocalLimits {
         let limits = &self.listener.settings().limits;
-        LocalLimits { max_packet: limits.largest_packet(), retain: limits.retain_available() }
+        LocalLimits { max_packet_bytes: limits.largest_packet(), supports_retain: limits.retain_available() }
     }
 
     fn queue(&self) -> BridgeQueue {
@@ -460,7 +476,7 @@ impl LocalBroker for ThisBroker {
         self.node.handle.bridge_inbound(&self.client_id)
     }
 
-    fn pending_replays(&self) -> Vec<String> {
+    fn pending_replay_filters(&self) -> Vec<String> {
         self.node.handle.bridge_replays(&self.client_id)
     }
 

@@ -7,10 +7,10 @@ use std::hash::{BuildHasher, RandomState};
 /// How many sent messages are remembered to recognize their echoes. Beyond that, the oldest are forgotten early.
 const MAX_REMEMBERED_MESSAGES: usize = 65_536;
 
-/// Remembers topic and payload of sent messages for some time. A message that comes back within this time is dropped,
-/// once for each time it was sent.
+/// Remembers the topic and payload of sent messages for some time. A message that the remote sends back within this
+/// time is dropped, once for each time it was sent.
 #[derive(Debug)]
-pub(super) struct Echoes {
+pub(super) struct EchoDetector {
     window_ms: u64,
     hasher: RandomState,
     /// The send times, oldest first, of messages whose echo has not arrived. The key is a hash of topic and payload.
@@ -18,8 +18,8 @@ pub(super) struct Echoes {
     send_order: VecDeque<(Tick, u64)>,
 }
 
-impl Echoes {
-    /// Remembers sent messages for `window` milliseconds.
+impl EchoDetector {
+    /// Creates a tracker that remembers sent messages for `window` milliseconds.
     pub(super) fn new(window: u64) -> Self {
         Self { window_ms: window, hasher: RandomState::new(), send_times: HashMap::new(), send_order: VecDeque::new() }
     }
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn each_sent_message_has_one_echo_within_the_window() {
-        let mut echoes = Echoes::new(100);
+        let mut echoes = EchoDetector::new(100);
         echoes.record_sent("a", b"1", Tick(0));
         echoes.record_sent("a", b"1", Tick(10));
         assert!(!echoes.consume_echo("a", b"2", Tick(20)));
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn memory_of_sent_messages_is_bounded() {
-        let mut echoes = Echoes::new(1_000);
+        let mut echoes = EchoDetector::new(1_000);
         for number in 0..MAX_REMEMBERED_MESSAGES + 10 {
             echoes.record_sent(&number.to_string(), b"", Tick(0));
         }

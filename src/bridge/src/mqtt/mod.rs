@@ -40,4 +40,4 @@ pub(crate) use driver::MqttRemote;
 use nightjar_mqtt::SubscriptionOptions;
 
 /// Topic filters with their options.
-type Filters = Vec<(String, SubscriptionOptions)>;
+type FiltersWithOptions = Vec<(String, SubscriptionOptions)>;

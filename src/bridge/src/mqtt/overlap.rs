@@ -26,9 +26,10 @@ pub(crate) fn replay_identifier(identifier: u32) -> u32 {
     identifier % (REPLAY_IDENTIFIER - 1) + 1
 }
 
-/// Overlapping filters. The bridge subscribes to each one after the remote has granted the previous one.
+/// The bridge's topic filters that overlap each other. The bridge subscribes to each one after the remote has granted
+/// the previous one.
 #[derive(Debug, Default)]
-pub(crate) struct Overlaps {
+pub(crate) struct OverlappingFilters {
     filters: Vec<OverlappingFilter>,
     granted_count: usize,
     /// The filter lists of earlier rules, newest first.
@@ -42,19 +43,19 @@ struct OverlappingFilter {
     identifier: u32,
 }
 
-impl Overlaps {
+impl OverlappingFilters {
     /// Removes from `filters` those that overlap another one, and returns them.
     pub(crate) fn extract_overlapping(filters: &mut Vec<(String, SubscriptionOptions)>) -> Self {
         let overlaps_other = |filter: &str| filters.iter().any(|(other, _)| other != filter && overlaps(other, filter));
         let (mut overlapping, others): (Vec<_>, Vec<_>) =
             filters.iter().cloned().partition(|(filter, _)| overlaps_other(filter));
         *filters = others;
-        // The preferred copy has the highest QoS.
+        // Put the highest QoS first, because the bridge keeps the copy of a message from the first matching filter.
         overlapping.sort_by_key(|(_, options)| std::cmp::Reverse(options.qos));
         let to_entry = |(filter, options)| OverlappingFilter { filter, options, identifier: 0 };
         let filters = overlapping.into_iter().map(to_entry).collect();
         let mut found = Self { filters, granted_count: 0, earlier_lists: Vec::new() };
-        found.assign_identifiers();
+        found.assign_subscription_ids();
         found
     }
 
@@ -69,7 +70,7 @@ impl Overlaps {
     }
 
     /// Derives each filter's subscription identifier from that filter and all filters before it.
-    fn assign_identifiers(&mut self) {
+    fn assign_subscription_ids(&mut self) {
         let mut list = Vec::new();
         for entry in &mut self.filters {
             list.extend_from_slice(entry.filter.as_bytes());
@@ -119,7 +120,7 @@ impl Overlaps {
             self.granted_count += 1;
         } else {
             self.filters.remove(self.granted_count);
-            self.assign_identifiers();
+            self.assign_subscription_ids();
         }
         true
     }
@@ -158,14 +159,14 @@ mod tests {
     use super::*;
     use nightjar_mqtt::QoS;
 
-    fn overlaps_of(filters: &[(&str, QoS)]) -> (Overlaps, Vec<(String, SubscriptionOptions)>) {
+    fn extract_overlaps(filters: &[(&str, QoS)]) -> (OverlappingFilters, Vec<(String, SubscriptionOptions)>) {
         let options = |qos| SubscriptionOptions { qos, ..SubscriptionOptions::default() };
         let mut rest = filters.iter().map(|&(filter, qos)| (filter.to_owned(), options(qos))).collect();
-        (Overlaps::extract_overlapping(&mut rest), rest)
+        (OverlappingFilters::extract_overlapping(&mut rest), rest)
     }
 
     /// Grants all filters except `refused`. Returns the subscription identifier that each filter was requested with.
-    fn subscribe_all(overlaps: &mut Overlaps, refused: &[&str]) -> Vec<(String, u32)> {
+    fn subscribe_all(overlaps: &mut OverlappingFilters, refused: &[&str]) -> Vec<(String, u32)> {
         let mut all = Vec::new();
         while let Some(((filter, _), identifier)) = overlaps.next_filter() {
             overlaps.on_suback(&filter, !refused.contains(&filter.as_str()));
@@ -174,12 +175,12 @@ mod tests {
         all
     }
 
-    const FILTERS: [(&str, QoS); 4] =
+    const SAMPLE_FILTERS: [(&str, QoS); 4] =
         [("#", QoS::AtMostOnce), ("a/#", QoS::AtLeastOnce), ("a/b", QoS::ExactlyOnce), ("$SYS/x", QoS::AtMostOnce)];
 
     #[test]
     fn the_copy_with_the_highest_qos_is_preferred() {
-        let (mut overlaps, rest) = overlaps_of(&FILTERS);
+        let (mut overlaps, rest) = extract_overlaps(&SAMPLE_FILTERS);
         assert_eq!(rest.len(), 1, "a filter without overlap is subscribed normally");
         let subscribed = subscribe_all(&mut overlaps, &[]);
         let [(b, id_b), (a, id_a), (all, id_all)] = &subscribed[..] else { panic!("{subscribed:?}") };
@@ -204,13 +205,13 @@ mod tests {
 
     #[test]
     fn a_refused_filter_produces_no_copy() {
-        let (mut overlaps, _) = overlaps_of(&FILTERS);
+        let (mut overlaps, _) = extract_overlaps(&SAMPLE_FILTERS);
         let subscribed = subscribe_all(&mut overlaps, &["a/b"]);
         let [_, (a, id_a), (_, id_all)] = &subscribed[..] else { panic!("{subscribed:?}") };
         assert_eq!(a, "a/#");
         assert!(!overlaps.has_preferred_copy("a/b", [*id_a].into_iter()));
         assert!(overlaps.has_preferred_copy("a/b", [*id_all].into_iter()));
-        let (mut full, _) = overlaps_of(&FILTERS);
+        let (mut full, _) = extract_overlaps(&SAMPLE_FILTERS);
         assert!(
             subscribe_all(&mut full, &[]).iter().all(|(_, identifier)| identifier != id_a),
             "the identifier also depends on a/b"

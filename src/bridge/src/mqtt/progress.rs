@@ -8,8 +8,9 @@ use nightjar_base::Tick;
 
 /// A connection counts as busy while it receives data faster than this.
 const BUSY_BYTES_PER_SECOND: u64 = 256;
-/// How many written bytes the operating system and the network may buffer, and the speed of a slow network (8 kbit/s).
+/// How many written bytes the operating system and the network may buffer.
 const MAX_NETWORK_BUFFER_BYTES: usize = 128 * 1024;
+/// The speed of a slow network in bytes per millisecond (8 kbit/s).
 const SLOW_BYTES_PER_MS: u64 = 1;
 
 /// For how many milliseconds a message of this size may be in transit after its last byte was written.
@@ -24,25 +25,25 @@ pub(super) struct StreamPosition {
     pub(super) queued_bytes: u64,
 }
 
-/// How fast bytes arrive from the remote.
+/// Measures how fast bytes arrive from the remote.
 #[derive(Debug, Default)]
-pub(super) struct Inflow {
+pub(super) struct InflowMeter {
     /// The bytes received since the last check.
     bytes_since_check: u64,
     checked_at: Tick,
     last_busy_at: Option<Tick>,
 }
 
-impl Inflow {
+impl InflowMeter {
     pub(super) fn new(now: Tick) -> Self {
         Self { checked_at: now, ..Self::default() }
     }
 
-    pub(super) fn add(&mut self, bytes: usize) {
+    pub(super) fn record_bytes(&mut self, bytes: usize) {
         self.bytes_since_check += bytes as u64;
     }
 
-    /// Evaluates the rate since the last call. The relay calls this periodically.
+    /// Measures the rate of incoming bytes since the last call. The relay calls this periodically.
     pub(super) fn update_rate(&mut self, now: Tick) {
         if std::mem::take(&mut self.bytes_since_check) * 1_000 > now.since(self.checked_at) * BUSY_BYTES_PER_SECOND {
             self.last_busy_at = Some(now);
@@ -50,7 +51,7 @@ impl Inflow {
         self.checked_at = now;
     }
 
-    /// Whether the connection was busy within the last `time` milliseconds.
+    /// Whether data arrived faster than [`BUSY_BYTES_PER_SECOND`] at some point within the last `time` milliseconds.
     pub(super) fn was_busy(&self, now: Tick, time: u64) -> bool {
         self.last_busy_at.is_some_and(|at| now.since(at) < time)
     }
@@ -61,12 +62,12 @@ impl Inflow {
 struct AwaitedPacket {
     /// The stream position after the packet's last byte.
     end_position: u64,
-    /// When that byte was written.
+    /// When the packet's last byte was written to the socket.
     written_at: Option<Tick>,
 }
 
 impl AwaitedPacket {
-    fn update(&mut self, position: StreamPosition, now: Tick) {
+    fn record_if_written(&mut self, position: StreamPosition, now: Tick) {
         if self.written_at.is_none() && position.written_bytes >= self.end_position {
             self.written_at = Some(now);
         }
@@ -97,20 +98,20 @@ impl OldestUnacked {
                 awaited: AwaitedPacket { end_position: position.queued_bytes, written_at: None },
             };
         }
-        self.awaited.update(position, now);
+        self.awaited.record_if_written(position, now);
         oldest.is_some() && self.awaited.written_at.is_some_and(|at| now.since(at) >= timeout)
     }
 
     /// Whether the remote has answered a PINGREQ that was sent after this message. If so, other incoming data cannot be
     /// delaying the acknowledgement.
-    pub(super) fn is_overtaken_by(&self, ping: &Ping) -> bool {
+    pub(super) fn is_overtaken_by(&self, ping: &PingTracker) -> bool {
         ping.answered_end_position > self.awaited.end_position
     }
 }
 
 /// The PINGREQ that waits for an answer.
 #[derive(Debug)]
-pub(super) struct Ping {
+pub(super) struct PingTracker {
     awaited: Option<AwaitedPacket>,
     /// The stream position after the last PINGREQ that was answered.
     answered_end_position: u64,
@@ -119,7 +120,7 @@ pub(super) struct Ping {
     last_written_at: Tick,
 }
 
-impl Ping {
+impl PingTracker {
     pub(super) fn new(now: Tick) -> Self {
         Self { awaited: None, answered_end_position: 0, written_bytes: 0, last_written_at: now }
     }
@@ -151,7 +152,7 @@ impl Ping {
             (self.written_bytes, self.last_written_at) = (position.written_bytes, now);
         }
         let Some(awaited) = &mut self.awaited else { return false };
-        awaited.update(position, now);
+        awaited.record_if_written(position, now);
         let may_answer = match awaited.written_at {
             Some(at) => now.since(at) >= keep_alive / 2 + transit_ms,
             None => now.since(self.last_written_at) >= keep_alive + keep_alive / 2 + transit_ms,
@@ -184,7 +185,8 @@ mod tests {
 
     #[test]
     fn incoming_data_may_delay_an_acknowledgement_until_a_later_ping_is_answered() {
-        let (mut oldest, mut ping, mut inflow) = (OldestUnacked::default(), Ping::new(Tick(0)), Inflow::new(Tick(0)));
+        let (mut oldest, mut ping, mut inflow) =
+            (OldestUnacked::default(), PingTracker::new(Tick(0)), InflowMeter::new(Tick(0)));
         ping.record_sent(50);
         oldest.is_overdue(Some(1), stream_position(100, 100), Tick(0), 10);
         ping.record_answer();
@@ -193,7 +195,7 @@ mod tests {
         ping.record_answer();
         assert!(oldest.is_overtaken_by(&ping));
         for (bytes, now, is_busy) in [(100, 1_000, false), (5_000, 2_000, true), (0, 3_000, true), (9, 4_000, false)] {
-            inflow.add(bytes);
+            inflow.record_bytes(bytes);
             inflow.update_rate(Tick(now));
             assert_eq!(inflow.was_busy(Tick(now), 2_000), is_busy, "{now}");
         }
@@ -201,7 +203,7 @@ mod tests {
 
     #[test]
     fn a_ping_is_overdue_only_if_the_remote_could_have_answered() {
-        let mut ping = Ping::new(Tick(0));
+        let mut ping = PingTracker::new(Tick(0));
         assert!(!ping.is_overdue(stream_position(0, 0), Tick(0), Tick(900), (100, 0)));
         ping.record_sent(500);
         assert!(

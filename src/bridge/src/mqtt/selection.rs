@@ -1,6 +1,6 @@
 //! Applies `exclude` and `filter` to the messages of an MQTT bridge.
 
-use crate::sink::stamp;
+use crate::sink::find_stamp;
 use nightjar_base::Wall;
 use nightjar_mqtt::Message;
 use nightjar_policy::Direction;
@@ -18,6 +18,6 @@ pub(crate) fn exclusion_reason(
     let Some(selector) = selector else { return Ok(None) };
     let (payload, properties, retain) = (message.payload(), message.properties(), message.retain);
     let arrival_ns =
-        Origin::new((0, 0), None, stamp(properties)).time_ns(now).unwrap_or(now.0.saturating_mul(1_000_000));
+        Origin::new((0, 0), None, find_stamp(properties)).time_ns(now).unwrap_or(now.0.saturating_mul(1_000_000));
     selector.check(Input { topic, payload, properties, retain, arrival_ns, direction })
 }

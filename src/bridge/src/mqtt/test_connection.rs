@@ -4,7 +4,7 @@
 //! removes only a session that it has created.
 
 use crate::connection::{ConnectionError, MqttConnection};
-use crate::mqtt::dial::{Dialer, password};
+use crate::mqtt::dial::{Dialer, load_password};
 use crate::mqtt::link::session_expiry;
 use crate::queue::Queue;
 use nightjar_config::{Remote, Version as Setting};
@@ -15,7 +15,7 @@ use nightjar_platform::{entropy, task};
 use nightjar_sink::Record;
 use std::time::Duration;
 
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tests the bridge's addresses. Succeeds if one of them accepts the login, and also `record` if that is given.
 pub(crate) async fn run(queue: &Queue, record: Option<&Record>) -> Result<(), String> {
@@ -43,13 +43,13 @@ pub(crate) async fn run(queue: &Queue, record: Option<&Record>) -> Result<(), St
     Err(errors.join("; "))
 }
 
-struct Failure {
+struct LoginFailure {
     why: String,
-    /// An older protocol version may work.
+    /// Whether the login may succeed with an older MQTT version.
     may_be_version_mismatch: bool,
 }
 
-impl From<String> for Failure {
+impl From<String> for LoginFailure {
     fn from(why: String) -> Self {
         Self { why, may_be_version_mismatch: false }
     }
@@ -62,24 +62,24 @@ struct Login<'a> {
     client_id: &'a str,
 }
 
-struct Session {
+struct LoggedInSession {
     connection: MqttConnection,
     input: Vec<u8>,
     connack: ConnAck,
 }
 
 impl Login<'_> {
-    async fn open(&self, clean_start: bool) -> Result<Session, Failure> {
+    async fn open(&self, clean_start: bool) -> Result<LoggedInSession, LoginFailure> {
         let bridge = &self.queue.config.bridge;
         let mut connect = Connect::new(self.version, self.client_id);
-        (connect.username, connect.password) = (bridge.username.clone(), password(bridge)?);
+        (connect.username, connect.password) = (bridge.username.clone(), load_password(bridge)?);
         (connect.clean_start, connect.keep_alive) = (clean_start || bridge.clean_start, bridge.keep_alive);
         connect.properties.session_expiry = if connect.clean_start { 0 } else { session_expiry(bridge) };
         let (mut connection, mut input) = (Dialer::new(self.queue).dial(self.address, self.version).await?, Vec::new());
         encode(&Packet::Connect(Box::new(connect)), self.version, &mut connection.output);
         let (why, may_be_version_mismatch) = match self.flush_and_receive(&mut connection, &mut input).await {
             Ok(Packet::ConnAck(connack)) if !connack.reason.is_error() => {
-                return Ok(Session { connection, input, connack: *connack });
+                return Ok(LoggedInSession { connection, input, connack: *connack });
             }
             Ok(Packet::ConnAck(connack)) => (
                 format!("refused: {} (the test used the client ID {})", connack.reason, self.client_id),
@@ -88,7 +88,7 @@ impl Login<'_> {
             Ok(packet) => (format!("expected CONNACK, but the remote sent {}", packet.kind().name()), false),
             Err(error) => (error.to_string(), true),
         };
-        Err(Failure { why, may_be_version_mismatch })
+        Err(LoginFailure { why, may_be_version_mismatch })
     }
 
     async fn flush_and_receive(
@@ -97,10 +97,10 @@ impl Login<'_> {
         input: &mut Vec<u8>,
     ) -> Result<Packet, ConnectionError> {
         connection.flush_all().await?;
-        connection.receive(self.version, input).await
+        connection.receive_packet(self.version, input).await
     }
 
-    async fn publish_and_close(&self, mut session: Session, record: Option<&Record>) -> Result<(), String> {
+    async fn publish_and_close(&self, mut session: LoggedInSession, record: Option<&Record>) -> Result<(), String> {
         let result = match record {
             Some(record) => self.publish(&mut session, record).await,
             None => Ok(()),
@@ -117,7 +117,11 @@ impl Login<'_> {
         result
     }
 
-    async fn publish(&self, session: &mut Session, Record { message, topic, .. }: &Record) -> Result<(), String> {
+    async fn publish(
+        &self,
+        session: &mut LoggedInSession,
+        Record { message, topic, .. }: &Record,
+    ) -> Result<(), String> {
         let (properties, payload) = (message.properties(), message.payload());
         let qos = self.queue.config.max_qos().min(QoS::AtLeastOnce);
         let delivery =
@@ -139,10 +143,10 @@ impl Login<'_> {
         }
     }
 
-    async fn close(&self, mut session: Session) {
+    async fn close(&self, mut session: LoggedInSession) {
         let mut disconnect = Disconnect { reason: ReasonCode::Success, properties: Default::default() };
         disconnect.properties.session_expiry = (!session.connack.session_present).then_some(0);
         encode(&Packet::Disconnect(disconnect), self.version, &mut session.connection.output);
-        let _ = task::timeout(CLOSE_TIMEOUT, session.connection.finish()).await;
+        let _ = task::timeout(DISCONNECT_TIMEOUT, session.connection.flush_and_await_close()).await;
     }
 }

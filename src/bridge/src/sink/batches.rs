@@ -11,7 +11,7 @@ use nightjar_broker::internal::{Reason, StoredEntry};
 use nightjar_sink::{Record, Rejection};
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
-/// Bytes that may be buffered in addition to two batches.
+/// How many bytes of messages may be buffered in addition to two full batches.
 const EXTRA_BUFFER_BYTES: usize = 4 << 20;
 
 /// A message that was read from this broker, and that the sink has not committed yet.
@@ -23,7 +23,7 @@ pub(super) struct PendingMessage {
     /// The index of the message's topic rule.
     pub(super) rule_index: usize,
     /// Whether to keep the message queued after a rejection that may be the endpoint's fault.
-    pub(super) may_hold: bool,
+    pub(super) may_hold_if_rejected: bool,
     /// The sink has accepted a later message, so any error response turns this one into a dead letter.
     pub(super) is_last_attempt: bool,
     /// A batch with only this message has failed during the search for the cause of repeated errors.
@@ -62,16 +62,16 @@ pub(super) struct Batches {
     max_messages: usize,
     max_bytes: usize,
     /// Rejected messages that stay queued until it is known whether the endpoint works, in order, each with its error.
-    held: Vec<(PendingMessage, String)>,
+    held_messages: Vec<(PendingMessage, String)>,
     /// How many of the `held` messages failed with a general error, rather than a rejection of their content.
-    failed_count: usize,
-    /// All messages on these topics are held, while other topics are tried.
+    failed_held_count: usize,
+    /// The topics whose messages are all held back while the sink is tested with other topics.
     blocked_topics: HashSet<String>,
     dead_letters: VecDeque<DeadLetter>,
-    /// The number of messages and the bytes of memory that they use, including batches in flight.
+    /// The number of buffered messages, including batches in flight. `memory_bytes` is the memory that they use.
     message_count: usize,
     memory_bytes: usize,
-    /// How many of the messages have bypassed the queue.
+    /// How many of the buffered messages are QoS 0 messages that have bypassed the queue.
     pub(super) unqueued_count: u64,
 }
 
@@ -85,7 +85,7 @@ impl Batches {
         self.message_count
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_buffer_room(&self) -> bool {
         self.memory_bytes < 2 * self.max_bytes + EXTRA_BUFFER_BYTES
     }
 
@@ -100,7 +100,9 @@ impl Batches {
         self.memory_bytes += item.memory_bytes();
         self.unqueued_count += u64::from(item.entry.is_none());
         match encoded {
-            Ok(()) if self.blocked_topics.contains(&item.record.topic) => self.held.push((item, String::new())),
+            Ok(()) if self.blocked_topics.contains(&item.record.topic) => {
+                self.held_messages.push((item, String::new()))
+            }
             Ok(()) => self.lane_of(&item).items.push_back(item),
             Err((reason, why)) => self.dead_letters.push_back(DeadLetter { item, why, reason }),
         }
@@ -135,43 +137,48 @@ impl Batches {
             // A suspected message has succeeded on its last attempt, so the other messages are no longer suspected.
             self.lanes.iter_mut().flat_map(|lane| &mut lane.items).for_each(|item| item.is_last_attempt = false);
         }
-        self.release_held();
+        self.release_held_messages();
     }
 
     /// Records that a trial write, which is not committed, has succeeded. The batch is written after the held messages
     /// are resolved.
     pub(super) fn record_probe_accepted(&mut self, lane: usize, batch: Vec<PendingMessage>) {
         self.lanes[lane].next_batch_sizes.push(batch.len());
-        self.put_back(lane, batch);
-        self.release_held();
+        self.put_back_batch(lane, batch);
+        self.release_held_messages();
     }
 
     /// Records that the sink has accepted a test message of another topic, so the topics of the held messages are at
     /// fault.
-    pub(super) fn blame_held(&mut self) {
-        let topics: HashSet<&str> = self.held.iter().map(|(item, _)| item.record.topic.as_str()).collect();
+    pub(super) fn blame_held_topics(&mut self) {
+        let topics: HashSet<&str> = self.held_messages.iter().map(|(item, _)| item.record.topic.as_str()).collect();
         for item in self.lanes.iter_mut().flat_map(|lane| &mut lane.items) {
             item.is_last_attempt |= topics.contains(item.record.topic.as_str());
         }
-        self.release_held();
+        self.release_held_messages();
     }
 
     /// The hashes of the local topics of the waiting and held messages.
     pub(super) fn topic_hashes(&self) -> impl Iterator<Item = u64> {
-        let items = self.lanes.iter().flat_map(|lane| &lane.items).chain(self.held.iter().map(|(item, _)| item));
+        let items =
+            self.lanes.iter().flat_map(|lane| &lane.items).chain(self.held_messages.iter().map(|(item, _)| item));
         items.map(|item| fnv1a(item.record.message.topic_bytes()))
     }
 
-    fn release_held(&mut self) {
+    fn release_held_messages(&mut self) {
         self.blocked_topics.clear();
-        let has_failures = std::mem::take(&mut self.failed_count) > 0;
-        if self.held.len() == 1 && !has_failures {
+        let has_failures = std::mem::take(&mut self.failed_held_count) > 0;
+        if self.held_messages.len() == 1 && !has_failures {
             return self.dead_letter_held();
         }
         // The endpoint may have rejected everything until just now, so each held message gets a last attempt.
-        while let Some((item, _)) = self.held.pop() {
+        while let Some((item, _)) = self.held_messages.pop() {
             let lane = self.lane_of(&item);
-            lane.items.push_front(PendingMessage { may_hold: false, is_last_attempt: has_failures, ..item });
+            lane.items.push_front(PendingMessage {
+                may_hold_if_rejected: false,
+                is_last_attempt: has_failures,
+                ..item
+            });
             lane.next_batch_sizes.push(1);
         }
         if has_failures {
@@ -193,30 +200,31 @@ impl Batches {
             return self.record_rejected(lane, batch, Rejection::Invalid, why);
         };
         let topic = item.record.topic.clone();
-        self.held.push((PendingMessage { has_failed_alone: true, ..item }, why));
-        self.failed_count += 1;
+        self.held_messages.push((PendingMessage { has_failed_alone: true, ..item }, why));
+        self.failed_held_count += 1;
         // A message of another topic tests the endpoint better, and sending it first cannot reorder this topic.
         if !may_reorder || self.lanes.iter().flat_map(|lane| &lane.items).any(|item| item.record.topic != topic) {
             let (same, others): (VecDeque<_>, _) =
                 self.lanes[lane].items.drain(..).partition(|item| item.record.topic == topic);
-            self.held.extend(same.into_iter().map(|item| (item, String::new())));
+            self.held_messages.extend(same.into_iter().map(|item| (item, String::new())));
             self.lanes[lane].next_batch_sizes = vec![1; others.len().min(1)];
             self.lanes[lane].items = others;
             self.blocked_topics.insert(topic);
         }
     }
 
-    /// Whether the search for the message that causes repeated errors is unfinished, or `batch` is its last step.
-    pub(super) fn is_searching(&self, batch: &[PendingMessage]) -> bool {
-        self.failed_count > 0 || batch.iter().any(|item| item.is_last_attempt)
+    /// Whether the bridge is still searching for the message that causes repeated errors. Also true if `batch` is the
+    /// last step of that search.
+    pub(super) fn is_searching_for_culprit(&self, batch: &[PendingMessage]) -> bool {
+        self.failed_held_count > 0 || batch.iter().any(|item| item.is_last_attempt)
     }
 
     /// The error with which to give up the search for a failing message, once `max_attempts` messages have failed or no
     /// other message is left to try.
     pub(super) fn error_if_search_exhausted(&self, max_attempts: usize) -> Option<String> {
-        let has_ended =
-            self.failed_count >= max_attempts || (self.failed_count > 0 && self.held_if_nothing_else().is_some());
-        self.held.first().filter(|_| has_ended).map(|(_, why)| why.clone())
+        let has_ended = self.failed_held_count >= max_attempts
+            || (self.failed_held_count > 0 && self.held_if_nothing_else().is_some());
+        self.held_messages.first().filter(|_| has_ended).map(|(_, why)| why.clone())
     }
 
     /// Records that the sink has rejected a batch of `lane`.
@@ -228,14 +236,16 @@ impl Batches {
         why: String,
     ) {
         match <[PendingMessage; 1]>::try_from(batch) {
-            Ok([item]) if rejection == Rejection::Ambiguous && item.may_hold => self.held.push((item, why)),
+            Ok([item]) if rejection == Rejection::Ambiguous && item.may_hold_if_rejected => {
+                self.held_messages.push((item, why))
+            }
             Ok([item]) => {
                 let reason = if rejection == Rejection::TooLarge { Reason::TooLarge } else { Reason::Rejected };
                 self.dead_letters.push_back(DeadLetter { item, why, reason });
             }
             Err(batch) => {
                 self.lanes[lane].next_batch_sizes.extend([batch.len().div_ceil(2), batch.len() / 2]);
-                self.put_back(lane, batch);
+                self.put_back_batch(lane, batch);
             }
         }
     }
@@ -257,29 +267,30 @@ impl Batches {
             }
         }
         self.lanes[lane].next_batch_sizes.extend(Some(others.len()).filter(|size| *size > 0));
-        self.put_back(lane, others);
+        self.put_back_batch(lane, others);
     }
 
     /// Returns a batch to the front of its lane.
-    fn put_back(&mut self, lane: usize, batch: Vec<PendingMessage>) {
+    fn put_back_batch(&mut self, lane: usize, batch: Vec<PendingMessage>) {
         batch.into_iter().rev().for_each(|item| self.lanes[lane].items.push_front(item));
     }
 
-    /// If all remaining messages are held after a rejection: their number, and the reason for the last rejection.
+    /// If every remaining message is held after a rejection, returns their number and the reason for the last
+    /// rejection.
     pub(super) fn held_if_nothing_else(&self) -> Option<(usize, &str)> {
-        self.held
+        self.held_messages
             .last()
-            .filter(|_| self.held.len() == self.message_count)
+            .filter(|_| self.held_messages.len() == self.message_count)
             .map(|(_, why)| (self.message_count, why.as_str()))
     }
 
-    pub(super) fn has_held(&self) -> bool {
-        !self.held.is_empty()
+    pub(super) fn has_held_messages(&self) -> bool {
+        !self.held_messages.is_empty()
     }
 
     /// Turns the held messages into dead letters.
     pub(super) fn dead_letter_held(&mut self) {
-        self.dead_letters.extend(self.held.drain(..).map(|(item, why)| DeadLetter {
+        self.dead_letters.extend(self.held_messages.drain(..).map(|(item, why)| DeadLetter {
             item,
             why,
             reason: Reason::Rejected,
@@ -306,7 +317,7 @@ mod tests {
     use nightjar_mqtt::Message;
     use nightjar_sink::Origin;
 
-    fn batches_with(count: u64, max_bytes: usize) -> Batches {
+    fn batches_with_messages(count: u64, max_bytes: usize) -> Batches {
         let mut batches = Batches::new(1, 8, max_bytes);
         for sequence in 0..count {
             let record = Record::new(
@@ -320,7 +331,7 @@ mod tests {
                     record,
                     entry: None,
                     rule_index: 0,
-                    may_hold: true,
+                    may_hold_if_rejected: true,
                     is_last_attempt: false,
                     has_failed_alone: false,
                 },
@@ -353,7 +364,7 @@ mod tests {
     #[test]
     fn any_set_of_bad_messages_is_isolated_and_the_rest_keeps_its_order() {
         for bad in 0..1 << 10 {
-            let mut batches = batches_with(11, 1 << 20);
+            let mut batches = batches_with_messages(11, 1 << 20);
             let is_bad = |id: u64| bad & (1 << id) != 0;
             assert_eq!(write_all_batches(&mut batches, is_bad), (0..11).partition(|id| !is_bad(*id)));
             assert_eq!((batches.len(), batches.memory_bytes), (0, 0));
@@ -362,11 +373,11 @@ mod tests {
 
     #[test]
     fn an_endpoint_that_rejects_everything_for_a_while_causes_no_dead_letters() {
-        let mut batches = batches_with(20, 1 << 20);
+        let mut batches = batches_with_messages(20, 1 << 20);
         assert_eq!(write_all_batches(&mut batches, |_| true), (vec![], vec![]));
         assert_eq!(batches.held_if_nothing_else(), Some((20, "")));
         let mut requests = 0;
-        let (stored, dead) = write_all_batches(&mut batches_with(20, 1 << 20), |_| {
+        let (stored, dead) = write_all_batches(&mut batches_with_messages(20, 1 << 20), |_| {
             requests += 1;
             requests < 20
         });
@@ -376,7 +387,10 @@ mod tests {
     #[test]
     fn a_batch_is_limited_by_bytes_but_never_empty() {
         for (max_bytes, size) in [(350, 3), (10, 1), (10_000, 8)] {
-            assert_eq!(batches_with(20, max_bytes).take_next_batch(|_| true).map(|(_, batch)| batch.len()), Some(size));
+            assert_eq!(
+                batches_with_messages(20, max_bytes).take_next_batch(|_| true).map(|(_, batch)| batch.len()),
+                Some(size)
+            );
         }
     }
 }

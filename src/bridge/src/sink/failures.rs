@@ -12,26 +12,26 @@ const MAX_FAILED_MESSAGES: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct RepeatedFailures {
     first_sequence: Option<u64>,
-    count: usize,
+    failure_count: usize,
     first_failure_at: Tick,
 }
 
 impl RepeatedFailures {
     /// Records an error of the batch whose first message has this `sequence` number. Returns whether to start searching
     /// for a message that causes the error.
-    pub(super) fn record(&mut self, sequence: Option<u64>, now: Tick) -> bool {
+    pub(super) fn record_failure(&mut self, sequence: Option<u64>, now: Tick) -> bool {
         if sequence != self.first_sequence {
-            *self = Self { first_sequence: sequence, count: 0, first_failure_at: now };
+            *self = Self { first_sequence: sequence, failure_count: 0, first_failure_at: now };
         }
-        self.count += 1;
+        self.failure_count += 1;
         sequence.is_some()
-            && self.count >= MIN_FAILURES_BEFORE_SEARCH
+            && self.failure_count >= MIN_FAILURES_BEFORE_SEARCH
             && now.since(self.first_failure_at) >= MIN_FAILING_MS_BEFORE_SEARCH
     }
 
     /// How many messages may fail before the endpoint is blamed. The limit grows slowly, because an outage is the usual
     /// cause.
-    pub(super) fn max_attempts(&self) -> usize {
-        self.count.clamp(MIN_FAILURES_BEFORE_SEARCH, MAX_FAILED_MESSAGES)
+    pub(super) fn max_failed_messages(&self) -> usize {
+        self.failure_count.clamp(MIN_FAILURES_BEFORE_SEARCH, MAX_FAILED_MESSAGES)
     }
 }

@@ -1,12 +1,12 @@
 //! The event loop of one connection to a sink. It reads the next batches while earlier ones are being written.
 
-use crate::destination::Outcome;
+use crate::destination::ConnectionOutcome;
 use crate::queue::Queue;
 use crate::sink::SinkRemote;
 use crate::sink::batches::{Batches, DeadLetter, PendingMessage};
 use crate::sink::reader::Reader;
 use crate::status::BridgeState;
-use crate::task::Commands;
+use crate::task::CommandReceiver;
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -30,9 +30,9 @@ const REJECTED_HOLD_MS: u64 = 2_000;
 const FAILURE_SEARCH_MS: u64 = 10_000;
 const CONTROL_MESSAGES_PER_CONNECTION: usize = 16;
 /// The burst size of a rate limit is the rate per second divided by this number.
-const BURST_DIVISOR: u64 = 10;
+const RATE_TO_BURST_DIVISOR: u64 = 10;
 
-/// A finished write.
+/// The result of writing one batch to the sink, together with the batch and its writer.
 struct WriteOutcome {
     lane: usize,
     writer: Writer,
@@ -48,10 +48,10 @@ pub(super) struct Forwarder<'a> {
     connection: Connection,
     /// The writer for each lane (topic partition), or `None` while it is writing.
     idle_writers: Vec<Option<Writer>>,
-    writes: FuturesUnordered<LocalBoxFuture<'static, WriteOutcome>>,
+    writes_in_flight: FuturesUnordered<LocalBoxFuture<'static, WriteOutcome>>,
     batches: Batches,
     reader: Reader,
-    rates: Rates,
+    rate_limits: Rates,
     /// The rate limit allows the next write at this time.
     next_write_at: Tick,
     /// When the bridge was reported as connected.
@@ -59,7 +59,7 @@ pub(super) struct Forwarder<'a> {
     last_activity: Tick,
     held_since: Option<Tick>,
     /// Until this time, an error response continues the search for a failing message instead of ending the connection.
-    search_until: Tick,
+    failure_search_until: Tick,
 }
 
 impl<'a> Forwarder<'a> {
@@ -73,7 +73,7 @@ impl<'a> Forwarder<'a> {
         let limit = RateLimit { messages: bridge.publish_rate, bytes: bridge.publish_bytes };
         let within_burst = |size: usize, rate: u64| match rate {
             0 => size,
-            rate => size.min(usize::try_from(rate / BURST_DIVISOR).unwrap_or(size)).max(1),
+            rate => size.min(usize::try_from(rate / RATE_TO_BURST_DIVISOR).unwrap_or(size)).max(1),
         };
         let idle: Vec<_> = connection.writers.drain(..).map(Some).collect();
         let max_bytes = within_burst(settings.batch_bytes as usize, limit.bytes);
@@ -84,37 +84,37 @@ impl<'a> Forwarder<'a> {
             queue,
             connection,
             idle_writers: idle,
-            writes: FuturesUnordered::new(),
+            writes_in_flight: FuturesUnordered::new(),
             batches,
             reader,
-            rates: Rates::with_burst(limit, BURST_DIVISOR),
+            rate_limits: Rates::with_burst(limit, RATE_TO_BURST_DIVISOR),
             next_write_at: now,
             connected_at: None,
             last_activity: now,
             held_since: None,
-            search_until: now,
+            failure_search_until: now,
         }
     }
 
     /// Forwards messages until there is an error or a command, or the bridge has no reason to stay connected.
-    pub(super) async fn run(mut self, commands: Commands) -> Outcome {
-        let error = self.forward(commands).await.err();
+    pub(super) async fn run(mut self, commands: CommandReceiver) -> ConnectionOutcome {
+        let error = self.forward_messages(commands).await.err();
         let finish = async {
-            while let Some(written) = self.writes.next().await {
+            while let Some(written) = self.writes_in_flight.next().await {
                 // Errors of the remaining writes are ignored, because the first error is the one to report.
-                let _ = self.on_written(written);
+                let _ = self.on_write_finished(written);
             }
         };
         let _ = task::timeout(FINISH_WRITES_TIMEOUT, finish).await;
-        self.writes.clear();
+        self.writes_in_flight.clear();
         let uptime_ms = self.connected_at.map(|at| self.now().since(at));
         self.queue.node.handle.count_missed_qos0(&self.queue.client_id, self.batches.unqueued_count);
         self.reader.close().await;
-        self.queue.status.update(|status| status.in_flight = 0);
-        Outcome { uptime_ms, error }
+        self.queue.status.update_activity(|status| status.in_flight = 0);
+        ConnectionOutcome { uptime_ms, error }
     }
 
-    async fn forward(&mut self, mut commands: Commands) -> Result<(), String> {
+    async fn forward_messages(&mut self, mut commands: CommandReceiver) -> Result<(), String> {
         let mut poll = task::interval(QUEUE_POLL_INTERVAL);
         let mut has_written = false;
         loop {
@@ -125,13 +125,13 @@ impl<'a> Forwarder<'a> {
             }
             // A full batch is sent first, so that the server works on it while the next one is read.
             if !(std::mem::take(&mut has_written) && self.batches.has_full_batch()) {
-                self.read().await?;
+                self.read_into_batches().await?;
             }
             let stall = self
                 .batches
-                .error_if_search_exhausted(self.remote.failures.max_attempts())
-                .or_else(|| self.resolve_held());
-            if let Some(why) = stall.as_ref().filter(|_| self.writes.is_empty()) {
+                .error_if_search_exhausted(self.remote.failures.max_failed_messages())
+                .or_else(|| self.resolve_held_messages());
+            if let Some(why) = stall.as_ref().filter(|_| self.writes_in_flight.is_empty()) {
                 self.remote.is_failing = tokio::select! {
                     _ = commands.changed() => return Ok(()),
                     is_accepted = self.try_control_messages() => !is_accepted?,
@@ -147,25 +147,25 @@ impl<'a> Forwarder<'a> {
                 self.start_writes();
             }
             self.reader.flush()?;
-            self.queue.status.update(|status| status.in_flight = self.batches.len());
+            self.queue.status.update_activity(|status| status.in_flight = self.batches.len());
             if self.connected_at.is_none() && !self.remote.is_failing {
                 self.report_connected().await;
             }
-            let (now, has_room) = (self.now(), self.free_message_slots() > 0);
+            let (now, has_buffer_room) = (self.now(), self.free_message_slots() > 0);
             let lost = self.connection.lost.as_mut();
             tokio::select! {
                 biased;
                 _ = commands.changed() => return Ok(()),
-                Some(written) = self.writes.next() => {
+                Some(written) = self.writes_in_flight.next() => {
                     has_written = written.result.is_ok();
-                    self.on_written(written)?;
+                    self.on_write_finished(written)?;
                 }
                 Some(why) = async { lost?.await.ok() } => return Err(why),
                 _ = poll.tick() => if self.sample_queue_and_check_done() {
                     return Ok(());
                 },
                 () = task::sleep_until(now, self.next_write_at), if now < self.next_write_at => {}
-                () = self.reader.wait_until_ready(has_room) => {
+                () = self.reader.wait_until_ready(has_buffer_room) => {
                     // A long backlog is always readable, and must not starve the tasks of the sink's connections.
                     task::yield_now().await;
                 }
@@ -173,13 +173,13 @@ impl<'a> Forwarder<'a> {
         }
     }
 
-    /// How many more messages may be read.
+    /// How many more messages may be read from the queue and buffered for the sink.
     fn free_message_slots(&self) -> usize {
         let window = usize::from(self.queue.config.bridge.max_inflight);
-        if self.batches.has_room() { window.saturating_sub(self.batches.len()) } else { 0 }
+        if self.batches.has_buffer_room() { window.saturating_sub(self.batches.len()) } else { 0 }
     }
 
-    async fn read(&mut self) -> Result<(), String> {
+    async fn read_into_batches(&mut self) -> Result<(), String> {
         let room = self.free_message_slots();
         if room == 0 {
             return Ok(());
@@ -192,7 +192,7 @@ impl<'a> Forwarder<'a> {
                 Err(NotWritten::Expression(why)) => self.batches.push(item, Err((Reason::Expression, why))),
                 Err(NotWritten::NoValues) => without_values.extend(item.sequence()),
                 Err(NotWritten::Filtered(_)) => {
-                    self.queue.status.filtered.add(1);
+                    self.queue.status.filtered_count.add(1);
                     filtered.extend(item.sequence());
                 }
             }
@@ -210,7 +210,7 @@ impl<'a> Forwarder<'a> {
             let count = if reason == Reason::TooLarge { &counts.too_large } else { &counts.refused };
             count.add(1);
             if item.is_last_attempt {
-                self.search_until = self.now().plus_millis(FAILURE_SEARCH_MS);
+                self.failure_search_until = self.now().plus_millis(FAILURE_SEARCH_MS);
             }
             letters.extend(item.entry.map(|entry| (entry, reason, why)));
         }
@@ -220,7 +220,9 @@ impl<'a> Forwarder<'a> {
     fn start_writes(&mut self) {
         let (now, timeout) = (self.now(), self.queue.config.bridge.ack_timeout);
         // Until the sink has accepted something, it gets one request at a time.
-        while now >= self.next_write_at && (self.remote.retry_hint.has_accepted_messages || self.writes.is_empty()) {
+        while now >= self.next_write_at
+            && (self.remote.retry_hint.has_accepted_messages || self.writes_in_flight.is_empty())
+        {
             let Some((lane, batch)) = self.batches.take_next_batch(|lane| self.idle_writers[lane].is_some()) else {
                 return;
             };
@@ -230,28 +232,28 @@ impl<'a> Forwarder<'a> {
                 counts.rules[item.rule_index].sent.add(item.record.message.payload().len());
                 bytes += item.record.size() as u64;
             }
-            self.next_write_at = now.plus_millis(self.rates.take(batch.len() as u64, bytes, now));
+            self.next_write_at = now.plus_millis(self.rate_limits.take(batch.len() as u64, bytes, now));
             // While messages are held, the write is only a trial: a commit would move the sink's progress past them.
-            let is_probe = writer.is_ordered() && self.batches.has_held();
-            self.writes.push(Box::pin(async move {
-                let result = write(&mut writer, &batch, is_probe, timeout).await;
+            let is_probe = writer.is_ordered() && self.batches.has_held_messages();
+            self.writes_in_flight.push(Box::pin(async move {
+                let result = write_batch(&mut writer, &batch, is_probe, timeout).await;
                 WriteOutcome { lane, writer, batch, is_probe, result }
             }));
         }
     }
 
-    fn on_stored(&mut self, batch: &[PendingMessage]) {
+    fn on_batch_stored(&mut self, batch: &[PendingMessage]) {
         let acknowledged = self.reader.acknowledge(batch);
         self.queue.status.counts().acknowledged.add(acknowledged as u64);
         if batch.iter().any(|item| item.has_failed_alone) {
             // A message that had failed is now stored, so the endpoint was at fault and the search ends.
-            self.search_until = self.last_activity;
+            self.failure_search_until = self.last_activity;
         }
         self.batches.record_accepted(batch);
         self.record_success();
     }
 
-    fn on_written(
+    fn on_write_finished(
         &mut self,
         WriteOutcome { lane, writer, mut batch, is_probe, result }: WriteOutcome,
     ) -> Result<(), String> {
@@ -260,12 +262,12 @@ impl<'a> Forwarder<'a> {
             && is_stored.contains(&true)
         {
             let mut is_stored = is_stored.iter();
-            self.on_stored(&batch.extract_if(.., |_| is_stored.next() == Some(&true)).collect::<Vec<_>>());
+            self.on_batch_stored(&batch.extract_if(.., |_| is_stored.next() == Some(&true)).collect::<Vec<_>>());
         }
         let is_http = self.remote.sink.settings().address.kind == SinkKind::Http;
         match result {
             Ok(()) if is_probe => self.batches.record_probe_accepted(lane, batch),
-            Ok(()) => self.on_stored(&batch),
+            Ok(()) => self.on_batch_stored(&batch),
             Err(WriteError { blamed, rejection: Some(rejection), .. }) if !blamed.is_empty() => {
                 self.batches.record_rejected_messages(lane, batch, rejection, blamed)
             }
@@ -286,29 +288,29 @@ impl<'a> Forwarder<'a> {
                 return Err(why);
             }
         }
-        self.held_since = self.batches.has_held().then(|| self.held_since.unwrap_or(self.last_activity));
+        self.held_since = self.batches.has_held_messages().then(|| self.held_since.unwrap_or(self.last_activity));
         self.idle_writers[lane] = Some(writer);
         Ok(())
     }
 
-    /// Records an error. Returns whether a message of the batch may be its cause.
+    /// Records that writing `batch` has failed. Returns whether one of its messages may be the cause.
     fn may_blame_batch(&mut self, batch: &[PendingMessage]) -> bool {
         let now = self.now();
-        if self.batches.is_searching(batch) {
+        if self.batches.is_searching_for_culprit(batch) {
             return true;
         }
-        if now >= self.search_until
-            && self.remote.failures.record(batch.first().and_then(PendingMessage::sequence), now)
+        if now >= self.failure_search_until
+            && self.remote.failures.record_failure(batch.first().and_then(PendingMessage::sequence), now)
         {
-            self.search_until = now.plus_millis(FAILURE_SEARCH_MS);
+            self.failure_search_until = now.plus_millis(FAILURE_SEARCH_MS);
         }
-        now < self.search_until
+        now < self.failure_search_until
     }
 
     /// Records the queue's state in the status. Returns whether to disconnect, because the bridge is idle or drained.
     fn sample_queue_and_check_done(&mut self) -> bool {
         let (state, now) = (self.queue.state(), self.now());
-        self.queue.status.record_queue(&state, now);
+        self.queue.status.record_queue_sample(&state, now);
         if state.messages > 0 || self.batches.len() > 0 {
             return false;
         }
@@ -320,7 +322,7 @@ impl<'a> Forwarder<'a> {
 
     /// Resolves held messages when no other message has followed within [`REJECTED_HOLD_MS`]. A single rejection is
     /// blamed on the message. Several in a row are blamed on the endpoint, and the error is returned.
-    fn resolve_held(&mut self) -> Option<String> {
+    fn resolve_held_messages(&mut self) -> Option<String> {
         self.held_since.filter(|since| self.now().since(*since) >= REJECTED_HOLD_MS)?;
         let (count, why) = self.batches.held_if_nothing_else()?;
         if std::mem::replace(&mut self.remote.is_rejecting, true) || count > 1 {
@@ -334,10 +336,11 @@ impl<'a> Forwarder<'a> {
         None
     }
 
-    /// Tests the sink with queued messages of untried topics that were not read yet. Returns whether it accepts one.
+    /// Tests the sink with messages from further back in the queue, on topics that were not tried yet. Returns whether
+    /// the sink accepts one.
     async fn try_control_messages(&mut self) -> Result<bool, String> {
         self.batches.topic_hashes().for_each(|topic| self.remote.look_ahead.record_failed_topic(topic));
-        self.remote.look_ahead.allow_repeats(CONTROL_MESSAGES_PER_CONNECTION);
+        self.remote.look_ahead.allow_control_repeats(CONTROL_MESSAGES_PER_CONNECTION);
         for _ in 0..CONTROL_MESSAGES_PER_CONNECTION {
             if self.send_control_message().await? {
                 return Ok(true);
@@ -362,7 +365,7 @@ impl<'a> Forwarder<'a> {
         let is_probe = writer.is_ordered();
         let timeout = self.queue.config.bridge.ack_timeout;
         if self.remote.sink.prepare(&mut item.record, self.queue.config.selector.as_deref()).is_err()
-            || write(writer, &[item], is_probe, timeout).await.is_err()
+            || write_batch(writer, &[item], is_probe, timeout).await.is_err()
         {
             return Ok(false);
         }
@@ -370,7 +373,7 @@ impl<'a> Forwarder<'a> {
             handle.acknowledge_peeked(client_id, entry.sequence).await?;
             self.queue.status.counts().acknowledged.add(1);
         }
-        self.batches.blame_held();
+        self.batches.blame_held_topics();
         self.held_since = None;
         self.record_success();
         Ok(true)
@@ -385,8 +388,8 @@ impl<'a> Forwarder<'a> {
         self.connected_at = Some(self.now());
         let is_draining = self.queue.config.bridge.mode == Mode::Draining;
         self.queue.status.counts().connects.add(1);
-        self.queue.status.update(|status| status.protocol = Some(self.connection.protocol.to_owned()));
-        self.queue.set_state(if is_draining { BridgeState::Draining } else { BridgeState::Connected });
+        self.queue.status.update_activity(|status| status.protocol = Some(self.connection.protocol.to_owned()));
+        self.queue.set_bridge_state(if is_draining { BridgeState::Draining } else { BridgeState::Connected });
         let bridge = &self.queue.config.bridge.name;
         let address = mask_http_paths(&self.remote.sink.settings().address.to_string());
         tracing::info!(bridge, %address, "sink connected");
@@ -399,7 +402,7 @@ impl<'a> Forwarder<'a> {
 }
 
 /// Writes a batch. With `is_probe`, only tests whether the sink would accept it.
-async fn write(
+async fn write_batch(
     writer: &mut Writer,
     batch: &[PendingMessage],
     is_probe: bool,

@@ -12,13 +12,13 @@ mod failures;
 mod forward;
 mod reader;
 
-pub(crate) use reader::{sample_record, stamp};
+pub(crate) use reader::{find_stamp, sample_record};
 
-use crate::destination::{Outcome, RetryHint};
+use crate::destination::{ConnectionOutcome, RetryHint};
 use crate::internal::tls_settings;
-use crate::look_ahead::LookAhead;
+use crate::look_ahead::ControlMessageSearch;
 use crate::queue::Queue;
-use crate::task::Commands;
+use crate::task::CommandReceiver;
 use forward::Forwarder;
 use nightjar_broker::LASTING;
 use nightjar_config::internal::Bridge;
@@ -43,7 +43,7 @@ pub(crate) struct SinkRemote {
     /// The sink has rejected a message, and has accepted none since.
     is_rejecting: bool,
     failures: failures::RepeatedFailures,
-    look_ahead: LookAhead,
+    look_ahead: ControlMessageSearch,
     retry_hint: RetryHint,
 }
 
@@ -55,7 +55,7 @@ impl SinkRemote {
             is_failing: false,
             is_rejecting: false,
             failures: failures::RepeatedFailures::default(),
-            look_ahead: LookAhead::default(),
+            look_ahead: ControlMessageSearch::default(),
             retry_hint,
         }
     }
@@ -66,11 +66,11 @@ impl SinkRemote {
 
     /// Connects to the sink and forwards messages until the connection ends. The local session is opened last, so that
     /// an unreachable sink has no messages in flight, which the queue's limits would not count.
-    pub(crate) async fn run(&mut self, queue: &mut Queue, mut commands: Commands) -> Outcome {
+    pub(crate) async fn run(&mut self, queue: &mut Queue, mut commands: CommandReceiver) -> ConnectionOutcome {
         self.retry_hint = RetryHint::default();
-        queue.status.update(|status| status.address = Some(self.sink.settings().address.to_string()));
+        queue.status.update_activity(|status| status.address = Some(self.sink.settings().address.to_string()));
         let connected = tokio::select! {
-            _ = commands.changed() => return Outcome::default(),
+            _ = commands.changed() => return ConnectionOutcome::default(),
             connected = self.connect(queue) => connected,
         };
         let opened = async {
@@ -79,14 +79,14 @@ impl SinkRemote {
         };
         match opened.await {
             Ok((reader, connection)) => Forwarder::new(self, queue, reader, connection).run(commands).await,
-            Err(why) => Outcome { error: Some(why), ..Outcome::default() },
+            Err(why) => ConnectionOutcome { error: Some(why), ..ConnectionOutcome::default() },
         }
     }
 
     async fn connect(&mut self, queue: &Queue) -> Result<Connection, String> {
         let (bridge, node) = (&queue.config.bridge, &queue.node);
         let tls = load_tls(queue, &self.sink)?;
-        let connecting = self.sink.connect(tls, broker_id(queue), &node.clock);
+        let connecting = self.sink.connect(tls, stable_broker_id(queue), &node.clock);
         task::timeout(bridge.connect_timeout, connecting).await.map_err(|_| "connection timed out".to_owned())?
     }
 }
@@ -98,6 +98,6 @@ pub(crate) fn load_tls(queue: &Queue, sink: &Sink) -> Result<Option<DialTls>, St
 }
 
 /// An ID of this broker or cluster that stays the same after a restore or a conversion to a cluster.
-fn broker_id(queue: &Queue) -> u64 {
+fn stable_broker_id(queue: &Queue) -> u64 {
     queue.node.handle.broker_id() & LASTING
 }

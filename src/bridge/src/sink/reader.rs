@@ -6,7 +6,7 @@
 use crate::connection::{ConnectionError, MqttConnection};
 use crate::queue::Queue;
 use crate::sink::batches::PendingMessage;
-use crate::sink::broker_id;
+use crate::sink::stable_broker_id;
 use nightjar_broker::internal::{Consumer, Reason, Start, StoredEntry};
 use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, STAMP_PROPERTY};
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
@@ -20,18 +20,19 @@ use nightjar_sink::{Origin, Progress, Record};
 use std::time::Duration;
 
 /// Timeout for disconnecting from the bridge's session at this broker.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// An MQTT DISCONNECT without a reason.
-const DISCONNECT: [u8; 2] = [0xe0, 0];
+const DISCONNECT_PACKET: [u8; 2] = [0xe0, 0];
 
 /// Reads and acknowledges the messages in a sink's session at this broker.
 pub(super) struct Reader {
     consumer: Consumer,
     connection: MqttConnection,
     input: Vec<u8>,
-    /// The IDs of the broker and the session.
+    /// The IDs of this broker and of the bridge's session, which together identify the queue.
     queue_id: (u64, u64),
-    /// How far the sink has already stored this queue. `None` unless the queue has the message that the sink names.
+    /// The position up to which the sink has already stored this queue's messages. `None` unless the queue still has
+    /// the message at that position.
     stored_progress: Option<Progress>,
 }
 
@@ -47,7 +48,7 @@ impl Reader {
         let consumer = queue.node.handle.consumer(&queue.client_id).ok_or("the bridge has lost its local session")?;
         let stored = progress.filter(|progress| was_confirmed || queue_has_last_stored_message(queue, progress));
         Ok(Self {
-            queue_id: (broker_id(queue), consumer.session().0),
+            queue_id: (stable_broker_id(queue), consumer.session().0),
             consumer,
             connection,
             input,
@@ -66,13 +67,14 @@ impl Reader {
         }
     }
 
-    /// Returns up to `limit` queued messages and those that have bypassed the queue, without waiting for new ones.
+    /// Returns up to `limit` queued messages, plus the QoS 0 messages that have bypassed the queue. Does not wait for
+    /// new messages.
     pub(super) async fn read(&mut self, queue: &Queue, limit: usize) -> Result<Vec<PendingMessage>, String> {
         let mut items = Vec::new();
         let mut skipped = Vec::new();
         let mut unmatched = Vec::new();
         for entry in self.consumer.read(limit).await? {
-            let origin = origin(self.queue_id, &entry);
+            let origin = entry_origin(self.queue_id, &entry);
             // Skip the copies of retained messages that were queued while this was an MQTT bridge, because the sink may
             // have stored the originals.
             if entry.identifiers.is_some() || self.stored_progress.as_ref().is_some_and(|stored| stored.covers(&origin))
@@ -88,7 +90,7 @@ impl Reader {
         if !unmatched.is_empty() {
             queue.node.handle.set_aside(&queue.client_id, unmatched).await?;
         }
-        self.read_unqueued(queue, &mut items).map_err(|error| format!("local broker error: {error}"))?;
+        self.read_unqueued_messages(queue, &mut items).map_err(|error| format!("local broker error: {error}"))?;
         Ok(items)
     }
 
@@ -98,10 +100,14 @@ impl Reader {
 
     /// Converts a queue entry that is sent ahead of its turn to test the sink. `None` if no rule matches it.
     pub(super) fn control_message(&self, queue: &Queue, entry: &StoredEntry) -> Option<PendingMessage> {
-        pending_message(queue, &entry.message, Some(entry), origin(self.queue_id, entry))
+        pending_message(queue, &entry.message, Some(entry), entry_origin(self.queue_id, entry))
     }
 
-    fn read_unqueued(&mut self, queue: &Queue, items: &mut Vec<PendingMessage>) -> Result<(), ConnectionError> {
+    fn read_unqueued_messages(
+        &mut self,
+        queue: &Queue,
+        items: &mut Vec<PendingMessage>,
+    ) -> Result<(), ConnectionError> {
         self.connection.read(&mut self.input)?;
         let mut length = 0;
         while let Some(frame) = frame::peek(&self.input[length..], MAX_PACKET_SIZE, Version::V5)? {
@@ -111,7 +117,7 @@ impl Reader {
                 let topic = String::from_utf8_lossy(publish.topic);
                 let mut message = Message::new(&topic, publish.properties.forwarded(&mut Vec::new()), publish.payload);
                 message.retain = publish.retain;
-                let mut origin = Origin::new(self.queue_id, None, stamp(message.properties()));
+                let mut origin = Origin::new(self.queue_id, None, find_stamp(message.properties()));
                 origin.nonce = entropy::u64();
                 items.extend(pending_message(queue, &message, None, origin));
             } else if let Packet::PubRel(release) = decode(&frame, Version::V5)? {
@@ -148,8 +154,8 @@ impl Reader {
 
     /// Disconnects from the session at this broker.
     pub(super) async fn close(mut self) {
-        self.connection.output.extend(DISCONNECT);
-        let _ = task::timeout(CLOSE_TIMEOUT, self.connection.finish()).await;
+        self.connection.output.extend(DISCONNECT_PACKET);
+        let _ = task::timeout(DISCONNECT_TIMEOUT, self.connection.flush_and_await_close()).await;
     }
 }
 
@@ -175,7 +181,7 @@ fn pending_message(
     let bridge = &queue.config.bridge;
     // Only a queued message can be held, because only the queue delivers it again. A dead letter is not held, because
     // its rejection says nothing new about the endpoint.
-    let may_hold = entry.is_some()
+    let may_hold_if_rejected = entry.is_some()
         && bridge.sink.as_ref().is_some_and(|sink| sink.hold_rejected)
         && !bridge.dead_letter.as_ref().is_some_and(|prefix| name.starts_with(prefix.as_str()));
     let record = Record::new(message, topic, origin, queue.node.clock.now());
@@ -183,7 +189,7 @@ fn pending_message(
         record,
         entry: entry.cloned(),
         rule_index: rule,
-        may_hold,
+        may_hold_if_rejected,
         is_last_attempt: false,
         has_failed_alone: false,
     })
@@ -193,16 +199,16 @@ fn pending_message(
 pub(crate) fn sample_record(queue: &Queue, message: &Message, entry: Option<&StoredEntry>) -> Option<Record> {
     let mut unqueued = Origin::new(queue_id(queue), None, None);
     unqueued.nonce = entropy::u64();
-    let origin = entry.map_or(unqueued, |entry| origin(unqueued.queue, entry));
+    let origin = entry.map_or(unqueued, |entry| entry_origin(unqueued.queue, entry));
     pending_message(queue, message, entry, origin).map(|item| item.record)
 }
 
 fn queue_id(queue: &Queue) -> (u64, u64) {
-    (broker_id(queue), queue.node.handle.bridge_session_id(&queue.client_id).map_or(0, |session| session.0))
+    (stable_broker_id(queue), queue.node.handle.bridge_session_id(&queue.client_id).map_or(0, |session| session.0))
 }
 
-fn origin(queue_id: (u64, u64), entry: &StoredEntry) -> Origin {
-    let mut origin = Origin::new(queue_id, Some(entry.sequence), stamp(entry.message.properties()));
+fn entry_origin(queue_id: (u64, u64), entry: &StoredEntry) -> Origin {
+    let mut origin = Origin::new(queue_id, Some(entry.sequence), find_stamp(entry.message.properties()));
     origin.arrived = entry.arrived.map(|arrived| arrived.0.get());
     origin.first_position = entry.history.as_ref().map(|first| (first.queue.0, first.sequence));
     origin
@@ -215,11 +221,11 @@ fn queue_has_last_stored_message(queue: &Queue, progress: &Progress) -> bool {
     let queue_id = queue_id(queue);
     let page = handle.browse(&queue.client_id, Start::Sequence(progress.upto), 1).unwrap_or_default();
     page.iter().any(|entry| {
-        entry.sequence == progress.upto && origin(queue_id, entry).id(&entry.message) == progress.message_id
+        entry.sequence == progress.upto && entry_origin(queue_id, entry).id(&entry.message) == progress.message_id
     })
 }
 
-pub(crate) fn stamp(properties: &[u8]) -> Option<Stamp> {
+pub(crate) fn find_stamp(properties: &[u8]) -> Option<Stamp> {
     forwarded_in(properties).find_map(|property| match property {
         Forwarded::User(STAMP_PROPERTY, text) => text.parse().ok(),
         _ => None,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 pub(crate) const CONTAINER_DIR: &str = "/mosquitto";
 
 /// Locates the container's files relative to its config file.
-pub(crate) struct Container {
+pub(crate) struct ContainerPaths {
     /// The host directory that is mounted as `/mosquitto/config`. Either it or its parent corresponds to `/mosquitto`.
     config_dir: PathBuf,
     /// Mosquitto's working directory. If it is unknown, this is empty, and the current directory applies.
@@ -15,17 +15,17 @@ pub(crate) struct Container {
     first_located_dir: RefCell<Option<PathBuf>>,
 }
 
-impl Container {
+impl ContainerPaths {
     /// Creates the mapping for the config file `conf`, usually `mosquitto/config/mosquitto.conf` or
     /// `mosquitto/mosquitto.conf`.
-    pub(crate) fn of(conf: &Path, working: &Path) -> Self {
+    pub(crate) fn for_config_file(conf: &Path, working: &Path) -> Self {
         let conf = std::path::absolute(conf).unwrap_or_else(|_| conf.to_owned());
         let config = conf.parent().unwrap_or(Path::new("/")).to_owned();
         Self { config_dir: config, working_dir: working.to_owned(), first_located_dir: RefCell::default() }
     }
 
     /// Resolves a possibly relative path as mosquitto does.
-    pub(crate) fn resolve(&self, path: &str) -> PathBuf {
+    pub(crate) fn resolve_path(&self, path: &str) -> PathBuf {
         self.working_dir.join(path)
     }
 
@@ -33,7 +33,8 @@ impl Container {
     pub(crate) fn host_path(&self, value: String) -> String {
         // Resolve a relative path against `/`, which is mosquitto's working directory in the container.
         let whole = Path::new("/").join(&value);
-        let Some(inside) = whole.strip_prefix(CONTAINER_DIR).ok().filter(|_| !self.resolve(&value).exists()) else {
+        let Some(inside) = whole.strip_prefix(CONTAINER_DIR).ok().filter(|_| !self.resolve_path(&value).exists())
+        else {
             return value;
         };
         let beside_config = inside.strip_prefix("config").ok().map(|rest| self.config_dir.join(rest));
@@ -69,7 +70,7 @@ mod tests {
             fs::create_dir_all(top.join(name)).unwrap();
             fs::write(top.join(name).join(file), "").unwrap();
         }
-        let container = Container::of(&top.join("config/mosquitto.conf"), Path::new(""));
+        let container = ContainerPaths::for_config_file(&top.join("config/mosquitto.conf"), Path::new(""));
         let here = |path: &str| container.host_path(path.to_owned());
         assert_eq!(here("/mosquitto/config/passwords"), top.join("config/passwords").to_string_lossy());
         assert_eq!(here("/mosquitto/data/"), top.join("data").to_string_lossy());

@@ -1,6 +1,6 @@
 //! Parses mosquitto's config files: a name, a space, and the rest of the line as value. `include_dir` adds more files.
 
-use super::container::Container;
+use super::container::ContainerPaths;
 use super::table::is_path_option;
 use nightjar_config::access;
 use std::fmt;
@@ -26,38 +26,38 @@ impl fmt::Display for Location {
 pub(crate) struct Line {
     pub(crate) location: Location,
     pub(crate) name: String,
-    /// The text after the name, trimmed.
-    pub(crate) rest: String,
+    /// The text after the option's name, trimmed.
+    pub(crate) value_text: String,
     /// For an `include_dir` line, the lines of each included file.
     pub(crate) included_lines: Vec<Vec<Line>>,
 }
 
-/// An error and its location.
+/// An error in a mosquitto config file, and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConfError {
     pub(crate) location: Option<Location>,
-    pub(crate) what: String,
+    pub(crate) problem: String,
 }
 
 impl fmt::Display for ConfError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.location {
-            Some(location) => write!(f, "{location}: {}", self.what),
-            None => f.write_str(&self.what),
+            Some(location) => write!(f, "{location}: {}", self.problem),
+            None => f.write_str(&self.problem),
         }
     }
 }
 
 /// Reads the lines of the main file and of all included files.
-pub(crate) fn read(path: &Path, container: &Container, errors: &mut Vec<ConfError>) -> Vec<Line> {
+pub(crate) fn read_config_lines(path: &Path, container: &ContainerPaths, errors: &mut Vec<ConfError>) -> Vec<Line> {
     read_file(path, true, container, errors)
 }
 
-fn read_file(path: &Path, main: bool, container: &Container, errors: &mut Vec<ConfError>) -> Vec<Line> {
+fn read_file(path: &Path, main: bool, container: &ContainerPaths, errors: &mut Vec<ConfError>) -> Vec<Line> {
     let text = match access::read_text_limited(path, access::MAX_CONFIG_BYTES) {
         Ok(text) => text,
         Err(what) => {
-            errors.push(ConfError { location: None, what: format!("{}: {what}", path.display()) });
+            errors.push(ConfError { location: None, problem: format!("{}: {what}", path.display()) });
             return Vec::new();
         }
     };
@@ -66,7 +66,7 @@ fn read_file(path: &Path, main: bool, container: &Container, errors: &mut Vec<Co
     for (number, text) in text.lines().enumerate() {
         let Some(mut line) = parse_line(text, Location { file: Arc::clone(&name), line: number + 1 }) else { continue };
         if is_path_option(&line.name) {
-            line.rest = container.host_path(line.rest);
+            line.value_text = container.host_path(line.value_text);
         }
         // Like mosquitto, follow `include_dir` only in the main file.
         if line.name == "include_dir" && main {
@@ -85,17 +85,17 @@ fn parse_line(text: &str, location: Location) -> Option<Line> {
     }
     let (name, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
     let rest = rest.trim_matches([' ', '\t']).to_owned();
-    Some(Line { location, name: name.to_owned(), rest, included_lines: Vec::new() })
+    Some(Line { location, name: name.to_owned(), value_text: rest, included_lines: Vec::new() })
 }
 
-fn read_includes(line: &mut Line, container: &Container, errors: &mut Vec<ConfError>) {
-    let mut refuse = |what: String| errors.push(ConfError { location: Some(line.location.clone()), what });
-    if line.rest.is_empty() {
+fn read_includes(line: &mut Line, container: &ContainerPaths, errors: &mut Vec<ConfError>) {
+    let mut refuse = |what: String| errors.push(ConfError { location: Some(line.location.clone()), problem: what });
+    if line.value_text.is_empty() {
         return refuse("include_dir: expected a directory, found nothing".to_owned());
     }
-    match included_files(&container.resolve(&line.rest)) {
+    match included_files(&container.resolve_path(&line.value_text)) {
         Ok(files) => line.included_lines = files.iter().map(|path| read_file(path, false, container, errors)).collect(),
-        Err(what) => refuse(format!("include_dir: {}: {what}", line.rest)),
+        Err(what) => refuse(format!("include_dir: {}: {what}", line.value_text)),
     }
 }
 
@@ -124,9 +124,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn read_all(path: &Path) -> (Vec<Line>, Vec<String>) {
+    fn read_lines_and_errors(path: &Path) -> (Vec<Line>, Vec<String>) {
         let mut errors = Vec::new();
-        let lines = read(path, &Container::of(path, Path::new("")), &mut errors);
+        let lines = read_config_lines(path, &ContainerPaths::for_config_file(path, Path::new("")), &mut errors);
         (lines, errors.iter().map(ToString::to_string).collect())
     }
 
@@ -135,9 +135,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("m.conf");
         fs::write(&path, b"# a comment \xff\n\n  listener 1883  \r\n   \nremote_password a # b\t\nlog_type\n").unwrap();
-        let (lines, errors) = read_all(&path);
+        let (lines, errors) = read_lines_and_errors(&path);
         assert_eq!(errors, [""; 0]);
-        let short: Vec<_> = lines.iter().map(|line| (line.location.line, &*line.name, &*line.rest)).collect();
+        let short: Vec<_> = lines.iter().map(|line| (line.location.line, &*line.name, &*line.value_text)).collect();
         assert_eq!(short, [(3, "listener", "1883"), (5, "remote_password", "a # b"), (6, "log_type", "")]);
     }
 
@@ -147,9 +147,9 @@ mod tests {
         let path = dir.path().join("m.conf");
         fs::write(&path, b"port 1883\nuser \xff\n").unwrap();
         let why = "expected text in UTF-8, found the byte 0xff in line 2: save the file as UTF-8";
-        assert_eq!(read_all(&path).1, [format!("{}: {why}", path.display())]);
-        assert!(read_all(dir.path()).1[0].contains(", expected a file"));
-        assert!(read_all(&dir.path().join("none")).1[0].contains("does not exist"));
+        assert_eq!(read_lines_and_errors(&path).1, [format!("{}: {why}", path.display())]);
+        assert!(read_lines_and_errors(dir.path()).1[0].contains(", expected a file"));
+        assert!(read_lines_and_errors(&dir.path().join("none")).1[0].contains("does not exist"));
     }
 
     #[test]
@@ -163,9 +163,9 @@ mod tests {
         fs::write(inner.join("z.conf"), "include_dir /tmp\n").unwrap();
         let path = dir.path().join("m.conf");
         fs::write(&path, format!("port 1\ninclude_dir {}\nport 2\n", inner.display())).unwrap();
-        let (lines, errors) = read_all(&path);
+        let (lines, errors) = read_lines_and_errors(&path);
         assert_eq!(lines.len(), 3);
-        let users: Vec<_> = lines[1].included_lines.iter().flatten().map(|line| &*line.rest).collect();
+        let users: Vec<_> = lines[1].included_lines.iter().flatten().map(|line| &*line.value_text).collect();
         assert_eq!(users[..6], ["A.conf", "a.conf", "ab.conf", "B.conf", "b.conf", "C.conf"]);
         assert_eq!(errors, [""; 0]);
         assert!(lines[1].included_lines.iter().flatten().all(|line| line.included_lines.is_empty()));

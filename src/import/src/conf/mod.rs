@@ -8,4 +8,4 @@ pub(crate) mod table;
 
 pub(crate) use container::CONTAINER_DIR;
 pub(crate) use grammar::ConfError;
-pub(crate) use options::{Conf, ConfOption, OptionGroup, Value, parse_number};
+pub(crate) use options::{Conf, ConfOption, OptionGroup, OptionValue, parse_number};

@@ -2,35 +2,35 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::convert::*;
-use crate::db::tests::Writer;
+use crate::db::tests::DatabaseWriter;
 
 /// The current time of these tests, in seconds since 1970.
 const NOW: u64 = 1_000_000;
-const EXPIRY_TIME: i64 = 1_000_500;
+const SESSION_EXPIRY_TIME: i64 = 1_000_500;
 
-const RULES: SessionRules =
+const SESSION_RULES: SessionRules =
     SessionRules { now: Wall(NOW * 1000), default_expiry_seconds: None, authenticates_users: true };
 
 const SENT_QOS1: [u8; 4] = [1, 3, 1, 1];
 const SENT_QOS2: [u8; 4] = [2, 5, 1, 1];
-const RELEASED: [u8; 4] = [2, 9, 1, 1];
+const RELEASED_QOS2: [u8; 4] = [2, 9, 1, 1];
 const QUEUED_QOS1: [u8; 4] = [1, 11, 0, 1];
 const INCOMING_QOS2: [u8; 4] = [2, 7, 0, 0];
 
-fn writer_with_clients(clients: &[&str]) -> Writer {
-    let mut writer = Writer::new(6);
+fn writer_with_clients(clients: &[&str]) -> DatabaseWriter {
+    let mut writer = DatabaseWriter::new(6);
     for number in 1..=9_u64 {
         writer.write_message(number, &format!("t/{number}"), b"x", (2, false), &[]);
     }
-    clients.iter().for_each(|id| writer.write_client(id, "ann", 1_000, EXPIRY_TIME));
+    clients.iter().for_each(|id| writer.write_client(id, "ann", 1_000, SESSION_EXPIRY_TIME));
     writer
 }
 
-fn convert(writer: &Writer) -> Conversion {
-    Conversion::new(writer.database(), &RULES).unwrap()
+fn convert_written_database(writer: &DatabaseWriter) -> Conversion {
+    Conversion::new(writer.read_database(), &SESSION_RULES).unwrap()
 }
 
-fn sequences(session: &Session) -> Vec<u64> {
+fn queue_sequences(session: &Session) -> Vec<u64> {
     session.entries.iter().map(|entry| entry.sequence).collect()
 }
 
@@ -38,13 +38,13 @@ fn sequences(session: &Session) -> Vec<u64> {
 fn messages_in_flight_keep_their_packet_identifiers() {
     let mut writer = writer_with_clients(&["c"]);
     for (number, packet_id, state) in
-        [(1, 5, SENT_QOS2), (2, 6, RELEASED), (3, 9, SENT_QOS1), (4, 10, QUEUED_QOS1), (5, 12, QUEUED_QOS1)]
+        [(1, 5, SENT_QOS2), (2, 6, RELEASED_QOS2), (3, 9, SENT_QOS1), (4, 10, QUEUED_QOS1), (5, 12, QUEUED_QOS1)]
     {
         writer.write_client_message("c", number, packet_id, state, 0);
     }
-    let conversion = convert(&writer);
+    let conversion = convert_written_database(&writer);
     let session = &conversion.sessions[0];
-    assert_eq!(sequences(session), [5, 6, 9, 10, 11]);
+    assert_eq!(queue_sequences(session), [5, 6, 9, 10, 11]);
     assert_eq!(session.first_unsent_sequence, 10, "messages that were sent before carry DUP");
     assert_eq!(
         session.entries.iter().map(|entry| entry.awaits_pubrel).collect::<Vec<_>>(),
@@ -61,8 +61,8 @@ fn packet_identifiers_wrap_around() {
     for (number, packet_id) in [(1, 65_534), (2, 65_535), (3, 1), (4, 3)] {
         writer.write_client_message("c", number, packet_id, SENT_QOS2, 0);
     }
-    let conversion = convert(&writer);
-    assert_eq!(sequences(&conversion.sessions[0]), [65_534, 65_535, 65_536, 65_538]);
+    let conversion = convert_written_database(&writer);
+    assert_eq!(queue_sequences(&conversion.sessions[0]), [65_534, 65_535, 65_536, 65_538]);
     assert_eq!(conversion.counts.renumbered, 0);
 }
 
@@ -82,7 +82,7 @@ fn gaps_are_in_proportion_to_the_messages() {
                 writer.write_client_message(id, 1, packet_id, if qos_1 { SENT_QOS1 } else { SENT_QOS2 }, 0);
             }
         }
-        let conversion = convert(&writer);
+        let conversion = convert_written_database(&writer);
         let max_gaps = if qos_1 { 0 } else { BASE_SKIP_BUDGET } + 65_535 + 256 * 200;
         assert!(empty(&conversion) <= max_gaps, "{} of {max_gaps}", empty(&conversion));
         assert!(empty(&conversion) > 58_000, "the first messages keep their identifiers");
@@ -98,24 +98,24 @@ fn identifiers_out_of_order_are_renumbered() {
         writer.write_client_message("c", number, packet_id, SENT_QOS2, 0);
     }
     writer.write_client_message("c", 4, 0, SENT_QOS1, 0);
-    let conversion = convert(&writer);
-    assert_eq!(sequences(&conversion.sessions[0]), [9, 10, 11, 12]);
+    let conversion = convert_written_database(&writer);
+    assert_eq!(queue_sequences(&conversion.sessions[0]), [9, 10, 11, 12]);
     assert_eq!((conversion.counts.renumbered, conversion.counts.renumbered_qos2), (2, 1));
 }
 
 #[test]
 fn sessions_keep_their_expiry() {
     let expiry = |expiry: u32, ends: i64, longest: Option<u64>| {
-        let mut writer = Writer::new(5);
+        let mut writer = DatabaseWriter::new(5);
         writer.write_client("c", "", expiry, ends);
-        let rules = SessionRules { default_expiry_seconds: longest, ..RULES };
-        let conversion = Conversion::new(writer.database(), &rules).unwrap();
-        conversion.sessions.first().map(|session| (session.expiry, session.disconnected_at.0 / 1000))
+        let rules = SessionRules { default_expiry_seconds: longest, ..SESSION_RULES };
+        let conversion = Conversion::new(writer.read_database(), &rules).unwrap();
+        conversion.sessions.first().map(|session| (session.expiry_seconds, session.disconnected_at.0 / 1000))
     };
-    assert_eq!(expiry(1_000, EXPIRY_TIME, None), Some((1_000, NOW - 500)));
+    assert_eq!(expiry(1_000, SESSION_EXPIRY_TIME, None), Some((1_000, NOW - 500)));
     assert_eq!(expiry(1_000, NOW.cast_signed(), None), None);
     assert_eq!(expiry(u32::MAX, 0, None), Some((u32::MAX, NOW)));
-    assert_eq!(expiry(u32::MAX, EXPIRY_TIME, Some(1_000)), Some((1_000, NOW - 500)));
+    assert_eq!(expiry(u32::MAX, SESSION_EXPIRY_TIME, Some(1_000)), Some((1_000, NOW - 500)));
     assert_eq!(expiry(u32::MAX, 0, Some(1_000)), Some((1_000, NOW)));
     assert_eq!(expiry(0, 0, None), None);
     assert_eq!(expiry(100, i64::MAX, None), Some((100, NOW)));
@@ -125,8 +125,9 @@ fn sessions_keep_their_expiry() {
 #[test]
 fn a_session_belongs_to_its_authenticated_user() {
     let writer = writer_with_clients(&["c"]);
-    assert_eq!(convert(&writer).sessions[0].user.as_deref(), Some("ann"));
-    let unproved = Conversion::new(writer.database(), &SessionRules { authenticates_users: false, ..RULES }).unwrap();
+    assert_eq!(convert_written_database(&writer).sessions[0].user.as_deref(), Some("ann"));
+    let unproved =
+        Conversion::new(writer.read_database(), &SessionRules { authenticates_users: false, ..SESSION_RULES }).unwrap();
     assert_eq!(unproved.sessions[0].user, None);
 }
 
@@ -135,13 +136,13 @@ fn expired_messages_are_left_out_but_not_their_pubrel() {
     let mut writer = writer_with_clients(&["c"]);
     writer.write_expiring_message(20, "old", b"x", (2, true, NOW.cast_signed() - 1), &[]);
     writer.write_client_message("c", 20, 1, SENT_QOS2, 0);
-    writer.write_client_message("c", 20, 2, RELEASED, 0);
-    writer.write_client_message("c", 99, 3, RELEASED, 0);
+    writer.write_client_message("c", 20, 2, RELEASED_QOS2, 0);
+    writer.write_client_message("c", 99, 3, RELEASED_QOS2, 0);
     writer.write_client_message("c", 99, 4, QUEUED_QOS1, 0);
     writer.write_retained(20);
     writer.write_retained(99);
-    let conversion = convert(&writer);
-    assert_eq!(sequences(&conversion.sessions[0]), [2, 3]);
+    let conversion = convert_written_database(&writer);
+    assert_eq!(queue_sequences(&conversion.sessions[0]), [2, 3]);
     assert_eq!(
         (conversion.counts.expired_messages, conversion.counts.to_release, conversion.retained.len()),
         (4, 2, 0)
@@ -163,7 +164,7 @@ fn an_unreleased_message_is_delivered_once() {
     writer.write_subscription("one", "a/#", 2, 0x08, 2);
     writer.write_subscription("two", "#", 1, 0, 0);
     writer.write_subscription("none", "a/b", 0, 0, 0);
-    let conversion = convert(&writer);
+    let conversion = convert_written_database(&writer);
     let [source, one, two, none] = &conversion.sessions[..] else { panic!("{conversion:?}") };
     assert_eq!(source.unreleased_packet_ids, [77]);
     assert!(source.entries.is_empty() && none.entries.is_empty());

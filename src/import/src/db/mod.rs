@@ -19,7 +19,7 @@ pub(crate) mod sqlite;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use fields::Damage;
+pub(crate) use fields::FormatError;
 pub(crate) use read::{ReadError, read};
 
 use fields::ForwardedProperties;
@@ -28,21 +28,21 @@ use nightjar_telemetry::escape;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// The content of a database.
+/// The content of a mosquitto database.
 #[derive(Debug, Default)]
 pub(crate) struct Database {
     /// The format version, 5 or 6; 0 for SQLite.
-    pub(crate) version: u32,
+    pub(crate) format_version: u32,
     /// Whether mosquitto was stopping when it wrote the file, so that nothing is missing.
     pub(crate) is_complete: bool,
-    /// Messages by their number.
+    /// The stored messages, by their ID in the database.
     pub(crate) messages: HashMap<u64, Arc<Message>>,
-    /// Sessions, in the order of the file.
+    /// The clients' sessions, in the order of the file.
     pub(crate) clients: Vec<Client>,
-    /// Numbers of retained messages.
-    pub(crate) retained: Vec<u64>,
+    /// The database IDs of the retained messages.
+    pub(crate) retained_message_ids: Vec<u64>,
     /// The number of records that belong to a client without a session in the file.
-    pub(crate) orphans: u64,
+    pub(crate) orphan_record_count: u64,
     /// Descriptions of the first records that were repaired or skipped because they are well-formed but invalid in
     /// MQTT.
     pub(crate) invalid_record_notes: Vec<String>,
@@ -52,9 +52,9 @@ pub(crate) struct Database {
 
 impl Database {
     /// Notes a record that is well-formed but invalid in MQTT.
-    fn note_invalid(&mut self, what: String) {
-        const MAX_DESCRIBED: usize = 100;
-        if self.invalid_record_notes.len() < MAX_DESCRIBED {
+    fn note_invalid_record(&mut self, what: String) {
+        const MAX_DESCRIBED_RECORDS: usize = 100;
+        if self.invalid_record_notes.len() < MAX_DESCRIBED_RECORDS {
             self.invalid_record_notes.push(what)
         } else {
             self.undescribed_invalid_count += 1
@@ -65,10 +65,14 @@ impl Database {
     fn build_message(&mut self, name: &[u8], properties: ForwardedProperties, payload: &[u8]) -> Option<Message> {
         let shown = || escape(&String::from_utf8_lossy(name)).to_string();
         let topic = topic::validate_name(name);
-        let topic =
-            topic.map_err(|why| self.note_invalid(format!("a message on {} is skipped: {why}", shown()))).ok()?;
+        let topic = topic
+            .map_err(|why| self.note_invalid_record(format!("a message on {} is skipped: {why}", shown())))
+            .ok()?;
         for why in properties.invalid_property_errors {
-            self.note_invalid(format!("a message on {} is imported without an invalid property: {why}", shown()));
+            self.note_invalid_record(format!(
+                "a message on {} is imported without an invalid property: {why}",
+                shown()
+            ));
         }
         Some(Message::new(topic, &properties.block, payload))
     }
@@ -76,7 +80,11 @@ impl Database {
     /// Returns whether a subscription's filter is valid. An invalid one is noted for the report.
     fn check_filter(&mut self, client: &str, filter: &str) -> bool {
         let Err(why) = topic::parse_filter(filter) else { return true };
-        self.note_invalid(format!("the subscription of {} to {} is skipped: {why}", escape(client), escape(filter)));
+        self.note_invalid_record(format!(
+            "the subscription of {} to {} is skipped: {why}",
+            escape(client),
+            escape(filter)
+        ));
         false
     }
 }
@@ -89,13 +97,13 @@ pub(crate) struct Client {
     /// When the session expires, in seconds since 1970; 0 if unknown.
     pub(crate) expiry_time: i64,
     /// The session expiry interval in seconds.
-    pub(crate) expiry: u32,
+    pub(crate) expiry_seconds: u32,
     /// The listener's port; 0 if unknown.
     pub(crate) port: u16,
     /// Messages to the client: first those in flight, then queued ones.
-    pub(crate) outgoing: Vec<ClientMessage>,
+    pub(crate) outgoing_messages: Vec<ClientMessage>,
     /// Messages from the client whose exchange is not complete.
-    pub(crate) incoming: Vec<ClientMessage>,
+    pub(crate) incoming_messages: Vec<ClientMessage>,
     pub(crate) subscriptions: Vec<(String, SubscriptionOptions)>,
 }
 
@@ -103,7 +111,7 @@ pub(crate) struct Client {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClientMessage {
     /// The key of the message in [`Database::messages`].
-    pub(crate) message: u64,
+    pub(crate) message_id: u64,
     pub(crate) packet_id: u16,
     pub(crate) qos: QoS,
     pub(crate) state: DeliveryState,
@@ -111,7 +119,7 @@ pub(crate) struct ClientMessage {
     /// Whether the message was sent before.
     pub(crate) dup: bool,
     /// The subscription identifier to send with the message.
-    pub(crate) identifier: Option<u32>,
+    pub(crate) subscription_id: Option<u32>,
 }
 
 /// The delivery state of a message. The numbers in parentheses are mosquitto's state codes.

@@ -1,6 +1,6 @@
 //! Reads a database chunk by chunk. Lengths are checked against the remaining file size, which limits memory.
 
-use super::fields::{Damage, Fields};
+use super::fields::{FieldReader, FormatError};
 use super::{Client, ClientMessage, Database, DeliveryState};
 use nightjar_base::Wall;
 use nightjar_mqtt::{QoS, RetainHandling, SubscriptionOptions};
@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::io::{ErrorKind, Read};
 use std::sync::Arc;
 
-const MAGIC: &[u8; 15] = b"\0\xb5\0mosquitto db";
+const FILE_MAGIC: &[u8; 15] = b"\0\xb5\0mosquitto db";
 const CONFIGURATION_CHUNK: u32 = 1;
 const MESSAGE_CHUNK: u32 = 2;
 const CLIENT_MESSAGE_CHUNK: u32 = 3;
@@ -24,60 +24,60 @@ const MAX_CHUNK_BYTES: usize = 257 << 20;
 #[derive(Debug)]
 pub(crate) enum ReadError {
     /// The file is malformed.
-    Damaged(Damage),
+    Damaged(FormatError),
     /// The file cannot be read.
     Io(std::io::Error),
 }
 
-impl From<Damage> for ReadError {
-    fn from(damage: Damage) -> Self {
+impl From<FormatError> for ReadError {
+    fn from(damage: FormatError) -> Self {
         Self::Damaged(damage)
     }
 }
 
 /// Reads the database in `source`, which has `size` bytes.
 pub(crate) fn read(source: &mut dyn Read, size: u64) -> Result<Database, ReadError> {
-    let mut reader = Reader { source, size, offset: 0, buffer: Vec::new() };
+    let mut reader = ChunkReader { source, file_bytes: size, offset: 0, buffer: Vec::new() };
     let version = reader.read_header()?;
-    let database = Database { version, ..Database::default() };
-    let mut building = Builder {
+    let database = Database { format_version: version, ..Database::default() };
+    let mut building = DatabaseBuilder {
         database,
         client_indexes: HashMap::new(),
         next_garbage_name_length: None,
         has_configuration_chunk: false,
     };
     while let Some((kind, offset)) = reader.read_chunk()? {
-        let mut fields = Fields::new(&reader.buffer, offset);
+        let mut fields = FieldReader::new(&reader.buffer, offset);
         building.add_chunk(kind, &mut fields)?;
     }
     if !building.has_configuration_chunk {
         let what = "expected a configuration chunk, found the end of the file".to_owned();
-        return Err(Damage { offset: size, what }.into());
+        return Err(FormatError { offset: size, problem: what }.into());
     }
     Ok(building.database)
 }
 
-struct Reader<'s> {
+struct ChunkReader<'s> {
     source: &'s mut dyn Read,
-    size: u64,
+    file_bytes: u64,
     offset: u64,
     buffer: Vec<u8>,
 }
 
-impl Reader<'_> {
+impl ChunkReader<'_> {
     /// Reads `length` bytes into the buffer.
     fn fill_buffer(&mut self, length: usize, what: &str) -> Result<(), ReadError> {
-        let left = self.size.saturating_sub(self.offset);
+        let left = self.file_bytes.saturating_sub(self.offset);
         let damage = |found: u64| {
             let what = format!("{what}: expected {length} bytes, found {found} up to the end of the file");
-            ReadError::Damaged(Damage { offset: self.offset, what })
+            ReadError::Damaged(FormatError { offset: self.offset, problem: what })
         };
         if length as u64 > left {
             return Err(damage(left));
         }
         if length > MAX_CHUNK_BYTES {
             let what = format!("{what}: expected at most {MAX_CHUNK_BYTES} bytes, found {length}");
-            return Err(Damage { offset: self.offset, what }.into());
+            return Err(FormatError { offset: self.offset, problem: what }.into());
         }
         self.buffer.clear();
         self.buffer.resize(length, 0);
@@ -92,35 +92,35 @@ impl Reader<'_> {
     /// Reads the file header, and returns the format version.
     fn read_header(&mut self) -> Result<u32, ReadError> {
         self.fill_buffer(23, "header")?;
-        let mut fields = Fields::new(&self.buffer, 0);
-        if fields.bytes(15, "header")? != MAGIC {
+        let mut fields = FieldReader::new(&self.buffer, 0);
+        if fields.read_bytes(15, "header")? != FILE_MAGIC {
             let what = "expected mosquitto's database signature".to_owned();
-            return Err(Damage { offset: 0, what }.into());
+            return Err(FormatError { offset: 0, problem: what }.into());
         }
         // Skip the checksum field, which mosquitto never uses.
-        fields.u32("checksum")?;
+        fields.read_u32("checksum")?;
         let location = fields.error_here("");
-        match fields.u32("format")? {
+        match fields.read_u32("format")? {
             version @ (5 | 6) => Ok(version),
             older @ 2..=4 => {
                 let what = format!(
                     "expected format 5 or 6, found {older}: start and stop mosquitto 2 with this database to upgrade \
                      it to format 6"
                 );
-                Err(Damage { what, ..location }.into())
+                Err(FormatError { problem: what, ..location }.into())
             }
-            other => Err(Damage { what: format!("expected format 5 or 6, found {other}"), ..location }.into()),
+            other => Err(FormatError { problem: format!("expected format 5 or 6, found {other}"), ..location }.into()),
         }
     }
 
     /// Reads the next chunk into the buffer. Returns its kind and the offset of its content.
     fn read_chunk(&mut self) -> Result<Option<(u32, u64)>, ReadError> {
-        if self.offset >= self.size {
+        if self.offset >= self.file_bytes {
             return Ok(None);
         }
         self.fill_buffer(8, "chunk header")?;
-        let mut fields = Fields::new(&self.buffer, self.offset - 8);
-        let (kind, length) = (fields.u32("kind")?, fields.u32("length")?);
+        let mut fields = FieldReader::new(&self.buffer, self.offset - 8);
+        let (kind, length) = (fields.read_u32("kind")?, fields.read_u32("length")?);
         let start = self.offset;
         self.fill_buffer(usize::try_from(length).unwrap_or(usize::MAX), chunk_name(kind))?;
         Ok(Some((kind, start)))
@@ -139,7 +139,7 @@ fn chunk_name(kind: u32) -> &'static str {
     }
 }
 
-struct Builder {
+struct DatabaseBuilder {
     database: Database,
     /// The index of each client in `database.clients`, by client ID.
     client_indexes: HashMap<String, usize>,
@@ -150,14 +150,14 @@ struct Builder {
     has_configuration_chunk: bool,
 }
 
-impl Builder {
-    fn add_chunk(&mut self, kind: u32, fields: &mut Fields<'_>) -> Result<(), Damage> {
+impl DatabaseBuilder {
+    fn add_chunk(&mut self, kind: u32, fields: &mut FieldReader<'_>) -> Result<(), FormatError> {
         match kind {
             CONFIGURATION_CHUNK => self.add_configuration(fields),
             MESSAGE_CHUNK => self.add_message(fields),
             CLIENT_MESSAGE_CHUNK => self.add_client_message(fields),
             RETAINED_CHUNK => {
-                self.database.retained.push(fields.u64("message number")?);
+                self.database.retained_message_ids.push(fields.read_u64("message number")?);
                 fields.expect_end(chunk_name(kind))
             }
             SUBSCRIPTION_CHUNK => self.add_subscription(fields),
@@ -167,36 +167,36 @@ impl Builder {
         }
     }
 
-    fn add_configuration(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
+    fn add_configuration(&mut self, fields: &mut FieldReader<'_>) -> Result<(), FormatError> {
         self.has_configuration_chunk = true;
-        fields.u64("last message number")?;
-        self.database.is_complete = fields.u8("shutdown")? != 0;
-        let size = fields.u8("size of numbers")?;
+        fields.read_u64("last message number")?;
+        self.database.is_complete = fields.read_u8("shutdown")? != 0;
+        let size = fields.read_u8("size of numbers")?;
         if size != 8 {
             return Err(fields.error_here(format!("expected numbers of 8 bytes, found {size}")));
         }
         skip_padding(fields, &[6, 2], CONFIGURATION_CHUNK)
     }
 
-    fn add_message(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
-        let number = fields.u64("message number")?;
-        let expires = fields.u64("expiry time")?.cast_signed();
-        let payload = fields.u32("payload length")? as usize;
-        fields.u16("packet identifier")?;
+    fn add_message(&mut self, fields: &mut FieldReader<'_>) -> Result<(), FormatError> {
+        let number = fields.read_u64("message number")?;
+        let expires = fields.read_u64("expiry time")?.cast_signed();
+        let payload = fields.read_u32("payload length")? as usize;
+        fields.read_u16("packet identifier")?;
         let (source, user, topic) =
-            (fields.u16("source length")?, fields.u16("user length")?, fields.u16("topic length")?);
-        fields.u16("port")?;
+            (fields.read_u16("source length")?, fields.read_u16("user length")?, fields.read_u16("topic length")?);
+        fields.read_u16("port")?;
         let qos = read_qos(fields)?;
-        let retain = fields.u8("retain")? != 0;
-        fields.text(source, "source")?;
-        fields.text(user, "user name")?;
-        let topic = fields.bytes(topic.into(), "topic")?;
+        let retain = fields.read_u8("retain")? != 0;
+        fields.read_text(source, "source")?;
+        fields.read_text(user, "user name")?;
+        let topic = fields.read_bytes(topic.into(), "topic")?;
         if payload > MAX_PAYLOAD_BYTES {
             return Err(
                 fields.error_here(format!("expected a payload of at most {MAX_PAYLOAD_BYTES} bytes, found {payload}"))
             );
         }
-        let payload = fields.bytes(payload, "payload")?;
+        let payload = fields.read_bytes(payload, "payload")?;
         let location = fields.error_here("");
         let Some(mut message) = self.database.build_message(topic, fields.read_forwarded_properties()?, payload) else {
             return Ok(());
@@ -206,7 +206,7 @@ impl Builder {
         message.expires = expiry_time(expires);
         match self.database.messages.insert(number, Arc::new(message)) {
             None => Ok(()),
-            Some(_) => Err(Damage { what: format!("duplicate message number {number}"), ..location }),
+            Some(_) => Err(FormatError { problem: format!("duplicate message number {number}"), ..location }),
         }
     }
 
@@ -223,16 +223,16 @@ impl Builder {
         name.filter(|name| !name.is_empty()).map(str::to_owned)
     }
 
-    fn add_client(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
-        let expiry_time = fields.u64("expiry time")?.cast_signed();
-        let expiry = fields.u32("expiry interval")?;
-        fields.u16("last packet identifier")?;
-        let id = fields.u16("client identifier length")?;
-        let mut client = Client { expiry_time, expiry, ..Client::default() };
+    fn add_client(&mut self, fields: &mut FieldReader<'_>) -> Result<(), FormatError> {
+        let expiry_time = fields.read_u64("expiry time")?.cast_signed();
+        let expiry = fields.read_u32("expiry interval")?;
+        fields.read_u16("last packet identifier")?;
+        let id = fields.read_u16("client identifier length")?;
+        let mut client = Client { expiry_time, expiry_seconds: expiry, ..Client::default() };
         let mut user = 0;
-        if self.database.version == 6 {
-            client.port = fields.u16("port")?;
-            user = fields.u16("user name length")?;
+        if self.database.format_version == 6 {
+            client.port = fields.read_u16("port")?;
+            user = fields.read_u16("user name length")?;
             // Skip the padding of mosquitto's C struct: 4 bytes, or none on machines that do not align 8-byte numbers.
             let tail = fields.len().saturating_sub(usize::from(id) + usize::from(user));
             if tail != 0 && tail != 4 {
@@ -240,71 +240,74 @@ impl Builder {
                     "client: expected its chunk to end after the client ID and user name, found {tail} more bytes"
                 )));
             }
-            fields.bytes(tail, "padding")?;
+            fields.read_bytes(tail, "padding")?;
         }
         let location = fields.error_here("");
-        client.id = fields.text(id, "client identifier")?.to_owned();
-        client.user = self.decode_user_name(fields.bytes(user.into(), "user name")?);
+        client.id = fields.read_text(id, "client identifier")?.to_owned();
+        client.user = self.decode_user_name(fields.read_bytes(user.into(), "user name")?);
         fields.expect_end(chunk_name(CLIENT_CHUNK))?;
         if client.id.is_empty() {
-            self.database.orphans += 1;
+            self.database.orphan_record_count += 1;
             return Ok(());
         }
         if self.client_indexes.insert(client.id.clone(), self.database.clients.len()).is_some() {
-            return Err(Damage { what: format!("duplicate client {:?}", client.id), ..location });
+            return Err(FormatError { problem: format!("duplicate client {:?}", client.id), ..location });
         }
         self.database.clients.push(client);
         Ok(())
     }
 
-    fn add_client_message(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
-        let message = fields.u64("message number")?;
-        let packet_id = fields.u16("packet identifier")?;
-        let id = fields.u16("client identifier length")?;
+    fn add_client_message(&mut self, fields: &mut FieldReader<'_>) -> Result<(), FormatError> {
+        let message = fields.read_u64("message number")?;
+        let packet_id = fields.read_u16("packet identifier")?;
+        let id = fields.read_u16("client identifier length")?;
         let qos = read_qos(fields)?;
         let location = fields.error_here("");
-        let state = fields.u8("state")?;
-        let flags = fields.u8("flags")?;
-        let outgoing = match fields.u8("direction")? {
+        let state = fields.read_u8("state")?;
+        let flags = fields.read_u8("flags")?;
+        let outgoing = match fields.read_u8("direction")? {
             0 => false,
             1 => true,
-            other => return Err(Damage { what: format!("expected direction 0 or 1, found {other}"), ..location }),
+            other => {
+                return Err(FormatError { problem: format!("expected direction 0 or 1, found {other}"), ..location });
+            }
         };
-        let Some(state) = self::parse_state(state, outgoing) else {
-            return Err(Damage { what: format!("expected a state from 1 to 11, found {state}"), ..location });
+        let Some(state) = self::parse_delivery_state(state, outgoing) else {
+            return Err(FormatError { problem: format!("expected a state from 1 to 11, found {state}"), ..location });
         };
-        let client = fields.text(id, "client identifier")?;
+        let client = fields.read_text(id, "client identifier")?;
         let mut scratch = Vec::new();
-        let identifier = fields.properties(&mut scratch)?.identifiers().last();
+        let identifier = fields.read_properties(&mut scratch)?.identifiers().last();
         let Some(&at) = self.client_indexes.get(client) else {
-            self.database.orphans += 1;
+            self.database.orphan_record_count += 1;
             return Ok(());
         };
         let (retain, dup) = (flags >> 4 != 0, flags & 0x0f != 0);
-        let found = ClientMessage { message, packet_id, qos, state, retain, dup, identifier };
+        let found =
+            ClientMessage { message_id: message, packet_id, qos, state, retain, dup, subscription_id: identifier };
         let client = &mut self.database.clients[at];
         if outgoing {
-            client.outgoing.push(found)
+            client.outgoing_messages.push(found)
         } else {
-            client.incoming.push(found)
+            client.incoming_messages.push(found)
         }
         Ok(())
     }
 
-    fn add_subscription(&mut self, fields: &mut Fields<'_>) -> Result<(), Damage> {
-        let identifier = fields.u32("subscription identifier")?;
-        let (id, filter) = (fields.u16("client identifier length")?, fields.u16("topic filter length")?);
+    fn add_subscription(&mut self, fields: &mut FieldReader<'_>) -> Result<(), FormatError> {
+        let identifier = fields.read_u32("subscription identifier")?;
+        let (id, filter) = (fields.read_u16("client identifier length")?, fields.read_u16("topic filter length")?);
         let qos = read_qos(fields)?;
-        let bits = fields.u8("options")?;
+        let bits = fields.read_u8("options")?;
         let location = fields.error_here("");
         let fixed = fields.len().saturating_sub(usize::from(id) + usize::from(filter));
         skip_padding_bytes(fields, fixed, &[2])?;
-        let client = fields.text(id, "client identifier")?;
-        let filter = fields.text(filter, "topic filter")?.to_owned();
+        let client = fields.read_text(id, "client identifier")?;
+        let filter = fields.read_text(filter, "topic filter")?.to_owned();
         fields.expect_end(chunk_name(SUBSCRIPTION_CHUNK))?;
         if identifier > 268_435_455 {
-            return Err(Damage {
-                what: format!("expected a subscription identifier up to 268435455, found {identifier}"),
+            return Err(FormatError {
+                problem: format!("expected a subscription identifier up to 268435455, found {identifier}"),
                 ..location
             });
         }
@@ -314,17 +317,17 @@ impl Builder {
         let options = subscription_options(qos, bits, identifier);
         match self.client_indexes.get(client) {
             Some(&at) => self.database.clients[at].subscriptions.push((filter, options)),
-            None => self.database.orphans += 1,
+            None => self.database.orphan_record_count += 1,
         }
         Ok(())
     }
 }
 
-fn read_qos(fields: &mut Fields<'_>) -> Result<QoS, Damage> {
+fn read_qos(fields: &mut FieldReader<'_>) -> Result<QoS, FormatError> {
     let location = fields.error_here("");
-    match fields.u8("QoS")? {
+    match fields.read_u8("QoS")? {
         bits @ 0..=2 => Ok(QoS::from_bits(bits).unwrap_or_default()),
-        other => Err(Damage { what: format!("expected QoS 0, 1 or 2, found {other}"), ..location }),
+        other => Err(FormatError { problem: format!("expected QoS 0, 1 or 2, found {other}"), ..location }),
     }
 }
 
@@ -348,7 +351,7 @@ pub(super) fn subscription_options(qos: QoS, bits: u8, identifier: u32) -> Subsc
     }
 }
 
-pub(super) fn parse_state(number: u8, outgoing: bool) -> Option<DeliveryState> {
+pub(super) fn parse_delivery_state(number: u8, outgoing: bool) -> Option<DeliveryState> {
     Some(match (number, outgoing) {
         (1 | 2 | 4, true) => DeliveryState::Publish,
         (3 | 5, true) => DeliveryState::Sent,
@@ -361,15 +364,15 @@ pub(super) fn parse_state(number: u8, outgoing: bool) -> Option<DeliveryState> {
 }
 
 /// Skips the padding of mosquitto's C struct at the end of a chunk. Its length must be one of `sizes`.
-fn skip_padding(fields: &mut Fields<'_>, sizes: &[usize], kind: u32) -> Result<(), Damage> {
+fn skip_padding(fields: &mut FieldReader<'_>, sizes: &[usize], kind: u32) -> Result<(), FormatError> {
     let left = fields.len();
     skip_padding_bytes(fields, left, sizes)?;
     fields.expect_end(chunk_name(kind))
 }
 
-fn skip_padding_bytes(fields: &mut Fields<'_>, left: usize, sizes: &[usize]) -> Result<(), Damage> {
+fn skip_padding_bytes(fields: &mut FieldReader<'_>, left: usize, sizes: &[usize]) -> Result<(), FormatError> {
     if sizes.contains(&left) {
-        return fields.bytes(left, "padding").map(drop);
+        return fields.read_bytes(left, "padding").map(drop);
     }
     Err(fields.error_here(format!("found {left} unexpected bytes before the strings at the end of the chunk")))
 }

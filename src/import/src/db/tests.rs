@@ -7,12 +7,12 @@ use nightjar_mqtt::RetainHandling;
 use proptest::prelude::*;
 
 /// Writes a database, chunk by chunk.
-pub(crate) struct Writer {
+pub(crate) struct DatabaseWriter {
     version: u32,
     pub(crate) bytes: Vec<u8>,
 }
 
-impl Writer {
+impl DatabaseWriter {
     pub(crate) fn new(version: u32) -> Self {
         let mut bytes = b"\0\xb5\0mosquitto db".to_vec();
         bytes.extend([0; 4]);
@@ -125,12 +125,12 @@ impl Writer {
         self.write_chunk(4, &number.to_le_bytes());
     }
 
-    pub(crate) fn database(&self) -> Database {
+    pub(crate) fn read_database(&self) -> Database {
         read_bytes(&self.bytes).unwrap()
     }
 }
 
-fn read_bytes(bytes: &[u8]) -> Result<Database, Damage> {
+fn read_bytes(bytes: &[u8]) -> Result<Database, FormatError> {
     read(&mut &bytes[..], bytes.len() as u64).map_err(|failure| match failure {
         ReadError::Damaged(damage) => damage,
         ReadError::Io(error) => panic!("{error}"),
@@ -138,8 +138,8 @@ fn read_bytes(bytes: &[u8]) -> Result<Database, Damage> {
 }
 
 /// Builds a database that has every kind of chunk.
-fn sample_database(version: u32) -> Writer {
-    let mut writer = Writer::new(version);
+fn sample_database(version: u32) -> DatabaseWriter {
+    let mut writer = DatabaseWriter::new(version);
     writer.write_message(1, "a/b", b"one", (1, false), &[]);
     // Content type, user property and message expiry. The last one is not forwarded.
     writer.write_expiring_message(2, "a/c", b"", (2, true, 2_000), b"\x03\0\x01t\x26\0\x01k\0\x01v\x02\0\0\0\x09");
@@ -159,21 +159,21 @@ fn sample_database(version: u32) -> Writer {
 
 #[test]
 fn leftovers_of_user_names_are_ignored() {
-    let mut writer = Writer::new(6);
+    let mut writer = DatabaseWriter::new(6);
     let memory = [&b"ann\0"[..], &[0xe0; 1_000]].concat();
     for (id, user) in [("first", &b"ann"[..]), ("second", &memory[..0x300]), ("third", b"ann"), ("fourth", b"eve!")] {
         writer.write_client_with_raw_user(id, user, u32::MAX, 0);
     }
-    let users: Vec<_> = writer.database().clients.into_iter().map(|client| client.user).collect();
+    let users: Vec<_> = writer.read_database().clients.into_iter().map(|client| client.user).collect();
     assert_eq!(users, [Some("ann".to_owned()), None, None, Some("eve!".to_owned())]);
 }
 
 #[test]
 fn formats_5_and_6_are_read() {
     for version in [5, 6] {
-        let database = sample_database(version).database();
-        assert_eq!((database.version, database.is_complete, database.orphans), (version, true, 2));
-        assert_eq!(database.retained, [2]);
+        let database = sample_database(version).read_database();
+        assert_eq!((database.format_version, database.is_complete, database.orphan_record_count), (version, true, 2));
+        assert_eq!(database.retained_message_ids, [2]);
         let message = &database.messages[&2];
         assert_eq!((message.topic(), message.qos, message.retain), ("a/c", QoS::ExactlyOnce, true));
         assert_eq!(message.properties(), b"\x03\0\x01t\x26\0\x01k\0\x01v");
@@ -181,12 +181,12 @@ fn formats_5_and_6_are_read() {
         assert_eq!(database.messages[&1].payload(), b"one");
         let [ann, bob] = &database.clients[..] else { panic!("{:?}", database.clients) };
         let user = (version == 6).then_some("ann");
-        assert_eq!((&*ann.id, ann.user.as_deref(), ann.expiry, ann.expiry_time), ("ann-1", user, 3_600, 5_000));
-        assert_eq!((&*bob.id, bob.user.as_deref(), bob.expiry), ("bob", None, u32::MAX));
+        assert_eq!((&*ann.id, ann.user.as_deref(), ann.expiry_seconds, ann.expiry_time), ("ann-1", user, 3_600, 5_000));
+        assert_eq!((&*bob.id, bob.user.as_deref(), bob.expiry_seconds), ("bob", None, u32::MAX));
         let states: Vec<_> = ann
-            .outgoing
+            .outgoing_messages
             .iter()
-            .map(|entry| (entry.packet_id, entry.state, entry.retain, entry.dup, entry.identifier))
+            .map(|entry| (entry.packet_id, entry.state, entry.retain, entry.dup, entry.subscription_id))
             .collect();
         let expected = [
             (7, DeliveryState::Sent, true, true, Some(5)),
@@ -194,7 +194,10 @@ fn formats_5_and_6_are_read() {
             (9, DeliveryState::Queued, false, false, None),
         ];
         assert_eq!(states, expected);
-        assert_eq!((ann.incoming[0].packet_id, ann.incoming[0].state), (4, DeliveryState::AwaitsRelease));
+        assert_eq!(
+            (ann.incoming_messages[0].packet_id, ann.incoming_messages[0].state),
+            (4, DeliveryState::AwaitsRelease)
+        );
         let (filter, options) = &ann.subscriptions[0];
         assert_eq!((filter.as_str(), options.qos, options.identifier), ("a/#", QoS::ExactlyOnce, Some(5)));
         assert!(options.no_local && options.retain_as_published && options.retain_handling == RetainHandling::Never);
@@ -204,7 +207,7 @@ fn formats_5_and_6_are_read() {
 
 #[test]
 fn chunks_without_padding_are_read() {
-    let mut bytes = Writer::new(6).bytes[..23].to_vec();
+    let mut bytes = DatabaseWriter::new(6).bytes[..23].to_vec();
     let mut chunk = |kind: u8, content: &[u8]| {
         bytes.extend([0, 0, 0, kind, 0, 0, 0, u8::try_from(content.len()).unwrap()]);
         bytes.extend(content);
@@ -244,20 +247,23 @@ fn damage_is_reported_with_its_offset() {
         bytes
     };
     assert_eq!(refused(&at(5, b'x')).offset, 0);
-    assert!(refused(&at(22, 4)).what.contains("found 4: start and stop mosquitto 2"), "an older format");
-    assert_eq!(refused(&at(22, 7)), Damage { offset: 19, what: "expected format 5 or 6, found 7".to_owned() });
-    assert_eq!(refused(&at(26, 9)), Damage { offset: 31, what: "expected a chunk of kind 1 to 6, found 9".to_owned() });
+    assert!(refused(&at(22, 4)).problem.contains("found 4: start and stop mosquitto 2"), "an older format");
+    assert_eq!(refused(&at(22, 7)), FormatError { offset: 19, problem: "expected format 5 or 6, found 7".to_owned() });
+    assert_eq!(
+        refused(&at(26, 9)),
+        FormatError { offset: 31, problem: "expected a chunk of kind 1 to 6, found 9".to_owned() }
+    );
     // Corrupt the most significant byte of the first chunk's length.
     let damage = refused(&at(27, 0xff));
-    assert!(damage.offset == 31 && damage.what.contains("expected 4278190096 bytes"), "{damage:?}");
-    assert!(refused(&at(40, 4)).what.contains("expected numbers of 8 bytes"));
-    let assert_damage = |build: &dyn Fn(&mut Writer), what: &str| {
-        let mut writer = Writer::new(6);
+    assert!(damage.offset == 31 && damage.problem.contains("expected 4278190096 bytes"), "{damage:?}");
+    assert!(refused(&at(40, 4)).problem.contains("expected numbers of 8 bytes"));
+    let assert_damage = |build: &dyn Fn(&mut DatabaseWriter), what: &str| {
+        let mut writer = DatabaseWriter::new(6);
         writer.write_client("c", "", 1, 1);
         writer.write_message(1, "a", b"", (0, false), &[]);
         build(&mut writer);
         let damage = refused(&writer.bytes);
-        assert!(damage.what.contains(what), "{what}: {damage:?}");
+        assert!(damage.problem.contains(what), "{what}: {damage:?}");
     };
     assert_damage(&|writer| writer.write_message(2, "a", b"", (3, false), &[]), "expected QoS 0, 1 or 2, found 3");
     assert_damage(&|writer| writer.write_message(1, "a", b"", (0, false), &[]), "duplicate message number 1");
@@ -276,13 +282,13 @@ fn damage_is_reported_with_its_offset() {
 
 #[test]
 fn records_invalid_in_mqtt_are_repaired_or_skipped_and_reported() {
-    let mut writer = Writer::new(6);
+    let mut writer = DatabaseWriter::new(6);
     writer.write_client("c", "", 1, 1);
     // A payload format of 2, a content type, and a wildcard in the response topic.
     writer.write_message(1, "a", b"kept", (1, true), b"\x01\x02\x03\0\x01t\x08\0\x03r/#");
     writer.write_message(2, "b/+", b"", (0, false), &[]);
     writer.write_subscription("c", "a/#/b", 0, 0, 0);
-    let database = writer.database();
+    let database = writer.read_database();
     assert_eq!((database.messages.len(), database.clients[0].subscriptions.len()), (1, 0));
     assert_eq!(
         (database.messages[&1].payload(), database.messages[&1].properties()),
@@ -301,7 +307,7 @@ proptest! {
     /// Arbitrary bytes after a valid header must not make the reader panic.
     #[test]
     fn arbitrary_bytes_never_panic(version in 5..7_u32, tail in proptest::collection::vec(any::<u8>(), 0..400)) {
-        let mut bytes = Writer::new(version).bytes;
+        let mut bytes = DatabaseWriter::new(version).bytes;
         bytes.extend(tail);
         let _ = read_bytes(&bytes);
     }
@@ -312,7 +318,7 @@ proptest! {
         version in 5..7_u32,
         chunks in proptest::collection::vec((1..7_u32, proptest::collection::vec(any::<u8>(), 0..80)), 0..8),
     ) {
-        let mut writer = Writer::new(version);
+        let mut writer = DatabaseWriter::new(version);
         chunks.iter().for_each(|(kind, content)| writer.write_chunk(*kind, content));
         if let Err(damage) = read_bytes(&writer.bytes) {
             prop_assert!(damage.offset <= writer.bytes.len() as u64);

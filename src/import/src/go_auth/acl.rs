@@ -7,8 +7,8 @@
 //! - `subscribe` allows a SUBSCRIBE but no delivery.
 //! - Wildcards match topics that begin with `$`.
 
-use super::passwords::Users;
-use super::{Problem, numbered_lines, record_problem};
+use super::passwords::HashesByUser;
+use super::{ConversionProblem, numbered_lines, record_problem};
 use nightjar_mqtt::topic;
 use std::collections::{BTreeSet, HashSet};
 use std::fmt::Write as _;
@@ -23,7 +23,7 @@ enum Access {
 }
 
 /// A `topic` or `pattern` line.
-struct Entry<'t> {
+struct AclLine<'t> {
     /// `None` if the line applies to all users.
     user: Option<&'t str>,
     access: Access,
@@ -39,16 +39,16 @@ struct Entry<'t> {
 /// Returns the first line that would prevent go-auth from starting.
 pub(crate) fn convert(
     text: &str,
-    users: Option<&Users<'_>>,
+    users: Option<&HashesByUser<'_>>,
     deny_special_chars: bool,
-    problems: &mut Vec<Problem>,
-) -> Result<String, Problem> {
+    problems: &mut Vec<ConversionProblem>,
+) -> Result<String, ConversionProblem> {
     let entries = parse(text, users, problems)?;
     let first_levels = entries.iter().filter_map(|entry| entry.filter.split('/').next());
     let reserved = first_levels.filter(|level| level.starts_with('$')).chain(["$SYS"]).collect();
     let mut rules = RuleWriter { text: String::new(), reserved_first_levels: reserved };
     if deny_special_chars {
-        for name in users.into_iter().flat_map(Users::keys).filter(|name| name.contains(['+', '#'])) {
+        for name in users.into_iter().flat_map(HashesByUser::keys).filter(|name| name.contains(['+', '#'])) {
             rules.write_deny(Some(name), "all", "#");
         }
     }
@@ -58,16 +58,20 @@ pub(crate) fn convert(
     Ok(rules.text)
 }
 
-fn parse<'t>(text: &'t str, users: Option<&Users<'t>>, problems: &mut Vec<Problem>) -> Result<Vec<Entry<'t>>, Problem> {
+fn parse<'t>(
+    text: &'t str,
+    users: Option<&HashesByUser<'t>>,
+    problems: &mut Vec<ConversionProblem>,
+) -> Result<Vec<AclLine<'t>>, ConversionProblem> {
     let is_unknown = |name: &str| users.is_some_and(|users| !users.contains_key(name));
-    // Access rules do not substitute such names for `%u`. Give these users their own entries, so that deny rules still
-    // apply to them.
+    // Nightjar's access rules do not substitute user names with special characters for `%u`. Give these users their own
+    // entries, so that deny rules still apply to them.
     let is_unexpanded = |name: &&str| name.contains(['+', '#', '/']) || name.starts_with('$');
-    let unexpanded: Vec<&str> = users.into_iter().flat_map(Users::keys).copied().filter(is_unexpanded).collect();
+    let unexpanded: Vec<&str> = users.into_iter().flat_map(HashesByUser::keys).copied().filter(is_unexpanded).collect();
     let (mut entries, mut section) = (Vec::new(), None);
     for (number, line) in numbered_lines(text) {
-        let invalid = |expected| Problem { line: number, text: format!("expected {expected}") };
-        let (user, rest) = match split_word(line.trim()) {
+        let invalid = |expected| ConversionProblem { line: number, text: format!("expected {expected}") };
+        let (user, rest) = match split_first_word(line.trim()) {
             Some(("user", name)) => {
                 section = Some(name);
                 continue;
@@ -76,7 +80,7 @@ fn parse<'t>(text: &'t str, users: Option<&Users<'t>>, problems: &mut Vec<Proble
             Some(("pattern", rest)) => (None, rest),
             _ => return Err(invalid("user, topic or pattern, followed by a value")),
         };
-        let (access, filter) = match split_word(rest) {
+        let (access, filter) = match split_first_word(rest) {
             None => (Access::ReadWrite, rest),
             Some(("readwrite", filter)) => (Access::ReadWrite, filter),
             Some(("read", filter)) => (Access::Read, filter),
@@ -90,7 +94,7 @@ fn parse<'t>(text: &'t str, users: Option<&Users<'t>>, problems: &mut Vec<Proble
             continue;
         }
         let mut add = |user, filter: &str| {
-            entries.extend(Entry::new(user, access, filter, |text| record_problem(problems, number, text)))
+            entries.extend(AclLine::new(user, access, filter, |text| record_problem(problems, number, text)))
         };
         add(user, filter);
         if user.is_none() && filter.contains("%u") {
@@ -106,11 +110,11 @@ fn parse<'t>(text: &'t str, users: Option<&Users<'t>>, problems: &mut Vec<Proble
     Ok(entries)
 }
 
-fn split_word(text: &str) -> Option<(&str, &str)> {
+fn split_first_word(text: &str) -> Option<(&str, &str)> {
     text.split_once(char::is_whitespace).map(|(word, rest)| (word, rest.trim_start()))
 }
 
-impl<'t> Entry<'t> {
+impl<'t> AclLine<'t> {
     /// Creates an entry for the filter `written`. If access rules cannot express the filter, an allow line is omitted
     /// and a deny line is widened.
     fn new(user: Option<&'t str>, access: Access, written: &str, report: impl FnOnce(String)) -> Option<Self> {
@@ -151,8 +155,9 @@ struct RuleWriter<'e> {
 }
 
 impl RuleWriter<'_> {
-    fn write_denials(&mut self, entries: &[Entry<'_>]) {
-        for Entry { user, filter, is_shared: shared, .. } in entries.iter().filter(|entry| entry.access == Access::Deny)
+    fn write_denials(&mut self, entries: &[AclLine<'_>]) {
+        for AclLine { user, filter, is_shared: shared, .. } in
+            entries.iter().filter(|entry| entry.access == Access::Deny)
         {
             if *shared {
                 self.write_deny(*user, "share", filter);
@@ -165,7 +170,7 @@ impl RuleWriter<'_> {
         }
     }
 
-    fn write_shared_subscriptions(&mut self, entries: &[Entry<'_>]) {
+    fn write_shared_subscriptions(&mut self, entries: &[AclLine<'_>]) {
         let readers = || entries.iter().filter(|entry| !matches!(entry.access, Access::Deny | Access::Write));
         for entry in readers().filter(|entry| entry.is_shared) {
             self.write_read_allow(entry.user, "share", &entry.filter);
@@ -181,11 +186,11 @@ impl RuleWriter<'_> {
         }
     }
 
-    fn write_grants(&mut self, entries: &[Entry<'_>]) {
+    fn write_grants(&mut self, entries: &[AclLine<'_>]) {
         let plain = || entries.iter().filter(|entry| !entry.is_shared);
         let with = |access| plain().filter(move |entry| entry.access == access);
         let all: HashSet<_> = plain().map(|entry| (entry.user, entry.access, entry.filter.as_str())).collect();
-        let also_has = |entry: &Entry<'_>, access| {
+        let also_has = |entry: &AclLine<'_>, access| {
             let mut users = [entry.user, None].into_iter();
             users.any(|user| {
                 [access, Access::ReadWrite].iter().any(|access| all.contains(&(user, *access, &entry.filter)))

@@ -3,9 +3,9 @@
 pub(crate) mod acl;
 pub(crate) mod passwords;
 
-/// A line that is not converted exactly.
+/// Describes a line of a go-auth file that cannot be converted exactly.
 #[derive(Debug)]
-pub(crate) struct Problem {
+pub(crate) struct ConversionProblem {
     pub(crate) line: usize,
     pub(crate) text: String,
 }
@@ -16,8 +16,8 @@ fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Records a problem, unless the list has reached its size limit.
-fn record_problem(problems: &mut Vec<Problem>, line: usize, text: impl Into<String>) {
+fn record_problem(problems: &mut Vec<ConversionProblem>, line: usize, text: impl Into<String>) {
     if problems.len() < nightjar_config::access::MAX_COUNTED_ERRORS {
-        problems.push(Problem { line, text: text.into() });
+        problems.push(ConversionProblem { line, text: text.into() });
     }
 }

@@ -1,6 +1,6 @@
 //! Converts go-auth's password file. Lines in a format that go-auth would reject are omitted.
 
-use super::{Problem, numbered_lines, record_problem};
+use super::{ConversionProblem, numbered_lines, record_problem};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use nightjar_auth::hash::StoredHash;
@@ -8,18 +8,18 @@ use std::collections::BTreeMap;
 
 /// The hash format that go-auth is configured for. go-auth rejects hashes in any other format.
 #[derive(Clone, Copy)]
-pub(crate) enum Hasher {
+pub(crate) enum HashFormat {
     Pbkdf2 { utf8_salt: bool },
     Bcrypt,
     Argon2id,
 }
 
 /// The line number and hash of each user.
-pub(crate) type Users<'t> = BTreeMap<&'t str, (usize, &'t str)>;
+pub(crate) type HashesByUser<'t> = BTreeMap<&'t str, (usize, &'t str)>;
 
 /// Parses go-auth's password file. If a user has several lines, the last one wins.
-pub(crate) fn parse<'t>(text: &'t str, problems: &mut Vec<Problem>) -> Users<'t> {
-    let mut users = Users::new();
+pub(crate) fn parse<'t>(text: &'t str, problems: &mut Vec<ConversionProblem>) -> HashesByUser<'t> {
+    let mut users = HashesByUser::new();
     for (number, line) in numbered_lines(text) {
         match line.split_once(':').filter(|(name, hash)| !name.is_empty() && !hash.contains(':')) {
             Some((name, _)) if name.trim() != name => {
@@ -33,7 +33,7 @@ pub(crate) fn parse<'t>(text: &'t str, problems: &mut Vec<Problem>) -> Users<'t>
 }
 
 /// Converts go-auth's users to the text of a Nightjar password file.
-pub(crate) fn convert(users: &Users<'_>, hasher: Hasher, problems: &mut Vec<Problem>) -> String {
+pub(crate) fn convert(users: &HashesByUser<'_>, hasher: HashFormat, problems: &mut Vec<ConversionProblem>) -> String {
     let mut text = String::new();
     for (name, &(number, hash)) in users {
         match convert_hash(hash, hasher) {
@@ -44,11 +44,11 @@ pub(crate) fn convert(users: &Users<'_>, hasher: Hasher, problems: &mut Vec<Prob
     text
 }
 
-fn convert_hash(hash: &str, hasher: Hasher) -> Result<String, String> {
+fn convert_hash(hash: &str, hasher: HashFormat) -> Result<String, String> {
     let (format, converted) = match hasher {
-        Hasher::Pbkdf2 { utf8_salt } => ("pbkdf2", normalize_pbkdf2(hash, utf8_salt)),
-        Hasher::Bcrypt => ("bcrypt", hash.starts_with("$2").then(|| hash.to_owned())),
-        Hasher::Argon2id => ("argon2id", hash.starts_with("$argon2id$").then(|| hash.to_owned())),
+        HashFormat::Pbkdf2 { utf8_salt } => ("pbkdf2", normalize_pbkdf2(hash, utf8_salt)),
+        HashFormat::Bcrypt => ("bcrypt", hash.starts_with("$2").then(|| hash.to_owned())),
+        HashFormat::Argon2id => ("argon2id", hash.starts_with("$argon2id$").then(|| hash.to_owned())),
     };
     let hash =
         converted.ok_or_else(|| format!("expected a hash in the format of auth_opt_hasher, which is {format}"))?;

@@ -3,17 +3,17 @@
 
 use super::*;
 use crate::convert::SessionRules;
-use crate::db::tests::Writer;
+use crate::db::tests::DatabaseWriter;
 use nightjar_flow::packet_id;
 use nightjar_mqtt::QoS;
 use nightjar_shard::{Entry as Queued, NEVER, Overflow};
 use std::path::Path;
 
 const NOW: Wall = Wall(1_000_000_000);
-const EXPIRY_TIME: i64 = 1_000_500;
-const LIMITS: QueueLimits = QueueLimits { messages: 3, bytes: 1 << 20, policy: Overflow::DropNewest };
+const SESSION_EXPIRY_TIME: i64 = 1_000_500;
+const QUEUE_LIMITS: QueueLimits = QueueLimits { messages: 3, bytes: 1 << 20, policy: Overflow::DropNewest };
 
-fn config(dir: &Path) -> StoreConfig {
+fn store_config(dir: &Path) -> StoreConfig {
     StoreConfig {
         shards: 3,
         segment_bytes: 64 << 10,
@@ -30,12 +30,12 @@ struct LoadedStore {
 }
 
 impl LoadedStore {
-    fn of(writer: &Writer, limits: QueueLimits) -> Self {
+    fn from_database(writer: &DatabaseWriter, limits: QueueLimits) -> Self {
         let rules = SessionRules { now: NOW, default_expiry_seconds: None, authenticates_users: true };
-        let conversion = Conversion::new(writer.database(), &rules).unwrap();
+        let conversion = Conversion::new(writer.read_database(), &rules).unwrap();
         let dir = tempfile::tempdir().unwrap();
-        load(config(dir.path()), &conversion, limits, NOW).unwrap();
-        let store = Store::open(config(dir.path())).unwrap().store().clone();
+        load_into_store(store_config(dir.path()), &conversion, limits, NOW).unwrap();
+        let store = Store::open(store_config(dir.path())).unwrap().store().clone();
         Self { store, _dir: dir }
     }
 
@@ -55,15 +55,15 @@ impl LoadedStore {
 
 #[test]
 fn an_imported_session_is_complete() {
-    let mut writer = Writer::new(6);
-    writer.write_client("c", "ann", 1_000, EXPIRY_TIME);
+    let mut writer = DatabaseWriter::new(6);
+    writer.write_client("c", "ann", 1_000, SESSION_EXPIRY_TIME);
     writer.write_client("quiet", "", u32::MAX, 0);
     for number in 1..=4 {
         writer.write_expiring_message(
             number,
             &format!("t/{number}"),
             b"text",
-            (2, false, EXPIRY_TIME),
+            (2, false, SESSION_EXPIRY_TIME),
             b"\x26\0\x01k\0\x01v",
         );
     }
@@ -75,7 +75,7 @@ fn an_imported_session_is_complete() {
     writer.write_client_message("c", 1, 4_242, [2, 7, 0, 0], 0);
     writer.write_subscription("c", "t/#", 2, 0x0c, 5);
     writer.write_retained(4);
-    let loaded = LoadedStore::of(&writer, LIMITS);
+    let loaded = LoadedStore::from_database(&writer, QUEUE_LIMITS);
     let queue = loaded.read_queued_messages("c");
     let found: Vec<_> =
         queue.iter().map(|entry| (packet_id(entry.sequence), entry.qos, entry.retain, entry.pubrec_received)).collect();
@@ -103,7 +103,7 @@ fn an_imported_session_is_complete() {
         );
         assert_eq!(
             (session.expires(), session.inbound(), session.limits()),
-            (Some(Wall(1_000_500_000)), &[4_242][..], &LIMITS)
+            (Some(Wall(1_000_500_000)), &[4_242][..], &QUEUE_LIMITS)
         );
         assert_eq!(packet_id(session.first_unsent()), 30_006, "messages that were sent before carry DUP");
         let options = session.subscription("t/#").unwrap().options;
@@ -120,7 +120,7 @@ fn an_imported_session_is_complete() {
 
 #[test]
 fn messages_for_many_sessions_keep_the_order_of_each() {
-    let mut writer = Writer::new(5);
+    let mut writer = DatabaseWriter::new(5);
     let clients: Vec<String> = (0..50).map(|number| format!("client-{number}")).collect();
     for number in 1..=40_u64 {
         writer.write_message(
@@ -145,7 +145,7 @@ fn messages_for_many_sessions_keep_the_order_of_each() {
             writer.write_client_message(id, number, 0, [1, 11, 0, 1], 0);
         }
     }
-    let loaded = LoadedStore::of(&writer, QueueLimits { messages: 40, ..LIMITS });
+    let loaded = LoadedStore::from_database(&writer, QueueLimits { messages: 40, ..QUEUE_LIMITS });
     for id in &clients {
         let queue = loaded.read_queued_messages(id);
         let numbers: Vec<u64> = queue
@@ -159,7 +159,7 @@ fn messages_for_many_sessions_keep_the_order_of_each() {
 
 #[test]
 fn an_empty_database_gives_an_empty_store() {
-    let loaded = LoadedStore::of(&Writer::new(6), LIMITS);
+    let loaded = LoadedStore::from_database(&DatabaseWriter::new(6), QUEUE_LIMITS);
     let sessions: usize =
         (0..loaded.store.shard_count()).map(|shard| loaded.store.lock(ShardId(shard)).session_count()).sum();
     assert_eq!(sessions, 0);

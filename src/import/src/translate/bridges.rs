@@ -1,15 +1,15 @@
 //! Translates mosquitto's bridges to other brokers.
 
-use super::{Writer, unique_table_name};
+use super::{Translator, unique_table_name};
 use crate::conf::{OptionGroup, parse_number};
 use crate::report::OptionOutcome;
 use crate::toml::{Toml, quote};
 use nightjar_policy::{Direction, TopicRule, TopicRules, bridge_state_topic, common_topic};
 use nightjar_telemetry::escape;
 
-const PSK_UNSUPPORTED: &str = "TLS with pre-shared keys is not supported";
+const PSK_UNSUPPORTED_REASON: &str = "TLS with pre-shared keys is not supported";
 
-/// A bridge that is imported.
+/// A mosquitto bridge that is imported into Nightjar's configuration.
 #[derive(Clone, Debug)]
 pub(crate) struct ImportedBridge {
     /// The bridge's name in Nightjar.
@@ -35,13 +35,13 @@ impl ImportedBridge {
     pub(crate) fn owns_session(&self, client: &str) -> bool {
         match &self.client_id {
             ClientId::Configured(id) => id == client,
-            ClientId::HostDefault => self.remote_id(client).is_some(),
+            ClientId::HostDefault => self.default_remote_client_id(client).is_some(),
         }
     }
 
     /// If the bridge uses mosquitto's default client IDs and `client` is its local one, returns its client ID at the
     /// remote broker.
-    pub(crate) fn remote_id<'c>(&self, client: &'c str) -> Option<&'c str> {
+    pub(crate) fn default_remote_client_id<'c>(&self, client: &'c str) -> Option<&'c str> {
         let id = client.strip_prefix("local.")?;
         let machine = id.strip_suffix(self.mosquitto_name.as_str())?.strip_suffix('.')?;
         (matches!(self.client_id, ClientId::HostDefault) && !machine.is_empty()).then_some(id)
@@ -58,8 +58,8 @@ impl ImportedBridge {
     }
 }
 
-impl Writer<'_> {
-    /// Writes all bridges.
+impl Translator<'_> {
+    /// Translates all of mosquitto's bridges to settings. Returns the bridges that were imported.
     pub(super) fn translate_bridges(&mut self) -> Vec<ImportedBridge> {
         let mut found: Vec<ImportedBridge> = Vec::new();
         for group in &self.conf.bridges {
@@ -71,7 +71,7 @@ impl Writer<'_> {
             let table = format!("bridges.{name}");
             let Some(rules) = self.parse_topic_rules(group, at) else { continue };
             if let Some(why) = self.bridge_omission_reason(group, &rules) {
-                self.omit_group(group, &format!("the bridge is omitted: {why}"));
+                self.report_group_omitted(group, &format!("the bridge is omitted: {why}"));
                 continue;
             }
             if name == mosquitto_name {
@@ -111,7 +111,7 @@ impl Writer<'_> {
     }
 
     fn copy_flag_option(&mut self, group: &OptionGroup, table: &str, name: &str, key: &str) {
-        if let (Some(at), Some(flag)) = (self.conf.last_index_of(group, name), self.conf.flag(group, name)) {
+        if let (Some(at), Some(flag)) = (self.conf.last_index_of(group, name), self.conf.flag_value(group, name)) {
             self.set_and_report(at, table, key, flag.to_string());
         }
     }
@@ -120,7 +120,7 @@ impl Writer<'_> {
         let named = ["bridge_cafile", "bridge_capath", "bridge_certfile"]
             .iter()
             .any(|name| self.conf.last_index_of(group, name).is_some());
-        named || self.conf.flag(group, "bridge_tls_use_os_certs") == Some(true)
+        named || self.conf.flag_value(group, "bridge_tls_use_os_certs") == Some(true)
     }
 
     fn translate_bridge_address(&mut self, group: &OptionGroup, table: &str, connection: usize) {
@@ -159,7 +159,7 @@ impl Writer<'_> {
     /// Parses the `topic` lines; `None` if one is invalid.
     fn parse_topic_rules(&mut self, group: &OptionGroup, connection: usize) -> Option<Vec<(usize, TopicRule)>> {
         let (mut rules, mut has_error) = (Vec::new(), false);
-        for at in self.conf.indices_named(group, "topic").collect::<Vec<_>>() {
+        for at in self.conf.option_indices_named(group, "topic").collect::<Vec<_>>() {
             match parse_topic_line(self.option(at).text()) {
                 Ok(rule) => rules.push((at, rule)),
                 Err(what) => {
@@ -178,7 +178,7 @@ impl Writer<'_> {
     fn bridge_omission_reason(&self, group: &OptionGroup, rules: &[(usize, TopicRule)]) -> Option<String> {
         if self.conf.last_index_of(group, "bridge_psk").or(self.conf.last_index_of(group, "bridge_identity")).is_some()
         {
-            return Some(format!("{PSK_UNSUPPORTED}: use bridge_cafile and, if required, a client certificate"));
+            return Some(format!("{PSK_UNSUPPORTED_REASON}: use bridge_cafile and, if required, a client certificate"));
         }
         TopicRules::new(rules.iter().map(|(_, rule)| rule.clone()).collect()).err()
     }
@@ -187,12 +187,12 @@ impl Writer<'_> {
         let mut lines = Vec::new();
         for (index, (at, rule)) in rules.iter().enumerate() {
             self.report_honoured(*at, format!("{table}.topics: {rule}"));
-            if let Some((_, first)) = rules[..index].iter().find(|(_, first)| maps_differently(first, rule)) {
+            if let Some((_, first)) = rules[..index].iter().find(|(_, first)| map_same_topic_differently(first, rule)) {
                 let text = format!(
                     "{table}.topics: {rule}: messages that also match {first} are forwarded once, with the topic \
                          mapping of that earlier rule"
                 );
-                self.draft.set_loss(*at, OptionOutcome::Changed, text);
+                self.draft.set_outcome_as_loss(*at, OptionOutcome::Changed, text);
             }
             let line = rule.to_string();
             if !lines.contains(&line) {
@@ -211,7 +211,7 @@ impl Writer<'_> {
         }
         // Use mosquitto's default client ID, since the bridge's session at the remote broker has that ID.
         let id = format!("{}.{name}", hostname());
-        self.draft.note(format!(
+        self.draft.add_note(format!(
             "{table}.client_id is mosquitto's default, HOST.BRIDGE_NAME; HOST is this host's name or the host name \
              found in the database"
         ));
@@ -243,7 +243,7 @@ impl Writer<'_> {
         }
         self.copy_flag_option(group, table, "cleansession", "clean_start");
         self.copy_flag_option(group, table, "local_cleansession", "clean_local");
-        if self.conf.flag(group, "cleansession") == Some(true)
+        if self.conf.flag_value(group, "cleansession") == Some(true)
             && self.conf.last_index_of(group, "local_cleansession").is_none()
         {
             self.toml.set(table, "clean_local", "true");
@@ -274,7 +274,7 @@ impl Writer<'_> {
         key: &str,
         show: impl Fn(i64) -> String,
     ) {
-        if let (Some(at), Some(number)) = (self.conf.last_index_of(group, name), self.conf.number(group, name)) {
+        if let (Some(at), Some(number)) = (self.conf.last_index_of(group, name), self.conf.number_value(group, name)) {
             self.set_and_report(at, table, key, show(number));
         }
     }
@@ -295,7 +295,7 @@ impl Writer<'_> {
                 self.copy_path_option(group, table, "bridge_capath", "ca");
             }
         }
-        if self.bridge_uses_tls(group) && self.conf.flag(group, "bridge_insecure") != Some(true) {
+        if self.bridge_uses_tls(group) && self.conf.flag_value(group, "bridge_insecure") != Some(true) {
             // OpenSSL also accepts the common name as the host name, and certificates created by mosquitto's manual
             // rely on that.
             self.toml.set(table, "common_name", "true");
@@ -307,7 +307,7 @@ impl Writer<'_> {
         self.copy_flag_option(group, table, "bridge_insecure", "insecure");
         if let Some(at) = self.conf.last_index_of(group, "bridge_tls_use_os_certs") {
             let file = self.conf.last_index_of(group, "bridge_cafile").is_some();
-            match self.conf.flag(group, "bridge_tls_use_os_certs") {
+            match self.conf.flag_value(group, "bridge_tls_use_os_certs") {
                 Some(true) if file => self.report_changed(
                     at,
                     format!("only {table}.ca is used: a CA file cannot be combined with the system trust store"),
@@ -363,7 +363,7 @@ impl Writer<'_> {
 }
 
 /// Whether some topic matches both rules in the same direction, and they map it to different names.
-fn maps_differently(one: &TopicRule, other: &TopicRule) -> bool {
+fn map_same_topic_differently(one: &TopicRule, other: &TopicRule) -> bool {
     let filter = |rule: &TopicRule, direction| match direction {
         Direction::Out => rule.local_filter().to_owned(),
         Direction::In => rule.remote_filter().to_owned(),

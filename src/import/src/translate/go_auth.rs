@@ -2,10 +2,10 @@
 //!
 //! go-auth grants what any of its backends grants, so omitting the other backends never widens access.
 
-use super::Writer;
-use super::files::{is_plugin, may_control_access};
-use crate::go_auth::passwords::{self, Hasher, Users};
-use crate::go_auth::{Problem, acl};
+use super::Translator;
+use super::files::{loads_plugin_named, may_control_access};
+use crate::go_auth::passwords::{self, HashFormat, HashesByUser};
+use crate::go_auth::{ConversionProblem, acl};
 use crate::report::OptionOutcome;
 use nightjar_config::access;
 use std::collections::BTreeMap;
@@ -13,82 +13,89 @@ use std::path::Path;
 
 const PASSWORD_FILE: &str = "go-auth-passwords";
 const RULES_FILE: &str = "go-auth-rules";
-const HEADER: &str = "# Converted from mosquitto-go-auth by `nightjar import mosquitto`.\n";
+const CONVERTED_FILE_HEADER: &str = "# Converted from mosquitto-go-auth by `nightjar import mosquitto`.\n";
 
-/// The plugin's options by name, without `auth_opt_`: the index and the value of each.
-struct Options<'c>(BTreeMap<&'c str, (usize, &'c str)>);
+/// The options of the go-auth plugin, by their name without `auth_opt_`. Each has its index in the configuration and
+/// its value.
+struct GoAuthOptions<'c>(BTreeMap<&'c str, (usize, &'c str)>);
 
-impl<'c> Options<'c> {
+impl<'c> GoAuthOptions<'c> {
     fn value(&self, name: &str) -> Option<&'c str> {
         self.0.get(name).map(|(_, value)| *value)
     }
 
-    fn index(&self, name: &str) -> Option<usize> {
+    fn option_index(&self, name: &str) -> Option<usize> {
         self.0.get(name).map(|(at, _)| *at)
     }
 
-    fn list(&self, name: &str) -> Vec<&'c str> {
+    fn list_value(&self, name: &str) -> Vec<&'c str> {
         self.value(name).into_iter().flat_map(|list| list.split(',')).map(str::trim).collect()
     }
 
     /// Whether go-auth uses its files backend for this check, which is `user` or `acl`.
     fn files_backend_handles(&self, check: &str) -> bool {
-        self.value("files_register").is_none() || self.list("files_register").contains(&check)
+        self.value("files_register").is_none() || self.list_value("files_register").contains(&check)
     }
 
     /// The indices of the options that name the password file and the ACL file. In early versions of go-auth, these
     /// options lack the `files_` prefix.
     fn file_option_indices(&self) -> (Option<usize>, Option<usize>) {
-        match (self.index("files_password_path"), self.index("files_acl_path")) {
-            (None, None) => (self.index("password_path"), self.index("acl_path")),
-            (passwords, acl) => (passwords, acl.or(self.index("acl_path"))),
+        match (self.option_index("files_password_path"), self.option_index("files_acl_path")) {
+            (None, None) => (self.option_index("password_path"), self.option_index("acl_path")),
+            (passwords, acl) => (passwords, acl.or(self.option_index("acl_path"))),
         }
     }
 
-    fn hasher(&self) -> Hasher {
+    fn hash_format(&self) -> HashFormat {
         let name = if self.value("files_hasher").is_some() { "files_hasher" } else { "hasher" };
         match self.value(name) {
-            Some("bcrypt") => Hasher::Bcrypt,
-            Some("argon2id") => Hasher::Argon2id,
-            _ => Hasher::Pbkdf2 { utf8_salt: self.value(&format!("{name}_salt_encoding")) == Some("utf-8") },
+            Some("bcrypt") => HashFormat::Bcrypt,
+            Some("argon2id") => HashFormat::Argon2id,
+            _ => HashFormat::Pbkdf2 { utf8_salt: self.value(&format!("{name}_salt_encoding")) == Some("utf-8") },
         }
     }
 }
 
-impl<'c> Writer<'c> {
+impl<'c> Translator<'c> {
     /// Converts go-auth's password and ACL files, if possible. Returns whether the converted files provide the users
     /// and the access rules.
     pub(super) fn translate_go_auth(&mut self, out: &Path) -> bool {
-        let is_go_auth = |option| is_plugin(option, "go-auth") || is_plugin(option, "go_auth");
+        let is_go_auth = |option| loads_plugin_named(option, "go-auth") || loads_plugin_named(option, "go_auth");
         let Some(plugin) = self.conf.options.iter().position(is_go_auth) else { return false };
         let options = self.plugin_options(plugin);
         self.report_http_backend(&options);
-        if let Err(why) = self.check_convertible(plugin, &options).and_then(|()| self.convert_files(&options, out)) {
-            self.draft.set_loss(plugin, OptionOutcome::Unsupported, format!("go-auth is not imported: {why}"));
+        if let Err(why) =
+            self.check_go_auth_convertible(plugin, &options).and_then(|()| self.convert_go_auth_files(&options, out))
+        {
+            self.draft.set_outcome_as_loss(
+                plugin,
+                OptionOutcome::Unsupported,
+                format!("go-auth is not imported: {why}"),
+            );
             return false;
         }
         self.draft.replace_outcome(plugin, OptionOutcome::Changed, "go-auth's files backend is converted");
-        self.report_options(&options, out);
+        self.report_go_auth_options(&options, out);
         self.imported_listeners.iter_mut().for_each(|kept| kept.allows_anonymous = false);
-        for at in self.options_named(&["allow_anonymous", "listener_allow_anonymous"]) {
+        for at in self.applicable_options_named(&["allow_anonymous", "listener_allow_anonymous"]) {
             self.report_honoured(at, "listeners.*.anonymous = false: go-auth rejects clients without a user name");
         }
         true
     }
 
-    /// The options between this plugin and the next one.
-    fn plugin_options(&self, plugin: usize) -> Options<'c> {
+    /// The options between the line that loads this plugin and the line that loads the next plugin.
+    fn plugin_options(&self, plugin: usize) -> GoAuthOptions<'c> {
         let following = self.conf.options.iter().enumerate().skip(plugin + 1);
-        let own = following.take_while(|(_, option)| !is_plugin(option, "")).filter_map(|(at, option)| {
+        let own = following.take_while(|(_, option)| !loads_plugin_named(option, "")).filter_map(|(at, option)| {
             let name = option.name.strip_prefix("auth_opt_").or(option.name.strip_prefix("plugin_opt_"))?;
             Some((name, (at, option.text())))
         });
-        Options(own.collect())
+        GoAuthOptions(own.collect())
     }
 
-    fn check_convertible(&self, plugin: usize, options: &Options<'_>) -> Result<(), String> {
+    fn check_go_auth_convertible(&self, plugin: usize, options: &GoAuthOptions<'_>) -> Result<(), String> {
         let conf = self.conf;
-        if !options.list("backends").contains(&"files") {
+        if !options.list_value("backends").contains(&"files") {
             return Err("only the files backend can be converted, and auth_opt_backends does not list it".to_owned());
         }
         let is_on = |name: &&str| options.value(name) == Some("true");
@@ -105,7 +112,7 @@ impl<'c> Writer<'c> {
                 self.option(other).location
             ));
         }
-        let is_in = |group| conf.indices(group).any(|at| at == plugin);
+        let is_in = |group| conf.option_indices(group).any(|at| at == plugin);
         let is_global =
             is_in(&conf.global) && (!conf.has_per_listener_settings || self.option(plugin).name == "global_plugin");
         let is_everywhere = is_global
@@ -118,28 +125,28 @@ impl<'c> Writer<'c> {
         if self.imported_listeners.is_empty() { Err("none of its listeners is imported".to_owned()) } else { Ok(()) }
     }
 
-    fn convert_files(&mut self, options: &Options<'_>, out: &Path) -> Result<(), String> {
+    fn convert_go_auth_files(&mut self, options: &GoAuthOptions<'_>, out: &Path) -> Result<(), String> {
         let (password_option, _) = options.file_option_indices();
         let text = password_option.map(|at| self.read_backend_file(at)).transpose()?;
         let mut problems = Vec::new();
         let users = text.as_deref().map(|text| passwords::parse(text, &mut problems));
-        let rules = self.convert_acl(options, users.as_ref())?;
+        let rules = self.convert_go_auth_acl(options, users.as_ref())?;
         let passwords = match users.filter(|_| options.files_backend_handles("user")) {
-            Some(users) => passwords::convert(&users, options.hasher(), &mut problems),
+            Some(users) => passwords::convert(&users, options.hash_format(), &mut problems),
             None => String::new(),
         };
         if let Some(at) = password_option {
-            self.report_problems(at, problems);
+            self.report_conversion_problems(at, problems);
         }
         let (password_path, rules_path) = (out.join(PASSWORD_FILE), out.join(RULES_FILE));
         if passwords.is_empty() {
             let path = password_path.display();
-            self.draft.note_loss(format!(
+            self.draft.add_loss_note(format!(
                 "go-auth's files provide no users: add them with `nightjar passwd add {path} NAME`"
             ));
         }
         if !rules.lines().any(|rule| rule.starts_with("allow")) {
-            self.draft.note_loss(format!(
+            self.draft.add_loss_note(format!(
                 "EVERYTHING IS DENIED until you add rules to {}. If another backend granted all users full access, \
                     as in Home Assistant's add-on, add `allow authenticated to all on # $SYS/#`",
                 rules_path.display()
@@ -147,19 +154,25 @@ impl<'c> Writer<'c> {
         }
         self.set_path("auth", "password_file", &password_path);
         self.set_path("access", "rules", &rules_path);
-        self.converted_files =
-            vec![(password_path, format!("{HEADER}{passwords}")), (rules_path, format!("{HEADER}{rules}"))];
+        self.converted_files = vec![
+            (password_path, format!("{CONVERTED_FILE_HEADER}{passwords}")),
+            (rules_path, format!("{CONVERTED_FILE_HEADER}{rules}")),
+        ];
         Ok(())
     }
 
-    fn convert_acl(&mut self, options: &Options<'_>, users: Option<&Users<'_>>) -> Result<String, String> {
-        if let Some(&at) = self.options_named(&["acl_file", "plugin_opt_acl_file"]).first() {
+    fn convert_go_auth_acl(
+        &mut self,
+        options: &GoAuthOptions<'_>,
+        users: Option<&HashesByUser<'_>>,
+    ) -> Result<String, String> {
+        if let Some(&at) = self.applicable_options_named(&["acl_file", "plugin_opt_acl_file"]).first() {
             let text = format!(
                 "no ACL is imported, because both this file and go-auth control access. To use this file alone, \
                     replace access.rules with access.mosquitto_acl = {:?}",
-                self.file_path(at).display().to_string()
+                self.option_file_path(at).display().to_string()
             );
-            self.draft.set_loss(at, OptionOutcome::Unsupported, text);
+            self.draft.set_outcome_as_loss(at, OptionOutcome::Unsupported, text);
             return Ok(String::new());
         }
         let (_, acl_option) = options.file_option_indices();
@@ -168,35 +181,40 @@ impl<'c> Writer<'c> {
             Some(at) => self.read_backend_file(at)?,
             // Without an ACL file, go-auth allows everything if `files` is its only backend. Otherwise that backend
             // allows nothing.
-            None if options.list("backends") == ["files"] => "topic #".to_owned(),
+            None if options.list_value("backends") == ["files"] => "topic #".to_owned(),
             None => return Ok(String::new()),
         };
-        let deny_special_chars = self.conf.flag(&self.conf.global, "auth_plugin_deny_special_chars") != Some(false);
+        let deny_special_chars =
+            self.conf.flag_value(&self.conf.global, "auth_plugin_deny_special_chars") != Some(false);
         let mut problems = Vec::new();
-        let rules =
-            acl::convert(&text, users, deny_special_chars, &mut problems).map_err(|Problem { line, text }| {
-                format!("{}:{line}: {text}", acl_option.map(|at| self.file_path(at)).unwrap_or_default().display())
-            })?;
+        let rules = acl::convert(&text, users, deny_special_chars, &mut problems).map_err(
+            |ConversionProblem { line, text }| {
+                format!(
+                    "{}:{line}: {text}",
+                    acl_option.map(|at| self.option_file_path(at)).unwrap_or_default().display()
+                )
+            },
+        )?;
         if let Some(at) = acl_option {
-            self.report_problems(at, problems);
+            self.report_conversion_problems(at, problems);
             self.draft.replace_outcome(at, OptionOutcome::Changed, format!("converted to {RULES_FILE} (access.rules)"));
         }
         Ok(rules)
     }
 
     fn read_backend_file(&self, at: usize) -> Result<String, String> {
-        let path = self.file_path(at);
+        let path = self.option_file_path(at);
         access::read_text(&path).map_err(|why| format!("{}: {why}", path.display()))
     }
 
-    fn report_problems(&mut self, at: usize, mut problems: Vec<Problem>) {
-        let path = self.file_path(at).display().to_string();
+    fn report_conversion_problems(&mut self, at: usize, mut problems: Vec<ConversionProblem>) {
+        let path = self.option_file_path(at).display().to_string();
         problems.sort_by_key(|problem| problem.line);
-        let lines = problems.iter().map(|Problem { line, text }| (&path, format!("{path}:{line}: {text}")));
-        access::error_lines(lines).into_iter().for_each(|line| self.draft.note_loss(line));
+        let lines = problems.iter().map(|ConversionProblem { line, text }| (&path, format!("{path}:{line}: {text}")));
+        access::error_lines(lines).into_iter().for_each(|line| self.draft.add_loss_note(line));
     }
 
-    fn report_options(&mut self, options: &Options<'_>, out: &Path) {
+    fn report_go_auth_options(&mut self, options: &GoAuthOptions<'_>, out: &Path) {
         for (&name, &(at, _)) in &options.0 {
             let (outcome, text) = match name {
                 "backends" | "files_register" => (OptionOutcome::Honoured, "the files backend is converted"),
@@ -215,18 +233,18 @@ impl<'c> Writer<'c> {
             let text = format!("converted to {} (auth.password_file)", out.join(PASSWORD_FILE).display());
             self.draft.replace_outcome(at, OptionOutcome::Changed, text);
         }
-        let others: Vec<_> = options.list("backends").into_iter().filter(|backend| *backend != "files").collect();
-        if let Some(at) = options.index("backends").filter(|_| !others.is_empty()) {
+        let others: Vec<_> = options.list_value("backends").into_iter().filter(|backend| *backend != "files").collect();
+        if let Some(at) = options.option_index("backends").filter(|_| !others.is_empty()) {
             let text =
                 format!("the users, superusers and ACLs of these backends are not imported: {}", others.join(", "));
-            self.draft.set_loss(at, OptionOutcome::Changed, text);
+            self.draft.set_outcome_as_loss(at, OptionOutcome::Changed, text);
         }
     }
 
     /// Adds a note that suggests settings for go-auth's `http` backend. They are not written, because Nightjar would
     /// not ask the service for ACL decisions.
-    fn report_http_backend(&mut self, options: &Options<'_>) {
-        if !options.list("backends").contains(&"http") {
+    fn report_http_backend(&mut self, options: &GoAuthOptions<'_>) {
+        if !options.list_value("backends").contains(&"http") {
             return;
         }
         for (_, &(at, _)) in options.0.iter().filter(|(name, _)| name.starts_with("http_")) {
@@ -235,7 +253,7 @@ impl<'c> Writer<'c> {
         let mode =
             options.value("http_response_mode").filter(|mode| matches!(*mode, "json" | "text")).unwrap_or("status");
         let body = if options.value("http_params_mode") == Some("form") { "form" } else { "json" };
-        self.draft.note(format!(
+        self.draft.add_note(format!(
             "to keep the logins of go-auth's http backend, set auth.http_url to the full URL of http_getuser_uri, \
              auth.http_format = \"go-auth-{mode}\" and auth.http_body = \"{body}\". Nightjar sends no superuser or ACL \
              requests: write access rules instead"

@@ -1,7 +1,7 @@
 //! Translates the options for sessions, queues, packet sizes and persistence.
 
-use super::files::is_plugin;
-use super::{Writer, seconds_setting};
+use super::files::loads_plugin_named;
+use super::{Translator, format_duration_setting};
 use crate::conf::parse_number;
 use crate::report::OptionOutcome;
 use std::path::PathBuf;
@@ -20,9 +20,9 @@ pub(crate) struct QueueBounds {
     pub(crate) bytes: Option<u64>,
 }
 
-impl Writer<'_> {
-    fn global_number(&self, name: &str) -> Option<(usize, i64)> {
-        Some((self.conf.last_index_of(&self.conf.global, name)?, self.conf.number(&self.conf.global, name)?))
+impl Translator<'_> {
+    fn global_number_option(&self, name: &str) -> Option<(usize, i64)> {
+        Some((self.conf.last_index_of(&self.conf.global, name)?, self.conf.number_value(&self.conf.global, name)?))
     }
 
     /// Translates limits. Returns the queue limits and the session expiry, which also apply to the imported data.
@@ -36,7 +36,8 @@ impl Writer<'_> {
         for (name, table, key) in
             [("queue_qos0_messages", "session", "queue_qos0"), ("retain_available", "mqtt", "retain_available")]
         {
-            if let (Some(at), Some(flag)) = (self.conf.last_index_of(global, name), self.conf.flag(global, name)) {
+            if let (Some(at), Some(flag)) = (self.conf.last_index_of(global, name), self.conf.flag_value(global, name))
+            {
                 self.set_and_report(at, table, key, flag.to_string());
             }
         }
@@ -57,8 +58,8 @@ impl Writer<'_> {
             "a client with overlapping subscriptions receives one copy, with all matching subscription identifiers";
         self.report_fixed_flag(global, "allow_duplicate_messages", false, several);
         if let Some(at) = self.conf.last_index_of(global, "per_listener_settings") {
-            match self.conf.flag(global, "per_listener_settings") {
-                Some(true) if self.conf.secures_local_listener => self.draft.set_loss(
+            match self.conf.flag_value(global, "per_listener_settings") {
+                Some(true) if self.conf.secures_local_listener => self.draft.set_outcome_as_loss(
                     at,
                     OptionOutcome::Changed,
                     "Nightjar enforces the password and ACL files, as mosquitto 2.0.11 does; 2.0.20 ignores them \
@@ -79,7 +80,7 @@ impl Writer<'_> {
     fn translate_session_expiry(&mut self) -> Option<u64> {
         let Some(at) = self.conf.last_index_of(&self.conf.global, "persistent_client_expiration") else {
             self.toml.set_string("session", "expiry_v3", "unlimited");
-            self.draft.note(
+            self.draft.add_note(
                 "session.expiry_v3 = \"unlimited\", because mosquitto never expires MQTT 3 sessions without \
                  persistent_client_expiration. Nightjar's default, 14d, removes the sessions of devices that are \
                  permanently offline",
@@ -90,7 +91,7 @@ impl Writer<'_> {
             self.report_error(at, "expected a number and its unit: s, h, d, w, m (months) or y");
             return None;
         };
-        let value = if span > MAX_EXPIRY_SECONDS { "\"unlimited\"".to_owned() } else { seconds_setting(span) };
+        let value = if span > MAX_EXPIRY_SECONDS { "\"unlimited\"".to_owned() } else { format_duration_setting(span) };
         self.toml.set("session", "max_expiry", value.clone());
         self.toml.set("session", "expiry_v3", value.clone());
         self.report_honoured(at, format!("session.expiry_v3 and session.max_expiry = {value}"));
@@ -99,14 +100,14 @@ impl Writer<'_> {
 
     /// Translates the limit on messages in flight to a client.
     fn translate_in_flight_limit(&mut self) {
-        if let Some((at, _)) = self.global_number("max_inflight_bytes") {
+        if let Some((at, _)) = self.global_number_option("max_inflight_bytes") {
             self.report_unsupported(
                 at,
                 "session.max_inflight limits in-flight messages; limits.outbox_max limits the bytes buffered for a \
                  client's socket",
             );
         }
-        let Some((at, limit)) = self.global_number("max_inflight_messages") else { return };
+        let Some((at, limit)) = self.global_number_option("max_inflight_messages") else { return };
         let limit = if limit < 1 { 65_535 } else { limit };
         self.toml.set("session", "max_inflight", limit.to_string());
         self.toml.set("mqtt", "receive_maximum", limit.to_string());
@@ -115,7 +116,7 @@ impl Writer<'_> {
 
     fn translate_queue_limits(&mut self) -> QueueBounds {
         let mut queues = QueueBounds::default();
-        if let Some((at, limit)) = self.global_number("max_queued_messages") {
+        if let Some((at, limit)) = self.global_number_option("max_queued_messages") {
             let limit = if limit < 1 { u64::MAX } else { limit.unsigned_abs() };
             queues.messages = Some(limit);
             if limit == u64::MAX {
@@ -128,7 +129,7 @@ impl Writer<'_> {
                 );
             }
         }
-        if let Some((at, limit)) = self.global_number("max_queued_bytes") {
+        if let Some((at, limit)) = self.global_number_option("max_queued_bytes") {
             if limit < 1 {
                 queues.bytes = Some(u64::MAX);
                 self.report_honoured(at, "session.queue_bytes = \"unlimited\"");
@@ -148,7 +149,7 @@ impl Writer<'_> {
     }
 
     fn translate_packet_limits(&mut self) {
-        if let Some((at, limit)) = self.global_number("max_packet_size") {
+        if let Some((at, limit)) = self.global_number_option("max_packet_size") {
             let size = limit.clamp(128, MAX_PACKET_BYTES);
             if size == limit {
                 self.set_and_report(at, "mqtt", "max_packet_size", size.to_string());
@@ -160,14 +161,14 @@ impl Writer<'_> {
                 );
             }
         }
-        if let Some((at, limit)) = self.global_number("message_size_limit") {
+        if let Some((at, limit)) = self.global_number_option("message_size_limit") {
             let size = (limit + PUBLISH_OVERHEAD_BYTES).min(MAX_PACKET_BYTES);
             if limit == 0 {
                 self.report_changed(
                     at,
                     "mqtt.max_packet_size still applies: the default is 16 MiB, and the maximum is 268435455 bytes",
                 );
-            } else if self.global_number("max_packet_size").is_some_and(|(_, other)| other < size) {
+            } else if self.global_number_option("max_packet_size").is_some_and(|(_, other)| other < size) {
                 self.report_changed(at, "mqtt.max_packet_size also limits the payload size");
             } else {
                 self.toml.set("mqtt", "max_packet_size", size.to_string());
@@ -180,12 +181,15 @@ impl Writer<'_> {
                 );
             }
         }
-        if let Some((at, max_seconds)) = self.global_number("max_keepalive") {
-            let value =
-                if max_seconds == 0 { "\"unlimited\"".to_owned() } else { seconds_setting(max_seconds.unsigned_abs()) };
+        if let Some((at, max_seconds)) = self.global_number_option("max_keepalive") {
+            let value = if max_seconds == 0 {
+                "\"unlimited\"".to_owned()
+            } else {
+                format_duration_setting(max_seconds.unsigned_abs())
+            };
             self.set_and_report(at, "mqtt", "max_keep_alive", value);
         }
-        if let Some((at, limit)) = self.global_number("memory_limit") {
+        if let Some((at, limit)) = self.global_number_option("memory_limit") {
             if limit == 0 {
                 self.report_honoured(at, "limits.memory_high_watermark is \"auto\"");
             } else {
@@ -205,7 +209,7 @@ impl Writer<'_> {
     fn translate_connection_limits(&mut self) {
         let mut smallest: Option<i64> = None;
         for name in ["global_max_connections", "global_max_clients"] {
-            let Some((at, limit)) = self.global_number(name) else { continue };
+            let Some((at, limit)) = self.global_number_option(name) else { continue };
             if limit < 1 {
                 self.report_honoured(at, "no limit");
                 continue;
@@ -224,8 +228,8 @@ impl Writer<'_> {
     /// Reports the persistence options. Returns the path of mosquitto's database, if persistence is enabled.
     pub(super) fn translate_persistence(&mut self) -> Option<PathBuf> {
         let global = &self.conf.global;
-        let has_sqlite = self.conf.options.iter().any(|option| is_plugin(option, "persist_sqlite"));
-        let persistent = self.conf.flag(global, "persistence").unwrap_or(false) || has_sqlite;
+        let has_sqlite = self.conf.options.iter().any(|option| loads_plugin_named(option, "persist_sqlite"));
+        let persistent = self.conf.flag_value(global, "persistence").unwrap_or(false) || has_sqlite;
         if let Some(at) = self.conf.last_index_of(global, "persistence") {
             if persistent {
                 self.report_honoured(

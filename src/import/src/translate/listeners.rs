@@ -1,20 +1,21 @@
 //! Translates listeners: their addresses, protocols and TLS options.
 
-use super::{ImportedListener, Writer, unique_table_name};
-use crate::conf::{OptionGroup, Value};
+use super::{ImportedListener, Translator, unique_table_name};
+use crate::conf::{OptionGroup, OptionValue};
 use crate::report::OptionOutcome;
 use crate::toml::quote;
 use nightjar_config::is_mount_point;
 use nightjar_platform::net::has_ipv6;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
-const PSK_UNSUPPORTED: &str =
+const PSK_UNSUPPORTED_REASON: &str =
     "TLS with pre-shared keys is not supported: use a certificate (`nightjar cert dev` creates one for testing)";
 const INVALID_MOUNT_POINT: &str = "its mount_point begins with $, or contains %, ${ or a wildcard. Choose another prefix, then add the \
     listener";
-const PREFIXES_UNSUPPORTED: &str = "clientid_prefixes is not supported. Restrict client IDs with access rules (`allow client \
+const CLIENT_ID_PREFIXES_REASON: &str = "clientid_prefixes is not supported. Restrict client IDs with access rules (`allow client \
     NAME* to ...`), then add the listener";
-const LOOPBACK_ONLY: &str = "the listener binds to loopback only, until you set its address to the interface's address";
+const LOOPBACK_ONLY_NOTE: &str =
+    "the listener binds to loopback only, until you set its address to the interface's address";
 
 /// Port and host of a listener.
 struct ListenerAddress {
@@ -22,7 +23,7 @@ struct ListenerAddress {
     host: Option<String>,
 }
 
-impl Writer<'_> {
+impl Translator<'_> {
     pub(super) fn translate_listeners(&mut self) {
         for at in 0..self.conf.listeners.len() {
             self.translate_listener(at);
@@ -32,7 +33,7 @@ impl Writer<'_> {
         if is_local_only && !self.has_clientid_prefixes() {
             self.add_default_listener();
         }
-        for at in self.conf.indices(&self.conf.unopened_listener_options) {
+        for at in self.conf.option_indices(&self.conf.unopened_listener_options) {
             if is_local_only {
                 self.report_honoured(
                     at,
@@ -41,7 +42,7 @@ impl Writer<'_> {
             } else if self.opens_port_only_in_mosquitto(at) {
                 let text = "this option belongs to no listener. mosquitto 2.0 opens port 1883 for it, but Nightjar \
                     does not. To keep that port, write `listener 1883` above the option";
-                self.draft.set_loss(at, OptionOutcome::Unsupported, text);
+                self.draft.set_outcome_as_loss(at, OptionOutcome::Unsupported, text);
             } else {
                 self.report_honoured(at, "this option belongs to a listener on port 1883 that mosquitto does not open");
             }
@@ -53,19 +54,20 @@ impl Writer<'_> {
     fn opens_port_only_in_mosquitto(&self, at: usize) -> bool {
         let option = self.option(at);
         matches!(option.name.as_str(), "password_file" | "psk_file")
-            || (option.name == "allow_zero_length_clientid" && option.value == Value::Flag(false))
+            || (option.name == "allow_zero_length_clientid" && option.value == OptionValue::Flag(false))
     }
 
     /// Reports a listener that exists without any `listener`, `port` or `bind_address` line.
     pub(super) fn note_implied_listener(&mut self) {
-        let is_implied =
-            |kept: &&ImportedListener| kept.conf_index.is_some() && self.opening_option(kept.conf_index).is_none();
-        if let Some(ImportedListener { tables, .. }) = self.imported_listeners.iter().find(is_implied) {
+        let is_implied = |kept: &&ImportedListener| {
+            kept.conf_index.is_some() && self.opening_option_index(kept.conf_index).is_none()
+        };
+        if let Some(ImportedListener { table_names: tables, .. }) = self.imported_listeners.iter().find(is_implied) {
             let address = |table| {
                 Some(format!("listeners.{table} at {}", self.toml.get(&format!("listeners.{table}"), "address")?))
             };
             let all: Vec<String> = tables.iter().filter_map(address).collect();
-            self.draft.note(format!(
+            self.draft.add_note(format!(
                 "as in mosquitto, options above the first `listener` line create a separate listener: {}",
                 all.join(" and ")
             ));
@@ -86,15 +88,15 @@ impl Writer<'_> {
         self.toml.set_string("admin", "address", &address);
         let text = format!(
             "listeners.{} uses the default admin port, so the admin API moves to admin.address = {address:?}",
-            kept.tables[0]
+            kept.table_names[0]
         );
-        if let Some(at) = self.opening_option(kept.conf_index) {
+        if let Some(at) = self.opening_option_index(kept.conf_index) {
             self.draft.replace_outcome(at, OptionOutcome::Changed, text);
         }
     }
 
     /// The index of the `listener`, `port` or `bind_address` option that opens this listener.
-    pub(super) fn opening_option(&self, listener: Option<usize>) -> Option<usize> {
+    pub(super) fn opening_option_index(&self, listener: Option<usize>) -> Option<usize> {
         let group = &self.conf.listeners[listener?];
         ["listener", "port", "bind_address"].iter().find_map(|name| self.conf.last_index_of(group, name))
     }
@@ -106,7 +108,7 @@ impl Writer<'_> {
     /// Whether clients use their certificate's whole subject as the user name. `use_identity_as_username`, which
     /// selects the common name, takes precedence.
     fn uses_subject_as_user_name(&self, group: &OptionGroup) -> bool {
-        let is_on = |name| self.conf.flag(group, name) == Some(true);
+        let is_on = |name| self.conf.flag_value(group, name) == Some(true);
         is_on("use_subject_as_username") && !is_on("use_identity_as_username")
     }
 
@@ -115,14 +117,14 @@ impl Writer<'_> {
     pub(super) fn add_closed_loopback_listener(&mut self) {
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1883).to_string();
         let tables = self.create_listener_tables("local", &[address]);
-        self.draft.note_loss(format!(
+        self.draft.add_loss_note(format!(
             "no listener could be imported: Nightjar listens on loopback only (listeners.{}) and rejects anonymous \
              clients",
             tables[0]
         ));
         self.imported_listeners.push(ImportedListener {
             conf_index: None,
-            tables,
+            table_names: tables,
             port: 1883,
             uses_certificate_names: false,
             allows_anonymous: false,
@@ -131,17 +133,17 @@ impl Writer<'_> {
 
     /// Adds the loopback listener that mosquitto opens if none is configured. It accepts anonymous clients by default.
     fn add_default_listener(&mut self) {
-        let anonymous = self.conf.flag(&self.conf.global, "allow_anonymous").unwrap_or(true);
+        let anonymous = self.conf.flag_value(&self.conf.global, "allow_anonymous").unwrap_or(true);
         let addresses =
             self.addresses_per_family(IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), 1883, None);
         let tables = self.create_listener_tables("local", &addresses);
-        self.draft.note(format!(
+        self.draft.add_note(format!(
             "the configuration defines no listener: like mosquitto, Nightjar listens on loopback only (listeners.{})",
             tables[0]
         ));
         self.imported_listeners.push(ImportedListener {
             conf_index: None,
-            tables,
+            table_names: tables,
             port: 1883,
             uses_certificate_names: false,
             allows_anonymous: anonymous,
@@ -150,15 +152,15 @@ impl Writer<'_> {
 
     fn translate_listener(&mut self, at: usize) {
         let group = &self.conf.listeners[at];
-        let Some(location) = self.listener_address(group) else { return };
-        if let Some(why) = self.omission_reason(group) {
-            return self.omit_group(group, &format!("the listener is omitted: {why}"));
+        let Some(location) = self.parse_listener_address(group) else { return };
+        if let Some(why) = self.listener_omission_reason(group) {
+            return self.report_group_omitted(group, &format!("the listener is omitted: {why}"));
         }
         let Some(addresses) = self.resolve_bind_addresses(group, &location) else { return };
         let addresses: Vec<String> =
             addresses.into_iter().filter(|address| !self.used_addresses.contains(address)).collect();
         if addresses.is_empty() {
-            return self.omit_group(group, "the listener is omitted: another listener has the same address");
+            return self.report_group_omitted(group, "the listener is omitted: another listener has the same address");
         }
         self.used_addresses.extend(addresses.iter().cloned());
         let kind = if location.port == 0 {
@@ -175,14 +177,14 @@ impl Writer<'_> {
         let outcome = tables.iter().zip(&addresses).map(|(table, address)| format!("listeners.{table} at {address}"));
         let outcome = outcome.collect::<Vec<_>>().join(" and ");
         for name in ["listener", "port", "bind_address", "socket_domain"] {
-            for option in self.conf.indices_named(group, name).collect::<Vec<_>>() {
+            for option in self.conf.option_indices_named(group, name).collect::<Vec<_>>() {
                 self.report_honoured(option, outcome.clone());
             }
         }
         let anonymous = self.allows_anonymous(group);
         self.imported_listeners.push(ImportedListener {
             conf_index: Some(at),
-            tables,
+            table_names: tables,
             port: location.port,
             uses_certificate_names: false,
             allows_anonymous: anonymous,
@@ -198,9 +200,9 @@ impl Writer<'_> {
     }
 
     /// Parses the listener's port and host from its `listener`, `port` and `bind_address` options.
-    fn listener_address(&mut self, group: &OptionGroup) -> Option<ListenerAddress> {
+    fn parse_listener_address(&mut self, group: &OptionGroup) -> Option<ListenerAddress> {
         let Some(at) = self.conf.last_index_of(group, "listener") else {
-            let port = self.conf.number(group, "port").and_then(|port| u16::try_from(port).ok()).unwrap_or(1883);
+            let port = self.conf.number_value(group, "port").and_then(|port| u16::try_from(port).ok()).unwrap_or(1883);
             return Some(ListenerAddress { port, host: self.conf.text(group, "bind_address").map(str::to_owned) });
         };
         let mut words = self.option(at).text().split(' ').filter(|word| !word.is_empty());
@@ -214,12 +216,12 @@ impl Writer<'_> {
         None
     }
 
-    /// The reason to omit the listener, if any: it depends on an unsupported option, without which more clients could
-    /// connect.
-    fn omission_reason(&mut self, group: &OptionGroup) -> Option<&'static str> {
+    /// The reason to omit the listener, if any. A listener is omitted if it depends on an unsupported option, without
+    /// which more clients could connect.
+    fn listener_omission_reason(&mut self, group: &OptionGroup) -> Option<&'static str> {
         let conf = self.conf;
         let has = |name| conf.last_index_of(group, name).is_some();
-        let wants_certificates = conf.flag(group, "require_certificate") == Some(true);
+        let wants_certificates = conf.flag_value(group, "require_certificate") == Some(true);
         if conf.text(group, "protocol") == Some("http_api") {
             return Some("the admin API and the dashboard are served at admin.address");
         }
@@ -228,12 +230,12 @@ impl Writer<'_> {
             return Some(INVALID_MOUNT_POINT);
         }
         if has("psk_hint") || conf.last_index_of(group, "psk_file").is_some() {
-            return Some(PSK_UNSUPPORTED);
+            return Some(PSK_UNSUPPORTED_REASON);
         }
         if self.has_clientid_prefixes() {
-            return Some(PREFIXES_UNSUPPORTED);
+            return Some(CLIENT_ID_PREFIXES_REASON);
         }
-        let is_on = |name| conf.flag(group, name) == Some(true);
+        let is_on = |name| conf.flag_value(group, name) == Some(true);
         if (is_on("use_identity_as_username") || is_on("use_subject_as_username"))
             && has("certfile")
             && !wants_certificates
@@ -264,7 +266,7 @@ impl Writer<'_> {
         let (any_v4, any_v6) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED));
         // mosquitto binds to the interface and ignores the address. Nightjar cannot, so fall back to loopback.
         if let Some(at) = self.conf.last_index_of(group, "bind_interface") {
-            self.draft.set_loss(at, OptionOutcome::Changed, LOOPBACK_ONLY);
+            self.draft.set_outcome_as_loss(at, OptionOutcome::Changed, LOOPBACK_ONLY_NOTE);
             return Some(vec![with_port(IpAddr::V4(Ipv4Addr::LOCALHOST))]);
         }
         match &location.host {
@@ -296,7 +298,7 @@ impl Writer<'_> {
         if domain == Some("ipv6") || (domain.is_none() && has_ipv6()) {
             addresses.push(SocketAddr::new(v6, port).to_string());
         } else if domain.is_none() {
-            self.draft.note(
+            self.draft.add_note(
                 "IPv6 is unavailable on this host. On a host with IPv6, add a listener at [::] for each listener at \
                  0.0.0.0",
             );
@@ -306,7 +308,7 @@ impl Writer<'_> {
 
     /// Creates a `[listeners.NAME]` table for each address, and returns the names.
     fn create_listener_tables(&mut self, name: &str, addresses: &[String]) -> Vec<String> {
-        let mut taken: Vec<String> = self.imported_listeners.iter().flat_map(|kept| kept.tables.clone()).collect();
+        let mut taken: Vec<String> = self.imported_listeners.iter().flat_map(|kept| kept.table_names.clone()).collect();
         let mut tables = Vec::new();
         for address in addresses {
             let suffix = if !tables.is_empty() && address.starts_with('[') { "-v6" } else { "" };
@@ -322,7 +324,7 @@ impl Writer<'_> {
 
     /// Sets `key` in all TOML tables of the most recently imported listener, and reports the option `at` as honoured.
     fn set_in_tables(&mut self, at: Option<usize>, key: &str, value: &str) {
-        let tables = self.imported_listeners.last().map(|kept| kept.tables.clone()).unwrap_or_default();
+        let tables = self.imported_listeners.last().map(|kept| kept.table_names.clone()).unwrap_or_default();
         if let (Some(at), Some(table)) = (at, tables.first()) {
             self.report_honoured(at, format!("listeners.{table}.{key} = {value}"));
         }
@@ -333,7 +335,7 @@ impl Writer<'_> {
         let at = self.conf.last_index_of(group, "protocol");
         let protocol = if self.conf.text(group, "protocol") == Some("websockets") { "websocket" } else { "mqtt" };
         self.set_in_tables(at, "protocols", &format!("[\"{protocol}\"]"));
-        let origins: Vec<usize> = self.conf.indices_named(group, "websockets_origin").collect();
+        let origins: Vec<usize> = self.conf.option_indices_named(group, "websockets_origin").collect();
         if !origins.is_empty() {
             let list: Vec<String> = origins.iter().map(|&at| quote(self.option(at).text())).collect();
             let list = format!("[{}]", list.join(", "));
@@ -347,7 +349,7 @@ impl Writer<'_> {
         if let (Some(at), None) | (None, Some(at)) = (certificate, key) {
             return self.report_error(at, "expected certfile and keyfile, both or neither");
         }
-        let requires_certificate = conf.flag(group, "require_certificate") == Some(true);
+        let requires_certificate = conf.flag_value(group, "require_certificate") == Some(true);
         let is_tls = certificate.is_some();
         let authorities = if conf.last_index_of(group, "cafile").is_some() { "cafile" } else { "capath" };
         let files = [
@@ -382,14 +384,17 @@ impl Writer<'_> {
             };
             self.report_honoured(at, text);
         }
-        self.translate_identity(group, requires_certificate || conf.number(group, "enable_proxy_protocol").is_some());
+        self.translate_certificate_identity(
+            group,
+            requires_certificate || conf.number_value(group, "enable_proxy_protocol").is_some(),
+        );
         self.report_tls_options(group);
     }
 
-    fn translate_identity(&mut self, group: &OptionGroup, possible: bool) {
+    fn translate_certificate_identity(&mut self, group: &OptionGroup, possible: bool) {
         let conf = self.conf;
         if let Some(at) = conf.last_index_of(group, "use_identity_as_username") {
-            match conf.flag(group, "use_identity_as_username") {
+            match conf.flag_value(group, "use_identity_as_username") {
                 Some(true) if possible => {
                     self.set_in_tables(Some(at), "identity", "\"cn\"");
                     if let Some(kept) = self.imported_listeners.last_mut() {
@@ -406,7 +411,7 @@ impl Writer<'_> {
             false => self.report_fixed_flag(group, "use_subject_as_username", false, instead),
         }
         if let Some(at) = conf.last_index_of(group, "use_username_as_clientid") {
-            let is_on = conf.flag(group, "use_username_as_clientid") == Some(true);
+            let is_on = conf.flag_value(group, "use_username_as_clientid") == Some(true);
             self.set_in_tables(Some(at), "use_username_as_clientid", &is_on.to_string());
         }
     }
@@ -439,7 +444,7 @@ impl Writer<'_> {
         if let Some(at) = self.conf.last_index_of(group, "enable_proxy_protocol") {
             let text = "proxy_protocol = true (version 1 or 2); add the load balancers to trusted_proxies, which \
                 currently allows loopback only";
-            self.draft.set_loss(at, OptionOutcome::Changed, text);
+            self.draft.set_outcome_as_loss(at, OptionOutcome::Changed, text);
             self.set_in_tables(None, "proxy_protocol", "true");
             self.set_in_tables(None, "trusted_proxies", "[\"127.0.0.0/8\", \"::1/128\"]");
         }
@@ -453,12 +458,12 @@ impl Writer<'_> {
     /// Translates a listener's connection limit.
     fn translate_listener_limits(&mut self, group: &OptionGroup) {
         if let Some(at) = self.conf.last_index_of(group, "max_connections") {
-            let value = match self.conf.number(group, "max_connections") {
+            let value = match self.conf.number_value(group, "max_connections") {
                 Some(most @ 1..) => most.to_string(),
                 _ => "\"unlimited\"".to_owned(),
             };
             if let (Some([first, _, ..]), Ok(1_u64..)) =
-                (self.imported_listeners.last().map(|kept| &kept.tables[..]), value.parse())
+                (self.imported_listeners.last().map(|kept| &kept.table_names[..]), value.parse())
             {
                 let text = format!(
                     "listeners.{first}.max_connections = {value}; the limit applies separately to each address of \

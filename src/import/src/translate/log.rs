@@ -1,10 +1,10 @@
 //! Translates the options for logging and for the `$SYS` topics.
 
-use super::{Writer, seconds_setting};
+use super::{Translator, format_duration_setting};
 use nightjar_telemetry::escape;
 
 /// Log levels from quiet to verbose, with mosquitto's log types that each includes.
-const LEVELS: &[(&str, &[&str])] = &[
+const LOG_LEVELS: &[(&str, &[&str])] = &[
     ("error", &["none", "error"]),
     ("warn", &["warning"]),
     ("info", &["notice", "information"]),
@@ -13,20 +13,20 @@ const LEVELS: &[(&str, &[&str])] = &[
 /// The longest interval between updates of the `$SYS` topics that Nightjar supports.
 const MAX_SYS_INTERVAL_SECONDS: i64 = 3_600;
 
-impl Writer<'_> {
+impl Translator<'_> {
     pub(super) fn translate_logging(&mut self) {
         let conf = self.conf;
-        let types: Vec<usize> = conf.indices_named(&conf.global, "log_type").collect();
+        let types: Vec<usize> = conf.option_indices_named(&conf.global, "log_type").collect();
         let level = |at: usize| {
             let word = conf.options[at].text().split(' ').next().unwrap_or_default();
-            LEVELS.iter().position(|(_, words)| words.contains(&word))
+            LOG_LEVELS.iter().position(|(_, words)| words.contains(&word))
         };
         for &at in types.iter().filter(|&&at| level(at).is_none()) {
             self.report_error(at, format!("expected a mosquitto log type, found {}", escape(self.option(at).text())));
         }
         // Each level includes the quieter ones, so the most verbose type decides.
         if let Some(loudest) = types.iter().filter_map(|&at| level(at)).max() {
-            let name = LEVELS[loudest].0;
+            let name = LOG_LEVELS[loudest].0;
             self.toml.set_string("log", "level", name);
             for at in types {
                 if self.option(at).text().starts_with("none") {
@@ -36,7 +36,7 @@ impl Writer<'_> {
                 }
             }
         }
-        for at in conf.indices_named(&conf.global, "log_dest").collect::<Vec<_>>() {
+        for at in conf.option_indices_named(&conf.global, "log_dest").collect::<Vec<_>>() {
             match self.option(at).text().split(' ').next().unwrap_or_default() {
                 "stderr" => self.report_honoured(at, "logs go to standard error"),
                 "stdout" | "syslog" => {
@@ -59,16 +59,16 @@ impl Writer<'_> {
             }
         }
         if let Some(at) = conf.last_index_of(&conf.global, "connection_messages") {
-            match conf.flag(&conf.global, "connection_messages") {
+            match conf.flag_value(&conf.global, "connection_messages") {
                 Some(true) => self.report_honoured(at, "log.level \"info\" logs every connection and disconnection"),
                 _ => self.report_unsupported(at, "set log.level to \"warn\" to suppress connection messages"),
             }
         }
         if let Some(at) = conf.last_index_of(&conf.global, "sys_interval") {
-            match conf.number(&conf.global, "sys_interval") {
+            match conf.number_value(&conf.global, "sys_interval") {
                 Some(0) => self.set_and_report(at, "sys", "interval", "\"off\""),
                 Some(interval @ 1..=MAX_SYS_INTERVAL_SECONDS) => {
-                    self.set_and_report(at, "sys", "interval", seconds_setting(interval.unsigned_abs()))
+                    self.set_and_report(at, "sys", "interval", format_duration_setting(interval.unsigned_abs()))
                 }
                 _ => {
                     self.toml.set("sys", "interval", "\"1h\"");

@@ -31,14 +31,14 @@ use std::path::{Path, PathBuf};
 
 pub(super) use limits::QueueBounds;
 
-/// The translated configuration.
+/// The result of translating mosquitto's configuration to Nightjar's settings.
 #[derive(Debug)]
 pub(super) struct Translation {
     pub(super) toml: Toml,
     draft: ReportDraft,
     conf: Conf,
-    /// The path of the database, if there is one.
-    pub(super) database: Option<PathBuf>,
+    /// The path of mosquitto's database, if there is one.
+    pub(super) database_path: Option<PathBuf>,
     /// Whether to create an empty password file.
     pub(super) needs_empty_password_file: bool,
     /// Whether to create access rules that deny everything.
@@ -47,13 +47,13 @@ pub(super) struct Translation {
     pub(super) authenticates_users: bool,
     /// The lifetime in seconds of sessions that have no expiry of their own.
     pub(super) default_expiry_seconds: Option<u64>,
-    /// The queue limits.
-    pub(super) queues: QueueBounds,
+    /// The queue limits that mosquitto's configuration sets.
+    pub(super) queue_bounds: QueueBounds,
     /// The ports of listeners whose clients lose their user name in Nightjar, because it was a certificate's whole
     /// subject or was not verified.
     pub(super) ports_without_user_names: Vec<u16>,
     /// The commands that create the users, groups and roles of mosquitto's dynamic security.
-    pub(super) users: Vec<Command>,
+    pub(super) user_commands: Vec<Command>,
     /// The path and content of each file that is converted from a plugin's file.
     pub(super) converted_files: Vec<(PathBuf, String)>,
     /// The imported bridges.
@@ -62,16 +62,16 @@ pub(super) struct Translation {
 
 impl Translation {
     /// Adds a note that concerns no single option.
-    pub(super) fn note(&mut self, text: impl Into<String>) {
-        self.draft.note(text);
+    pub(super) fn add_note(&mut self, text: impl Into<String>) {
+        self.draft.add_note(text);
     }
 
     /// Adds a note, and lists it in [`Report::losses`].
-    pub(super) fn note_loss(&mut self, text: impl Into<String>) {
-        self.draft.note_loss(text);
+    pub(super) fn add_loss_note(&mut self, text: impl Into<String>) {
+        self.draft.add_loss_note(text);
     }
 
-    /// The config file and the report.
+    /// Completes the translation, and returns the config file and the report.
     pub(super) fn finish(self) -> (Toml, Report) {
         (self.toml, self.draft.finish(&self.conf))
     }
@@ -85,16 +85,18 @@ impl Translation {
 pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) -> Result<Translation, Vec<ConfError>> {
     let conf = Conf::read(path, working)?;
     let mut draft = ReportDraft::new(&conf);
-    for at in conf.indices_named(&conf.global, "include_dir").filter(|&at| *conf.options[at].location.file != *path) {
+    for at in
+        conf.option_indices_named(&conf.global, "include_dir").filter(|&at| *conf.options[at].location.file != *path)
+    {
         draft.replace_outcome(at, OptionOutcome::Honoured, "mosquitto ignores this option in included files");
     }
     if let Some(dir) = &conf.container_dir {
-        draft.note(format!(
+        draft.add_note(format!(
             "paths under {CONTAINER_DIR} refer to mosquitto's container: the files were read from {}",
             dir.display()
         ));
     }
-    let mut writer = Writer {
+    let mut writer = Translator {
         conf: &conf,
         toml: Toml::default(),
         draft,
@@ -113,23 +115,23 @@ pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) ->
     let database = writer.translate_persistence();
     writer.translate_logging();
     let bridges = writer.translate_bridges();
-    let Writer { toml, draft, errors, ports_without_user_names, dynamic_security, converted_files, .. } = writer;
+    let Translator { toml, draft, errors, ports_without_user_names, dynamic_security, converted_files, .. } = writer;
     if !errors.is_empty() {
         return Err(errors);
     }
-    let security::Security { needs_empty_password_file, needs_deny_all_rules, authenticates_users } = security;
+    let security::SecurityOutcome { needs_empty_password_file, needs_deny_all_rules, authenticates_users } = security;
     Ok(Translation {
         toml,
         draft,
         conf,
-        database,
+        database_path: database,
         needs_empty_password_file,
         needs_deny_all_rules,
         authenticates_users,
         default_expiry_seconds: expiration,
-        queues,
+        queue_bounds: queues,
         ports_without_user_names,
-        users: dynamic_security.map(|imported| imported.commands).unwrap_or_default(),
+        user_commands: dynamic_security.map(|imported| imported.commands).unwrap_or_default(),
         converted_files,
         bridges,
     })
@@ -140,7 +142,7 @@ struct ImportedListener {
     /// The listener's index in the configuration; `None` for the default listener.
     conf_index: Option<usize>,
     /// The names of the listener's TOML tables, one for each address.
-    tables: Vec<String>,
+    table_names: Vec<String>,
     port: u16,
     /// Whether user names come from certificates.
     uses_certificate_names: bool,
@@ -148,8 +150,8 @@ struct ImportedListener {
     allows_anonymous: bool,
 }
 
-/// A translation in progress.
-struct Writer<'c> {
+/// The state of a translation in progress: the generated settings and the report so far.
+struct Translator<'c> {
     conf: &'c Conf,
     toml: Toml,
     draft: ReportDraft,
@@ -162,7 +164,7 @@ struct Writer<'c> {
     converted_files: Vec<(PathBuf, String)>,
 }
 
-impl<'c> Writer<'c> {
+impl<'c> Translator<'c> {
     fn option(&self, at: usize) -> &'c ConfOption {
         &self.conf.options[at]
     }
@@ -180,10 +182,10 @@ impl<'c> Writer<'c> {
     }
 
     /// Reports that the listener or bridge with these options is omitted.
-    fn omit_group(&mut self, group: &OptionGroup, why: &str) {
-        self.conf.indices(group).for_each(|at| self.draft.replace_outcome(at, OptionOutcome::Unsupported, why));
-        if let Some(first) = self.conf.indices(group).next() {
-            self.draft.set_loss(first, OptionOutcome::Unsupported, why);
+    fn report_group_omitted(&mut self, group: &OptionGroup, why: &str) {
+        self.conf.option_indices(group).for_each(|at| self.draft.replace_outcome(at, OptionOutcome::Unsupported, why));
+        if let Some(first) = self.conf.option_indices(group).next() {
+            self.draft.set_outcome_as_loss(first, OptionOutcome::Unsupported, why);
         }
     }
 
@@ -196,7 +198,7 @@ impl<'c> Writer<'c> {
     fn report_error(&mut self, at: usize, what: impl Into<String>) {
         let option = self.option(at);
         let what = format!("{}: {}", option.name, what.into());
-        self.errors.push(ConfError { location: Some(option.location.clone()), what });
+        self.errors.push(ConfError { location: Some(option.location.clone()), problem: what });
     }
 
     /// Sets `table.key` to `value`, and reports the option `at` as honoured by that setting.
@@ -210,10 +212,11 @@ impl<'c> Writer<'c> {
         self.toml.set_string(table, key, &path.to_string_lossy());
     }
 
-    /// Reports a flag whose behaviour is fixed in Nightjar: honoured if its value is `same`, otherwise unsupported.
+    /// Reports a boolean option whose behaviour cannot be configured in Nightjar. The option counts as honoured if its
+    /// value is `same`, and otherwise as unsupported.
     fn report_fixed_flag(&mut self, group: &OptionGroup, name: &str, same: bool, else_unsupported: &str) {
         let Some(at) = self.conf.last_index_of(group, name) else { return };
-        if self.conf.flag(group, name) == Some(same) {
+        if self.conf.flag_value(group, name) == Some(same) {
             self.report_honoured(at, "Nightjar behaves the same way");
         } else {
             self.report_unsupported(at, else_unsupported);
@@ -224,14 +227,16 @@ impl<'c> Writer<'c> {
     /// listed in [`Report::losses`].
     fn report_lost_flag(&mut self, group: &OptionGroup, name: &str, instead: &str) {
         self.report_fixed_flag(group, name, false, instead);
-        if let Some(at) = self.conf.last_index_of(group, name).filter(|_| self.conf.flag(group, name) == Some(true)) {
-            self.draft.set_loss(at, OptionOutcome::Unsupported, instead);
+        if let Some(at) =
+            self.conf.last_index_of(group, name).filter(|_| self.conf.flag_value(group, name) == Some(true))
+        {
+            self.draft.set_outcome_as_loss(at, OptionOutcome::Unsupported, instead);
         }
     }
 }
 
 /// Formats a number of seconds as a quoted duration for the config file.
-fn seconds_setting(number: u64) -> String {
+fn format_duration_setting(number: u64) -> String {
     format!("\"{number}s\"")
 }
 

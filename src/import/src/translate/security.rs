@@ -1,12 +1,12 @@
 //! Translates authentication and authorization, and the per-listener options that are global in Nightjar.
 
-use super::Writer;
+use super::Translator;
 use super::files::AccessFiles;
 use crate::conf::OptionGroup;
 use std::path::Path;
 
 /// The results of translating the security options.
-pub(super) struct Security {
+pub(super) struct SecurityOutcome {
     /// Whether to create an empty password file.
     pub(super) needs_empty_password_file: bool,
     /// Whether to create access rules that deny everything.
@@ -15,20 +15,24 @@ pub(super) struct Security {
     pub(super) authenticates_users: bool,
 }
 
-impl Writer<'_> {
+impl Translator<'_> {
     /// Whether a listener accepts clients without credentials.
     pub(super) fn allows_anonymous(&mut self, group: &OptionGroup) -> bool {
-        let own =
-            self.conf.flag(group, "listener_allow_anonymous").or_else(|| self.conf.flag(group, "allow_anonymous"));
+        let own = self
+            .conf
+            .flag_value(group, "listener_allow_anonymous")
+            .or_else(|| self.conf.flag_value(group, "allow_anonymous"));
         // With `per_listener_settings`, mosquitto ignores the global `allow_anonymous`.
-        let everywhere =
-            || self.conf.flag(&self.conf.global, "allow_anonymous").filter(|_| !self.conf.has_per_listener_settings);
+        let everywhere = || {
+            self.conf.flag_value(&self.conf.global, "allow_anonymous").filter(|_| !self.conf.has_per_listener_settings)
+        };
         // With `use_username_as_clientid`, every client needs a user name, and so a password.
-        let needs_name = self.conf.flag(group, "use_username_as_clientid") == Some(true) && self.has_passwords(group);
+        let needs_name =
+            self.conf.flag_value(group, "use_username_as_clientid") == Some(true) && self.has_password_file(group);
         own.or_else(everywhere).unwrap_or(false) && !needs_name
     }
 
-    pub(super) fn translate_security(&mut self, out: &Path) -> Security {
+    pub(super) fn translate_security(&mut self, out: &Path) -> SecurityOutcome {
         let AccessFiles { has_password_file: passwords, denies_all: needs_deny_all_rules } =
             self.translate_access_files(out);
         self.note_implied_listener();
@@ -38,13 +42,13 @@ impl Writer<'_> {
         }
         for at in 0..self.imported_listeners.len() {
             let (tables, anonymous) =
-                (self.imported_listeners[at].tables.clone(), self.imported_listeners[at].allows_anonymous);
+                (self.imported_listeners[at].table_names.clone(), self.imported_listeners[at].allows_anonymous);
             tables
                 .iter()
                 .for_each(|table| self.toml.set(&format!("listeners.{table}"), "anonymous", anonymous.to_string()));
         }
-        for at in self.options_named(&["allow_anonymous", "listener_allow_anonymous"]) {
-            match none_kept && self.conf.options[at].value != crate::conf::Value::Flag(false) {
+        for at in self.applicable_options_named(&["allow_anonymous", "listener_allow_anonymous"]) {
+            match none_kept && self.conf.options[at].value != crate::conf::OptionValue::Flag(false) {
                 true => self.report_changed(
                     at,
                     "listeners.*.anonymous = false: the listeners that used this option are omitted",
@@ -52,7 +56,7 @@ impl Writer<'_> {
                 false => self.report_honoured(at, "listeners.*.anonymous"),
             }
         }
-        for at in self.options_named(&["psk_file"]) {
+        for at in self.applicable_options_named(&["psk_file"]) {
             self.report_unsupported(at, "TLS with pre-shared keys is not supported: use certificates");
         }
         let identity = self.imported_listeners.iter().any(|kept| kept.uses_certificate_names);
@@ -66,21 +70,21 @@ impl Writer<'_> {
         let needs_empty_password_file = closed && !passwords && !identity && !users;
         if needs_empty_password_file {
             self.set_path("auth", "password_file", &out.join("passwords"));
-            self.draft.note(format!(
+            self.draft.add_note(format!(
                 "authentication is required, but no users could be imported. Clients cannot log in until you add \
                  users with `nightjar passwd add {} NAME`",
                 out.join("passwords").display()
             ));
         }
-        Security {
+        SecurityOutcome {
             needs_empty_password_file,
             needs_deny_all_rules,
             authenticates_users: passwords || identity || users || needs_empty_password_file,
         }
     }
 
-    /// Indices of all options with one of these names, global ones and those of imported listeners.
-    pub(super) fn options_named(&self, names: &[&str]) -> Vec<usize> {
+    /// The indices of all options with one of these names, whether they are global or belong to an imported listener.
+    pub(super) fn applicable_options_named(&self, names: &[&str]) -> Vec<usize> {
         let conf = self.conf;
         let groups = self
             .imported_listeners
@@ -91,9 +95,9 @@ impl Writer<'_> {
         // An option that a later line replaces does not count.
         let counts = |group, at: usize| {
             let known = conf.options[at].definition;
-            known.outcome.is_some() || conf.last_index_of(group, known.canonical_name) == Some(at)
+            known.fixed_outcome.is_some() || conf.last_index_of(group, known.canonical_name) == Some(at)
         };
-        let matching_options = |group| conf.indices(group).filter(move |&at| named(at) && counts(group, at));
+        let matching_options = |group| conf.option_indices(group).filter(move |&at| named(at) && counts(group, at));
         let mut all: Vec<usize> = groups.flat_map(matching_options).collect();
         all.sort_unstable();
         all
@@ -105,8 +109,8 @@ impl Writer<'_> {
         self.set_to_largest_listener_value("max_topic_alias_broker", "topic_alias_maximum_out");
         self.translate_max_qos();
         self.translate_protocol_versions();
-        let empty = self.options_named(&["allow_zero_length_clientid"]);
-        let refused = |at: &usize| self.conf.options[*at].value == crate::conf::Value::Flag(false);
+        let empty = self.applicable_options_named(&["allow_zero_length_clientid"]);
+        let refused = |at: &usize| self.conf.options[*at].value == crate::conf::OptionValue::Flag(false);
         let everywhere = empty.iter().all(refused)
             && (!self.conf.has_per_listener_settings || empty.len() == self.imported_listeners.len());
         for at in empty {
@@ -122,7 +126,7 @@ impl Writer<'_> {
                 self.report_honoured(at, "mqtt.allow_empty_client_id is true");
             }
         }
-        for at in self.options_named(&["auto_id_prefix", "listener_auto_id_prefix"]) {
+        for at in self.applicable_options_named(&["auto_id_prefix", "listener_auto_id_prefix"]) {
             if self.option(at).text() == "auto-" {
                 self.report_honoured(at, "Nightjar behaves the same way");
             } else {
@@ -132,14 +136,14 @@ impl Writer<'_> {
     }
 
     /// The value of a number option at each imported listener.
-    fn listener_values(&self, name: &str, default: i64) -> Vec<i64> {
+    fn number_at_each_listener(&self, name: &str, default: i64) -> Vec<i64> {
         let groups = self.imported_listeners.iter().filter_map(|kept| Some(&self.conf.listeners[kept.conf_index?]));
-        groups.map(|group| self.conf.number(group, name).unwrap_or(default)).collect()
+        groups.map(|group| self.conf.number_value(group, name).unwrap_or(default)).collect()
     }
 
     fn set_to_largest_listener_value(&mut self, name: &str, key: &str) {
-        let options = self.options_named(&[name]);
-        let values = self.listener_values(name, 10);
+        let options = self.applicable_options_named(&[name]);
+        let values = self.number_at_each_listener(name, 10);
         let Some(&largest) = values.iter().max().filter(|_| !options.is_empty()) else { return };
         self.toml.set("mqtt", key, largest.to_string());
         for at in options {
@@ -157,8 +161,8 @@ impl Writer<'_> {
     }
 
     fn translate_max_qos(&mut self) {
-        let values = self.listener_values("max_qos", 2);
-        for at in self.options_named(&["max_qos", "maximum_qos"]) {
+        let values = self.number_at_each_listener("max_qos", 2);
+        for at in self.applicable_options_named(&["max_qos", "maximum_qos"]) {
             if values.windows(2).all(|pair| pair[0] == pair[1]) {
                 self.set_and_report(at, "mqtt", "max_qos", values[0].to_string());
             } else {
@@ -172,7 +176,7 @@ impl Writer<'_> {
     }
 
     fn translate_protocol_versions(&mut self) {
-        let options = self.options_named(&["accept_protocol_versions"]);
+        let options = self.applicable_options_named(&["accept_protocol_versions"]);
         let versions = |at: usize| -> Vec<&str> { self.conf.options[at].text().split([',', ' ', '\t']).collect() };
         let everywhere = options.len() == self.imported_listeners.len();
         let none_speaks_3 = everywhere && !options.is_empty() && options.iter().all(|&at| !versions(at).contains(&"3"));

@@ -11,23 +11,23 @@ use nightjar_config::internal::Config;
 use nightjar_config::{Anonymous, Sources};
 
 /// The result of an import.
-struct Imported {
+struct ImportResult {
     toml: String,
     report: Report,
     needs_deny_all_rules: bool,
     translation: (bool, bool, Option<u64>, QueueBounds, Option<PathBuf>),
 }
 
-impl Imported {
-    /// The report of the option in this line.
-    fn outcome(&self, line: usize) -> &Entry {
+impl ImportResult {
+    /// The report entry for the option on this line of the config file.
+    fn report_entry(&self, line: usize) -> &Entry {
         let at = |entry: &&Entry| entry.location.ends_with(&format!(":{line}"));
         self.report.entries.iter().find(at).unwrap_or_else(|| panic!("line {line} is missing:\n{}", self.report))
     }
 
     #[track_caller]
     fn assert_outcome(&self, line: usize, outcome: OptionOutcome, text: &str) {
-        let said = self.outcome(line);
+        let said = self.report_entry(line);
         assert!(said.outcome == outcome && said.text.contains(text), "{outcome}, {text}: {said}");
     }
 
@@ -41,7 +41,7 @@ impl Imported {
     }
 }
 
-fn try_import(text: &str) -> Result<Imported, Vec<String>> {
+fn try_import(text: &str) -> Result<ImportResult, Vec<String>> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("m.conf");
     std::fs::write(&path, text).unwrap();
@@ -52,17 +52,17 @@ fn try_import(text: &str) -> Result<Imported, Vec<String>> {
         translation.needs_empty_password_file,
         translation.authenticates_users,
         translation.default_expiry_seconds,
-        translation.queues,
-        translation.database.clone(),
+        translation.queue_bounds,
+        translation.database_path.clone(),
     );
     let needs_deny_all_rules = translation.needs_deny_all_rules;
     let (toml, report) = translation.finish();
     let toml = toml.render("head");
-    Ok(Imported { toml, report, needs_deny_all_rules, translation: facts })
+    Ok(ImportResult { toml, report, needs_deny_all_rules, translation: facts })
 }
 
 #[track_caller]
-fn import(text: &str) -> Imported {
+fn import(text: &str) -> ImportResult {
     try_import(text).unwrap_or_else(|errors| panic!("{errors:#?}"))
 }
 
@@ -346,7 +346,7 @@ fn zero_means_unlimited() {
     let config = imported.config();
     assert_eq!((config.session.max_inflight, config.mqtt.max_keep_alive), (65_535, None));
     assert_eq!(imported.translation.3, QueueBounds { messages: Some(u64::MAX), bytes: Some(u64::MAX) });
-    assert!((1..=6).all(|line| imported.outcome(line).outcome == Honoured), "{}", imported.report);
+    assert!((1..=6).all(|line| imported.report_entry(line).outcome == Honoured), "{}", imported.report);
     imported.assert_outcome(7, Changed, "mqtt.max_packet_size still applies");
 }
 
@@ -470,8 +470,8 @@ fn a_report_has_no_control_characters() {
 
 #[test]
 fn the_report_covers_every_option() {
-    use crate::conf::table::{Definition, Scope, TABLE, ValueKind};
-    let line = |known: &Definition| {
+    use crate::conf::table::{OPTION_DEFINITIONS, OptionDefinition, OptionScope, ValueKind};
+    let line = |known: &OptionDefinition| {
         let value = match (known.name, known.kind) {
             ("connection" | "listener" | "port" | "bind_address" | "include_dir", _) => return String::new(),
             ("mount_point" | "psk_hint" | "bridge_psk" | "bridge_identity" | "bind_interface", _) => {
@@ -488,7 +488,9 @@ fn the_report_covers_every_option() {
         };
         format!("{} {value}\n", known.name)
     };
-    let lines = |bridge: bool| TABLE.iter().filter(move |known| (known.scope == Scope::Bridge) == bridge).map(line);
+    let lines = |bridge: bool| {
+        OPTION_DEFINITIONS.iter().filter(move |known| (known.scope == OptionScope::Bridge) == bridge).map(line)
+    };
     let head = "per_listener_settings true\nlistener 1883 127.0.0.1\n".to_owned();
     let text = head + &lines(false).collect::<String>() + "connection b\n" + &lines(true).collect::<String>();
     let imported = import(&text);

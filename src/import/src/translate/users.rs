@@ -3,17 +3,17 @@
 //! They are imported if that plugin is the only one that controls access, applies to all listeners, and has a readable
 //! file. Otherwise it is treated like any other plugin, and everything is denied.
 
-use super::Writer;
-use super::files::{is_plugin, may_control_access};
+use super::Translator;
+use super::files::{loads_plugin_named, may_control_access};
 use crate::report::OptionOutcome;
 use nightjar_dynsec::Command;
 
-const PLUGIN_NAME: &str = "mosquitto_dynamic_security";
+const DYNSEC_PLUGIN_NAME: &str = "mosquitto_dynamic_security";
 /// The plugin option that names its file, in both spellings.
-const FILE_OPTIONS: [&str; 2] = ["plugin_opt_config_file", "auth_opt_config_file"];
+const DYNSEC_FILE_OPTIONS: [&str; 2] = ["plugin_opt_config_file", "auth_opt_config_file"];
 
 /// The limit on notes in the report, since there may be one for each of thousands of users.
-const MAX_NOTES: usize = 20;
+const MAX_DYNSEC_NOTES: usize = 20;
 
 /// The users, groups and roles to import.
 pub(super) struct DynamicSecurity {
@@ -23,15 +23,15 @@ pub(super) struct DynamicSecurity {
     pub(super) commands: Vec<Command>,
 }
 
-impl Writer<'_> {
+impl Translator<'_> {
     /// Reads the file of mosquitto's dynamic security, if no other plugin controls access.
     pub(super) fn translate_dynamic_security(&mut self) {
         let conf = self.conf;
         let mut deciding = (0..conf.options.len()).filter(|&at| may_control_access(&conf.options[at]));
         let (Some(plugin), None) = (deciding.next(), deciding.next()) else { return };
         let option = &conf.options[plugin];
-        let is_named = conf.options.iter().rposition(|option| FILE_OPTIONS.contains(&option.name.as_str()));
-        let Some(at) = is_named.filter(|_| is_plugin(option, PLUGIN_NAME)) else { return };
+        let is_named = conf.options.iter().rposition(|option| DYNSEC_FILE_OPTIONS.contains(&option.name.as_str()));
+        let Some(at) = is_named.filter(|_| loads_plugin_named(option, DYNSEC_PLUGIN_NAME)) else { return };
         if conf.has_per_listener_settings || option.definition.canonical_name != "plugin" {
             return;
         }
@@ -42,24 +42,24 @@ impl Writer<'_> {
             Ok(found) => found,
             Err(why) => {
                 for line in why.lines() {
-                    self.draft.note(format!("{shown}: users, groups and roles cannot be read: {line}"));
+                    self.draft.add_note(format!("{shown}: users, groups and roles cannot be read: {line}"));
                 }
                 return;
             }
         };
         nightjar_auth::check_hashes(&mut commands, &mut notes);
         let count = |is: fn(&Command) -> bool| commands.iter().filter(|command| is(command)).count();
-        self.draft.note(format!(
+        self.draft.add_note(format!(
             "{} users, {} groups and {} roles are imported from {shown} into the store; to manage them, see \
              docs/dynamic-security.md",
             count(|command| matches!(command, Command::CreateUser(..))),
             count(|command| matches!(command, Command::CreateGroup(..))),
             count(|command| matches!(command, Command::CreateRole(..))),
         ));
-        let more = notes.notes.len().saturating_sub(MAX_NOTES);
-        notes.notes.iter().take(MAX_NOTES).for_each(|note| self.draft.note(format!("{shown}: {note}")));
+        let more = notes.notes.len().saturating_sub(MAX_DYNSEC_NOTES);
+        notes.notes.iter().take(MAX_DYNSEC_NOTES).for_each(|note| self.draft.add_note(format!("{shown}: {note}")));
         if more > 0 {
-            self.draft.note(format!(
+            self.draft.add_note(format!(
                 "{shown}: {more} similar notes are not shown: `nightjar ctl user import --json` lists them"
             ));
         }

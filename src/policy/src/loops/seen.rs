@@ -31,9 +31,9 @@ pub struct Way {
     pub connection: u64,
 }
 
-/// The range of stamp numbers that one connection has delivered.
+/// The range of stamp numbers that one bridge connection has delivered for one origin and topic.
 #[derive(Clone, Copy, Debug)]
-struct Range {
+struct StampRange {
     way: Way,
     quality: Quality,
     first_number: u64,
@@ -45,7 +45,7 @@ struct Range {
 struct RecentStamp {
     stamp_hash: u64,
     origin_topic_hash: u64,
-    range: Range,
+    range: StampRange,
 }
 
 /// The path and quality of an accepted copy of a message.
@@ -72,10 +72,10 @@ pub(super) struct SeenStamps {
     /// The best accepted copy of each recent message, by the hash of its stamp.
     best_copies: HashMap<u64, AcceptedCopy>,
     /// The individually stored stamps, oldest first.
-    recent: VecDeque<RecentStamp>,
-    max_recent: usize,
+    recent_stamps: VecDeque<RecentStamp>,
+    max_recent_stamps: usize,
     /// The ranges of older stamp numbers, oldest first, by the hash of their origin and topic.
-    ranges: RecentMap<Vec<Range>>,
+    ranges: RecentMap<Vec<StampRange>>,
 }
 
 impl Default for SeenStamps {
@@ -91,25 +91,25 @@ impl SeenStamps {
         Self {
             hasher: RandomState::new(),
             best_copies: best,
-            recent,
-            max_recent: kept,
+            recent_stamps: recent,
+            max_recent_stamps: kept,
             ranges: RecentMap::new(MIN_TOPICS_WITH_RANGES),
         }
     }
 
-    /// The hashes of a message's origin and topic, and of the message itself.
-    fn hashes(&self, stamp: &Stamp, topic: &str) -> (u64, u64) {
+    /// Returns the hash of a message's origin and topic, and the hash that identifies the message itself.
+    fn origin_and_stamp_hashes(&self, stamp: &Stamp, topic: &str) -> (u64, u64) {
         let source = self.hasher.hash_one((stamp.node, topic));
         (source, self.hasher.hash_one((source, stamp.number, stamp.payload_hash)))
     }
 
-    pub(super) fn forget(&mut self, stamp: &Stamp, topic: &str) {
-        self.best_copies.remove(&self.hashes(stamp, topic).1);
+    pub(super) fn forget_stamp(&mut self, stamp: &Stamp, topic: &str) {
+        self.best_copies.remove(&self.origin_and_stamp_hashes(stamp, topic).1);
     }
 
     /// Whether this message has already arrived over another path with at least this quality. If not, records it.
     pub(super) fn is_duplicate(&mut self, stamp: &Stamp, topic: &str, way: Way, quality: Quality) -> bool {
-        let (source, key) = self.hashes(stamp, topic);
+        let (source, key) = self.origin_and_stamp_hashes(stamp, topic);
         let copy = AcceptedCopy { way, hops: stamp.hops, quality };
         match self.best_copies.get(&key) {
             Some(first) if first.quality.covers(quality) => return !first.may_be_retransmitted_as(copy),
@@ -117,10 +117,10 @@ impl SeenStamps {
             _ => {}
         }
         self.best_copies.insert(key, copy);
-        let range = Range { way, quality, first_number: stamp.number, last_number: stamp.number };
-        self.recent.push_back(RecentStamp { stamp_hash: key, origin_topic_hash: source, range });
-        if self.recent.len() > self.max_recent
-            && let Some(oldest) = self.recent.pop_front()
+        let range = StampRange { way, quality, first_number: stamp.number, last_number: stamp.number };
+        self.recent_stamps.push_back(RecentStamp { stamp_hash: key, origin_topic_hash: source, range });
+        if self.recent_stamps.len() > self.max_recent_stamps
+            && let Some(oldest) = self.recent_stamps.pop_front()
         {
             self.best_copies.remove(&oldest.stamp_hash);
             self.add_range(oldest.origin_topic_hash, oldest.range);
@@ -132,9 +132,9 @@ impl SeenStamps {
     /// range had a gap: the message was delayed at an upstream broker.
     fn is_in_other_range(&self, source: u64, number: u64, bridge: u64, quality: Quality) -> bool {
         let Some(ranges) = self.ranges.get(source) else { return false };
-        // Retained messages are resent separately, so their ranges say nothing about other messages. A QoS 0 range may
-        // have gaps.
-        let is_as_good = |range: &&Range| {
+        // Retained messages are resent separately, so their ranges say nothing about other messages. A range of QoS 0
+        // messages may have gaps, because such messages can be lost.
+        let is_as_good = |range: &&StampRange| {
             range.quality.retain == quality.retain && range.quality.is_acknowledged >= quality.is_acknowledged
         };
         let mut found =
@@ -142,23 +142,24 @@ impl SeenStamps {
         found.next().is_some_and(|first| first.way.bridge != bridge && found.all(|range| range.way.bridge != bridge))
     }
 
-    fn add_range(&mut self, source: u64, new: Range) {
+    fn add_range(&mut self, source: u64, new: StampRange) {
         let ranges = self.ranges.entry(source);
         if let Some(range) = ranges.iter_mut().find(|range| (range.way, range.quality) == (new.way, new.quality)) {
-            return range.join(new);
+            return range.extend_to_cover(new);
         }
         ranges.reserve_exact(1);
         ranges.push(new);
         if ranges.len() > MAX_RANGES_PER_TOPIC {
             let oldest = ranges.remove(0);
-            let is_next = |range: &&mut Range| range.way.bridge == oldest.way.bridge && range.quality == oldest.quality;
-            ranges.iter_mut().find(is_next).into_iter().for_each(|next| next.join(oldest));
+            let is_next =
+                |range: &&mut StampRange| range.way.bridge == oldest.way.bridge && range.quality == oldest.quality;
+            ranges.iter_mut().find(is_next).into_iter().for_each(|next| next.extend_to_cover(oldest));
         }
     }
 }
 
-impl Range {
-    fn join(&mut self, other: Self) {
+impl StampRange {
+    fn extend_to_cover(&mut self, other: Self) {
         (self.first_number, self.last_number) =
             (self.first_number.min(other.first_number), self.last_number.max(other.last_number));
     }
@@ -180,7 +181,7 @@ mod tests {
     }
 
     /// A set with only ranges, after one connection has delivered these numbers on topic `a`.
-    fn seen_after(numbers: impl IntoIterator<Item = u64>, quality: Quality) -> SeenStamps {
+    fn seen_after_delivering(numbers: impl IntoIterator<Item = u64>, quality: Quality) -> SeenStamps {
         let mut seen = SeenStamps::new(0);
         numbers.into_iter().for_each(|number| assert!(!seen.is_duplicate(&stamp(number), "a", way(1, 1), quality)));
         seen
@@ -193,13 +194,14 @@ mod tests {
         assert!((0..count).all(|number| !seen.is_duplicate(&stamp(number), topic(number), way(1, 1), AT_QOS_1)));
         assert!((0..count).all(|number| seen.is_duplicate(&stamp(number), topic(number), way(2, 1), AT_QOS_1)));
         assert!(!seen.is_duplicate(&stamp(count), "a", way(2, 1), AT_QOS_1), "a new one");
-        assert!(seen.best_copies.len() <= MAX_RECENT_STAMPS && seen.recent.len() <= MAX_RECENT_STAMPS);
+        assert!(seen.best_copies.len() <= MAX_RECENT_STAMPS && seen.recent_stamps.len() <= MAX_RECENT_STAMPS);
     }
 
     #[test]
     fn a_range_covers_only_its_origin_topic_and_quality() {
-        let is_known =
-            |first, stamp, topic, second| seen_after([10, 20], first).is_duplicate(&stamp, topic, way(2, 1), second);
+        let is_known = |first, stamp, topic, second| {
+            seen_after_delivering([10, 20], first).is_duplicate(&stamp, topic, way(2, 1), second)
+        };
         let (at_qos_0, retained) = (Quality::new(QoS::AtMostOnce, false), Quality::new(QoS::AtLeastOnce, true));
         assert!(is_known(AT_QOS_1, stamp(15), "a", AT_QOS_1) && is_known(AT_QOS_1, stamp(15), "a", at_qos_0));
         assert!(!is_known(AT_QOS_1, stamp(9), "a", AT_QOS_1) && !is_known(AT_QOS_1, stamp(21), "a", AT_QOS_1));
@@ -211,7 +213,7 @@ mod tests {
 
     #[test]
     fn messages_that_one_path_missed_are_accepted_from_another() {
-        let mut seen = seen_after([10, 20], AT_QOS_1);
+        let mut seen = seen_after_delivering([10, 20], AT_QOS_1);
         [40, 50].into_iter().for_each(|number| assert!(!seen.is_duplicate(&stamp(number), "a", way(1, 2), AT_QOS_1)));
         assert!(!seen.is_duplicate(&stamp(30), "a", way(2, 1), AT_QOS_1), "it is between two connections");
         assert!(seen.is_duplicate(&stamp(45), "a", way(2, 1), AT_QOS_1));
@@ -225,7 +227,7 @@ mod tests {
     fn frequent_reconnects_merge_ranges_without_forgetting_stamps() {
         let mut seen = SeenStamps::new(0);
         assert!((0..100).all(|number| !seen.is_duplicate(&stamp(number), "a", way(1, number), AT_QOS_1)));
-        assert!(seen.ranges.newer.values().all(|ranges| ranges.len() == MAX_RANGES_PER_TOPIC));
+        assert!(seen.ranges.newer_generation.values().all(|ranges| ranges.len() == MAX_RANGES_PER_TOPIC));
         assert!((0..100).all(|number| seen.is_duplicate(&stamp(number), "a", way(2, 1), AT_QOS_1)));
     }
 }

@@ -9,8 +9,8 @@
 
 use nightjar_base::Tick;
 
-/// How many repetitions a streak needs, and for how many loop times it must last, before its message is dropped on
-/// trial.
+/// A streak must have this many repetitions, and last for `LAPS_BEFORE_TRIAL` trips around a loop, before its message
+/// is dropped to test for a loop.
 const RETURNS_BEFORE_TRIAL: u32 = 32;
 const LAPS_BEFORE_TRIAL: u64 = 2;
 /// A copy whose retain flag was cleared to test for a loop can be lost, so the test is repeated at this interval.
@@ -20,15 +20,15 @@ pub(super) const TRIAL_EXEMPTION_MS: u64 = 3_600_000;
 
 /// A run of equal messages that arrive over one bridge in quick succession.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Streak {
-    returns: u32,
+pub(super) struct RepetitionStreak {
+    repetition_count: u32,
     started_at: Tick,
-    /// The end of the current or latest period in which the message is dropped on trial.
-    trial_until: Option<Tick>,
-    /// The message kept arriving after the first trial drop.
+    /// The end of the current or latest period in which the message is dropped to test for a loop.
+    trial_drop_until: Option<Tick>,
+    /// Whether the message kept arriving after it was first dropped to test for a loop.
     survived_trial: bool,
     /// When a copy last had its retain flag cleared to test for a loop.
-    marked_at: Option<Tick>,
+    retain_cleared_at: Option<Tick>,
 }
 
 /// What to do with the next message of a streak.
@@ -41,22 +41,23 @@ pub(super) enum StreakAction {
     Exempt,
 }
 
-impl Streak {
+impl RepetitionStreak {
     /// Returns whether to clear this copy's retain flag as a test for a loop. Call it after
     /// [`Self::record_repetition`].
-    pub(super) fn should_mark(&mut self, now: Tick, lap: u64) -> bool {
-        let is_due = self.is_long(now, lap) && self.marked_at.is_none_or(|at| now.since(at) > MARKING_INTERVAL_MS);
-        self.marked_at = if is_due { Some(now) } else { self.marked_at };
+    pub(super) fn should_clear_retain(&mut self, now: Tick, lap: u64) -> bool {
+        let is_due = self.qualifies_for_trial(now, lap)
+            && self.retain_cleared_at.is_none_or(|at| now.since(at) > MARKING_INTERVAL_MS);
+        self.retain_cleared_at = if is_due { Some(now) } else { self.retain_cleared_at };
         is_due
     }
 
     /// Whether a copy that arrives without the retain flag is the one whose flag was cleared to test for a loop.
     pub(super) fn is_marked_copy(&mut self, now: Tick, window: u64) -> bool {
-        self.marked_at.take().is_some_and(|at| now.since(at) <= window)
+        self.retain_cleared_at.take().is_some_and(|at| now.since(at) <= window)
     }
 
-    fn is_long(&self, now: Tick, lap: u64) -> bool {
-        self.returns >= RETURNS_BEFORE_TRIAL && now.since(self.started_at) >= LAPS_BEFORE_TRIAL * lap
+    fn qualifies_for_trial(&self, now: Tick, lap: u64) -> bool {
+        self.repetition_count >= RETURNS_BEFORE_TRIAL && now.since(self.started_at) >= LAPS_BEFORE_TRIAL * lap
     }
 
     /// Counts a message that arrived over the same bridge as the previous one. `continues` is true if it arrived within
@@ -68,26 +69,26 @@ impl Streak {
         (lap, longest): (u64, u64),
         may_start_trial: impl FnOnce() -> bool,
     ) -> StreakAction {
-        if self.trial_until.is_some_and(|until| now < until) {
+        if self.trial_drop_until.is_some_and(|until| now < until) {
             return StreakAction::Drop;
         }
-        let after_trial = self.trial_until.take().filter(|until| now.since(*until) <= longest);
+        let after_trial = self.trial_drop_until.take().filter(|until| now.since(*until) <= longest);
         if !continues || after_trial.is_some() {
-            self.returns = 0;
+            self.repetition_count = 0;
             // One trial is not conclusive: one of several circulating copies may have been elsewhere for its whole
             // duration.
             let is_last = self.survived_trial;
             self.survived_trial = after_trial.is_some() && !is_last;
             return if after_trial.is_some() && is_last { StreakAction::Exempt } else { StreakAction::Pass };
         }
-        if self.returns == 0 {
+        if self.repetition_count == 0 {
             self.started_at = now;
         }
-        self.returns = self.returns.saturating_add(1);
-        if !self.is_long(now, lap) || !may_start_trial() {
+        self.repetition_count = self.repetition_count.saturating_add(1);
+        if !self.qualifies_for_trial(now, lap) || !may_start_trial() {
             return StreakAction::Pass;
         }
-        self.trial_until = Some(now.plus_millis(if self.survived_trial { longest } else { lap }));
+        self.trial_drop_until = Some(now.plus_millis(if self.survived_trial { longest } else { lap }));
         StreakAction::Drop
     }
 }

@@ -266,17 +266,21 @@ fn the_number_of_remembered_messages_is_limited() {
     let mut guard = LoopGuard::default();
     let mut map = RecentMap::new(10);
     (0..100).for_each(|key| map.insert(key, key));
-    assert!(map.newer.len() <= 10 && map.older.len() <= 10);
+    assert!(map.newer_generation.len() <= 10 && map.older_generation.len() <= 10);
     assert!((90..100).all(|key| map.get(key) == Some(&key)) && map.get(70).is_none());
     for number in 0..MAX_REMEMBERED_MESSAGES + 10 {
         let topic = number.to_string();
         guard.is_repetition((&topic, b""), (PublisherKind::Client, false), AT_QOS_1, Tick(0), WINDOW_MS);
     }
     assert!(
-        guard.contents.order.len() <= MAX_REMEMBERED_MESSAGES && guard.contents.values.len() <= MAX_REMEMBERED_MESSAGES
+        guard.content_histories.insertion_order.len() <= MAX_REMEMBERED_MESSAGES
+            && guard.content_histories.values.len() <= MAX_REMEMBERED_MESSAGES
     );
     guard.is_repetition(CONTENT_X, (PublisherKind::Client, false), AT_QOS_1, Tick(WINDOW_MS), WINDOW_MS);
-    assert!(guard.contents.values.len() <= MESSAGES_KEPT_AFTER_WINDOW, "beyond the window only the last ones are kept");
+    assert!(
+        guard.content_histories.values.len() <= MESSAGES_KEPT_AFTER_WINDOW,
+        "beyond the window only the last ones are kept"
+    );
 }
 
 #[test]

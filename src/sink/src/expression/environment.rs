@@ -42,8 +42,10 @@ pub(super) static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(||
         filters::max(state, require_value(value)?.clone(), named)
     });
     environment.add_filter("abs", |value: &Value| filters::abs(require_value(value)?.clone()));
-    environment.add_filter("as_timestamp", |value: &Value| nanos(value).map(time::seconds));
-    environment.add_filter("timestamp_utc", |value: &Value| nanos(value).map(|at| Wall(at / 1_000_000).to_date_time()));
+    environment.add_filter("as_timestamp", |value: &Value| to_unix_nanos(value).map(time::nanos_to_seconds));
+    environment.add_filter("timestamp_utc", |value: &Value| {
+        to_unix_nanos(value).map(|at| Wall(at / 1_000_000).to_date_time())
+    });
     environment
         .add_filter("pick", |state: &State, map: &Value, keys: Rest<Value>| select_keys(state, map, &keys, true));
     environment
@@ -51,11 +53,11 @@ pub(super) static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(||
     environment
 });
 
-pub(super) fn has_filter(name: &str) -> bool {
+pub(super) fn is_known_filter(name: &str) -> bool {
     tests::is_filter(&ENVIRONMENT.empty_state(), name)
 }
 
-pub(super) fn has_test(name: &str) -> bool {
+pub(super) fn is_known_test(name: &str) -> bool {
     tests::is_test(&ENVIRONMENT.empty_state(), name)
 }
 
@@ -89,8 +91,8 @@ fn compare(a: &Value, b: &Value) -> Result<Ordering, Error> {
     }
 }
 
-fn nanos(value: &Value) -> Result<u64, Error> {
-    time::nanos(require_value(value)?).map_err(invalid_operation)
+fn to_unix_nanos(value: &Value) -> Result<u64, Error> {
+    time::to_unix_nanos(require_value(value)?).map_err(invalid_operation)
 }
 
 fn select_keys(state: &State, map: &Value, keys: &[Value], keeps_listed: bool) -> Result<Value, Error> {
@@ -118,7 +120,7 @@ fn invalid_operation(why: String) -> Error {
 }
 
 /// Whether a missing field or a null has caused the error. Arithmetic and some filters report only the operand's type.
-pub(super) fn is_missing(error: &Error) -> bool {
+pub(super) fn is_missing_value_error(error: &Error) -> bool {
     let names_type = |detail: &str| {
         detail
             .split_once(" type")

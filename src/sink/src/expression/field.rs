@@ -1,12 +1,12 @@
 //! Finds the fields that an expression reads by name, so that errors can name a misspelled field.
 
-use super::scope::VARIABLES;
+use super::scope::VARIABLE_NAMES;
 use minijinja::Value;
 use minijinja::machinery::{Instruction, Instructions};
 
 /// A variable with at least one constant key, such as `payload.meter['L1']`.
 pub(super) struct Field {
-    /// The index of the field's variable in [`VARIABLES`].
+    /// The index of the field's variable in [`VARIABLE_NAMES`].
     pub(super) variable_index: usize,
     keys: Vec<Value>,
     /// The field's path in expression syntax.
@@ -46,7 +46,7 @@ pub(super) fn required_fields(program: &Instructions<'_>) -> Vec<Field> {
 /// The field that the instructions begin with, and the remaining instructions.
 fn parse<'a, 's>(all: &'a [&'a Instruction<'s>], is_first: bool) -> Option<(Field, &'a [&'a Instruction<'s>])> {
     let (Instruction::Lookup(name), mut rest) = all.split_first()? else { return None };
-    let variable = VARIABLES.iter().position(|known| known == name)?;
+    let variable = VARIABLE_NAMES.iter().position(|known| known == name)?;
     let mut field =
         Field { variable_index: variable, keys: Vec::new(), name: (*name).to_owned(), starts_expression: is_first };
     loop {

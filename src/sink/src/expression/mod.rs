@@ -17,18 +17,19 @@ mod tests;
 pub(crate) mod time;
 
 pub use scope::Input;
-pub(crate) use scope::{MissingFieldHandling, Scope};
+pub(crate) use scope::{EvaluationScope, MissingFieldHandling};
 pub use selector::Selector;
 
-use crate::{SettingError, excerpt};
+use crate::{SettingError, one_line_excerpt};
 use field::Field;
 use minijinja::machinery::{CodeGenerator, Instruction, Instructions, Token, parse_expr, tokenize};
-use scope::VARIABLES;
+use scope::VARIABLE_NAMES;
 use std::fmt;
 
-/// The compiler recurses over chains of operators and over brackets, so these limits protect its stack.
-const MAX_TOKENS: usize = 800;
-const MAX_NESTING: usize = 32;
+/// The limits on an expression's tokens and nesting. They protect the stack, because the compiler recurses over chains
+/// of operators and over brackets.
+const MAX_EXPRESSION_TOKENS: usize = 800;
+const MAX_BRACKET_NESTING: usize = 32;
 
 self_cell::self_cell! {
     struct Program {
@@ -40,26 +41,26 @@ self_cell::self_cell! {
 
 /// The compiled expression of one setting.
 pub(crate) struct Expression {
-    setting: &'static str,
+    setting_name: &'static str,
     program: Program,
-    /// The indexes in [`VARIABLES`] that the expression reads. The other variables are never computed.
-    variables: Vec<usize>,
+    /// The indexes in [`VARIABLE_NAMES`] that the expression reads. The other variables are never computed.
+    variable_indexes: Vec<usize>,
     /// The fields that the expression reads without `is defined` or `default`.
-    fields: Vec<Field>,
+    required_fields: Vec<Field>,
 }
 
 /// Why an expression has no usable result.
 #[derive(Debug)]
-pub(crate) struct Failure {
-    setting: &'static str,
+pub(crate) struct EvaluationError {
+    setting_name: &'static str,
     why: String,
     /// The message lacks a field that the expression needs.
-    pub(crate) is_missing: bool,
+    pub(crate) is_field_missing: bool,
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for EvaluationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.setting, self.why)
+        write!(f, "{}: {}", self.setting_name, self.why)
     }
 }
 
@@ -82,18 +83,23 @@ impl Expression {
             Ok(instructions)
         });
         let program = program.map_err(|problem| (setting, problem))?;
-        Ok(Some(Self { setting, fields: field::required_fields(program.borrow_dependent()), program, variables }))
+        Ok(Some(Self {
+            setting_name: setting,
+            required_fields: field::required_fields(program.borrow_dependent()),
+            program,
+            variable_indexes: variables,
+        }))
     }
 
-    pub(crate) fn error(&self, why: &str) -> Failure {
-        Failure { setting: self.setting, why: excerpt(why), is_missing: false }
+    pub(crate) fn error(&self, why: &str) -> EvaluationError {
+        EvaluationError { setting_name: self.setting_name, why: one_line_excerpt(why), is_field_missing: false }
     }
 }
 
 /// Enforces the limits on tokens and nesting, and rejects map keys without quotes: in `{text: topic}`, the key would be
 /// the value of the variable `text`.
 fn check_tokens(source: &str) -> Result<(), String> {
-    // Whether each open bracket is a brace.
+    // For each open bracket, whether it is a curly brace.
     let mut brackets = Vec::new();
     let (mut expects_key, mut bare_key) = (false, None);
     for (index, (token, _)) in tokenize(source, true, Default::default()).map_while(Result::ok).enumerate() {
@@ -108,9 +114,9 @@ fn check_tokens(source: &str) -> Result<(), String> {
             _ => {}
         }
         expects_key = matches!(token, Token::BraceOpen | Token::Comma) && brackets.last() == Some(&true);
-        if index == MAX_TOKENS || brackets.len() > MAX_NESTING {
+        if index == MAX_EXPRESSION_TOKENS || brackets.len() > MAX_BRACKET_NESTING {
             return Err(format!(
-                "an expression may have at most {MAX_TOKENS} tokens and {MAX_NESTING} levels of brackets"
+                "an expression may have at most {MAX_EXPRESSION_TOKENS} tokens and {MAX_BRACKET_NESTING} levels of brackets"
             ));
         }
     }
@@ -145,11 +151,15 @@ fn check_instruction(instruction: &Instruction<'_>, has_item: bool) -> Result<Op
         Instruction::Lookup("item") if !has_item => {
             Err("item requires each, and exists only in time, body, measurement, tags and fields".to_owned())
         }
-        Instruction::Lookup(name) => VARIABLES.iter().position(|known| *known == name).map(Some).ok_or_else(|| {
-            format!("unknown variable {name}: expected {}, none, or text in quotes", VARIABLES.join(", "))
-        }),
-        Instruction::ApplyFilter(name, ..) if !environment::has_filter(name) => Err(format!("unknown filter {name}")),
-        Instruction::PerformTest(name, ..) if !environment::has_test(name) => Err(format!("unknown test {name}")),
+        Instruction::Lookup(name) => {
+            VARIABLE_NAMES.iter().position(|known| *known == name).map(Some).ok_or_else(|| {
+                format!("unknown variable {name}: expected {}, none, or text in quotes", VARIABLE_NAMES.join(", "))
+            })
+        }
+        Instruction::ApplyFilter(name, ..) if !environment::is_known_filter(name) => {
+            Err(format!("unknown filter {name}"))
+        }
+        Instruction::PerformTest(name, ..) if !environment::is_known_test(name) => Err(format!("unknown test {name}")),
         Instruction::CallFunction("dict" | "range", _) => Ok(None),
         Instruction::CallFunction(name, _) | Instruction::CallMethod(name, _) => Err(format!(
             "unknown function {name}: use a filter or a test, as in `text | lower` or `topic is startingwith('a')`"

@@ -1,8 +1,8 @@
 //! Evaluates expressions for one message, within its limits on work and memory.
 
-use super::environment::{ENVIRONMENT, MAX_FUEL_PER_MESSAGE, is_missing};
+use super::environment::{ENVIRONMENT, MAX_FUEL_PER_MESSAGE, is_missing_value_error};
 use super::field::Field;
-use super::{Expression, Failure, time};
+use super::{EvaluationError, Expression, time};
 use crate::format::payload;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,10 +14,10 @@ use serde_json::Value as Json;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub(super) const VARIABLES: [&str; 9] =
+pub(super) const VARIABLE_NAMES: [&str; 9] =
     ["payload", "text", "topic", "levels", "properties", "retain", "arrival", "direction", "item"];
-const PAYLOAD_INDEX: usize = 0;
-const ITEM_INDEX: usize = VARIABLES.len() - 1;
+const PAYLOAD_VARIABLE_INDEX: usize = 0;
+const ITEM_VARIABLE_INDEX: usize = VARIABLE_NAMES.len() - 1;
 
 /// The output of expressions for a message is limited relative to its size, because a sink encodes many messages at
 /// once.
@@ -27,7 +27,7 @@ const MAX_OUTPUT_BYTES: usize = 32 << 20;
 /// The bytes that each value converted to JSON counts toward the output limit, in addition to its text.
 const VALUE_OVERHEAD_BYTES: usize = 32;
 
-/// A message as expressions see it.
+/// The parts of a message that expressions can read.
 #[derive(Clone, Copy, Debug)]
 pub struct Input<'a> {
     /// The local topic.
@@ -45,25 +45,25 @@ pub struct Input<'a> {
 }
 
 impl Input<'_> {
-    fn variable(&self, name: &str) -> Result<Value, &'static str> {
+    fn compute_variable(&self, name: &str) -> Result<Value, &'static str> {
         Ok(match name {
-            "payload" => match payload::text(self.payload) {
+            "payload" => match payload::trimmed_text(self.payload) {
                 Some(text) => payload::parse(text)?,
                 None => Value::from_bytes(self.payload.to_vec()),
             },
-            "text" => payload::text(self.payload).map_or(Value::UNDEFINED, Value::from),
+            "text" => payload::trimmed_text(self.payload).map_or(Value::UNDEFINED, Value::from),
             "topic" => self.topic.into(),
             "levels" => self.topic.split('/').map(Value::from).collect::<Vec<_>>().into(),
-            "properties" => properties(self.properties),
+            "properties" => properties_to_value(self.properties),
             "retain" => self.retain.into(),
-            "arrival" => time::seconds(self.arrival_ns).into(),
+            "arrival" => time::nanos_to_seconds(self.arrival_ns).into(),
             "direction" => if self.direction == Direction::In { "in" } else { "out" }.into(),
             _ => Value::UNDEFINED,
         })
     }
 }
 
-fn properties(encoded: &[u8]) -> Value {
+fn properties_to_value(encoded: &[u8]) -> Value {
     let (mut all, mut user) = (Vec::<(_, Value)>::new(), Vec::new());
     for property in forwarded_in(encoded) {
         match property {
@@ -78,13 +78,13 @@ fn properties(encoded: &[u8]) -> Value {
     Value::from_pairs(all)
 }
 
-/// The values of [`VARIABLES`] that have been needed so far.
+/// The values of [`VARIABLE_NAMES`] for one message. Each is computed when an expression first needs it.
 #[derive(Clone, Debug, Default)]
-struct Variables([Option<Value>; VARIABLES.len()]);
+struct VariableValues([Option<Value>; VARIABLE_NAMES.len()]);
 
-impl Object for Variables {
+impl Object for VariableValues {
     fn get_value_by_str(self: &Arc<Self>, name: &str) -> Option<Value> {
-        self.0[VARIABLES.iter().position(|known| *known == name)?].clone()
+        self.0[VARIABLE_NAMES.iter().position(|known| *known == name)?].clone()
     }
 }
 
@@ -95,15 +95,15 @@ pub(crate) enum MissingFieldHandling {
     Null,
 }
 
-/// The state of the evaluations for one message.
-pub(crate) struct Scope<'a> {
+/// The variables and the used resources of all expression evaluations for one message.
+pub(crate) struct EvaluationScope<'a> {
     pub(crate) input: Input<'a>,
-    variables: Arc<Variables>,
+    variables: Arc<VariableValues>,
     used_fuel: u64,
     remaining_output_bytes: usize,
 }
 
-impl<'a> Scope<'a> {
+impl<'a> EvaluationScope<'a> {
     pub(crate) fn new(input: Input<'a>) -> Self {
         let size = input.topic.len() + input.properties.len() + input.payload.len();
         let remaining_output_bytes =
@@ -112,14 +112,14 @@ impl<'a> Scope<'a> {
     }
 
     pub(crate) fn set_item(&mut self, item: Value) {
-        Arc::make_mut(&mut self.variables).0[ITEM_INDEX] = Some(item);
+        Arc::make_mut(&mut self.variables).0[ITEM_VARIABLE_INDEX] = Some(item);
     }
 
     /// Evaluates an expression. The result is never undefined.
-    pub(crate) fn evaluate(&mut self, expression: &Expression) -> Result<Value, Failure> {
-        for &index in &expression.variables {
+    pub(crate) fn evaluate(&mut self, expression: &Expression) -> Result<Value, EvaluationError> {
+        for &index in &expression.variable_indexes {
             if self.variables.0[index].is_none() {
-                let value = self.input.variable(VARIABLES[index]).map_err(|why| expression.error(why))?;
+                let value = self.input.compute_variable(VARIABLE_NAMES[index]).map_err(|why| expression.error(why))?;
                 Arc::make_mut(&mut self.variables).0[index] = Some(value);
             }
         }
@@ -135,7 +135,7 @@ impl<'a> Scope<'a> {
         )
         .map_err(|error| match error.kind() {
             ErrorKind::OutOfFuel => too_much_work(),
-            _ if is_missing(&error) => self.missing_field_error(expression),
+            _ if is_missing_value_error(&error) => self.missing_field_error(expression),
             kind => expression.error(error.detail().unwrap_or(&kind.to_string())),
         })?;
         self.used_fuel += state.fuel_levels().map_or(0, |(used, _)| used);
@@ -151,22 +151,23 @@ impl<'a> Scope<'a> {
     }
 
     /// Builds the error for an expression that has read a missing field, and names that field if possible.
-    pub(crate) fn missing_field_error(&self, expression: &Expression) -> Failure {
-        let field = expression.fields.iter().find(|field| !self.has_field(field));
-        let payload =
-            self.variables.0[PAYLOAD_INDEX].as_ref().filter(|_| expression.variables.contains(&PAYLOAD_INDEX));
+    pub(crate) fn missing_field_error(&self, expression: &Expression) -> EvaluationError {
+        let field = expression.required_fields.iter().find(|field| !self.has_field(field));
+        let payload = self.variables.0[PAYLOAD_VARIABLE_INDEX]
+            .as_ref()
+            .filter(|_| expression.variable_indexes.contains(&PAYLOAD_VARIABLE_INDEX));
         let is_text = payload.is_some_and(|payload| matches!(payload.kind(), ValueKind::String | ValueKind::Bytes));
-        let why = if is_text && field.is_none_or(|field| field.variable_index == PAYLOAD_INDEX) {
+        let why = if is_text && field.is_none_or(|field| field.variable_index == PAYLOAD_VARIABLE_INDEX) {
             "the payload is not a valid JSON object, so it has no fields".to_owned()
         } else {
             let field = field.map_or("a field that the expression needs", |field| &field.name);
             format!("the message lacks {field}: check its name, or add `| default(VALUE)`")
         };
-        Failure { setting: expression.setting, why, is_missing: true }
+        EvaluationError { setting_name: expression.setting_name, why, is_field_missing: true }
     }
 
     /// Counts output of `expression` towards the message's limit.
-    pub(crate) fn charge_output(&mut self, expression: &Expression, bytes: usize) -> Result<(), Failure> {
+    pub(crate) fn charge_output(&mut self, expression: &Expression, bytes: usize) -> Result<(), EvaluationError> {
         let rest = self.remaining_output_bytes.checked_sub(bytes);
         self.remaining_output_bytes =
             rest.ok_or_else(|| expression.error("the result is too large for a message of this size"))?;
@@ -180,7 +181,7 @@ impl<'a> Scope<'a> {
         expression: &Expression,
         value: &Value,
         missing: MissingFieldHandling,
-    ) -> Result<Json, Failure> {
+    ) -> Result<Json, EvaluationError> {
         self.charge_output(expression, VALUE_OVERHEAD_BYTES + value.as_bytes().map_or(0, <[u8]>::len))?;
         let items = || value.try_iter().map_err(|error| expression.error(&error.to_string()));
         Ok(match value.kind() {
@@ -205,7 +206,11 @@ impl<'a> Scope<'a> {
     }
 
     /// Converts a result of `expression` to text that serves as a name, a tag or a key.
-    pub(crate) fn convert_to_name(&mut self, expression: &Expression, value: &Value) -> Result<String, Failure> {
+    pub(crate) fn convert_to_name(
+        &mut self,
+        expression: &Expression,
+        value: &Value,
+    ) -> Result<String, EvaluationError> {
         let name = match value.kind() {
             ValueKind::String | ValueKind::Number => value.to_string(),
             ValueKind::Bool => value.is_true().to_string(),

@@ -1,7 +1,7 @@
 //! Decides which messages a bridge forwards.
 
 use super::field::Field;
-use super::{Expression, Failure, Input, Scope};
+use super::{EvaluationError, EvaluationScope, Expression, Input};
 use crate::SettingError;
 use nightjar_config::internal::Bridge;
 use nightjar_mqtt::topic;
@@ -15,7 +15,7 @@ const FIELD_FOUND: u64 = u64::MAX;
 
 /// Applies a bridge's `exclude` and `filter` settings to messages.
 pub struct Selector {
-    bridge: String,
+    bridge_name: String,
     exclude: Vec<String>,
     filter: Option<Expression>,
     /// For each field of the filter, the number of rejected messages that lacked it, or [`FIELD_FOUND`]. Only one
@@ -31,13 +31,13 @@ impl Selector {
     pub fn new(bridge: &Bridge) -> Result<Option<Self>, SettingError> {
         let filter = Expression::compile("filter", bridge.filter.as_deref(), false)?;
         let is_flag = matches!(bridge.filter.as_deref(), Some("true" | "false"));
-        if !is_flag && filter.as_ref().is_some_and(|filter| filter.variables.is_empty()) {
+        if !is_flag && filter.as_ref().is_some_and(|filter| filter.variable_indexes.is_empty()) {
             return Err(("filter", "the result does not depend on the message: remove any extra quotes".to_owned()));
         }
-        let misses = filter.iter().flat_map(|filter| &filter.fields).map(|_| AtomicU64::new(0)).collect();
+        let misses = filter.iter().flat_map(|filter| &filter.required_fields).map(|_| AtomicU64::new(0)).collect();
         let is_needed = filter.is_some() || !bridge.exclude.is_empty();
         Ok(is_needed.then(|| Self {
-            bridge: bridge.name.clone(),
+            bridge_name: bridge.name.clone(),
             exclude: bridge.exclude.clone(),
             filter,
             miss_counts: misses,
@@ -49,7 +49,8 @@ impl Selector {
     /// # Errors
     /// When the filter fails for a reason other than a missing field.
     pub fn check(&self, input: Input<'_>) -> Result<Option<&'static str>, String> {
-        let rejection_reason = self.rejection_reason(&mut Scope::new(input)).map_err(|failure| failure.to_string())?;
+        let rejection_reason =
+            self.rejection_reason(&mut EvaluationScope::new(input)).map_err(|failure| failure.to_string())?;
         // The deletion of a retained message has no fields, but is forwarded so that the other broker does not keep
         // that message forever.
         let is_deletion = input.retain && input.payload.is_empty();
@@ -60,7 +61,7 @@ impl Selector {
     #[must_use]
     pub fn absent_field(&self, min_misses: u64) -> Option<&str> {
         let is_absent = |misses: &AtomicU64| (min_misses..FIELD_FOUND).contains(&misses.load(Relaxed));
-        self.fields().find(|(_, misses)| is_absent(misses)).map(|(field, _)| field.name.as_str())
+        self.fields_with_miss_counts().find(|(_, misses)| is_absent(misses)).map(|(field, _)| field.name.as_str())
     }
 
     /// A warning if the filter reads a field that is probably misspelled.
@@ -70,29 +71,32 @@ impl Selector {
         Some(format!("the filter discards messages that lack {field}, and no message has had that field"))
     }
 
-    pub(crate) fn rejection_reason(&self, scope: &mut Scope<'_>) -> Result<Option<&'static str>, Failure> {
+    pub(crate) fn rejection_reason(
+        &self,
+        scope: &mut EvaluationScope<'_>,
+    ) -> Result<Option<&'static str>, EvaluationError> {
         if self.exclude.iter().any(|filter| topic::matches(filter, scope.input.topic)) {
             return Ok(Some("the topic is excluded"));
         }
         let Some(filter) = &self.filter else { return Ok(None) };
         let result = match scope.evaluate(filter) {
-            Err(failure) if failure.is_missing => Ok(Some(MISSING_FIELD_REASON)),
+            Err(failure) if failure.is_field_missing => Ok(Some(MISSING_FIELD_REASON)),
             result => result.map(|value| (!value.is_true()).then_some("the filter is false")),
         };
         if !scope.input.payload.is_empty() {
-            self.count_misses(scope, *result.as_ref().unwrap_or(&None));
+            self.count_missing_fields(scope, *result.as_ref().unwrap_or(&None));
         }
         result
     }
 
-    fn fields(&self) -> impl Iterator<Item = (&Field, &AtomicU64)> {
-        self.filter.iter().flat_map(|filter| &filter.fields).zip(&self.miss_counts)
+    fn fields_with_miss_counts(&self) -> impl Iterator<Item = (&Field, &AtomicU64)> {
+        self.filter.iter().flat_map(|filter| &filter.required_fields).zip(&self.miss_counts)
     }
 
-    fn count_misses(&self, scope: &Scope<'_>, rejection_reason: Option<&str>) {
-        // Evaluation stops at the first missing field, so only that field counts as a miss.
+    fn count_missing_fields(&self, scope: &EvaluationScope<'_>, rejection_reason: Option<&str>) {
+        // Evaluation stops at the first missing field, so only that field is counted as missing.
         let mut is_missing_field_pending = rejection_reason == Some(MISSING_FIELD_REASON);
-        for (field, misses) in self.fields() {
+        for (field, misses) in self.fields_with_miss_counts() {
             let count = misses.load(Relaxed);
             if count == FIELD_FOUND && !is_missing_field_pending {
                 continue;
@@ -105,7 +109,7 @@ impl Selector {
             {
                 misses.store(count + 1, Relaxed);
                 if count + 1 == MISSES_BEFORE_WARNING {
-                    let (bridge, field) = (&self.bridge, &field.name);
+                    let (bridge, field) = (&self.bridge_name, &field.name);
                     tracing::warn!(bridge, field, "no message has had this field, so the filter discards them");
                 }
             }

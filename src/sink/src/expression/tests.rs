@@ -1,12 +1,12 @@
 use super::*;
-use crate::record::tests::record;
+use crate::record::tests::sample_record;
 use minijinja::Value;
 use nightjar_config::internal::Bridge;
 
 fn filter_accepts(filter: &str, payload: &str) -> Result<bool, String> {
     let bridge = Bridge { filter: Some(filter.to_owned()), ..Bridge::default() };
     let selector = Selector::new(&bridge).map_err(|(_, problem)| problem)?.expect("there is a filter");
-    Ok(selector.check(record("a/b", payload.as_bytes()).input())?.is_none())
+    Ok(selector.check(sample_record("a/b", payload.as_bytes()).expression_input())?.is_none())
 }
 
 #[test]
@@ -76,7 +76,9 @@ fn a_field_that_no_message_has_is_reported() {
     ] {
         let bridge = Bridge { filter: Some(filter.to_owned()), ..Bridge::default() };
         let selector = Selector::new(&bridge).expect("valid").expect("there is a filter");
-        let check = |payload: &str| selector.check(record("a/b", payload.as_bytes()).input()).expect("no error");
+        let check = |payload: &str| {
+            selector.check(sample_record("a/b", payload.as_bytes()).expression_input()).expect("no error")
+        };
         for _ in 0..20 {
             assert_eq!(selector.warning(), None, "{filter}");
             check("");
@@ -123,7 +125,7 @@ fn long_expressions_do_not_overflow_the_stack() {
     for (start, repeated) in
         [("payload", "+1"), ("payload", ".a"), ("payload", "|d"), ("", "-"), ("", "["), ("", "dict(")]
     {
-        for count in [MAX_NESTING, MAX_TOKENS / 2 - 2, MAX_TOKENS - 4, 10_000] {
+        for count in [MAX_BRACKET_NESTING, MAX_EXPRESSION_TOKENS / 2 - 2, MAX_EXPRESSION_TOKENS - 4, 10_000] {
             assert_ne!(filter_accepts(&format!("{start}{}1 == 0", repeated.repeat(count)), "1"), Ok(true));
         }
     }
@@ -140,12 +142,12 @@ fn times_are_parsed_in_every_common_unit() {
         "2027-01-15T08:00:00.123Z".into(),
         "2027-01-15 09:00:00.123+0100".into(),
     ] {
-        assert_eq!(time::nanos(&value), Ok(1_800_000_000_123_000_000), "{value}");
+        assert_eq!(time::to_unix_nanos(&value), Ok(1_800_000_000_123_000_000), "{value}");
     }
     for value in
         [Value::from(-1), u64::MAX.into(), "NaN".into(), 1e300.into(), true.into(), "9999-01-01T00:00:00Z".into()]
     {
-        assert!(time::nanos(&value).is_err(), "{value}");
+        assert!(time::to_unix_nanos(&value).is_err(), "{value}");
     }
-    assert!(time::nanos(&"2027-01-15T08:00:00".into()).is_err_and(|why| why.contains("no time zone")));
+    assert!(time::to_unix_nanos(&"2027-01-15T08:00:00".into()).is_err_and(|why| why.contains("no time zone")));
 }

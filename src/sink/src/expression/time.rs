@@ -3,13 +3,13 @@
 use chrono::{DateTime, FixedOffset, NaiveDateTime};
 use minijinja::Value;
 
-/// Guesses the unit of a Unix time: the largest unit that gives fewer seconds than this. That is correct for all times
-/// after March 1973.
+/// The unit of a Unix time is guessed as the largest unit with which the time is below this many seconds. That guess is
+/// correct for all times after March 1973.
 const MAX_PLAUSIBLE_SECONDS: i64 = 100_000_000_000;
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// Converts an RFC 3339 time or a Unix time to nanoseconds since 1970.
-pub(crate) fn nanos(value: &Value) -> Result<u64, String> {
+pub(crate) fn to_unix_nanos(value: &Value) -> Result<u64, String> {
     let nanos = match value.as_str().map(str::trim) {
         Some(text) => text_to_nanos(text)?,
         None if value.is_integer() => value.as_i64().and_then(integer_to_nanos),
@@ -20,7 +20,7 @@ pub(crate) fn nanos(value: &Value) -> Result<u64, String> {
 }
 
 /// Converts nanoseconds to seconds, with microsecond precision.
-pub(super) fn seconds(nanos: u64) -> f64 {
+pub(super) fn nanos_to_seconds(nanos: u64) -> f64 {
     (nanos / 1_000) as f64 / 1e6
 }
 

@@ -18,7 +18,7 @@ const MAX_FIELD_BYTES: usize = 4 << 20;
 pub(crate) struct Series<'a> {
     pub(crate) measurement: &'a str,
     /// The field name for a payload that is a single value.
-    field: Option<&'a str>,
+    single_value_field: Option<&'a str>,
     /// The tags, sorted by name as InfluxDB prefers.
     pub(crate) tags: BTreeMap<&'a str, &'a str>,
 }
@@ -28,7 +28,7 @@ fn placeholder_name(level: &str) -> Option<&str> {
 }
 
 /// Checks the setting `influx_topic`.
-pub(crate) fn check_template(template: &str) -> Result<(), String> {
+pub(crate) fn check_topic_template(template: &str) -> Result<(), String> {
     let (mut names, last) = (HashSet::new(), template.matches('/').count());
     for (index, level) in template.split('/').enumerate() {
         let is_wildcard = level == "+" || (level == "#" && index == last);
@@ -47,8 +47,8 @@ pub(crate) fn check_template(template: &str) -> Result<(), String> {
 }
 
 /// Matches `topic` against a template.
-fn match_template<'a>(template: &'a str, topic: &'a str) -> Option<Series<'a>> {
-    let mut series = Series { measurement: DEFAULT_MEASUREMENT, field: None, tags: BTreeMap::new() };
+fn match_topic_template<'a>(template: &'a str, topic: &'a str) -> Option<Series<'a>> {
+    let mut series = Series { measurement: DEFAULT_MEASUREMENT, single_value_field: None, tags: BTreeMap::new() };
     let mut levels = topic.split('/');
     for pattern in template.split('/') {
         if pattern == "#" {
@@ -59,7 +59,7 @@ fn match_template<'a>(template: &'a str, topic: &'a str) -> Option<Series<'a>> {
             // Line protocol does not allow empty names or tag values, so an empty level is skipped.
             (None, _) | (_, "") => {}
             (Some(MEASUREMENT_PLACEHOLDER), level) => series.measurement = level,
-            (Some(FIELD_PLACEHOLDER), level) => series.field = Some(level),
+            (Some(FIELD_PLACEHOLDER), level) => series.single_value_field = Some(level),
             (Some(name), level) => drop(series.tags.insert(name, level)),
         }
     }
@@ -68,31 +68,31 @@ fn match_template<'a>(template: &'a str, topic: &'a str) -> Option<Series<'a>> {
 
 impl<'a> Series<'a> {
     pub(crate) fn from_topic(template: Option<&'a str>, topic: &'a str) -> Self {
-        template.and_then(|template| match_template(template, topic)).unwrap_or_else(|| Self {
+        template.and_then(|template| match_topic_template(template, topic)).unwrap_or_else(|| Self {
             measurement: DEFAULT_MEASUREMENT,
-            field: None,
+            single_value_field: None,
             tags: BTreeMap::from([("topic", topic)]),
         })
     }
 }
 
 /// Whether InfluxDB does not allow this name for a tag or field, so that it needs the suffix `_`.
-pub(crate) fn is_reserved(name: &str) -> bool {
+pub(crate) fn is_reserved_name(name: &str) -> bool {
     name.is_empty() || RESERVED_NAMES.contains(&name)
 }
 
 /// The line for one point, with its line feed. It is empty if the payload has no values.
 pub(crate) fn encode_line(series: &Series<'_>, payload: &Value, time_ns: u64) -> Result<String, &'static str> {
-    // InfluxDB fixes a field's type at its first value, so a payload that is a single value gets a field name for its
-    // type.
+    // InfluxDB fixes a field's type when its first value is written. A payload that is a single value therefore gets a
+    // different field name for each type.
     let name = match payload {
-        Value::Object(_) => series.field.unwrap_or(""),
-        Value::String(_) => series.field.unwrap_or("text"),
-        Value::Bool(_) => series.field.unwrap_or("boolean"),
-        _ => series.field.unwrap_or("value"),
+        Value::Object(_) => series.single_value_field.unwrap_or(""),
+        Value::String(_) => series.single_value_field.unwrap_or("text"),
+        Value::Bool(_) => series.single_value_field.unwrap_or("boolean"),
+        _ => series.single_value_field.unwrap_or("value"),
     };
-    let mut fields = Fields { series, values: BTreeMap::new(), total_bytes: 0 };
-    fields.add(name, payload)?;
+    let mut fields = PointFields { series, values: BTreeMap::new(), total_bytes: 0 };
+    fields.add_flattened(name, payload)?;
     if fields.values.is_empty() {
         return Ok(String::new());
     }
@@ -108,18 +108,18 @@ pub(crate) fn encode_line(series: &Series<'_>, payload: &Value, time_ns: u64) ->
 }
 
 pub(crate) fn parse(payload: &[u8]) -> Result<Value, &'static str> {
-    payload::parse(payload::text(payload).ok_or("the payload is binary, which InfluxDB cannot store")?)
+    payload::parse(payload::trimmed_text(payload).ok_or("the payload is binary, which InfluxDB cannot store")?)
 }
 
 /// The fields of a point, with escaped names and values.
-struct Fields<'a> {
+struct PointFields<'a> {
     series: &'a Series<'a>,
     values: BTreeMap<String, String>,
     total_bytes: usize,
 }
 
-impl Fields<'_> {
-    fn add(&mut self, name: &str, value: &Value) -> Result<(), &'static str> {
+impl PointFields<'_> {
+    fn add_flattened(&mut self, name: &str, value: &Value) -> Result<(), &'static str> {
         self.total_bytes += name.len() + value.as_str().map_or(1, str::len);
         if self.total_bytes > MAX_FIELD_BYTES {
             return Err("the InfluxDB fields of the payload exceed 4 MiB");
@@ -127,18 +127,20 @@ impl Fields<'_> {
         let child = |key: &str| if name.is_empty() { key.to_owned() } else { format!("{name}_{key}") };
         let text = match value {
             Value::Null => return Ok(()),
-            Value::Object(members) => return members.iter().try_for_each(|(key, value)| self.add(&child(key), value)),
+            Value::Object(members) => {
+                return members.iter().try_for_each(|(key, value)| self.add_flattened(&child(key), value));
+            }
             Value::Array(items) => {
                 return items
                     .iter()
                     .enumerate()
-                    .try_for_each(|(index, item)| self.add(&child(&index.to_string()), item));
+                    .try_for_each(|(index, item)| self.add_flattened(&child(&index.to_string()), item));
             }
             Value::Bool(flag) => flag.to_string(),
             Value::Number(number) => format_float(number.as_f64().unwrap_or_default()),
             Value::String(text) => quote(text),
         };
-        let is_taken = is_reserved(name) || self.series.tags.contains_key(name);
+        let is_taken = is_reserved_name(name) || self.series.tags.contains_key(name);
         // Some servers misread a quote in a field's name as the start of a string.
         let name = escape(name, ",= ").replace('"', "_") + if is_taken { "_" } else { "" };
         self.values.insert(name, text);
@@ -175,7 +177,7 @@ mod tests {
     use super::*;
 
     fn encode_point(template: &str, topic: &str, payload: &[u8]) -> Result<String, &'static str> {
-        assert_eq!(check_template(template), Ok(()));
+        assert_eq!(check_topic_template(template), Ok(()));
         encode_line(&Series::from_topic(Some(template), topic), &parse(payload)?, 7)
             .map(|line| line.replace(" 7\n", ""))
     }
@@ -193,7 +195,7 @@ mod tests {
             assert_eq!(encode_point(template, topic, b"21").as_deref(), Ok(expected));
         }
         for template in ["a/{}", "a/{b}c", "#/a", "{a}/{a}", "{time}"] {
-            assert!(check_template(template).is_err(), "{template}");
+            assert!(check_topic_template(template).is_err(), "{template}");
         }
     }
 

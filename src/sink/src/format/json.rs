@@ -19,24 +19,24 @@ const MAX_FRACTION_DIGITS: i64 = 16_383;
 /// Everything is written to one buffer, because escaping can make a text six times as large.
 pub(crate) fn encode_object(record: &Record) -> Vec<u8> {
     let payload = record.message.payload();
-    let mut out = format!("{{\"id\":\"{}\",\"time\":\"{}\"", record.id(), record.date_time()).into_bytes();
+    let mut out = format!("{{\"id\":\"{}\",\"time\":\"{}\"", record.id(), record.rfc3339_time()).into_bytes();
     out.reserve(record.topic.len() + payload.len() + 64);
-    append(&mut out, ",\"topic\":", &record.topic);
-    append(&mut out, ",\"retain\":", &record.message.retain);
+    append_json(&mut out, ",\"topic\":", &record.topic);
+    append_json(&mut out, ",\"retain\":", &record.message.retain);
     match (as_portable_json(payload, MAX_EMBEDDED_DEPTH), str::from_utf8(payload)) {
         (Some(text), _) => {
             out.extend_from_slice(b",\"encoding\":\"json\",\"payload\":");
             out.extend_from_slice(text.trim().as_bytes());
         }
-        (None, Ok(text)) => append(&mut out, ",\"encoding\":\"text\",\"payload\":", &text),
-        (None, Err(_)) => append(&mut out, ",\"encoding\":\"base64\",\"payload\":", &STANDARD.encode(payload)),
+        (None, Ok(text)) => append_json(&mut out, ",\"encoding\":\"text\",\"payload\":", &text),
+        (None, Err(_)) => append_json(&mut out, ",\"encoding\":\"base64\",\"payload\":", &STANDARD.encode(payload)),
     }
     append_properties(&mut out, record.message.properties());
     out.push(b'}');
     out
 }
 
-fn append(out: &mut Vec<u8>, prefix: &str, value: &impl Serialize) {
+fn append_json(out: &mut Vec<u8>, prefix: &str, value: &impl Serialize) {
     out.extend_from_slice(prefix.as_bytes());
     serde_json::to_writer(out, value).expect("strings and flags can be written to memory");
 }
@@ -44,7 +44,7 @@ fn append(out: &mut Vec<u8>, prefix: &str, value: &impl Serialize) {
 fn append_properties(out: &mut Vec<u8>, properties: &[u8]) {
     let mut members: BTreeMap<&str, Vec<u8>> = BTreeMap::new();
     for property in forwarded_in(properties) {
-        let mut set = |name, text: &str| append(members.entry(name).or_default(), "", &text);
+        let mut set = |name, text: &str| append_json(members.entry(name).or_default(), "", &text);
         match property {
             Forwarded::PayloadFormat(_) => {}
             Forwarded::ContentType(text) => set("content_type", text),
@@ -53,13 +53,13 @@ fn append_properties(out: &mut Vec<u8>, properties: &[u8]) {
             Forwarded::User(name, value) => {
                 let list = members.entry("user").or_default();
                 let separator = if list.pop().is_some() { "," } else { "[" };
-                append(list, separator, &[name, value]);
+                append_json(list, separator, &[name, value]);
                 list.push(b']');
             }
         }
     }
     for (index, (name, value)) in members.iter().enumerate() {
-        append(out, if index == 0 { ",\"properties\":{" } else { "," }, name);
+        append_json(out, if index == 0 { ",\"properties\":{" } else { "," }, name);
         out.push(b':');
         out.extend_from_slice(value);
     }
@@ -74,8 +74,8 @@ pub(crate) fn as_portable_json(payload: &[u8], max_depth: usize) -> Option<&str>
     let (mut at, mut depth) = (0, 0);
     while let Some(byte) = payload.get(at) {
         at += match byte {
-            b'"' => string_length(&text[at..])?,
-            b'0'..=b'9' => number_length(&text[at..])?,
+            b'"' => portable_string_length(&text[at..])?,
+            b'0'..=b'9' => portable_number_length(&text[at..])?,
             b'[' | b'{' if depth == max_depth => return None,
             b'[' | b'{' => {
                 depth += 1;
@@ -92,10 +92,10 @@ pub(crate) fn as_portable_json(payload: &[u8], max_depth: usize) -> Option<&str>
 }
 
 /// Replaces the escapes of non-ASCII characters in [`as_portable_json`] JSON with the characters themselves.
-pub(crate) fn unescape(mut text: &str) -> Option<String> {
+pub(crate) fn unescape_non_ascii(mut text: &str) -> Option<String> {
     let mut out = String::with_capacity(text.len());
     while let Some(start) = text.find('"') {
-        let end = start + string_length(&text[start..])?;
+        let end = start + portable_string_length(&text[start..])?;
         out += &text[..start];
         out += &serde_json::from_str::<serde_json::Value>(&text[start..end]).ok()?.to_string();
         text = &text[end..];
@@ -104,7 +104,7 @@ pub(crate) fn unescape(mut text: &str) -> Option<String> {
 }
 
 /// The length of the well-formed string at the start of `text`, if all its escapes are characters other than NUL.
-fn string_length(text: &str) -> Option<usize> {
+fn portable_string_length(text: &str) -> Option<usize> {
     let unit = |at: usize| u16::from_str_radix(text.get(at..at + 6)?.strip_prefix("\\u")?, 16).ok();
     let mut at = 1;
     loop {
@@ -121,7 +121,7 @@ fn string_length(text: &str) -> Option<usize> {
 }
 
 /// The length of the well-formed number at the start of `text`, if it is within the range of `numeric`.
-fn number_length(text: &str) -> Option<usize> {
+fn portable_number_length(text: &str) -> Option<usize> {
     let length = text.bytes().take_while(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-')).count();
     let (digits, exponent) = text[..length].split_once(['e', 'E']).unwrap_or((&text[..length], "0"));
     let (integer, fraction) = digits.split_once('.').unwrap_or((digits, ""));
@@ -134,7 +134,7 @@ fn number_length(text: &str) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::tests::record;
+    use crate::record::tests::sample_record;
     use serde_json::{Value, json};
 
     #[test]
@@ -157,7 +157,7 @@ mod tests {
             (b"", "text", json!("")),
             (b"\0\xff", "base64", json!("AP8=")),
         ] {
-            let found: Value = serde_json::from_slice(&encode_object(&record("a\"\n", payload))).expect("JSON");
+            let found: Value = serde_json::from_slice(&encode_object(&sample_record("a\"\n", payload))).expect("JSON");
             assert_eq!((&found["encoding"], &found["payload"]), (&json!(encoding), &expected));
             assert_eq!(found["topic"], "a\"\n");
         }

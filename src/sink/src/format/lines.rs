@@ -43,7 +43,7 @@ impl<'a> Line<'a> {
     }
 }
 
-pub(crate) fn type_of(value: &str) -> &'static str {
+pub(crate) fn field_type_name(value: &str) -> &'static str {
     match value.bytes().next() {
         Some(b'"') => "string",
         Some(b't' | b'f') => "boolean",
@@ -70,7 +70,7 @@ pub(crate) fn without_type_conflicts(body: &str) -> Option<String> {
     let mut kept = String::new();
     for text in body.split_inclusive('\n') {
         let line = Line::parse(text);
-        let fields = line.fields.iter().map(|(name, value)| ((line.measurement, *name), type_of(value)));
+        let fields = line.fields.iter().map(|(name, value)| ((line.measurement, *name), field_type_name(value)));
         if fields.clone().all(|(field, found)| types.get(&field).is_none_or(|first| *first == found)) {
             types.extend(fields);
             kept += text;

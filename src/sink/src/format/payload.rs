@@ -8,7 +8,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 const MAX_JSON_VALUES: usize = 65_536;
 
 /// The payload as text, without surrounding white space, byte order mark and trailing NULs. `None` if it is not UTF-8.
-pub(crate) fn text(payload: &[u8]) -> Option<&str> {
+pub(crate) fn trimmed_text(payload: &[u8]) -> Option<&str> {
     // Windows programs can start a text with a byte order mark, and C programs can send its terminating NUL.
     Some(str::from_utf8(payload).ok()?.trim_start_matches('\u{feff}').trim_end_matches('\0').trim())
 }

@@ -2,7 +2,7 @@
 
 use crate::http::signature::Signer;
 use crate::record::batch_id;
-use crate::{Record, SettingError, password, read_file};
+use crate::{Record, SettingError, load_password, read_setting_file};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -23,7 +23,7 @@ const MIN_MASKED_SECRET_BYTES: usize = 8;
 
 /// The settings and headers that all requests to an endpoint share.
 pub(crate) struct Endpoint {
-    pub(super) bridge: String,
+    pub(super) bridge_name: String,
     pub(super) format: SinkFormat,
     pub(super) connect_timeout: Duration,
     address: SinkAddress,
@@ -31,7 +31,7 @@ pub(crate) struct Endpoint {
     headers: HeaderMap,
     is_batched: bool,
     signer: Option<Signer>,
-    /// Texts to mask if a response repeats them.
+    /// The credentials to mask if a response repeats them.
     secrets: Vec<String>,
 }
 
@@ -44,14 +44,15 @@ impl Endpoint {
         let signer = signer.transpose().map_err(|problem| ("signing_secret", problem))?;
         let decoded = |(_, value)| percent_decode_str(value).decode_utf8_lossy().into_owned();
         let mut endpoint = Self {
-            bridge: bridge.name.clone(),
+            bridge_name: bridge.name.clone(),
             format: settings.format,
             connect_timeout: bridge.connect_timeout,
             address: address.clone(),
             uri: address.resource.parse().map_err(|error| ("address", format!("the URL is invalid: {error}")))?,
             headers: HeaderMap::new(),
             is_batched: settings.batch_size() > 1,
-            signer: read_file("signing_secret_file", settings.signing_secret_file.as_deref(), read_signer)?.or(signer),
+            signer: read_setting_file("signing_secret_file", settings.signing_secret_file.as_deref(), read_signer)?
+                .or(signer),
             secrets: address.query().map(|(_, value)| value.to_owned()).chain(address.query().map(decoded)).collect(),
         };
         let (authority, default_port) = (address.authority(), if address.tls { ":443" } else { ":80" });
@@ -75,14 +76,16 @@ impl Endpoint {
 
     fn set_credentials(&mut self, bridge: &Bridge, settings: &Sink) -> Result<(), SettingError> {
         if let Some(user) = &bridge.username {
-            let password = password(bridge)?.unwrap_or_default();
+            let password = load_password(bridge)?.unwrap_or_default();
             let encoded = STANDARD.encode(format!("{user}:{password}"));
             self.set_header("username", AUTHORIZATION.as_str(), &format!("Basic {encoded}"))?;
             self.secrets.extend([encoded, password]);
         }
         let inline = settings.token.as_ref().map(|token| token.reveal().trim().to_owned());
         let setting = if inline.is_some() { "token" } else { "token_file" };
-        if let Some(token) = read_file("token_file", settings.token_file.as_deref(), access::read_secret)?.or(inline) {
+        if let Some(token) =
+            read_setting_file("token_file", settings.token_file.as_deref(), access::read_secret)?.or(inline)
+        {
             // InfluxDB 1.8, 2 and 3 all accept `Token`, but not all of them accept `Bearer`.
             let default =
                 if self.format == SinkFormat::Influx { "Authorization: Token" } else { "Authorization: Bearer" };
@@ -102,7 +105,7 @@ impl Endpoint {
         Ok(())
     }
 
-    pub(super) fn body(&self, batch: &[&Record]) -> Vec<u8> {
+    pub(super) fn encode_body(&self, batch: &[&Record]) -> Vec<u8> {
         let parts: Vec<&[u8]> = batch.iter().map(|record| record.body()).collect();
         match self.format {
             SinkFormat::Json if self.is_batched => [&b"["[..], &parts.join(&b","[..]), b"]"].concat(),
@@ -112,9 +115,9 @@ impl Endpoint {
 
     /// The request for a record as text, without credentials.
     pub(crate) fn preview(&self, record: &Record, now: Wall) -> String {
-        let body = Bytes::from(self.body(&[record]));
+        let body = Bytes::from(self.encode_body(&[record]));
         let mut text = format!("POST {}\n", mask_http_paths(&self.address.to_string()));
-        for (name, value) in self.request(&[record], body.clone(), now).headers() {
+        for (name, value) in self.build_request(&[record], body.clone(), now).headers() {
             let is_configured = self.headers.contains_key(name) && ![HOST, USER_AGENT, CONTENT_TYPE].contains(name);
             let value = if is_configured || name == "webhook-signature" { b"***" } else { value.as_bytes() };
             text += &format!("{name}: {}\n", String::from_utf8_lossy(value));
@@ -123,7 +126,7 @@ impl Endpoint {
     }
 
     /// The request for a batch, signed for an attempt at `now`.
-    pub(super) fn request(&self, batch: &[&Record], body: Bytes, now: Wall) -> Request<Full<Bytes>> {
+    pub(super) fn build_request(&self, batch: &[&Record], body: Bytes, now: Wall) -> Request<Full<Bytes>> {
         let id = match batch {
             [record] if !self.is_batched => record.id(),
             _ => batch_id(batch),
@@ -140,7 +143,7 @@ impl Endpoint {
         }
         if let (SinkFormat::Raw, [record]) = (self.format, batch) {
             set("mqtt-topic", &utf8_percent_encode(&record.topic, ENCODED_IN_HEADER).to_string());
-            set("mqtt-time", &record.date_time());
+            set("mqtt-time", &record.rfc3339_time());
             set("mqtt-retain", &record.message.retain.to_string());
         }
         headers.entry(CONTENT_TYPE).or_insert_with(|| self.content_type(batch));

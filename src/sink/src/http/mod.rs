@@ -13,7 +13,7 @@ pub(crate) use names::FieldRenamer;
 
 use crate::format::lines;
 use crate::stream::Stream;
-use crate::{Dialer, Record, Sink, WriteError, excerpt, format_with_causes};
+use crate::{Dialer, Record, Sink, WriteError, format_with_causes, one_line_excerpt};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -60,7 +60,8 @@ struct HttpConnection {
 
 /// Creates a client after checking that the endpoint is reachable.
 pub(crate) async fn connect(sink: &Sink, dialer: &Dialer, clock: &Clock) -> Result<Client, String> {
-    let (endpoint, address, names) = (sink.endpoint()?, &sink.settings.address, Arc::clone(&sink.field_renamer));
+    let (endpoint, address, names) =
+        (sink.new_http_endpoint()?, &sink.settings.address, Arc::clone(&sink.field_renamer));
     let target = dialer.target(&address.host, address.port);
     let client = Client {
         endpoint: Arc::new(endpoint),
@@ -77,16 +78,16 @@ pub(crate) async fn connect(sink: &Sink, dialer: &Dialer, clock: &Clock) -> Resu
 
 impl Client {
     pub(crate) async fn write(&self, batch: &[&Record]) -> Result<(), WriteError> {
-        let encode = || Bytes::from(self.field_renamer.lock().rename_fields(self.endpoint.body(batch)));
+        let encode = || Bytes::from(self.field_renamer.lock().rename_fields(self.endpoint.encode_body(batch)));
         let (mut body, mut renames, mut has_set_types) = (encode(), 0, false);
         loop {
-            let response = self.post(batch, body.clone()).await?;
+            let response = self.post_following_redirects(batch, body.clone()).await?;
             let error = match response::classify_response(&response, &self.endpoint, self.clock.now()) {
                 Err(error) if self.endpoint.format == SinkFormat::Influx => error,
                 result => return result,
             };
             let reports = report::parse_errors(response.body());
-            self.learn_conflicts(&reports, &body, renames == 0);
+            self.learn_field_conflicts(&reports, &body, renames == 0);
             // Resending is safe, because points that a partial write has stored are overwritten with the same values.
             let renamed = encode();
             // InfluxDB 1 and 2 do not name a new field that has several types within the request. Writing only the
@@ -96,7 +97,7 @@ impl Client {
                 && reports.iter().any(|report| report.text.contains("field type conflict"))
                 && let Some(first) = lines::without_type_conflicts(&String::from_utf8_lossy(&body))
             {
-                self.post(batch, first.into()).await?;
+                self.post_following_redirects(batch, first.into()).await?;
                 has_set_types = true;
                 continue;
             }
@@ -124,12 +125,12 @@ impl Client {
         }
     }
 
-    fn learn_conflicts(&self, reports: &[ServerError], body: &[u8], may_log: bool) {
+    fn learn_field_conflicts(&self, reports: &[ServerError], body: &[u8], may_log: bool) {
         let (body, mut names) = (String::from_utf8_lossy(body), self.field_renamer.lock());
         let lines: Vec<&str> = body.split_terminator('\n').collect();
         let fields: Vec<String> = reports.iter().filter_map(|report| names.learn_conflict(report, &lines)).collect();
         if may_log && !fields.is_empty() {
-            let (bridge, fields) = (&self.endpoint.bridge, excerpt(&fields.join(" ")));
+            let (bridge, fields) = (&self.endpoint.bridge_name, one_line_excerpt(&fields.join(" ")));
             tracing::info!(bridge, fields, "fields exist with another type: the sink appends the type to their names");
         }
     }
@@ -139,16 +140,16 @@ impl Client {
         let lines = |index: usize| batch[index].body().iter().filter(|byte| **byte == b'\n').map(move |_| index);
         let records: Vec<usize> = (0..batch.len()).flat_map(lines).collect();
         let blame = |report: &ServerError| {
-            Some((*records.get(report.line?)?, excerpt(&self.endpoint.mask_secrets(&report.text))))
+            Some((*records.get(report.line_index?)?, one_line_excerpt(&self.endpoint.mask_secrets(&report.text))))
         };
         reports.iter().filter_map(blame).collect()
     }
 
-    async fn post(&self, batch: &[&Record], body: Bytes) -> Result<Response<Vec<u8>>, WriteError> {
-        let mut request = self.endpoint.request(batch, body, self.clock.now());
+    async fn post_following_redirects(&self, batch: &[&Record], body: Bytes) -> Result<Response<Vec<u8>>, WriteError> {
+        let mut request = self.endpoint.build_request(batch, body, self.clock.now());
         let mut redirects = 0;
         loop {
-            let response = self.send(&request).await.map_err(WriteError::retry)?;
+            let response = self.send_request(&request).await.map_err(WriteError::retry)?;
             match self.endpoint.redirect_target(&response).filter(|_| redirects < MAX_REDIRECTS) {
                 Some(uri) => *request.uri_mut() = uri,
                 None => return Ok(response),
@@ -157,7 +158,7 @@ impl Client {
         }
     }
 
-    async fn send(&self, request: &Request<Full<Bytes>>) -> Result<Response<Vec<u8>>, String> {
+    async fn send_request(&self, request: &Request<Full<Bytes>>) -> Result<Response<Vec<u8>>, String> {
         // A server may close an idle connection at any moment, so a request that fails on one is retried on a new
         // connection.
         let idle = self.idle_connections.lock().pop();

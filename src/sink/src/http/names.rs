@@ -1,15 +1,15 @@
 //! Renames the fields that a line protocol server has rejected. Names that the server accepts never change.
 
-use super::report::{Cause, ServerError};
-use crate::format::lines::{Line, type_of};
+use super::report::{RejectionCause, ServerError};
+use crate::format::lines::{Line, field_type_name};
 use nightjar_base::fnv1a;
 use std::collections::HashSet;
 
 /// How many field type conflicts are remembered. Beyond that, they are forgotten and learnt again.
-const MAX_CONFLICTS: usize = 100_000;
+const MAX_REMEMBERED_CONFLICTS: usize = 100_000;
 /// How many type suffixes a field can get. A renamed field can conflict again, but a server that rejects every name
 /// must not cause endless renaming.
-const MAX_SUFFIXES: usize = 3;
+const MAX_TYPE_SUFFIXES: usize = 3;
 const INVALID_TABLE_CHARS: &str = "?,'\"/:()+*%~\u{feff}";
 const INVALID_COLUMN_CHARS: &str = "?,'\"/:()+*%~\u{feff}.-";
 
@@ -19,11 +19,11 @@ pub(crate) struct FieldRenamer {
     /// The known conflicts, each a hash of a measurement, a field and a type that the field cannot have.
     conflicts: HashSet<u64>,
     has_questdb_rules: bool,
-    reserves_timestamp: bool,
+    is_timestamp_name_reserved: bool,
 }
 
 fn conflict_hash(measurement: &str, field: &str, value: &str) -> u64 {
-    fnv1a([measurement, "\n", field, "\n", type_of(value)].iter().flat_map(|part| part.as_bytes()))
+    fnv1a([measurement, "\n", field, "\n", field_type_name(value)].iter().flat_map(|part| part.as_bytes()))
 }
 
 fn equals_ignoring_escapes(escaped: &str, name: &str) -> bool {
@@ -36,19 +36,19 @@ impl FieldRenamer {
     /// the conflict is new.
     pub(super) fn learn_conflict(&mut self, report: &ServerError, lines: &[&str]) -> Option<String> {
         let (measurement, field, rejected) = match report.cause()? {
-            Cause::Conflict { measurement, field, rejected } => (measurement, field, rejected),
+            RejectionCause::Conflict { measurement, field, rejected } => (measurement, field, rejected),
             cause => {
-                self.has_questdb_rules |= cause == Cause::Name;
-                self.reserves_timestamp |= cause == Cause::Timestamp;
+                self.has_questdb_rules |= cause == RejectionCause::Name;
+                self.is_timestamp_name_reserved |= cause == RejectionCause::Timestamp;
                 return None;
             }
         };
-        let candidates = report.line.map_or(Some(lines), |index| lines.get(index..=index))?;
+        let candidates = report.line_index.map_or(Some(lines), |index| lines.get(index..=index))?;
         let mut suspects = Vec::new();
         for line in candidates.iter().map(|line| Line::parse(line)) {
             let is_suspect = |(name, value): &&(&str, &str)| {
                 equals_ignoring_escapes(name, field)
-                    && rejected.is_none_or(|rejected| rejected == type_of(value))
+                    && rejected.is_none_or(|rejected| rejected == field_type_name(value))
                     && measurement.is_none_or(|measurement| equals_ignoring_escapes(line.measurement, measurement))
             };
             suspects.extend(
@@ -58,7 +58,7 @@ impl FieldRenamer {
         suspects.dedup();
         // With several candidates, a working field could be renamed by mistake. The caller halves the batch instead.
         let [suspect] = suspects[..] else { return None };
-        if self.conflicts.len() == MAX_CONFLICTS {
+        if self.conflicts.len() == MAX_REMEMBERED_CONFLICTS {
             self.conflicts.clear();
         }
         self.conflicts.insert(suspect).then(|| field.to_owned())
@@ -66,7 +66,7 @@ impl FieldRenamer {
 
     /// Renames the fields in a request body that the server is known to reject.
     pub(super) fn rename_fields(&self, body: Vec<u8>) -> Vec<u8> {
-        if self.conflicts.is_empty() && !self.has_questdb_rules && !self.reserves_timestamp {
+        if self.conflicts.is_empty() && !self.has_questdb_rules && !self.is_timestamp_name_reserved {
             return body;
         }
         let mut out = String::with_capacity(body.len());
@@ -82,7 +82,7 @@ impl FieldRenamer {
         let mut taken: Option<HashSet<String>> = None;
         for (index, &(original, value)) in line.tags.iter().chain(&line.fields).enumerate() {
             let mut name = self.valid_column_name(original);
-            for _ in 0..MAX_SUFFIXES {
+            for _ in 0..MAX_TYPE_SUFFIXES {
                 if name != original {
                     let all = || line.tags.iter().chain(&line.fields).map(|(name, _)| (*name).to_owned()).collect();
                     let taken = taken.get_or_insert_with(all);
@@ -93,7 +93,7 @@ impl FieldRenamer {
                 if index < line.tags.len() || !self.conflicts.contains(&conflict_hash(&measurement, &name, value)) {
                     break;
                 }
-                name = format!("{name}_{}", type_of(value));
+                name = format!("{name}_{}", field_type_name(value));
             }
             out.extend([if index == line.tags.len() { " " } else { "," }, &name, "=", value]);
         }
@@ -109,9 +109,9 @@ impl FieldRenamer {
     }
 
     fn valid_column_name(&self, name: &str) -> String {
-        let is_reserved = self.reserves_timestamp && name.eq_ignore_ascii_case("timestamp");
+        let is_reserved_name = self.is_timestamp_name_reserved && name.eq_ignore_ascii_case("timestamp");
         self.replace_invalid_chars(name, |character| INVALID_COLUMN_CHARS.contains(character))
-            + if is_reserved { "_" } else { "" }
+            + if is_reserved_name { "_" } else { "" }
     }
 
     fn replace_invalid_chars(&self, name: &str, is_invalid: impl Fn(char) -> bool) -> String {

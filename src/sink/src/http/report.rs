@@ -6,13 +6,13 @@ use serde_json::Value;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ServerError {
     /// The index of the line in the request, if the server names it.
-    pub(super) line: Option<usize>,
+    pub(super) line_index: Option<usize>,
     pub(super) text: String,
 }
 
 /// A cause of rejection that renaming a field or table can avoid.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Cause<'a> {
+pub(super) enum RejectionCause<'a> {
     /// The field exists with another type. Servers that name no line report the rejected type instead.
     Conflict { measurement: Option<&'a str>, field: &'a str, rejected: Option<&'a str> },
     /// QuestDB does not allow a character in a name.
@@ -26,7 +26,7 @@ pub(super) fn parse_errors(body: &[u8]) -> Vec<ServerError> {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     let report = |line: &Value, text: &Value| {
         let line = line.as_u64().and_then(|number| usize::try_from(number).ok()?.checked_sub(1));
-        Some(ServerError { line, text: text.as_str()?.to_owned() })
+        Some(ServerError { line_index: line, text: text.as_str()?.to_owned() })
     };
     let influxdb3_report = |one: &Value| report(&one["line_number"], &one["error_message"]);
     match &body["data"] {
@@ -39,7 +39,7 @@ pub(super) fn parse_errors(body: &[u8]) -> Vec<ServerError> {
 }
 
 impl ServerError {
-    pub(super) fn cause(&self) -> Option<Cause<'_>> {
+    pub(super) fn cause(&self) -> Option<RejectionCause<'_>> {
         let text = self.text.as_str();
         let after = |start: &str| text.split_once(start).map(|(_, rest)| rest);
         let between = |start, end: &str| after(start).and_then(|rest| rest.split_once(end)).map(|(found, _)| found);
@@ -51,7 +51,7 @@ impl ServerError {
         // The error format of InfluxDB 1 and 2.
         if let Some(field) = between("input field \"", "\" on measurement") {
             let measurement = between("on measurement \"", "\" is type");
-            return Some(Cause::Conflict { measurement, field, rejected: type_after("\" is type ") });
+            return Some(RejectionCause::Conflict { measurement, field, rejected: type_after("\" is type ") });
         }
         // The error formats of two generations of InfluxDB 3, and of QuestDB.
         let field = between("column type for column '", "', expected")
@@ -59,13 +59,15 @@ impl ServerError {
             .or_else(|| between("line protocol for field '", "' on line"))
             .or_else(|| between(", column: ", "; cast error"));
         match field {
-            Some(field) => Some(Cause::Conflict {
+            Some(field) => Some(RejectionCause::Conflict {
                 measurement: None,
                 field,
                 rejected: type_after("got iox::column_type::field::"),
             }),
-            None if text.contains("invalid column name") || text.contains("invalid table name") => Some(Cause::Name),
-            None => text.contains("java.lang.UnsupportedOperationException").then_some(Cause::Timestamp),
+            None if text.contains("invalid column name") || text.contains("invalid table name") => {
+                Some(RejectionCause::Name)
+            }
+            None => text.contains("java.lang.UnsupportedOperationException").then_some(RejectionCause::Timestamp),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Classifies an HTTP response as a success, a rejection or a reason to retry.
 
 use crate::http::Endpoint;
-use crate::{Rejection, WriteError, excerpt};
+use crate::{Rejection, WriteError, one_line_excerpt};
 use hyper::Response;
 use hyper::header::{LOCATION, RETRY_AFTER};
 use nightjar_base::Wall;
@@ -33,7 +33,8 @@ pub(super) fn classify_response(
     };
     let advice = match status.as_u16() {
         300..=399 => {
-            let location = excerpt(&endpoint.mask_secrets(&shown_address(header(LOCATION).unwrap_or("another URL"))));
+            let location =
+                one_line_excerpt(&endpoint.mask_secrets(&shown_address(header(LOCATION).unwrap_or("another URL"))));
             format!(" (the sink does not follow this redirect to {location}: set address to the final URL)")
         }
         401 | 403 => " (check the credentials and their permissions)".to_owned(),
@@ -41,18 +42,18 @@ pub(super) fn classify_response(
         415 => " (check format)".to_owned(),
         _ => String::new(),
     };
-    let quoted = excerpt(&endpoint.mask_secrets(&body));
+    let quoted = one_line_excerpt(&endpoint.mask_secrets(&body));
     let why = format!("HTTP {status}{advice}{}{quoted}", if quoted.is_empty() { "" } else { ": " });
     Err(WriteError {
         rejection,
         is_response: true,
-        retry_after: header(RETRY_AFTER).and_then(|value| retry_after(value, now)),
+        retry_after: header(RETRY_AFTER).and_then(|value| parse_retry_after(value, now)),
         ..WriteError::retry(why)
     })
 }
 
 /// Parses `Retry-After`, which is a number of seconds or a date.
-fn retry_after(value: &str, now: Wall) -> Option<Duration> {
+fn parse_retry_after(value: &str, now: Wall) -> Option<Duration> {
     let delay = match value.trim().parse() {
         Ok(seconds) => Duration::from_secs(seconds),
         Err(_) => {
@@ -75,7 +76,7 @@ mod tests {
             ("Thu, 01 Jan 1970 00:00:10 GMT", None),
             ("-1", None),
         ] {
-            assert_eq!(retry_after(value, Wall(60_000)), seconds.map(Duration::from_secs), "{value}");
+            assert_eq!(parse_retry_after(value, Wall(60_000)), seconds.map(Duration::from_secs), "{value}");
         }
     }
 }

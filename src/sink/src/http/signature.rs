@@ -6,9 +6,9 @@ use ring::hmac;
 
 /// The shortest secret that the specification allows.
 const MIN_SECRET_BYTES: usize = 24;
-const MAX_SECRETS: usize = 4;
+const MAX_SIGNING_SECRETS: usize = 4;
 
-/// Signs with each of its secrets, so that a receiver can change to a new one at any time.
+/// Signs webhook requests with each of its secrets, so that a receiver can change to a new secret at any time.
 pub(super) struct Signer(Vec<hmac::Key>);
 
 impl Signer {
@@ -19,9 +19,9 @@ impl Signer {
             (bytes.len() >= MIN_SECRET_BYTES).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
         };
         let keys: Option<Vec<_>> = text.split_whitespace().map(key).collect();
-        keys.filter(|keys| (1..=MAX_SECRETS).contains(&keys.len())).map(Self).ok_or_else(|| {
+        keys.filter(|keys| (1..=MAX_SIGNING_SECRETS).contains(&keys.len())).map(Self).ok_or_else(|| {
             format!(
-                "expected 1 to {MAX_SECRETS} lines, each with whsec_ and at least {MIN_SECRET_BYTES} bytes in base64: \
+                "expected 1 to {MAX_SIGNING_SECRETS} lines, each with whsec_ and at least {MIN_SECRET_BYTES} bytes in base64: \
                  `echo whsec_$(openssl rand -base64 32)` creates a secret"
             )
         })

@@ -1,7 +1,7 @@
 //! Finds the leaders of a topic's partitions, and connects to them.
 
 use crate::stream::Stream;
-use crate::{Dialer, Sink, excerpt, password};
+use crate::{Dialer, Sink, load_password, one_line_excerpt};
 use futures_util::future::{join_all, select_ok};
 use nightjar_config::internal::SaslMechanism;
 use nightjar_platform::task;
@@ -23,12 +23,12 @@ const MAX_TOPIC_CREATION_POLLS: usize = 10;
 const CREATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NO_LEADER: i32 = -1;
 
-type Address = (String, u16);
+type BrokerAddress = (String, u16);
 
 /// The settings that every connection of a sink needs.
 pub(super) struct Connector {
     pub(super) topic: String,
-    bootstrap: Vec<Address>,
+    bootstrap_addresses: Vec<BrokerAddress>,
     dialer: Dialer,
     sasl: Option<SaslConfig>,
     client_id: Arc<str>,
@@ -41,7 +41,7 @@ pub(super) struct Connector {
 impl Connector {
     pub(super) fn new(sink: &Sink, dialer: Dialer, may_create_topic: bool) -> Result<Self, String> {
         let (bridge, address) = (&sink.bridge, &sink.settings.address);
-        let password = password(bridge).map_err(|(_, problem)| problem)?.unwrap_or_default();
+        let password = load_password(bridge).map_err(|(_, problem)| problem)?.unwrap_or_default();
         let credentials = Credentials::new(bridge.username.clone().unwrap_or_default(), password);
         let sasl = sink.settings.sasl_mechanism.map(|mechanism| match mechanism {
             SaslMechanism::Plain => SaslConfig::Plain(credentials),
@@ -50,7 +50,7 @@ impl Connector {
         });
         Ok(Self {
             topic: address.resource.clone(),
-            bootstrap: address.hosts(),
+            bootstrap_addresses: address.hosts(),
             dialer,
             sasl,
             client_id: format!("nightjar-{}", bridge.name).into(),
@@ -59,7 +59,7 @@ impl Connector {
         })
     }
 
-    async fn open(&self, (host, port): &Address) -> Result<Messenger<Stream>, String> {
+    async fn open(&self, (host, port): &BrokerAddress) -> Result<Messenger<Stream>, String> {
         let socket = dial(&self.dialer.target(host, *port)).await.map_err(|error| match error {
             nightjar_transport::DialError::Closed => format!("{error}: use kafka:// for a listener without TLS"),
             error => error.to_string(),
@@ -80,15 +80,15 @@ impl Connector {
     /// Runs `work` for one broker with the timeout, and adds the broker's address to its error.
     async fn run_with_timeout<T>(
         &self,
-        (host, port): &Address,
+        (host, port): &BrokerAddress,
         work: impl Future<Output = Result<T, String>>,
     ) -> Result<T, String> {
         let result =
             task::timeout(self.step_timeout, work).await.unwrap_or_else(|_| Err("connection timed out".to_owned()));
-        result.map_err(|why| excerpt(&format!("{host}:{port}: {why}")))
+        result.map_err(|why| one_line_excerpt(&format!("{host}:{port}: {why}")))
     }
 
-    async fn fetch_metadata(&self, address: &Address) -> Result<MetadataResponse, String> {
+    async fn fetch_metadata(&self, address: &BrokerAddress) -> Result<MetadataResponse, String> {
         let connection = self.open(address).await?;
         let request = MetadataRequest {
             topics: Some(vec![MetadataRequestTopic { name: String_(self.topic.clone()) }]),
@@ -116,25 +116,25 @@ impl Connector {
 
 /// A snapshot of the topic's partition leaders, with a connection to each.
 pub(super) struct Cluster {
-    /// The ID of each partition's leader. There is at least one partition.
-    pub(super) leaders: Vec<i32>,
+    /// The broker ID of each partition's leader. There is at least one partition.
+    pub(super) leader_ids: Vec<i32>,
     /// The advertised addresses of the leaders.
-    pub(super) brokers: Vec<Address>,
+    pub(super) leader_addresses: Vec<BrokerAddress>,
     connections: BTreeMap<i32, Result<Messenger<Stream>, String>>,
 }
 
 impl Cluster {
     /// Connects to the partition leaders. Asks the configured and the `known` brokers for the metadata at once, and
     /// uses the first answer.
-    pub(super) async fn connect(connector: &Connector, known: &[Address]) -> Result<Self, String> {
-        let addresses: BTreeSet<&Address> = connector.bootstrap.iter().chain(known).collect();
+    pub(super) async fn connect(connector: &Connector, known: &[BrokerAddress]) -> Result<Self, String> {
+        let addresses: BTreeSet<&BrokerAddress> = connector.bootstrap_addresses.iter().chain(known).collect();
         let fetch_metadata = |address| Box::pin(connector.run_with_timeout(address, connector.fetch_metadata(address)));
         let metadata = select_ok(addresses.into_iter().map(fetch_metadata)).await?.0;
         let partitions = metadata.topics.iter().flat_map(|topic| &topic.partitions);
         let by_index: BTreeMap<i32, i32> = partitions.map(|one| (one.partition_index.0, one.leader_id.0)).collect();
         let leaders: Vec<i32> =
             (0..).take(by_index.len().max(1)).map(|index| by_index.get(&index).copied().unwrap_or(NO_LEADER)).collect();
-        let (ids, brokers): (Vec<i32>, Vec<Address>) = metadata
+        let (ids, brokers): (Vec<i32>, Vec<BrokerAddress>) = metadata
             .brokers
             .into_iter()
             .filter(|broker| leaders.contains(&broker.node_id.0))
@@ -142,7 +142,11 @@ impl Cluster {
             .unzip();
         let connections =
             join_all(brokers.iter().map(|address| connector.run_with_timeout(address, connector.open(address)))).await;
-        Ok(Self { leaders, brokers, connections: ids.into_iter().zip(connections).collect() })
+        Ok(Self {
+            leader_ids: leaders,
+            leader_addresses: brokers,
+            connections: ids.into_iter().zip(connections).collect(),
+        })
     }
 
     pub(super) fn connection(&self, leader: i32) -> Result<&Messenger<Stream>, String> {

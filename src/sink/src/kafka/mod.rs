@@ -28,7 +28,7 @@ const MAX_CONNECTION_AGE_MS: u64 = 300_000;
 /// For each partition, the indexes of its records within a batch.
 type RecordsByPartition = BTreeMap<i32, Vec<usize>>;
 
-/// A producer for one topic.
+/// A Kafka producer for one topic.
 pub(crate) struct Client {
     connector: Connector,
     cluster: Cluster,
@@ -58,8 +58,8 @@ impl Client {
     }
 
     /// Fails unless all partitions have a reachable leader.
-    pub(crate) fn check_leaders(&self) -> Result<(), String> {
-        self.cluster.leaders.iter().try_for_each(|leader| self.cluster.connection(*leader).map(drop))
+    pub(crate) fn check_leaders_reachable(&self) -> Result<(), String> {
+        self.cluster.leader_ids.iter().try_for_each(|leader| self.cluster.connection(*leader).map(drop))
     }
 
     pub(crate) async fn write(&mut self, batch: &[&Record]) -> Result<(), WriteError> {
@@ -76,7 +76,8 @@ impl Client {
     }
 
     async fn reconnect(&mut self) -> Result<(), WriteError> {
-        self.cluster = Cluster::connect(&self.connector, &self.cluster.brokers).await.map_err(WriteError::retry)?;
+        self.cluster =
+            Cluster::connect(&self.connector, &self.cluster.leader_addresses).await.map_err(WriteError::retry)?;
         self.connected_at = self.clock.tick();
         Ok(())
     }
@@ -86,25 +87,28 @@ impl Client {
     async fn produce(&self, batch: &[&Record], is_stored: &mut [bool]) -> Result<(), WriteError> {
         let mut by_leader: BTreeMap<i32, RecordsByPartition> = BTreeMap::new();
         for (index, record) in batch.iter().enumerate().filter(|(index, _)| !is_stored[*index]) {
-            let partition = records::partition(record, self.cluster.leaders.len());
+            let partition = records::choose_partition(record, self.cluster.leader_ids.len());
             by_leader
-                .entry(self.cluster.leaders[partition])
+                .entry(self.cluster.leader_ids[partition])
                 .or_default()
                 .entry(partition as i32)
                 .or_default()
                 .push(index);
         }
-        let responses =
-            join_all(by_leader.iter().map(|(leader, partitions)| self.send(*leader, partitions, batch))).await;
+        let responses = join_all(
+            by_leader.iter().map(|(leader, partitions)| self.send_produce_request(*leader, partitions, batch)),
+        )
+        .await;
         let mut errors = Vec::new();
         for (partitions, response) in by_leader.values().zip(responses) {
             for (partition, indexes) in partitions {
                 let failure = |why: &str| WriteError::retry(format!("partition {partition}: {why}"));
                 match response.as_ref().map(|results| results.get(partition)) {
                     Ok(Some(None)) => indexes.iter().for_each(|index| is_stored[*index] = true),
-                    Ok(Some(Some(error))) => {
-                        errors.push(WriteError { rejection: rejection(*error), ..failure(&describe_error(*error)) })
-                    }
+                    Ok(Some(Some(error))) => errors.push(WriteError {
+                        rejection: rejection_for_error(*error),
+                        ..failure(&describe_error(*error))
+                    }),
                     Ok(None) => errors.push(failure("Kafka's response omits it")),
                     Err(why) => errors.push(failure(why)),
                 }
@@ -116,7 +120,7 @@ impl Client {
 
     /// Sends a Produce request to `leader`, and returns the result for each partition. A throttled response needs no
     /// handling: Kafka delays the next request.
-    async fn send(
+    async fn send_produce_request(
         &self,
         leader: i32,
         partitions: &RecordsByPartition,
@@ -125,7 +129,10 @@ impl Client {
         let connection = self.cluster.connection(leader)?;
         let data = |(partition, indexes): (&i32, &Vec<usize>)| ProduceRequestPartitionData {
             index: Int32(*partition),
-            records: Records(vec![records::batch(indexes.iter().map(|index| batch[*index]), self.compression)]),
+            records: Records(vec![records::build_record_batch(
+                indexes.iter().map(|index| batch[*index]),
+                self.compression,
+            )]),
         };
         let topic = ProduceRequestTopicData {
             name: String_(self.connector.topic.clone()),
@@ -146,7 +153,7 @@ impl Client {
     }
 }
 
-fn rejection(error: Error) -> Option<Rejection> {
+fn rejection_for_error(error: Error) -> Option<Rejection> {
     match error {
         Error::MessageTooLarge | Error::RecordListTooLarge => Some(Rejection::TooLarge),
         Error::InvalidRecord | Error::InvalidTimestamp => Some(Rejection::Invalid),

@@ -14,26 +14,26 @@ const RECORD_OVERHEAD_BYTES: usize = 150;
 /// An upper bound for the name and framing of the Kafka header that carries one MQTT property.
 const HEADER_OVERHEAD_BYTES: usize = 24;
 
-fn key(record: &Record) -> Option<&str> {
-    record.mapped.as_ref().and_then(|mapped| mapped.key.as_ref()).map_or(Some(&record.topic), Option::as_deref)
+fn record_key(record: &Record) -> Option<&str> {
+    record.mapped_output.as_ref().and_then(|mapped| mapped.key.as_ref()).map_or(Some(&record.topic), Option::as_deref)
 }
 
 /// The bytes that each record needs in addition to the topic and the value.
 pub(crate) fn overhead_bytes(record: &Record) -> usize {
     let properties = record.message.properties();
     RECORD_OVERHEAD_BYTES
-        + key(record).map_or(0, str::len)
+        + record_key(record).map_or(0, str::len)
         + properties.len()
         + forwarded_in(properties).count() * HEADER_OVERHEAD_BYTES
 }
 
 /// The partition that Java's producer chooses for the key. Without a key, the MQTT topic decides.
-pub(super) fn partition(record: &Record, count: usize) -> usize {
-    let hash = murmur2::murmur2(key(record).unwrap_or(&record.topic).as_bytes(), murmur2::KAFKA_SEED);
+pub(super) fn choose_partition(record: &Record, count: usize) -> usize {
+    let hash = murmur2::murmur2(record_key(record).unwrap_or(&record.topic).as_bytes(), murmur2::KAFKA_SEED);
     (hash & 0x7fff_ffff) as usize % count
 }
 
-fn headers(record: &Record, id: String) -> Vec<RecordHeader> {
+fn record_headers(record: &Record, id: String) -> Vec<RecordHeader> {
     let header = |key: &str, value: &[u8]| RecordHeader { key: key.to_owned(), value: value.to_vec() };
     let mut headers = vec![
         RecordHeader { key: "mqtt-id".to_owned(), value: id.into_bytes() },
@@ -52,19 +52,22 @@ fn headers(record: &Record, id: String) -> Vec<RecordHeader> {
 }
 
 /// The Kafka records of a message. Their `timestamp_delta` is still the Unix time, not relative to the batch.
-fn records(record: &Record) -> impl Iterator<Item = kafka::Record> {
+fn kafka_records(record: &Record) -> impl Iterator<Item = kafka::Record> {
     let (mut id, is_single) = (record.id(), record.readings().len() == 1);
     record.readings().enumerate().map(move |(index, (time_ns, body))| kafka::Record {
         timestamp_delta: (time_ns / 1_000_000).cast_signed(),
         offset_delta: 0,
-        key: key(record).map(Into::into),
+        key: record_key(record).map(Into::into),
         value: Some(body.to_vec()),
-        headers: headers(record, if is_single { std::mem::take(&mut id) } else { format!("{id}.{index}") }),
+        headers: record_headers(record, if is_single { std::mem::take(&mut id) } else { format!("{id}.{index}") }),
     })
 }
 
-pub(super) fn batch<'a>(messages: impl Iterator<Item = &'a Record>, compression: Option<Compression>) -> RecordBatch {
-    let mut records: Vec<_> = messages.flat_map(records).collect();
+pub(super) fn build_record_batch<'a>(
+    messages: impl Iterator<Item = &'a Record>,
+    compression: Option<Compression>,
+) -> RecordBatch {
+    let mut records: Vec<_> = messages.flat_map(kafka_records).collect();
     let first_timestamp = records.first().map_or(0, |record| record.timestamp_delta);
     let max_timestamp = records.iter().map(|record| record.timestamp_delta).max().unwrap_or(0);
     for (offset, record) in (0..).zip(&mut records) {
@@ -96,9 +99,9 @@ pub(super) fn batch<'a>(messages: impl Iterator<Item = &'a Record>, compression:
 pub(crate) fn preview(record: &Record) -> String {
     let describe = |one: kafka::Record| {
         let time = Wall(one.timestamp_delta.cast_unsigned()).to_date_time();
-        let mut text = format!("key: {}\ntimestamp: {time}\n", key(record).unwrap_or("(none)"));
+        let mut text = format!("key: {}\ntimestamp: {time}\n", record_key(record).unwrap_or("(none)"));
         text.extend(one.headers.iter().map(|header| format!("header {}: {}\n", header.key, readable(&header.value))));
         format!("{text}value: {}", readable(&one.value.unwrap_or_default()))
     };
-    records(record).map(describe).collect::<Vec<_>>().join("\n\n")
+    kafka_records(record).map(describe).collect::<Vec<_>>().join("\n\n")
 }

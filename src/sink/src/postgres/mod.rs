@@ -10,7 +10,7 @@ mod values;
 pub use progress::Progress;
 pub(crate) use values::preview;
 
-use crate::postgres::errors::{classify, describe};
+use crate::postgres::errors::{classify_error, describe_error};
 use crate::postgres::progress::ProgressRow;
 use crate::postgres::rows::InsertStatement;
 use crate::postgres::session::Session;
@@ -45,22 +45,23 @@ pub(crate) async fn connect(sink: &Sink, dialer: &Dialer, broker: u64) -> Result
     // Some servers do not permit ending other transactions. The idle timeout of each transaction then covers most
     // cases.
     let _ = client.batch_execute(END_STALE_TRANSACTIONS).await;
-    client.batch_execute(BEGIN_TRANSACTION).await.map_err(describe)?;
+    client.batch_execute(BEGIN_TRANSACTION).await.map_err(describe_error)?;
     let rows = InsertStatement::prepare(client, &sink.settings, !sink.has_seen_table).await?;
-    let progress = ProgressRow::open(client, sink.settings.table.as_deref(), bridge, broker).await.map_err(describe)?;
-    client.batch_execute("commit").await.map_err(describe)?;
-    let (stored, lost) = (progress.stored().clone(), session.close_reason.take());
+    let progress =
+        ProgressRow::open(client, sink.settings.table.as_deref(), bridge, broker).await.map_err(describe_error)?;
+    client.batch_execute("commit").await.map_err(describe_error)?;
+    let (stored, lost) = (progress.stored_progress().clone(), session.close_reason.take());
     let writer = Writer(WriterKind::Postgres(Box::new(Client { session, progress, insert_statement: rows })));
     Ok(Connection { writers: vec![writer], progress: Some(stored), lost, protocol: "PostgreSQL" })
 }
 
 /// Checks the login, the tables and the privileges, and stores `batch`. With an empty batch, nothing is committed. It
 /// never touches the progress or the transactions of the running bridge.
-pub(crate) async fn test(sink: &Sink, dialer: &Dialer, batch: &[&Record]) -> Result<(), String> {
+pub(crate) async fn test_connection(sink: &Sink, dialer: &Dialer, batch: &[&Record]) -> Result<(), String> {
     let session = Session::open(sink, dialer, "nightjar test").await?;
     let client = &session.client;
-    let values = values::representable_rows(client, batch).await.map_err(describe)?;
-    client.batch_execute(BEGIN_TRANSACTION).await.map_err(describe)?;
+    let values = values::representable_rows(client, batch).await.map_err(describe_error)?;
+    client.batch_execute(BEGIN_TRANSACTION).await.map_err(describe_error)?;
     let rows = InsertStatement::prepare(client, &sink.settings, true).await?;
     let write = async {
         client.batch_execute("savepoint progress").await?;
@@ -68,14 +69,14 @@ pub(crate) async fn test(sink: &Sink, dialer: &Dialer, batch: &[&Record]) -> Res
         client.batch_execute("rollback to progress").await?;
         rows.start(client).await?.finish(client, values.into_iter(), !batch.is_empty()).await
     };
-    write.await.map_err(describe)
+    write.await.map_err(describe_error)
 }
 
 impl Client {
     pub(crate) async fn write(&mut self, batch: &[&Record], commits: bool) -> Result<(), WriteError> {
-        let next = self.progress.stored().after_batch(batch);
+        let next = self.progress.stored_progress().after_batch(batch);
         let Self { session: Session { client, is_utf8, .. }, progress, insert_statement: rows } = &*self;
-        let retry = |error| WriteError::retry(describe(error));
+        let retry = |error| WriteError::retry(describe_error(error));
         let converted =
             if *is_utf8 { None } else { Some(values::representable_rows(client, batch).await.map_err(retry)?) };
         // The progress row is updated first. A batch that another node has stored then fails here, and not later at a
@@ -90,11 +91,11 @@ impl Client {
         let insert = insert.map_err(retry)?;
         let committed = match converted {
             Some(values) => insert.finish(client, values.into_iter(), commits).await,
-            None => insert.finish(client, values::rows(batch), commits).await,
+            None => insert.finish(client, values::batch_rows(batch), commits).await,
         };
-        committed.map_err(|error| classify(error, self.insert_statement.writes_to_table()))?;
+        committed.map_err(|error| classify_error(error, self.insert_statement.writes_to_table()))?;
         if commits {
-            self.progress.set_stored(next);
+            self.progress.set_stored_progress(next);
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use tokio_postgres::{Client, Error, Statement};
 const PROGRESS_COLUMNS: &str = "bridge text not null, broker text not null, upto bigint not null default 0, \
     message_id text not null default '', newest_stamp bigint not null default 0, primary key (bridge, broker)";
 
-/// The position up to which a queue's messages are stored, or are dead letters.
+/// The queue position up to which all messages are stored in the database, or have become dead letters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
@@ -20,7 +20,7 @@ pub struct Progress {
     /// The idempotency ID of the last stored message.
     pub message_id: String,
     /// The highest stamp number of any stored message. It is halved to fit a `bigint`.
-    newest_stamp: u64,
+    newest_stamp_number: u64,
 }
 
 impl Progress {
@@ -30,20 +30,22 @@ impl Progress {
     /// restored. The messages before it are then new, which their stamps show.
     #[must_use]
     pub fn covers(&self, origin: &Origin) -> bool {
-        origin.sequence.is_some_and(|sequence| sequence <= self.upto) && stamp_number(origin) <= self.newest_stamp
+        origin.sequence.is_some_and(|sequence| sequence <= self.upto)
+            && stamp_number(origin) <= self.newest_stamp_number
     }
 
-    /// The progress after `batch`. A message without an arrival time or a stamp cannot mark the position, because its
-    /// ID may recur.
+    /// The progress after `batch` is stored. A message without an arrival time or a stamp cannot serve as the last
+    /// stored message, because a later message may get the same ID.
     pub(super) fn after_batch(&self, batch: &[&Record]) -> Self {
-        let newest_stamp = batch.iter().map(|record| stamp_number(&record.origin)).fold(self.newest_stamp, u64::max);
+        let newest_stamp =
+            batch.iter().map(|record| stamp_number(&record.origin)).fold(self.newest_stamp_number, u64::max);
         let mark = |record: &&Record| {
             let Origin { sequence, stamp, arrived, .. } = record.origin;
             Some((sequence.filter(|_| stamp.is_some() || arrived.is_some())?, record.id()))
         };
         let (upto, message_id) =
             batch.iter().rev().find_map(mark).unwrap_or_else(|| (self.upto, self.message_id.clone()));
-        Self { upto, message_id, newest_stamp }
+        Self { upto, message_id, newest_stamp_number: newest_stamp }
     }
 }
 
@@ -53,10 +55,10 @@ fn stamp_number(origin: &Origin) -> u64 {
 
 /// The row in `nightjar_progress` for one bridge of one broker or cluster.
 pub(super) struct ProgressRow {
-    bridge: String,
-    broker: String,
-    stored: Progress,
-    update: Statement,
+    bridge_name: String,
+    broker_id: String,
+    stored_progress: Progress,
+    update_statement: Statement,
 }
 
 impl ProgressRow {
@@ -81,23 +83,28 @@ impl ProgressRow {
              where bridge = $1 and broker = $2 and upto = $6 and message_id = $7"
         );
         let number = |column| row.try_get(column).map(i64::cast_unsigned);
-        let stored = Progress { upto: number(0)?, message_id: row.try_get(1)?, newest_stamp: number(2)? };
-        Ok(Self { bridge: bridge.to_owned(), broker, stored, update: client.prepare(&update).await? })
+        let stored = Progress { upto: number(0)?, message_id: row.try_get(1)?, newest_stamp_number: number(2)? };
+        Ok(Self {
+            bridge_name: bridge.to_owned(),
+            broker_id: broker,
+            stored_progress: stored,
+            update_statement: client.prepare(&update).await?,
+        })
     }
 
-    pub(super) fn stored(&self) -> &Progress {
-        &self.stored
+    pub(super) fn stored_progress(&self) -> &Progress {
+        &self.stored_progress
     }
 
-    pub(super) fn set_stored(&mut self, committed: Progress) {
-        self.stored = committed;
+    pub(super) fn set_stored_progress(&mut self, committed: Progress) {
+        self.stored_progress = committed;
     }
 
     /// Updates the progress row in the current transaction. Returns false if another connection has changed it, which
     /// stops a node that ran the bridge before from writing.
     pub(super) async fn advance(&self, client: &Client, next: &Progress) -> Result<bool, Error> {
-        let Self { bridge, broker, stored, update } = self;
-        let [upto, newest, old_upto] = [next.upto, next.newest_stamp, stored.upto].map(u64::cast_signed);
+        let Self { bridge_name: bridge, broker_id: broker, stored_progress: stored, update_statement: update } = self;
+        let [upto, newest, old_upto] = [next.upto, next.newest_stamp_number, stored.upto].map(u64::cast_signed);
         let changed = client
             .execute(update, &[bridge, broker, &upto, &next.message_id, &newest, &old_upto, &stored.message_id])
             .await?;

@@ -1,7 +1,7 @@
 //! Turns messages into rows, with binary COPY or with the operator's statement. No message ever becomes SQL text.
 
-use crate::postgres::errors::describe;
-use crate::postgres::tables::{create_if_missing, quote_name};
+use crate::postgres::errors::describe_error;
+use crate::postgres::tables::{create_if_missing, quote_table_name};
 use crate::postgres::values::Row;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::SinkExt as _;
@@ -11,7 +11,7 @@ use std::pin::Pin;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{Client, CopyInSink, Error, Statement};
 
-const COLUMNS: &str = r#""time", topic, payload, "json""#;
+const COLUMN_NAMES: &str = r#""time", topic, payload, "json""#;
 const COLUMN_DEFINITIONS: &str =
     r#""time" timestamptz not null, topic text not null, payload bytea not null, "json" jsonb"#;
 const COLUMN_TYPES: [Type; 4] = [Type::TIMESTAMPTZ, Type::TEXT, Type::BYTEA, Type::JSONB];
@@ -27,7 +27,7 @@ const JSONB_VERSION: &[u8] = &[1];
 /// The prepared statement that stores messages.
 pub(super) enum InsertStatement {
     Copy(Statement),
-    /// For a table with row-level security, which COPY does not support.
+    /// An INSERT statement, for a table with row-level security, which COPY does not support.
     Insert(Statement),
     Execute(Statement),
 }
@@ -37,19 +37,19 @@ impl InsertStatement {
         let Some(table) = &settings.table else {
             // All four types are declared, so that the statement may leave parameters unused.
             let prepared = client.prepare_typed(settings.statement.as_deref().unwrap_or_default(), &COLUMN_TYPES).await;
-            let statement = prepared.map_err(describe)?;
+            let statement = prepared.map_err(describe_error)?;
             if statement.params().len() > COLUMN_TYPES.len() {
                 return Err("statement may use only the parameters $1 to $4".to_owned());
             }
             return Ok(Self::Execute(statement));
         };
-        let table = quote_name(table);
+        let table = quote_table_name(table);
         if may_create {
-            create_if_missing(client, &table, COLUMN_DEFINITIONS).await.map_err(describe)?;
+            create_if_missing(client, &table, COLUMN_DEFINITIONS).await.map_err(describe_error)?;
         }
         // The column types are checked, because binary COPY does not convert them. Preparing a query needs no SELECT
         // privilege.
-        let query = client.prepare(&format!("select {COLUMNS} from {table}")).await.map_err(describe)?;
+        let query = client.prepare(&format!("select {COLUMN_NAMES} from {table}")).await.map_err(describe_error)?;
         for (column, expected) in query.columns().iter().zip(&COLUMN_TYPES) {
             let (name, found) = (column.name(), column.type_());
             if found != expected && (found, expected) != (&Type::VARCHAR, &Type::TEXT) {
@@ -59,12 +59,12 @@ impl InsertStatement {
             }
         }
         let has_policies = client.query_one("select row_security_active($1::text)", &[&table]).await;
-        if has_policies.and_then(|row| row.try_get(0)).map_err(describe)? {
-            let insert = format!("insert into {table} ({COLUMNS}) values ($1, $2, $3, $4)");
-            return client.prepare_typed(&insert, &COLUMN_TYPES).await.map(Self::Insert).map_err(describe);
+        if has_policies.and_then(|row| row.try_get(0)).map_err(describe_error)? {
+            let insert = format!("insert into {table} ({COLUMN_NAMES}) values ($1, $2, $3, $4)");
+            return client.prepare_typed(&insert, &COLUMN_TYPES).await.map(Self::Insert).map_err(describe_error);
         }
-        let copy = format!("copy {table} ({COLUMNS}) from stdin (format binary)");
-        client.prepare(&copy).await.map(Self::Copy).map_err(describe)
+        let copy = format!("copy {table} ({COLUMN_NAMES}) from stdin (format binary)");
+        client.prepare(&copy).await.map(Self::Copy).map_err(describe_error)
     }
 
     pub(super) fn writes_to_table(&self) -> bool {
@@ -102,7 +102,7 @@ impl Insert<'_> {
             Self::Execute(statement) => {
                 let execute = |row| async move {
                     let time = encode_time(&row);
-                    client.execute_raw(statement, values(&row, &time)).await
+                    client.execute_raw(statement, row_values(&row, &time)).await
                 };
                 // The statements are pipelined. Only the first error is reported, because it aborts the transaction and
                 // causes the others.
@@ -122,10 +122,10 @@ async fn copy_rows(mut sink: Pin<Box<CopyInSink<Bytes>>>, rows: impl Iterator<It
     data.put_slice(COPY_HEADER);
     for row in rows {
         data.put_i16(COLUMN_TYPES.len() as i16);
-        for value in values(&row, &encode_time(&row)) {
+        for value in row_values(&row, &encode_time(&row)) {
             // MQTT limits a packet to 256 MiB, so the length fits.
             data.put_i32(value.0.map_or(-1, |[prefix, bytes]| (prefix.len() + bytes.len()) as i32));
-            value.put(&mut data);
+            value.write_to(&mut data);
         }
         if data.len() >= COPY_CHUNK_BYTES {
             sink.send(std::mem::replace(&mut data, BytesMut::with_capacity(2 * COPY_CHUNK_BYTES)).freeze()).await?;
@@ -141,7 +141,7 @@ fn encode_time(row: &Row<'_>) -> [u8; 8] {
 }
 
 /// The values of a row, in the order of [`COLUMN_TYPES`].
-fn values<'a>(row: &'a Row<'_>, time: &'a [u8]) -> [BinaryValue<'a>; 4] {
+fn row_values<'a>(row: &'a Row<'_>, time: &'a [u8]) -> [BinaryValue<'a>; 4] {
     let plain = |bytes| BinaryValue(Some([&[], bytes]));
     let json = row.json.as_ref().map(|text| [JSONB_VERSION, text.as_bytes()]);
     [plain(time), plain(row.topic.as_bytes()), plain(row.payload), BinaryValue(json)]
@@ -152,14 +152,14 @@ fn values<'a>(row: &'a Row<'_>, time: &'a [u8]) -> [BinaryValue<'a>; 4] {
 struct BinaryValue<'a>(Option<[&'a [u8]; 2]>);
 
 impl BinaryValue<'_> {
-    fn put(&self, out: &mut BytesMut) {
+    fn write_to(&self, out: &mut BytesMut) {
         self.0.iter().flatten().for_each(|part| out.put_slice(part));
     }
 }
 
 impl ToSql for BinaryValue<'_> {
     fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
-        self.put(out);
+        self.write_to(out);
         Ok(if self.0.is_some() { IsNull::No } else { IsNull::Yes })
     }
 

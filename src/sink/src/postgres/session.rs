@@ -1,8 +1,8 @@
 //! Logs in to the first writable server of an address.
 
-use crate::postgres::errors::describe;
+use crate::postgres::errors::describe_error;
 use crate::stream::Stream;
-use crate::{Dialer, Sink, password};
+use crate::{Dialer, Sink, load_password};
 use nightjar_config::internal::ChannelBinding;
 use nightjar_platform::net::TcpStream;
 use nightjar_platform::task::{self, AbortOnDrop};
@@ -29,7 +29,7 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) async fn open(sink: &Sink, dialer: &Dialer, application: &str) -> Result<Self, String> {
-        let (config, hosts) = (config(sink, application)?, sink.settings.address.hosts());
+        let (config, hosts) = (connection_config(sink, application)?, sink.settings.address.hosts());
         let timeout = sink.bridge.connect_timeout / u32::try_from(hosts.len()).unwrap_or(u32::MAX);
         let mut errors = Vec::new();
         for target in hosts.iter().map(|(host, port)| dialer.target(host, *port)) {
@@ -46,22 +46,23 @@ impl Session {
         let negotiate =
             async |stream: &mut TcpStream| if target.tls.is_some() { request_tls(stream).await } else { Ok(()) };
         let socket = dial_with(target, negotiate).await.map_err(|error| error.to_string())?;
-        let (client, connection) = config.connect_raw(Stream(socket), ExistingTls).await.map_err(describe)?;
+        let (client, connection) = config.connect_raw(Stream(socket), ExistingTls).await.map_err(describe_error)?;
         let is_utf8 = connection.parameter("server_encoding").is_none_or(|encoding| encoding == "UTF8");
         let (report, lost) = oneshot::channel();
         let driver = task::spawn_owned(async move {
-            let _ = report.send(connection.await.map_or_else(describe, |()| "the connection was closed".to_owned()));
+            let _ =
+                report.send(connection.await.map_or_else(describe_error, |()| "the connection was closed".to_owned()));
         });
         let is_read_only =
             client.query_typed("select where current_setting('transaction_read_only') = 'on'", &[]).await;
-        if !is_read_only.map_err(describe)?.is_empty() {
+        if !is_read_only.map_err(describe_error)?.is_empty() {
             return Err("the server is read-only: the address must include the primary".to_owned());
         }
         Ok(Self { client, is_utf8, close_reason: Some(lost), _driver: driver })
     }
 }
 
-fn config(sink: &Sink, application: &str) -> Result<Config, String> {
+fn connection_config(sink: &Sink, application: &str) -> Result<Config, String> {
     let (address, bridge, mut config) = (&sink.settings.address, &sink.bridge, Config::new());
     config
         .application_name(application)
@@ -80,7 +81,9 @@ fn config(sink: &Sink, application: &str) -> Result<Config, String> {
     if let Some(options) = &address.options {
         config.options(options);
     }
-    if let Some(password) = password(bridge).map_err(|(_, problem)| problem)?.as_ref().or(address.password.as_deref()) {
+    if let Some(password) =
+        load_password(bridge).map_err(|(_, problem)| problem)?.as_ref().or(address.password.as_deref())
+    {
         config.password(password);
     }
     Ok(config)

@@ -21,7 +21,7 @@ const PROGRESS_TABLES_QUERY: &str = "select quote_ident(nspname) || '.nightjar_p
         has_schema_privilege(space.oid, 'create')) \
     order by progress.oid is null, messages.oid is null, array_position(current_schemas(false), nspname), nspname";
 
-pub(super) fn quote_name(name: &str) -> String {
+pub(super) fn quote_table_name(name: &str) -> String {
     name.split('.').map(|part| format!("\"{}\"", part.replace('"', "\"\""))).collect::<Vec<_>>().join(".")
 }
 
@@ -44,7 +44,7 @@ pub(super) async fn find_progress_table(
     bridge: &str,
     broker: &str,
 ) -> Result<String, Error> {
-    let candidates = client.query(PROGRESS_TABLES_QUERY, &[&messages.map(quote_name)]).await?;
+    let candidates = client.query(PROGRESS_TABLES_QUERY, &[&messages.map(quote_table_name)]).await?;
     for candidate in &candidates {
         let name: String = candidate.try_get(0)?;
         let select = format!("select from {name} where bridge = $1 and broker = $2");

@@ -22,7 +22,7 @@ pub(super) struct Row<'a> {
     pub(super) json: Option<Cow<'a, str>>,
 }
 
-pub(super) fn rows<'a>(batch: &'a [&'a Record]) -> impl Iterator<Item = Row<'a>> {
+pub(super) fn batch_rows<'a>(batch: &'a [&'a Record]) -> impl Iterator<Item = Row<'a>> {
     batch.iter().flat_map(|record| {
         record.readings().map(|(time_ns, payload)| Row {
             time_ns,
@@ -37,8 +37,9 @@ pub(super) fn rows<'a>(batch: &'a [&'a Record]) -> impl Iterator<Item = Row<'a>>
 /// it reports the others as errors, so the caller must not be in a transaction.
 pub(super) async fn representable_rows<'a>(client: &Client, batch: &'a [&'a Record]) -> Result<Vec<Row<'a>>, Error> {
     // A SQL_ASCII database accepts all characters in JSON, but not the `\u` escapes of non-ASCII ones.
-    let unescape = |row: Row<'a>| Row { json: row.json.and_then(|text| json::unescape(&text)).map(Cow::Owned), ..row };
-    let mut rows: Vec<_> = rows(batch).map(unescape).collect();
+    let unescape =
+        |row: Row<'a>| Row { json: row.json.and_then(|text| json::unescape_non_ascii(&text)).map(Cow::Owned), ..row };
+    let mut rows: Vec<_> = batch_rows(batch).map(unescape).collect();
     let non_ascii = |text: &str| text.replace(|character: char| character.is_ascii(), "");
     let texts = rows.iter().flat_map(|row| row.json.iter().chain([&row.topic]));
     let samples: HashSet<String> = texts.filter(|text| !text.is_ascii()).map(|text| non_ascii(text)).collect();
@@ -60,10 +61,10 @@ pub(super) async fn representable_rows<'a>(client: &Client, batch: &'a [&'a Reco
 
 /// The rows of a message as text.
 pub(crate) fn preview(record: &Record) -> String {
-    let describe = |Row { time_ns, topic, payload, json }| {
+    let describe_error = |Row { time_ns, topic, payload, json }| {
         let (time, json) = (Wall(time_ns / 1_000_000).to_date_time(), json.as_deref().unwrap_or("NULL"));
         format!("time: {time}\ntopic: {topic}\npayload: {}\njson: {json}", readable(payload))
     };
     let batch = [record];
-    rows(&batch).map(describe).collect::<Vec<_>>().join("\n\n")
+    batch_rows(&batch).map(describe_error).collect::<Vec<_>>().join("\n\n")
 }

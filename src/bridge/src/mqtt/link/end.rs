@@ -11,7 +11,7 @@ pub(crate) enum EndReason {
     Lost(String),
     /// The remote does not respond.
     Silent(String),
-    /// The remote closed the connection. `is_explained`: its DISCONNECT blames a packet.
+    /// The remote closed the connection. `is_explained` is true if its DISCONNECT names a packet as the cause.
     Closed { why: String, is_explained: bool },
     /// The remote refused CONNECT, or temporarily refused a message. `packet_id` is set if the remote named the refused
     /// message.
@@ -24,13 +24,13 @@ pub(crate) enum EndReason {
     Removed,
     /// The bridge uses a fallback address, and its first address accepts connections again.
     PrimaryRecovered,
-    /// A lazy bridge was idle for `idle_timeout`.
+    /// A lazy bridge, which connects only when it has messages, was idle for `idle_timeout`.
     Idle,
     /// A draining bridge has forwarded everything.
     Drained,
     /// The connection has completed a step of a client ID change.
     Finished,
-    /// The connection only tested whether a suspected feature or message causes failures, and it did not fail.
+    /// The connection was opened only to test a suspected feature or message, and the test succeeded.
     ProbePassed,
     /// The connection should have tested the remote with a message other than the suspected one, but the queue has
     /// none.
@@ -39,7 +39,7 @@ pub(crate) enum EndReason {
 
 impl EndReason {
     /// The remote closed the connection without DISCONNECT.
-    pub(crate) fn closed() -> Self {
+    pub(crate) fn closed_without_disconnect() -> Self {
         Self::Closed { why: "the remote closed the connection".to_owned(), is_explained: false }
     }
 
@@ -57,8 +57,8 @@ impl EndReason {
         self.error().is_some()
     }
 
-    /// Whether something that the bridge sent may be the cause.
-    pub(super) fn is_suspicious(&self) -> bool {
+    /// Whether a packet that the bridge sent may have caused the connection to end.
+    pub(super) fn may_be_packet_related(&self) -> bool {
         matches!(self, Self::Silent(_) | Self::Closed { .. } | Self::Refused { .. })
     }
 
@@ -79,7 +79,7 @@ impl From<SpliceError> for EndReason {
             SpliceError::RemoteClosed(disconnect) => match disconnect.reason {
                 ReasonCode::SessionTakenOver => Self::TakenOver(why),
                 reason if blames_packet(reason) => Self::Closed { why, is_explained: true },
-                reason if is_temporary(reason) => Self::Refused { why, reason, packet_id: None },
+                reason if is_ambiguous_disconnect(reason) => Self::Refused { why, reason, packet_id: None },
                 _ => Self::Lost(why),
             },
             _ => Self::Lost(why),
@@ -108,6 +108,6 @@ fn blames_packet(reason: ReasonCode) -> bool {
 
 /// Whether this DISCONNECT reason is ambiguous: either a packet or a temporary condition at the remote may be the
 /// cause.
-fn is_temporary(reason: ReasonCode) -> bool {
+fn is_ambiguous_disconnect(reason: ReasonCode) -> bool {
     matches!(reason, ReasonCode::UnspecifiedError | ReasonCode::ImplementationSpecificError | ReasonCode::QuotaExceeded)
 }

@@ -1,9 +1,9 @@
 //! The handshake with the remote: builds CONNECT and evaluates CONNACK.
 
-use super::leave::Role;
-use super::{Action, EndReason, Io, Link, Now, Phase, io};
+use super::leave::ConnectionRole;
+use super::{ConnectionPhase, DriverAction, EndReason, Link, LinkIo, Now, io};
 use crate::MAX_RESPONSE_BYTES;
-use crate::mqtt::capabilities::{Failure, Feature, Stage, Verdict};
+use crate::mqtt::capabilities::{ConnectionFailure, ConnectionStage, FailureVerdict, Feature};
 use nightjar_base::{Tick, millis};
 use nightjar_broker::{BRIDGE_PROPERTY, CLOCK_PROPERTY, bridge_state_topic};
 use nightjar_config::Remote;
@@ -17,23 +17,23 @@ use nightjar_telemetry::escape;
 /// The longest client ID of MQTT 3.1, in bytes. Not every server enforces it.
 const MAX_CLIENT_ID_V31: usize = 23;
 
-/// A connection attempt.
+/// The parameters and deadline of one attempt to connect to the remote.
 #[derive(Clone, Debug)]
-pub(super) struct Attempt {
+pub(super) struct ConnectAttempt {
     pub(super) client_id: String,
     pub(super) version: Version,
-    /// The optional features in CONNECT, in the order in which to omit them.
+    /// The optional features that this CONNECT uses, in the order in which to omit them after failures.
     features: Vec<Feature>,
     began_at: Tick,
     pub(super) deadline: Tick,
 }
 
-impl Attempt {
+impl ConnectAttempt {
     pub(super) fn uses_feature(&self, feature: &Feature) -> bool {
         self.features.contains(feature)
     }
 
-    fn describe(&self) -> String {
+    fn describe_protocol(&self) -> String {
         let version = match self.version {
             Version::V31 => "3.1",
             Version::V311 => "3.1.1",
@@ -43,7 +43,7 @@ impl Attempt {
     }
 
     fn unsupported_version_error(&self) -> EndReason {
-        let why = format!("the remote does not support {}", self.describe());
+        let why = format!("the remote does not support {}", self.describe_protocol());
         EndReason::Refused { why, reason: ReasonCode::UnsupportedProtocolVersion, packet_id: None }
     }
 
@@ -58,7 +58,7 @@ impl Attempt {
             return Ok(None);
         };
         let (packet, size) = (decode(&frame, self.version).map_err(invalid)?, frame.size);
-        io::consume(input, size);
+        io::consume_input(input, size);
         let Packet::ConnAck(connack) = packet else {
             return Err(EndReason::Lost(format!("expected CONNACK, but the remote sent {}", packet.kind().name())));
         };
@@ -89,9 +89,9 @@ impl Attempt {
 /// What the handshake has shown about a remote that accepted the bridge's connection.
 #[derive(Debug)]
 pub(super) struct RemoteInfo {
-    pub(super) attempt: Attempt,
+    pub(super) attempt: ConnectAttempt,
     pub(super) connack: ConnAck,
-    pub(super) role: Role,
+    pub(super) role: ConnectionRole,
     /// The broker ID, if the remote is a Nightjar broker.
     pub(super) nightjar_broker_id: Option<String>,
     /// How long the handshake took.
@@ -111,27 +111,28 @@ impl RemoteInfo {
 impl Link {
     /// Starts a connection attempt. Returns the address to dial and the MQTT version. CONNECT is in the output.
     pub(crate) fn connect(&mut self, password: Option<Vec<u8>>, now: Now) -> (Remote, Version) {
-        (self.io, self.cx.now) = (Io::default(), now);
-        self.capabilities_mut().expire_findings(false, now.tick);
-        let address = self.address().clone();
-        self.cx.status.update(|status| status.address = Some(address.to_string()));
+        (self.io, self.cx.now) = (LinkIo::default(), now);
+        self.capabilities_mut().expire_missing_features(false, now.tick);
+        let address = self.current_address().clone();
+        self.cx.status.update_activity(|status| status.address = Some(address.to_string()));
         let attempt = self.next_attempt();
-        let (connect, version) = (self.connect_packet(&attempt, password), attempt.version);
+        let (connect, version) = (self.build_connect_packet(&attempt, password), attempt.version);
         encode(&Packet::Connect(Box::new(connect)), version, &mut self.io.output.remote);
-        self.phase = Phase::Handshake(attempt);
+        self.phase = ConnectionPhase::Handshake(attempt);
         (address, version)
     }
 
-    fn next_attempt(&self) -> Attempt {
+    fn next_attempt(&self) -> ConnectAttempt {
         use nightjar_config::Version as Setting;
         let (bridge, capabilities, now) = (&self.cx.config.bridge, self.capabilities(), self.cx.now.tick);
         let version = match bridge.version {
-            Setting::Auto if capabilities.uses(&Feature::Mqtt5) => Version::V5,
+            Setting::Auto if capabilities.should_use(&Feature::Mqtt5) => Version::V5,
             Setting::V5 => Version::V5,
             Setting::Auto | Setting::V311 => Version::V311,
             Setting::V31 => Version::V31,
         };
-        let has_will = self.publishes_state() && capabilities.uses(&Feature::Will) && !self.must_end_session();
+        let has_will =
+            self.publishes_remote_state() && capabilities.should_use(&Feature::Will) && !self.must_end_session();
         let candidates = [
             (Feature::Mqtt5, bridge.version == Setting::Auto),
             (Feature::BridgeFlag, bridge.bridge_flag && version != Version::V5),
@@ -139,8 +140,8 @@ impl Link {
             (Feature::Will, has_will),
             (Feature::Identity, bridge.identify && version == Version::V5),
         ];
-        let features = candidates.into_iter().filter(|(feature, applies)| *applies && capabilities.uses(feature));
-        Attempt {
+        let features = candidates.into_iter().filter(|(feature, applies)| *applies && capabilities.should_use(feature));
+        ConnectAttempt {
             client_id: self.transient.id_change.old_id().map_or_else(|| self.configured_client_id(), str::to_owned),
             version,
             features: features.map(|(feature, _)| feature).collect(),
@@ -149,7 +150,7 @@ impl Link {
         }
     }
 
-    fn connect_packet(&self, attempt: &Attempt, password: Option<Vec<u8>>) -> Connect {
+    fn build_connect_packet(&self, attempt: &ConnectAttempt, password: Option<Vec<u8>>) -> Connect {
         let bridge = &self.cx.config.bridge;
         let mut connect = Connect::new(attempt.version, &attempt.client_id);
         connect.bridge = attempt.uses_feature(&Feature::BridgeFlag);
@@ -163,7 +164,7 @@ impl Link {
             retain: attempt.uses_feature(&Feature::RetainedWill),
             ..Will::default()
         });
-        let (properties, max_packet) = (&mut connect.properties, self.cx.broker.limits().max_packet);
+        let (properties, max_packet) = (&mut connect.properties, self.cx.broker.limits().max_packet_bytes);
         properties.session_expiry = if connect.clean_start { 0 } else { session_expiry(bridge) };
         properties.receive_maximum = bridge.receive_maximum;
         properties.maximum_packet_size = u32::try_from(max_packet).ok().filter(|_| max_packet < MAX_PACKET_SIZE);
@@ -180,7 +181,7 @@ impl Link {
     }
 
     /// Whether the settings ask for a state topic at the remote.
-    pub(super) fn publishes_state(&self) -> bool {
+    pub(super) fn publishes_remote_state(&self) -> bool {
         self.cx.config.bridge.notifications && !self.cx.config.bridge.notifications_local_only
     }
 
@@ -189,7 +190,7 @@ impl Link {
     }
 
     pub(super) fn poll_handshake(&mut self) -> Result<(), EndReason> {
-        let Phase::Handshake(attempt) = &self.phase else { return Ok(()) };
+        let ConnectionPhase::Handshake(attempt) = &self.phase else { return Ok(()) };
         match attempt.take_connack(&mut self.io.input.remote)? {
             Some(connack) => self.handle_accepted_connack(attempt.clone(), connack),
             None if self.cx.now.tick < attempt.deadline => Ok(()),
@@ -197,7 +198,7 @@ impl Link {
         }
     }
 
-    fn handle_accepted_connack(&mut self, attempt: Attempt, mut connack: ConnAck) -> Result<(), EndReason> {
+    fn handle_accepted_connack(&mut self, attempt: ConnectAttempt, mut connack: ConnAck) -> Result<(), EndReason> {
         let property = |wanted| {
             let mut properties = connack.properties.user_properties.iter();
             properties.find(|(name, _)| name == wanted).map(|(_, value)| value.clone())
@@ -208,12 +209,12 @@ impl Link {
         if self.transient.address_index == 0 {
             self.transient.failed_primary_returns = 0;
         }
-        let is_probe = self.capabilities().is_omitting_suspect(Stage::Connect);
-        self.capabilities_mut().record_success(Stage::Connect);
+        let is_probe = self.capabilities().is_omitting_suspect(ConnectionStage::Connect);
+        self.capabilities_mut().record_success(ConnectionStage::Connect);
         let round_trip_ms = self.cx.now.tick.since(attempt.began_at);
-        self.io.actions.push_back(Action::RecordRoundTrip(round_trip_ms));
+        self.io.actions.push_back(DriverAction::RecordRoundTrip(round_trip_ms));
         let mut remote =
-            RemoteInfo { attempt, connack, role: Role::Forward, nightjar_broker_id: nightjar, round_trip_ms };
+            RemoteInfo { attempt, connack, role: ConnectionRole::Forward, nightjar_broker_id: nightjar, round_trip_ms };
         let result = if self.must_end_session() {
             Err(EndReason::Finished)
         } else if is_probe {
@@ -227,29 +228,29 @@ impl Link {
             Err(EndReason::Lost(why.to_owned()))
         } else {
             remote.role = self.choose_role(&remote);
-            self.report_connection(&remote);
-            self.io.actions.extend(clock.map(Action::ObserveClock));
+            self.report_connected(&remote);
+            self.io.actions.extend(clock.map(DriverAction::ObserveClock));
             // An operator may have deleted the bridge's session at this broker since the last connection.
-            self.io.actions.push_back(Action::PrepareSession);
+            self.io.actions.push_back(DriverAction::PrepareSession);
             Ok(())
         };
-        self.phase = Phase::Accepted(Box::new(remote));
+        self.phase = ConnectionPhase::Accepted(Box::new(remote));
         result
     }
 
-    fn report_connection(&self, remote: &RemoteInfo) {
-        if !remote.role.uses_queue() {
+    fn report_connected(&self, remote: &RemoteInfo) {
+        if !remote.role.sends_queued_messages() {
             return;
         }
-        let mut protocol = remote.attempt.describe();
+        let mut protocol = remote.attempt.describe_protocol();
         if let Some(node) = &remote.nightjar_broker_id {
             protocol = format!("{protocol}, to Nightjar node {}", escape(node));
         }
-        let (bridge, address) = (&self.cx.config.bridge.name, self.address().to_string());
+        let (bridge, address) = (&self.cx.config.bridge.name, self.current_address().to_string());
         let session_present = remote.connack.session_present;
         tracing::info!(bridge, address, speech = protocol, protocol, session_present, "connected");
         self.cx.status.counts().connects.add(1);
-        self.cx.status.update(|status| {
+        self.cx.status.update_activity(|status| {
             status.protocol = Some(protocol);
             status.refused_filters.clear();
             status.limitations.clear();
@@ -257,7 +258,7 @@ impl Link {
     }
 
     /// Ends a connection that the remote has accepted, before any message was forwarded.
-    pub(super) fn close_accepted(&mut self, remote: &RemoteInfo, end: &EndReason) {
+    pub(super) fn close_accepted_connection(&mut self, remote: &RemoteInfo, end: &EndReason) {
         self.record_connect_features_work(remote);
         if self.must_end_session() {
             self.record_session_end_requested();
@@ -274,12 +275,12 @@ impl Link {
     pub(super) fn record_connect_features_work(&mut self, remote: &RemoteInfo) {
         let now = self.cx.now.tick;
         for feature in &remote.attempt.features {
-            self.capabilities_mut().mark_working(Stage::Connect, feature, now);
+            self.capabilities_mut().mark_working(ConnectionStage::Connect, feature, now);
         }
     }
 
     /// Ends an attempt that the remote has not accepted. Returns the error, or `None` to retry immediately.
-    pub(super) fn close_handshake(&mut self, attempt: &Attempt, end: &EndReason) -> Option<String> {
+    pub(super) fn close_failed_handshake(&mut self, attempt: &ConnectAttempt, end: &EndReason) -> Option<String> {
         if self.must_end_session() {
             self.record_session_end_requested();
             return None;
@@ -301,7 +302,7 @@ impl Link {
 
     /// Updates the remote's capabilities after a failed attempt. Returns whether to retry immediately with a different
     /// CONNECT.
-    fn evaluate_connect_failure(&mut self, attempt: &Attempt, end: &EndReason) -> bool {
+    fn evaluate_connect_failure(&mut self, attempt: &ConnectAttempt, end: &EndReason) -> bool {
         use Feature::{BridgeFlag, Identity, Mqtt5, RetainedWill, Will};
         use ReasonCode::{
             ImplementationSpecificError, NotAuthorized, PacketTooLarge, TopicNameInvalid, UnspecifiedError,
@@ -323,14 +324,17 @@ impl Link {
             candidates.iter().filter(|feature| attempt.uses_feature(feature)).cloned().collect();
         let now = self.cx.now.tick;
         if let Some(feature) = suspects.first().filter(|_| is_explicit) {
-            self.capabilities_mut().mark_missing(Stage::Connect, feature, now);
+            self.capabilities_mut().mark_missing(ConnectionStage::Connect, feature, now);
             return true;
         }
-        match self.capabilities_mut().record_failure(&Failure::new(Stage::Connect, suspects, 1), now) {
-            Verdict::Missing(_) => true,
+        match self
+            .capabilities_mut()
+            .record_failure(&ConnectionFailure::new(ConnectionStage::Connect, suspects, 1), now)
+        {
+            FailureVerdict::Missing(_) => true,
             // A refusal more likely means wrong credentials, and repeated attempts can get the bridge banned.
-            Verdict::Omit => matches!(end, EndReason::Closed { .. }),
-            Verdict::Inconclusive => false,
+            FailureVerdict::Omit => matches!(end, EndReason::Closed { .. }),
+            FailureVerdict::Inconclusive => false,
         }
     }
 }

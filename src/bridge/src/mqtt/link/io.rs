@@ -2,7 +2,7 @@
 
 use crate::mqtt::memory::VALUE_RECORD_COUNT;
 use crate::mqtt::progress::StreamPosition;
-use crate::mqtt::splice::{Buffers, DeadLetterReason, LocalLimits};
+use crate::mqtt::splice::{DeadLetterReason, LocalLimits, PerBrokerBuffers};
 use crate::status::BridgeState;
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::internal::StoredEntry;
@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 /// An empty input buffer with more capacity than this is freed.
 const MAX_IDLE_BUFFER_BYTES: usize = 256 * 1024;
 
-/// The current time.
+/// The current time, on both the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Now {
     pub(crate) tick: Tick,
@@ -23,38 +23,39 @@ pub(crate) struct Now {
 
 /// The bytes and actions that a link exchanges with its driver.
 #[derive(Debug, Default)]
-pub(crate) struct Io {
-    pub(crate) input: Buffers,
-    pub(crate) output: Buffers,
-    pub(crate) actions: VecDeque<Action>,
+pub(crate) struct LinkIo {
+    pub(crate) input: PerBrokerBuffers,
+    pub(crate) output: PerBrokerBuffers,
+    pub(crate) actions: VecDeque<DriverAction>,
     /// Bytes that the driver has written to the remote on this connection.
     pub(crate) written_bytes: u64,
     /// Bytes that the driver has taken from `output.remote`.
-    taken_bytes: u64,
+    taken_remote_bytes: u64,
 }
 
-impl Io {
+impl LinkIo {
     /// Moves the output for the remote to the end of `out`.
     pub(crate) fn take_remote_output(&mut self, out: &mut Vec<u8>) {
-        self.taken_bytes += self.output.remote.len() as u64;
+        self.taken_remote_bytes += self.output.remote.len() as u64;
         out.append(&mut self.output.remote);
     }
 
     pub(super) fn stream_position(&self) -> StreamPosition {
         StreamPosition {
             written_bytes: self.written_bytes,
-            queued_bytes: self.taken_bytes + self.output.remote.len() as u64,
+            queued_bytes: self.taken_remote_bytes + self.output.remote.len() as u64,
         }
     }
 
-    pub(super) fn save_values(&mut self, records: Vec<(usize, Vec<u8>)>) {
-        self.actions
-            .extend(records.into_iter().map(|(number, payload)| Action::Save(StateRecord::Values(number), payload)));
+    pub(super) fn save_value_records(&mut self, records: Vec<(usize, Vec<u8>)>) {
+        self.actions.extend(
+            records.into_iter().map(|(number, payload)| DriverAction::Save(StateRecord::Values(number), payload)),
+        );
     }
 }
 
 /// Removes `count` handled bytes from an input buffer.
-pub(super) fn consume(input: &mut Vec<u8>, count: usize) {
+pub(super) fn consume_input(input: &mut Vec<u8>, count: usize) {
     input.drain(..count);
     if input.is_empty() && input.capacity() > MAX_IDLE_BUFFER_BYTES {
         *input = Vec::new();
@@ -79,21 +80,22 @@ impl StateRecord {
 
 /// An operation that the driver must perform at this broker.
 #[derive(Debug)]
-pub(crate) enum Action {
+pub(crate) enum DriverAction {
     /// Create the bridge's session if it is missing, then call [`Link::resume`](super::Link::resume).
     PrepareSession,
     /// Connect to this broker, which may then have `window` messages in flight to the bridge.
     Attach { window: u16, nightjar: Option<String> },
-    /// Durably remove a message from the queue that was sent ahead of its turn and that the remote has accepted.
+    /// Durably remove a message from the queue, after it was sent out of order as a test and the remote has accepted
+    /// it.
     Acknowledge { sequence: u64 },
     /// Store a record of the link's state. An empty payload deletes the record.
     Save(StateRecord, Vec<u8>),
-    /// Set the bridge's state, and publish that it is connected.
+    /// Set the bridge's state, and publish on its state topic that the bridge is connected.
     Announce(BridgeState),
-    /// Store a dead letter, then call [`Link::dead_letter_stored`](super::Link::dead_letter_stored).
+    /// Store a dead letter, then call [`Link::on_dead_letter_stored`](super::Link::on_dead_letter_stored).
     DeadLetter { packet_id: u16, qos: QoS, why: DeadLetterReason, message: Option<Message> },
     /// Store an incoming message that matches no rule, then call
-    /// [`Link::unmatched_stored`](super::Link::unmatched_stored).
+    /// [`Link::on_unmatched_stored`](super::Link::on_unmatched_stored).
     KeepUnmatched { packet_id: u16, message: Message },
     /// Queue the retained message of `topic` again, or its deletion. `older` is the origin stamp of the outdated
     /// retained message at the remote.
@@ -131,13 +133,14 @@ pub(crate) trait LocalBroker: Send + Sync {
     /// The queued message with this packet identifier.
     fn queued_message(&self, packet_id: u16) -> Option<Message>;
 
-    /// A page of the queue's deliverable messages from the sequence number `from` on, and the number after that page.
+    /// Returns a page of the queue's deliverable messages, starting at the sequence number `from`. Also returns the
+    /// sequence number at which the next page starts.
     fn peek_queue(&self, from: u64) -> Option<(Vec<StoredEntry>, u64)>;
     /// The packet identifiers of incoming QoS 2 messages that await PUBREL.
     fn unreleased_packet_ids(&self) -> Vec<u16>;
 
-    /// The filters whose retained messages are not all queued yet.
-    fn pending_replays(&self) -> Vec<String>;
+    /// The topic filters for which this broker has not yet queued all matching retained messages.
+    fn pending_replay_filters(&self) -> Vec<String>;
 
     fn retained(&self, topic: &str) -> Option<RetainedValue>;
 

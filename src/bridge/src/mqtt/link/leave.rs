@@ -1,12 +1,12 @@
 //! Ends the remote session of a previous client ID without losing its messages.
 //!
 //! Messages may be queued in the old session, and more arrive until the new session has its own subscriptions. The link
-//! therefore uses one connection for each [`Role`], in order. `splice::handover` handles the messages on these
-//! connections.
+//! therefore uses one connection for each [`ConnectionRole`], in order. `splice::handover` handles the messages on
+//! these connections.
 
 use super::handshake::RemoteInfo;
 use super::{EndReason, Link};
-use crate::mqtt::splice::{Handover, SessionDrain};
+use crate::mqtt::splice::{HandoverKeys, SessionDrain};
 use nightjar_config::Mode;
 use nightjar_mqtt::{ReasonCode, Version};
 use nightjar_telemetry::escape;
@@ -15,9 +15,9 @@ use nightjar_telemetry::escape;
 /// time, the network is not the cause: the remote closes the connection because of the old ID or a filter.
 const MAX_OLD_SESSION_ATTEMPTS: u32 = 5;
 
-/// The purpose of a connection.
+/// The purpose of a connection to the remote: normal forwarding, or one step of a client ID change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum ConnectionRole {
     /// Receives the backlog of a session that already exists for the new client ID. That backlog predates the one of
     /// the old session.
     ReceiveBacklog,
@@ -29,9 +29,9 @@ pub(super) enum Role {
     Forward,
 }
 
-impl Role {
-    /// Whether the connection sends queued messages.
-    pub(super) fn uses_queue(self) -> bool {
+impl ConnectionRole {
+    /// Whether a connection with this role sends messages from the bridge's queue to the remote.
+    pub(super) fn sends_queued_messages(self) -> bool {
         matches!(self, Self::DrainOld | Self::Forward)
     }
 }
@@ -44,11 +44,11 @@ pub(super) struct ClientIdChange {
     /// The next connection only ends a remote session. Before MQTT 5, that requires connecting with Clean Session set.
     ends_session: bool,
     /// How often the link has subscribed under the new client ID without reaching the session of the old one.
-    attempts: u32,
+    old_session_attempts: u32,
     /// The remote had no session for the new client ID, so the new session holds no stale packet identifiers.
     is_new_session_unused: bool,
-    /// The messages that the already existing session of the new client ID has delivered.
-    pub(super) received: Handover,
+    /// The hashes of the messages that were received from the already existing session of the new client ID.
+    pub(super) received_keys: HandoverKeys,
 }
 
 impl ClientIdChange {
@@ -63,38 +63,38 @@ impl Link {
         self.transient.id_change.ends_session
     }
 
-    pub(super) fn choose_role(&mut self, remote: &RemoteInfo) -> Role {
+    pub(super) fn choose_role(&mut self, remote: &RemoteInfo) -> ConnectionRole {
         if self.transient.id_change.old_id.is_some() {
-            return Role::DrainOld;
+            return ConnectionRole::DrainOld;
         }
-        let Some(old) = self.previous_client_id(remote) else { return Role::Forward };
+        let Some(old) = self.previous_client_id(remote) else { return ConnectionRole::Forward };
         let (bridge, client_id) = (&self.cx.config.bridge.name, escape(old));
         let last_place = self.memory.session.as_ref().and_then(|session| session.data_directory_id);
         if last_place.zip(self.cx.broker.identity().data_directory_id).is_some_and(|(last, current)| last != current) {
             tracing::warn!(bridge, %client_id, "this data directory is a copy: the original broker's session is left unchanged");
-            return Role::Forward;
+            return ConnectionRole::Forward;
         }
-        if self.transient.id_change.attempts >= MAX_OLD_SESSION_ATTEMPTS {
+        if self.transient.id_change.old_session_attempts >= MAX_OLD_SESSION_ATTEMPTS {
             self.abandon_old_session();
-            return Role::Forward;
+            return ConnectionRole::Forward;
         }
         tracing::info!(bridge, %client_id, "removing the session of the previous client ID");
-        self.transient.id_change.attempts += 1;
+        self.transient.id_change.old_session_attempts += 1;
         if !remote.connack.session_present {
             (self.prepared_client_id, self.transient.id_change.is_new_session_unused) =
                 (Some(remote.attempt.client_id.clone()), true);
         }
         if self.prepared_client_id.as_ref() == Some(&remote.attempt.client_id) {
-            Role::Subscribe
+            ConnectionRole::Subscribe
         } else {
-            Role::ReceiveBacklog
+            ConnectionRole::ReceiveBacklog
         }
     }
 
     /// The previous client ID, if its session is at this remote.
     fn previous_client_id(&self, remote: &RemoteInfo) -> Option<&str> {
         let (last, bridge) = (self.memory.session.as_ref()?, &self.cx.config.bridge);
-        let is_here = last.address == self.address().authority()
+        let is_here = last.address == self.current_address().authority()
             || (last.broker_id.is_some() && last.broker_id == remote.nightjar_broker_id);
         let has_changed = !last.client_id.is_empty() && last.client_id != remote.attempt.client_id;
         (is_here && has_changed && !bridge.clean_start && bridge.mode == Mode::Running).then_some(&last.client_id)
@@ -111,20 +111,20 @@ impl Link {
         let received = session_drain.map(SessionDrain::into_handover).unwrap_or_default();
         let is_finished = matches!(end, EndReason::Finished);
         match remote.role {
-            Role::ReceiveBacklog if is_finished => {
+            ConnectionRole::ReceiveBacklog if is_finished => {
                 self.handover.extend(&received);
-                (self.prepared_client_id, self.transient.id_change.received) =
+                (self.prepared_client_id, self.transient.id_change.received_keys) =
                     (Some(remote.attempt.client_id.clone()), received);
             }
-            Role::Subscribe if is_finished => {
+            ConnectionRole::Subscribe if is_finished => {
                 self.transient.id_change.old_id = self.memory.session.as_ref().map(|session| session.client_id.clone());
             }
             // The messages are recorded even after a failure, because the next connection redelivers those that this
             // broker did not accept.
-            Role::DrainOld => self.handover.extend(received),
+            ConnectionRole::DrainOld => self.handover.extend(received),
             _ => {}
         }
-        if is_finished && remote.role == Role::DrainOld || matches!(end, EndReason::Removed) {
+        if is_finished && remote.role == ConnectionRole::DrainOld || matches!(end, EndReason::Removed) {
             self.transient.id_change.ends_session = true;
             if remote.version() == Version::V5 {
                 self.record_session_end_requested();
@@ -171,6 +171,6 @@ impl Link {
     fn forget_old_session(&mut self, is_new_session_unused: bool) {
         self.prepared_client_id = None;
         self.memory.record_session_ended(is_new_session_unused);
-        self.save_session();
+        self.save_remote_session();
     }
 }

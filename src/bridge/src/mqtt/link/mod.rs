@@ -9,9 +9,9 @@
 //!
 //! The link has no sockets and no clock. Its driver repeats three steps:
 //!
-//! 1. Append the received bytes to [`Io::input`] and call [`Link::poll`].
-//! 2. Perform all [`Io::actions`], in order.
-//! 3. Only then write [`Io::output`]. Some packets must not be sent before the saved state is durable.
+//! 1. Append the received bytes to [`LinkIo::input`] and call [`Link::poll`].
+//! 2. Perform all [`LinkIo::actions`], in order.
+//! 3. Only then write [`LinkIo::output`]. Some packets must not be sent before the saved state is durable.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
@@ -34,18 +34,18 @@ mod retained;
 mod verdict;
 
 pub(super) use end::EndReason;
-pub(super) use io::{Action, BrokerIdentity, Io, LocalBroker, Now, StateRecord};
+pub(super) use io::{BrokerIdentity, DriverAction, LinkIo, LocalBroker, Now, StateRecord};
 
-use crate::destination::Outcome;
+use crate::destination::ConnectionOutcome;
 use crate::internal::BridgeConfig;
 use crate::mqtt::capabilities::Capabilities;
-use crate::mqtt::memory::RemoteMemory;
+use crate::mqtt::memory::RemoteSessionMemory;
 use crate::mqtt::retained::UnmarkedReplays;
-use crate::mqtt::splice::{Handover, RefusalTracker, Splice};
+use crate::mqtt::splice::{HandoverKeys, RefusalTracker, Splice};
 use crate::parallel::ParallelBridges;
 use crate::status::BridgeStatus;
 pub(super) use handshake::session_expiry;
-use handshake::{Attempt, RemoteInfo};
+use handshake::{ConnectAttempt, RemoteInfo};
 use leave::ClientIdChange;
 use nightjar_base::{Tick, millis};
 use nightjar_broker::{BridgeQueue, BridgeSessionState};
@@ -56,47 +56,47 @@ use relay::Relay;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use verdict::Suspicion;
+use verdict::MessageSuspicion;
 
 /// While the bridge uses a fallback address, the interval between probes of its first address doubles at most this
 /// often.
 const MAX_PROBE_INTERVAL_DOUBLINGS: u32 = 7;
 
 /// The filters that the bridge has requested at the remote, and whether the remote has granted each.
-type Subscriptions = BTreeMap<String, bool>;
+type RemoteSubscriptions = BTreeMap<String, bool>;
 
 #[derive(Default)]
-enum Phase {
+enum ConnectionPhase {
     #[default]
     Offline,
     /// The link has sent CONNECT and waits for CONNACK.
-    Handshake(Attempt),
+    Handshake(ConnectAttempt),
     /// The remote has accepted the connection. The link waits for [`Link::resume`].
     Accepted(Box<RemoteInfo>),
     Relay(Box<Relay>),
 }
 
-/// The state that all phases share.
-struct Context {
+/// The configuration and state that all phases of the link's connection share.
+struct LinkContext {
     config: BridgeConfig,
     status: Arc<BridgeStatus>,
     broker: Arc<dyn LocalBroker>,
-    subscriptions: Subscriptions,
+    subscriptions: RemoteSubscriptions,
     now: Now,
 }
 
 /// The link between a bridge's queue and a remote broker, across connections.
 pub(super) struct Link {
-    pub(super) io: Io,
-    cx: Context,
-    phase: Phase,
+    pub(super) io: LinkIo,
+    cx: LinkContext,
+    phase: ConnectionPhase,
     parallel_bridges: Arc<ParallelBridges>,
     /// The persisted state of the remote session.
-    memory: RemoteMemory,
-    /// Incoming messages that this broker refuses temporarily.
+    memory: RemoteSessionMemory,
+    /// Tracks an incoming message that this broker keeps refusing with a temporary reason code.
     refusals: RefusalTracker,
     /// The last messages from the session of a previous client ID, to recognize their copies in the new session.
-    handover: Handover,
+    handover: HandoverKeys,
     /// Replays of retained messages that were requested on an earlier connection and may still be queued at the remote.
     unmarked_replays: UnmarkedReplays,
     /// The new client ID during a change of ID, once this link has created or emptied its remote session.
@@ -104,12 +104,12 @@ pub(super) struct Link {
     transient: TransientState,
 }
 
-/// The state that a change of settings resets.
+/// The part of the link's state that is reset when the bridge's settings change.
 #[derive(Default)]
 struct TransientState {
     /// The detected capabilities of the remote at each configured address.
     capabilities: Vec<Capabilities>,
-    suspicion: Suspicion,
+    suspicion: MessageSuspicion,
     id_change: ClientIdChange,
     address_index: usize,
     /// How often the bridge has left a working connection to return to its first address, and was rejected there.
@@ -131,13 +131,19 @@ impl Link {
         parallel_bridges: Arc<ParallelBridges>,
     ) -> Self {
         let mut link = Self {
-            io: Io::default(),
-            cx: Context { config: config.clone(), status, broker, subscriptions: BTreeMap::new(), now: Now::default() },
-            phase: Phase::Offline,
+            io: LinkIo::default(),
+            cx: LinkContext {
+                config: config.clone(),
+                status,
+                broker,
+                subscriptions: BTreeMap::new(),
+                now: Now::default(),
+            },
+            phase: ConnectionPhase::Offline,
             parallel_bridges,
-            memory: RemoteMemory::default(),
+            memory: RemoteSessionMemory::default(),
             refusals: RefusalTracker::default(),
-            handover: Handover::new(),
+            handover: HandoverKeys::new(),
             unmarked_replays: UnmarkedReplays::default(),
             prepared_client_id: None,
             transient: TransientState::default(),
@@ -152,8 +158,8 @@ impl Link {
         (self.cx.config, self.transient) = (config, TransientState { capabilities, ..TransientState::default() });
     }
 
-    /// Restores a state record that [`Action::Save`] has stored. Call it in the order of [`StateRecord::all`].
-    pub(super) fn restore(&mut self, record: StateRecord, payload: &[u8], session: &BridgeSessionState) {
+    /// Restores a state record that [`DriverAction::Save`] has stored. Call it in the order of [`StateRecord::all`].
+    pub(super) fn restore_state_record(&mut self, record: StateRecord, payload: &[u8], session: &BridgeSessionState) {
         match record {
             StateRecord::Session => self.memory.restore_from_json(payload, session),
             StateRecord::Subscriptions => self.cx.subscriptions = serde_json::from_slice(payload).unwrap_or_default(),
@@ -164,15 +170,16 @@ impl Link {
     /// Merges the saved changes of the remote's retained values into the base records, because earlier releases read
     /// only those.
     pub(super) fn compact_state_records(&mut self) {
-        self.io.save_values(self.memory.values.take_compacted_records());
+        self.io.save_value_records(self.memory.values.take_compacted_records());
     }
 
-    /// Checks, while the link is offline, whether the queue has dropped messages, and saves that fact.
+    /// While the link is offline, checks whether the queue has dropped messages. If so, records that in the saved
+    /// state.
     pub(super) fn observe_queue_state(&mut self, queue: &BridgeQueue) {
         let had_dropped = self.memory.gaps.has_dropped_messages;
         self.memory.gaps.record_overflow(queue.overflowed);
         if self.memory.gaps.has_dropped_messages && !had_dropped {
-            self.save_session();
+            self.save_remote_session();
         }
     }
 
@@ -180,65 +187,67 @@ impl Link {
     pub(super) fn poll(&mut self, now: Now) -> Result<(), EndReason> {
         self.cx.now = now;
         match &mut self.phase {
-            Phase::Offline | Phase::Accepted(_) => Ok(()),
-            Phase::Handshake(_) => self.poll_handshake(),
-            Phase::Relay(relay) => relay.poll(&mut self.cx, &mut self.io),
+            ConnectionPhase::Offline | ConnectionPhase::Accepted(_) => Ok(()),
+            ConnectionPhase::Handshake(_) => self.poll_handshake(),
+            ConnectionPhase::Relay(relay) => relay.poll(&mut self.cx, &mut self.io),
         }
     }
 
     /// When [`Self::poll`] must be called even without input.
-    pub(super) fn next_wake(&self) -> Tick {
+    pub(super) fn next_wake_at(&self) -> Tick {
         match &self.phase {
-            Phase::Offline | Phase::Accepted(_) => self.cx.now.tick,
-            Phase::Handshake(attempt) => attempt.deadline,
-            Phase::Relay(relay) => relay.next_wake(self.cx.now.tick),
+            ConnectionPhase::Offline | ConnectionPhase::Accepted(_) => self.cx.now.tick,
+            ConnectionPhase::Handshake(attempt) => attempt.deadline,
+            ConnectionPhase::Relay(relay) => relay.next_wake_at(self.cx.now.tick),
         }
     }
 
     /// Ends the connection. If the remote has accepted it and `end` is not a failure, the output ends with DISCONNECT
     /// for both sides.
-    pub(super) fn close(&mut self, end: EndReason, now: Now) -> Outcome {
+    pub(super) fn close(&mut self, end: EndReason, now: Now) -> ConnectionOutcome {
         self.cx.now = now;
-        let address = self.address().to_string();
+        let address = self.current_address().to_string();
         let mut outcome = match std::mem::take(&mut self.phase) {
-            Phase::Offline => Outcome::default(),
-            Phase::Handshake(attempt) => Outcome { uptime_ms: None, error: self.close_handshake(&attempt, &end) },
-            Phase::Accepted(remote) => {
-                self.close_accepted(&remote, &end);
-                Outcome { uptime_ms: None, error: end.error().map(str::to_owned) }
+            ConnectionPhase::Offline => ConnectionOutcome::default(),
+            ConnectionPhase::Handshake(attempt) => {
+                ConnectionOutcome { uptime_ms: None, error: self.close_failed_handshake(&attempt, &end) }
             }
-            Phase::Relay(relay) => {
-                let uptime_ms = relay.role.uses_queue().then(|| now.tick.since(relay.began_at));
+            ConnectionPhase::Accepted(remote) => {
+                self.close_accepted_connection(&remote, &end);
+                ConnectionOutcome { uptime_ms: None, error: end.error().map(str::to_owned) }
+            }
+            ConnectionPhase::Relay(relay) => {
+                let uptime_ms = relay.role.sends_queued_messages().then(|| now.tick.since(relay.began_at));
                 self.close_relay(*relay, &end);
-                Outcome { uptime_ms, error: end.error().map(str::to_owned) }
+                ConnectionOutcome { uptime_ms, error: end.error().map(str::to_owned) }
             }
         };
         outcome.error = outcome.error.map(|error| format!("{address}: {error}"));
         outcome
     }
 
-    /// Reports that an [`Action::DeadLetter`] is complete, so the message can leave the queue.
-    pub(super) fn dead_letter_stored(&mut self, packet_id: u16, qos: QoS) {
-        self.cx.status.update(|status| status.suspect = None);
+    /// Reports that an [`DriverAction::DeadLetter`] is complete, so the message can leave the queue.
+    pub(super) fn on_dead_letter_stored(&mut self, packet_id: u16, qos: QoS) {
+        self.cx.status.update_activity(|status| status.suspect = None);
         Splice::ack_dropped(packet_id, qos, &mut self.io.output);
     }
 
-    /// Reports that an [`Action::KeepUnmatched`] is complete, so the remote may forget the message.
-    pub(super) fn unmatched_stored(&mut self, packet_id: u16, qos: QoS) {
-        if let Phase::Relay(relay) = &mut self.phase {
+    /// Reports that an [`DriverAction::KeepUnmatched`] is complete, so the remote may forget the message.
+    pub(super) fn on_unmatched_stored(&mut self, packet_id: u16, qos: QoS) {
+        if let ConnectionPhase::Relay(relay) = &mut self.phase {
             relay.splice.ack_unmatched(packet_id, qos, &mut self.io.output);
         }
     }
 
     /// Reports that the remote has a bridge to this broker, which may forward the same messages.
     pub(super) fn watch_reverse_bridge(&mut self) {
-        if let Phase::Relay(relay) = &mut self.phase {
+        if let ConnectionPhase::Relay(relay) = &mut self.phase {
             relay.watch_reverse_bridge(&self.cx);
         }
     }
 
     /// The first address and the interval at which to probe it, while the link uses a fallback address.
-    pub(super) fn primary_probe(&self) -> Option<(Remote, Duration)> {
+    pub(super) fn primary_address_probe(&self) -> Option<(Remote, Duration)> {
         let bridge = &self.cx.config.bridge;
         // Returning to the first address ends a working connection, so the interval grows if that address accepts TCP
         // connections but rejects the bridge.
@@ -247,12 +256,12 @@ impl Link {
         (!bridge.round_robin && self.transient.address_index != 0).then(|| (bridge.address[0].clone(), interval))
     }
 
-    /// Starts returning to the first address, which is reachable again. That address may be another broker, so
-    /// in-flight messages are completed first.
+    /// Starts returning to the bridge's first configured address, which is reachable again. That address may be another
+    /// broker, so in-flight messages are completed first.
     pub(super) fn return_to_primary(&mut self, now: Now) {
-        if let Phase::Relay(relay) = &mut self.phase {
+        if let ConnectionPhase::Relay(relay) = &mut self.phase {
             relay.finish_deadline.get_or_insert(now.tick.plus_millis(millis(self.cx.config.bridge.ack_timeout)));
-            relay.splice.is_finishing = true;
+            relay.splice.is_connection_ending = true;
         }
     }
 
@@ -261,13 +270,13 @@ impl Link {
         self.transient.has_unsubscribed || !self.cx.config.rules.rules().iter().any(|rule| rule.carries(Direction::In))
     }
 
-    pub(super) fn has_actions(&self) -> bool {
+    pub(super) fn has_pending_actions(&self) -> bool {
         !self.io.actions.is_empty()
     }
 
     /// How many messages the remote has not acknowledged.
-    pub(super) fn in_flight(&self) -> usize {
-        self.relay().map_or(0, |relay| relay.splice.in_flight())
+    pub(super) fn in_flight_count(&self) -> usize {
+        self.relay().map_or(0, |relay| relay.splice.in_flight_count())
     }
 
     /// Whether [`Self::poll`] would consume input from this broker now.
@@ -277,16 +286,16 @@ impl Link {
 
     /// Whether the output for this broker has contained messages, not only acknowledgements, since the last call.
     pub(super) fn take_has_new_messages(&mut self) -> bool {
-        let Phase::Relay(relay) = &mut self.phase else { return false };
+        let ConnectionPhase::Relay(relay) = &mut self.phase else { return false };
         std::mem::take(&mut relay.splice.has_new_messages)
     }
 
     fn relay(&self) -> Option<&Relay> {
-        if let Phase::Relay(relay) = &self.phase { Some(relay) } else { None }
+        if let ConnectionPhase::Relay(relay) = &self.phase { Some(relay) } else { None }
     }
 
     /// The address of the current connection, or of the next attempt.
-    fn address(&self) -> &Remote {
+    fn current_address(&self) -> &Remote {
         &self.cx.config.bridge.address[self.transient.address_index]
     }
 
@@ -302,8 +311,8 @@ impl Link {
         &mut self.transient.capabilities[self.transient.address_index]
     }
 
-    fn save_session(&mut self) {
-        self.io.actions.push_back(Action::Save(StateRecord::Session, self.memory.to_json_text().into_bytes()));
+    fn save_remote_session(&mut self) {
+        self.io.actions.push_back(DriverAction::Save(StateRecord::Session, self.memory.to_json_text().into_bytes()));
     }
 }
 
@@ -315,21 +324,21 @@ impl Link {
     }
 
     /// Whether the link forwards messages under its configured client ID, with all subscriptions in place.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn is_fully_subscribed(&self) -> bool {
         self.relay().is_some_and(|relay| {
-            relay.role == leave::Role::Forward
+            relay.role == leave::ConnectionRole::Forward
                 && relay.pending_subscribes.is_empty()
                 && relay.splice.reconciler.has_requested_replay()
         })
     }
 
-    pub(super) fn memory_mut(&mut self) -> (&mut RemoteMemory, &mut Handover) {
+    pub(super) fn memory_and_handover_mut(&mut self) -> (&mut RemoteSessionMemory, &mut HandoverKeys) {
         (&mut self.memory, &mut self.handover)
     }
 
-    pub(super) fn forget_inflow(&mut self) {
-        if let Phase::Relay(relay) = &mut self.phase {
-            relay.inflow = crate::mqtt::progress::Inflow::new(self.cx.now.tick);
+    pub(super) fn reset_inflow(&mut self) {
+        if let ConnectionPhase::Relay(relay) = &mut self.phase {
+            relay.inflow = crate::mqtt::progress::InflowMeter::new(self.cx.now.tick);
         }
     }
 }

@@ -2,15 +2,15 @@
 //! ends.
 
 use super::handshake::RemoteInfo;
-use super::leave::Role;
+use super::leave::ConnectionRole;
 use super::opening::RemoteStateTopic;
 use super::relay::Relay;
-use super::verdict::Probe;
-use super::{Action, EndReason, Link, Now, Phase};
+use super::verdict::SuspectProbe;
+use super::{ConnectionPhase, DriverAction, EndReason, Link, Now};
 use crate::mqtt::capabilities::Feature;
 use crate::mqtt::memory::RemoteSession;
-use crate::mqtt::retained::{Reconciler, ValueTracker};
-use crate::mqtt::splice::{Forwarding, Pacer, RemoteLimits, SendRateLimit, SessionDrain, Splice};
+use crate::mqtt::retained::{RetainedReconciler, RetainedTracker};
+use crate::mqtt::splice::{ForwardingMode, RemoteLimits, SendRateLimit, SessionDrain, Splice, TopicPacer};
 use crate::parallel::ParallelView;
 use nightjar_base::{Wall, fnv1a, millis};
 use nightjar_broker::BridgeSessionState;
@@ -24,59 +24,64 @@ use std::sync::Arc;
 /// How many in-flight QoS 2 messages mosquitto accepts by default. Before MQTT 5 it cannot announce this limit, and it
 /// acknowledges and drops further messages.
 const QOS2_WINDOW_BEFORE_MQTT5: u16 = 20;
-/// The default of `max_inflight`. Any other value is trusted, and not lowered to [`QOS2_WINDOW_BEFORE_MQTT5`].
+/// The default of the setting `max_inflight`. If the operator has set another value, it is not lowered to
+/// [`QOS2_WINDOW_BEFORE_MQTT5`].
 const DEFAULT_MAX_INFLIGHT: u16 = 1_000;
 
 impl Link {
-    /// Starts the relay phase, after the driver has performed [`Action::PrepareSession`].
+    /// Starts the relay phase, after the driver has performed [`DriverAction::PrepareSession`].
     pub(crate) fn resume(&mut self, session: BridgeSessionState, now: Now) {
         self.cx.now = now;
         let remote = match take(&mut self.phase) {
-            Phase::Accepted(remote) => *remote,
+            ConnectionPhase::Accepted(remote) => *remote,
             other => return self.phase = other,
         };
         let (role, is_present, head) = (remote.role, remote.connack.session_present, session.head);
-        let (releases_inbound, unfinished) = match role {
+        let (must_release_inbound, unfinished) = match role {
             // During a client ID change, the old session remains the current one until it is drained.
-            Role::ReceiveBacklog | Role::Subscribe => (false, Vec::new()),
-            Role::DrainOld | Role::Forward => self.switch_session(&remote, session),
+            ConnectionRole::ReceiveBacklog | ConnectionRole::Subscribe => (false, Vec::new()),
+            ConnectionRole::DrainOld | ConnectionRole::Forward => self.switch_remote_session(&remote, session),
         };
         let mut splice = self.new_splice(&remote);
-        let probe = if role.uses_queue() { self.plan_probe(&mut splice, head) } else { Probe::None };
-        if releases_inbound {
-            splice.release_inbound(&self.cx.broker.unreleased_packet_ids(), &mut self.io.output);
+        let probe =
+            if role.sends_queued_messages() { self.plan_suspect_probe(&mut splice, head) } else { SuspectProbe::None };
+        if must_release_inbound {
+            splice.release_inbound_packet_ids(&self.cx.broker.unreleased_packet_ids(), &mut self.io.output);
         }
-        unfinished.iter().for_each(|sequences| splice.release_unfinished(sequences.clone(), &mut self.io.output));
-        if role != Role::Subscribe {
+        unfinished
+            .iter()
+            .for_each(|sequences| splice.release_unfinished_messages(sequences.clone(), &mut self.io.output));
+        if role != ConnectionRole::Subscribe {
             let window = match probe {
-                Probe::None => self.send_window(&remote),
-                Probe::SuspectAlone => 1,
+                SuspectProbe::None => self.send_window(&remote),
+                SuspectProbe::SuspectAlone => 1,
                 // Only one test message is sent, but it may be far behind the suspected message in the queue.
-                Probe::OtherMessage => u16::MAX,
+                SuspectProbe::OtherMessage => u16::MAX,
             };
-            self.io.actions.push_back(Action::Attach { window, nightjar: remote.nightjar_broker_id.clone() });
+            self.io.actions.push_back(DriverAction::Attach { window, nightjar: remote.nightjar_broker_id.clone() });
         }
         let is_synced = is_present && remote.nightjar_broker_id.is_some() && !self.memory.gaps.has_lost_data;
-        let state = self.remote_state_topic(&remote).filter(|_| role.uses_queue());
+        let state = self.remote_state_topic(&remote).filter(|_| role.sends_queued_messages());
         let mut relay = Relay::new(remote, splice, &self.cx);
         (relay.probe, relay.unfinished_sequences, relay.state_topic) = (probe, unfinished, state);
         relay.retained_synced_at = self.transient.retained_synced_at.filter(|_| is_synced);
-        relay.may_verify_retained = self.capabilities().uses(&Feature::Verification);
+        relay.may_verify_retained = self.capabilities().should_use(&Feature::Verification);
         // A remote with a new session may not have this broker's retained messages either.
-        if !is_present && role.uses_queue() && self.cx.config.bridge.mode != Mode::Draining {
-            let pending = self.cx.broker.pending_replays();
-            relay.awaits_replay = self.cx.request_retained(|filter| !pending.contains(filter), &mut self.io);
+        if !is_present && role.sends_queued_messages() && self.cx.config.bridge.mode != Mode::Draining {
+            let pending = self.cx.broker.pending_replay_filters();
+            relay.awaits_local_replay =
+                self.cx.request_local_retained(|filter| !pending.contains(filter), &mut self.io);
         }
         self.start_opening(&mut relay);
-        self.phase = Phase::Relay(Box::new(relay));
+        self.phase = ConnectionPhase::Relay(Box::new(relay));
     }
 
     /// Records which session the remote has resumed. Returns whether the incoming QoS 2 exchanges at this broker belong
     /// to another session, and the sequences of outgoing messages whose exchanges the remote may still have open.
-    fn switch_session(&mut self, remote: &RemoteInfo, queue: BridgeSessionState) -> (bool, Vec<Range<u64>>) {
+    fn switch_remote_session(&mut self, remote: &RemoteInfo, queue: BridgeSessionState) -> (bool, Vec<Range<u64>>) {
         let (bridge, is_present) = (&self.cx.config.bridge, remote.connack.session_present);
         let session = RemoteSession {
-            address: self.address().authority(),
+            address: self.current_address().authority(),
             broker_id: remote.nightjar_broker_id.clone(),
             client_id: remote.attempt.client_id.clone(),
             // The user name is hashed: clients may read the saved state, and some services use the name as a token.
@@ -84,43 +89,46 @@ impl Link {
             data_directory_id: self.cx.broker.identity().data_directory_id,
         };
         let continuation = self.memory.record_connection(session, is_present, bridge.address.len() > 1, queue);
-        let unfinished = Some(self.memory.take_unfinished()).filter(|_| is_present).unwrap_or_default();
+        let unfinished = Some(self.memory.take_unfinished_sequences()).filter(|_| is_present).unwrap_or_default();
         if continuation.has_changed || !unfinished.is_empty() {
-            self.save_session();
+            self.save_remote_session();
         }
-        (continuation.releases_inbound, unfinished)
+        (continuation.must_release_inbound, unfinished)
     }
 
-    /// Creates the [`Splice`] that forwards packets. It owns the remote session's state until [`Self::reclaim_state`].
+    /// Creates the [`Splice`] that forwards packets. It owns the remote session's state until
+    /// [`Self::reclaim_splice_state`].
     fn new_splice(&mut self, remote: &RemoteInfo) -> Splice {
         let (limits, parallel) = (self.remote_limits(remote), self.parallel_view(remote));
-        let reconciler = self.new_reconciler(remote, limits.retain);
+        let reconciler = self.new_reconciler(remote, limits.sends_retain);
         let (cx, bridge) = (&self.cx, &self.cx.config.bridge);
         let mut splice =
             Splice::new(Arc::clone(&cx.config.rules), cx.status.counts(), limits, cx.broker.limits(), reconciler);
         splice.rate_limit = SendRateLimit::new(bridge.publish_rate, bridge.publish_bytes);
-        (splice.pacer, splice.parallel) = (Pacer::new(bridge), parallel);
-        (splice.selector, splice.filtered_count) = (cx.config.selector.clone(), Arc::clone(&cx.status.filtered));
+        (splice.pacer, splice.parallel_view) = (TopicPacer::new(bridge), parallel);
+        (splice.selector, splice.filtered_count) = (cx.config.selector.clone(), Arc::clone(&cx.status.filtered_count));
         (splice.refusals, splice.handover) = (take(&mut self.refusals), take(&mut self.handover));
-        splice.identifiers = take(&mut self.memory.identifiers);
-        splice.refusals.start_connection();
+        splice.stale_packet_ids = take(&mut self.memory.stale_packet_ids);
+        splice.refusals.clear_held_refusal();
         (splice.forwarding, splice.session_drain) = match remote.role {
-            Role::ReceiveBacklog => (Forwarding::Incoming, Some(SessionDrain::default())),
-            Role::Subscribe => (Forwarding::Nothing, None),
-            Role::DrainOld => {
-                (Forwarding::Both, Some(SessionDrain::with_delivered(self.transient.id_change.received.clone())))
-            }
-            Role::Forward => (Forwarding::Both, None),
+            ConnectionRole::ReceiveBacklog => (ForwardingMode::Incoming, Some(SessionDrain::default())),
+            ConnectionRole::Subscribe => (ForwardingMode::Nothing, None),
+            ConnectionRole::DrainOld => (
+                ForwardingMode::Both,
+                Some(SessionDrain::with_delivered_keys(self.transient.id_change.received_keys.clone())),
+            ),
+            ConnectionRole::Forward => (ForwardingMode::Both, None),
         };
         splice
     }
 
-    fn new_reconciler(&mut self, remote: &RemoteInfo, sends_retain: bool) -> Reconciler {
+    fn new_reconciler(&mut self, remote: &RemoteInfo, sends_retain: bool) -> RetainedReconciler {
         let (cx, bridge, broker) = (&self.cx, &self.cx.config.bridge, Arc::clone(&self.cx.broker));
         let lookup = Box::new(move |topic: &str| broker.retained(topic));
-        let mut tracker = ValueTracker::new(lookup, cx.broker.identity().id, take(&mut self.memory.values));
+        let mut tracker = RetainedTracker::new(lookup, cx.broker.identity().id, take(&mut self.memory.values));
         tracker.has_other_bridges = cx.broker.has_several_bridges();
-        let mut reconciler = Reconciler::new(tracker, self.memory.gaps, remote.version() != Version::V5, cx.now.tick);
+        let mut reconciler =
+            RetainedReconciler::new(tracker, self.memory.gaps, remote.version() != Version::V5, cx.now.tick);
         // The queue does not count the messages that it drops for their age, so assume that it has dropped some.
         reconciler.gaps.has_dropped_messages |= bridge.queue_age.is_some();
         if remote.connack.session_present {
@@ -130,7 +138,7 @@ impl Link {
                 && bridge.mode != Mode::Draining
                 && sends_retain
                 && remote.nightjar_broker_id.is_none();
-            let filters = cx.config.filters(Direction::Out).into_iter().map(|(filter, _)| filter);
+            let filters = cx.config.subscriptions(Direction::Out).into_iter().map(|(filter, _)| filter);
             reconciler.resume(queued_since, take(&mut self.unmarked_replays), verifies.then(|| filters.collect()));
         }
         reconciler
@@ -147,46 +155,47 @@ impl Link {
         remote.connack.properties.receive_maximum.unwrap_or(u16::MAX).min(setting)
     }
 
-    /// Identifies the bridges that lead to the same remote as the same users. Other users may have fewer permissions.
+    /// Creates the view of the other bridges that connect to the same remote as the same users. Bridges with other
+    /// users do not count, because they may have fewer permissions.
     fn parallel_view(&self, remote: &RemoteInfo) -> ParallelView {
         let bridge = &self.cx.config.bridge;
-        let remote = remote.nightjar_broker_id.clone().unwrap_or_else(|| self.address().authority());
+        let remote = remote.nightjar_broker_id.clone().unwrap_or_else(|| self.current_address().authority());
         let remote = format!("{remote} {:?} {:?}", bridge.username, bridge.local_user);
-        ParallelView { parallel_bridges: Arc::clone(&self.parallel_bridges), bridge: bridge.name.clone(), remote }
+        ParallelView { parallel_bridges: Arc::clone(&self.parallel_bridges), bridge_name: bridge.name.clone(), remote }
     }
 
     /// The highest QoS that the remote accepts and the settings allow.
     fn max_qos(&self, remote: &RemoteInfo) -> QoS {
-        let detected = (!self.capabilities().uses(&Feature::Qos2)).then_some(QoS::AtLeastOnce);
+        let detected = (!self.capabilities().should_use(&Feature::Qos2)).then_some(QoS::AtLeastOnce);
         [remote.connack.properties.maximum_qos, detected].into_iter().flatten().fold(self.cx.config.max_qos(), QoS::min)
     }
 
     /// Whether the remote may support retained messages, that is, no failure has suggested otherwise.
-    fn may_retain(&self) -> bool {
-        self.capabilities().uses(&Feature::Retain) && self.capabilities().uses(&Feature::RetainedWill)
+    fn may_support_retain(&self) -> bool {
+        self.capabilities().should_use(&Feature::Retain) && self.capabilities().should_use(&Feature::RetainedWill)
     }
 
     fn supports_retain(&self, remote: &RemoteInfo) -> bool {
-        let is_announced = remote.connack.properties.retain_available != Some(false);
-        self.cx.config.bridge.retain_available && is_announced && self.may_retain()
+        let has_announced_connected = remote.connack.properties.retain_available != Some(false);
+        self.cx.config.bridge.retain_available && has_announced_connected && self.may_support_retain()
     }
 
     /// The topic for the bridge's state at the remote. `None` without a will, because the topic would then keep
     /// reporting a lost connection as connected.
     fn remote_state_topic(&self, remote: &RemoteInfo) -> Option<RemoteStateTopic> {
-        (remote.attempt.uses_feature(&Feature::Will) && self.capabilities().uses(&Feature::StateTopic)).then(|| {
-            RemoteStateTopic {
+        (remote.attempt.uses_feature(&Feature::Will) && self.capabilities().should_use(&Feature::StateTopic)).then(
+            || RemoteStateTopic {
                 topic: self.state_topic(&remote.attempt.client_id),
                 retain: self.cx.config.bridge.outgoing_retain && self.supports_retain(remote),
-            }
-        })
+            },
+        )
     }
 
     /// The remote's limits, according to its CONNACK, the settings and earlier failures. Adds each feature that the
     /// remote lacks to the bridge's status.
     fn remote_limits(&self, remote: &RemoteInfo) -> RemoteLimits {
         let (bridge, properties) = (&self.cx.config.bridge, &remote.connack.properties);
-        let report = |limitation: &str| self.cx.status.update(|status| status.add_limitation(limitation));
+        let report = |limitation: &str| self.cx.status.update_activity(|status| status.add_limitation(limitation));
         let (max_qos, rules) = (self.max_qos(remote), self.cx.config.rules.rules().iter());
         for rule in rules.filter(|rule| rule.carries(Direction::Out) && rule.qos() > max_qos) {
             let (bridge, rule) = (&bridge.name, rule.to_string());
@@ -196,16 +205,16 @@ impl Link {
         if !self.supports_retain(remote) {
             report("retained messages");
         }
-        if self.publishes_state() && self.remote_state_topic(remote).is_none() {
+        if self.publishes_remote_state() && self.remote_state_topic(remote).is_none() {
             report("the bridge's state topic");
         }
         let sizes = [Some(bridge.max_packet_size), properties.maximum_packet_size].into_iter().flatten();
         let may_echo = remote.version() != Version::V5 && !remote.attempt.uses_feature(&Feature::BridgeFlag);
         RemoteLimits {
             version: remote.version(),
-            max_packet: sizes.filter_map(|size| usize::try_from(size).ok()).fold(MAX_PACKET_SIZE, usize::min),
+            max_packet_bytes: sizes.filter_map(|size| usize::try_from(size).ok()).fold(MAX_PACKET_SIZE, usize::min),
             max_qos,
-            retain: bridge.outgoing_retain && self.supports_retain(remote),
+            sends_retain: bridge.outgoing_retain && self.supports_retain(remote),
             keeps_newest_value: remote.nightjar_broker_id.is_some(),
             max_topic_length: bridge.max_topic_length,
             max_topic_levels: bridge.max_topic_levels,
@@ -218,19 +227,19 @@ impl Link {
         self.parallel_bridges.unregister(&self.cx.config.bridge.name);
         if !end.is_failure() {
             let ends_session = matches!(end, EndReason::Removed | EndReason::Drained)
-                || (matches!(end, EndReason::Finished) && relay.role == Role::DrainOld);
-            self.disconnect(&mut relay, ends_session);
+                || (matches!(end, EndReason::Finished) && relay.role == ConnectionRole::DrainOld);
+            self.write_disconnects(&mut relay, ends_session);
         }
         // If the bridge wrongly omitted the retain flag, the next connection must resend the retained messages.
-        relay.splice.reconciler.gaps.has_dropped_messages |= !self.may_retain();
+        relay.splice.reconciler.gaps.has_dropped_messages |= !self.may_support_retain();
         self.transient.retained_synced_at = relay.retained_synced_until().filter(|_| !relay.opening.has_refused_filter);
         self.transient.has_unsubscribed = matches!(end, EndReason::Drained);
         self.evaluate_connection(&relay, end);
         self.transient.probed_session = None;
-        self.reclaim_state(&mut relay);
+        self.reclaim_splice_state(&mut relay);
         self.advance_id_change(&relay.remote, end, relay.splice.session_drain.take());
         let bridge = &self.cx.config.bridge;
-        self.memory.is_local_queue_deleted |= bridge.clean_local && relay.role.uses_queue();
+        self.memory.is_local_queue_deleted |= bridge.clean_local && relay.role.sends_queued_messages();
         match end {
             EndReason::PrimaryRecovered => {
                 (self.transient.address_index, self.transient.failed_primary_returns) =
@@ -240,22 +249,22 @@ impl Link {
             _ if bridge.round_robin => self.switch_to_next_address(),
             _ => self.transient.address_index = 0,
         }
-        if matches!(end, EndReason::TakenOver(_)) && relay.role.uses_queue() {
+        if matches!(end, EndReason::TakenOver(_)) && relay.role.sends_queued_messages() {
             // Another client shares the session, so a later change of the client ID must not end it.
             self.memory.session = None;
-            self.save_session();
+            self.save_remote_session();
         }
     }
 
     /// Takes back the remote session's state that [`Self::new_splice`] lent to the connection, and saves what has
     /// changed.
-    fn reclaim_state(&mut self, relay: &mut Relay) {
+    fn reclaim_splice_state(&mut self, relay: &mut Relay) {
         let splice = &mut relay.splice;
         (self.refusals, self.handover) = (take(&mut splice.refusals), take(&mut splice.handover));
-        self.memory.identifiers = take(&mut splice.identifiers);
-        self.memory.identifiers.record_connection_end();
+        self.memory.stale_packet_ids = take(&mut splice.stale_packet_ids);
+        self.memory.stale_packet_ids.record_connection_end();
         if splice.awaits_own_pubcomp()
-            && !splice.has_acknowledged()
+            && !splice.has_remote_acknowledged()
             && let Some(session) = self.memory.session.clone()
         {
             relay
@@ -264,19 +273,20 @@ impl Link {
                 .for_each(|sequences| self.memory.remember_unfinished_messages(session.clone(), sequences));
         }
         self.unmarked_replays = splice.reconciler.end_connection();
-        self.memory.values = take(&mut splice.reconciler.tracker.values);
-        self.io.save_values(self.memory.values.take_changed_records());
+        self.memory.values = take(&mut splice.reconciler.tracker.remote_hashes);
+        self.io.save_value_records(self.memory.values.take_changed_records());
         // A rejected filter changes the subscription identifiers of the others.
         let list = splice.overlaps.filter_list();
         let has_other_list = !list.is_empty() && self.memory.record_filter_list(list);
         if std::mem::replace(&mut self.memory.gaps, splice.reconciler.gaps) != splice.reconciler.gaps || has_other_list
         {
-            self.save_session();
+            self.save_remote_session();
         }
     }
 
-    /// Writes DISCONNECT for both sides. `ends_session`: the bridge will not resume the remote session.
-    fn disconnect(&mut self, relay: &mut Relay, ends_session: bool) {
+    /// Writes DISCONNECT for this broker and for the remote. `ends_session` is true if the bridge will not resume the
+    /// remote session.
+    fn write_disconnects(&mut self, relay: &mut Relay, ends_session: bool) {
         let (version, mut disconnect) = (relay.splice.version(), Disconnect::new(ReasonCode::Success));
         encode(&Packet::Disconnect(disconnect.clone()), Version::V5, &mut self.io.output.local);
         if let Some(state) = &relay.state_topic {
@@ -286,7 +296,7 @@ impl Link {
             disconnect.properties.session_expiry = Some(0);
         } else if ends_session {
             // Before MQTT 5, DISCONNECT cannot end the session, so the bridge removes its subscriptions first.
-            let filters = self.cx.config.filters(Direction::In).into_iter().map(|(filter, _)| filter);
+            let filters = self.cx.config.subscriptions(Direction::In).into_iter().map(|(filter, _)| filter);
             relay.unsubscribe(filters.collect(), &self.cx, &mut self.io);
         }
         encode(&Packet::Disconnect(disconnect), version, &mut self.io.output.remote);

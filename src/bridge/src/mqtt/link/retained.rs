@@ -1,12 +1,12 @@
 //! Sends the packets and saves the state needed to synchronize retained messages with the remote.
 //!
-//! The [`Reconciler`](crate::mqtt::retained::Reconciler) decides which step is due.
+//! The [`RetainedReconciler`](crate::mqtt::retained::RetainedReconciler) decides which step is due.
 
-use super::leave::Role;
+use super::leave::ConnectionRole;
 use super::relay::Relay;
-use super::{Action, Context, Io};
-use crate::mqtt::Filters;
-use crate::mqtt::retained::{ExpectedValue, ReplayConditions, SubscribeRequest, Task};
+use super::{DriverAction, LinkContext, LinkIo};
+use crate::mqtt::FiltersWithOptions;
+use crate::mqtt::retained::{ExpectedValue, ReconcilerTask, ReplayConditions, SubscribeRequest};
 use nightjar_base::Tick;
 use nightjar_broker::RETAINED_WITHIN_PROPERTY;
 use nightjar_config::Mode;
@@ -15,8 +15,8 @@ use nightjar_policy::{Direction, Stamp};
 
 /// The remote's replay of retained messages counts as ended after this long without a message.
 const REPLAY_END_QUIET_MS: u64 = 10_000;
-/// A Nightjar remote is asked to replay the retained messages that changed during an outage, or this many seconds
-/// before.
+/// A Nightjar remote is asked to replay only the retained messages that changed during an outage. The requested period
+/// starts this many seconds before the outage.
 const REPLAY_MARGIN_SECONDS: u64 = 10;
 /// After an outage longer than this, a Nightjar remote is asked for all retained messages, because it may have
 /// restarted with stale data.
@@ -28,11 +28,11 @@ pub(super) const QOS0_CONFIRM_INTERVAL_MS: u64 = 5_000;
 const MIN_SAVE_INTERVAL_MS: u64 = 1_000;
 const SAVED_BYTES_PER_MS: u64 = 64;
 
-impl Context {
+impl LinkContext {
     /// Asks this broker to queue the retained messages of the selected outgoing filters. Returns whether any filter was
     /// selected.
-    pub(super) fn request_retained(&self, is_selected: impl Fn(&String) -> bool, io: &mut Io) -> bool {
-        let mut filters = self.config.filters(Direction::Out);
+    pub(super) fn request_local_retained(&self, is_selected: impl Fn(&String) -> bool, io: &mut LinkIo) -> bool {
+        let mut filters = self.config.subscriptions(Direction::Out);
         filters.retain(|(filter, _)| is_selected(filter));
         filters.iter_mut().for_each(|(_, options)| options.retain_handling = RetainHandling::Always);
         if filters.is_empty() {
@@ -44,50 +44,53 @@ impl Context {
     }
 
     /// Queues the retained message of `topic` again, if a rule forwards it.
-    pub(super) fn resend_retained(&self, topic: String, older: Option<Stamp>, io: &mut Io) {
+    pub(super) fn resend_retained(&self, topic: String, older: Option<Stamp>, io: &mut LinkIo) {
         if let Some((number, _)) = self.config.rules.map(Direction::Out, &topic) {
             let qos = self.config.rules.rules()[number].qos().max(QoS::AtLeastOnce);
-            io.actions.push_back(Action::ResendRetained { topic, qos, older });
+            io.actions.push_back(DriverAction::ResendRetained { topic, qos, older });
         }
     }
 }
 
 impl Relay {
     /// Requests the retained messages of either broker when that is due.
-    pub(super) fn poll_replay(&mut self, cx: &Context, io: &mut Io) {
+    pub(super) fn poll_replay(&mut self, cx: &LinkContext, io: &mut LinkIo) {
         let is_subscribed = self.pending_subscribes.is_empty() && self.splice.overlaps.next_filter().is_none();
-        if self.opening.is_pending() || !is_subscribed || self.role != Role::Forward {
+        if self.opening.is_pending() || !is_subscribed || self.role != ConnectionRole::Forward {
             return;
         }
         let (filters, is_nightjar) = (self.replayed_filters(cx), self.remote.nightjar_broker_id.is_some());
         let has_qos = filters.iter().any(|(_, options)| options.qos > QoS::AtMostOnce);
-        // A Nightjar remote never loses a retained message unnoticed, and may replay only those that changed.
+        // A Nightjar remote never loses a retained message unnoticed, and can limit its replay to the messages that
+        // changed.
         let conditions = ReplayConditions {
-            queue: cx.broker.pending_replays().is_empty().then(|| cx.broker.queue()),
+            queue: cx.broker.pending_replay_filters().is_empty().then(|| cx.broker.queue()),
             detects_losses: !is_nightjar && filters.len() == self.opening.filters.len(),
             may_bypass_queue: !is_nightjar && has_qos && cx.config.bridge.max_filters > 1,
         };
         for task in self.splice.reconciler.poll_replay(&conditions, cx.now.tick, cx.now.wall) {
-            self.perform_task(task, cx, io);
+            self.perform_reconciler_task(task, cx, io);
         }
     }
 
-    pub(super) fn perform_task(&mut self, task: Task, cx: &Context, io: &mut Io) {
+    pub(super) fn perform_reconciler_task(&mut self, task: ReconcilerTask, cx: &LinkContext, io: &mut LinkIo) {
         let bridge = &cx.config.bridge;
         match task {
-            Task::RequestReplay => self.request_replay(cx, io),
-            Task::HandleRevert => {
+            ReconcilerTask::RequestReplay => self.request_replay(cx, io),
+            ReconcilerTask::HandleRevert => {
                 tracing::warn!(
                     bridge = bridge.name,
                     "the remote has reverted to older data: resending retained messages"
                 );
                 self.splice.on_remote_reverted(cx.broker.queue().next);
             }
-            Task::EndBacklog => self.splice.handover.clear(),
-            Task::Fill if bridge.mode == Mode::Draining => {}
-            Task::Fill => _ = cx.request_retained(|_| true, io),
-            Task::SubscribePage { filter, cursor } => self.subscribe_page(&filter, cursor.as_deref(), cx, io),
-            Task::UnsubscribePage(topics) => {
+            ReconcilerTask::EndBacklog => self.splice.handover.clear(),
+            ReconcilerTask::Fill if bridge.mode == Mode::Draining => {}
+            ReconcilerTask::Fill => _ = cx.request_local_retained(|_| true, io),
+            ReconcilerTask::SubscribePage { filter, cursor } => {
+                self.subscribe_verification_page(&filter, cursor.as_deref(), cx, io)
+            }
+            ReconcilerTask::UnsubscribePage(topics) => {
                 let packet_id = self.unsubscribe(topics, cx, io);
                 self.splice.reconciler.on_page_unsubscribed(packet_id);
             }
@@ -95,12 +98,12 @@ impl Relay {
     }
 
     /// The incoming filters whose retained messages the bridge may request.
-    fn replayed_filters(&self, cx: &Context) -> Filters {
+    fn replayed_filters(&self, cx: &LinkContext) -> FiltersWithOptions {
         let is_replayed = |filter: &str| cx.config.bridge.wildcard_replay || !topic::has_wildcard(filter);
         self.opening.filters.iter().filter(|(filter, _)| is_replayed(filter)).cloned().collect()
     }
 
-    fn request_replay(&mut self, cx: &Context, io: &mut Io) {
+    fn request_replay(&mut self, cx: &LinkContext, io: &mut LinkIo) {
         let outage = self
             .retained_synced_at
             .map(|at| cx.now.tick.since(at))
@@ -110,7 +113,7 @@ impl Relay {
         let filters = self.replayed_filters(cx);
         let requests = match self.remote.supports_subscription_ids() {
             true => self.splice.reconciler.replay_requests(&filters, &self.splice.overlaps),
-            false => self.splice.reconciler.unmarked_requests(&filters, self.remote.version(), cx.now.tick),
+            false => self.splice.reconciler.unmarked_replay_requests(&filters, self.remote.version(), cx.now.tick),
         };
         for SubscribeRequest { filters, identifier, needs_single_packet } in requests {
             let packets = if needs_single_packet {
@@ -130,7 +133,7 @@ impl Relay {
 
     /// Subscribes at the remote to one page of local retained topics, to verify that it has them. If the remote fails
     /// on such subscriptions, resends the retained messages instead.
-    fn subscribe_page(&mut self, filter: &str, cursor: Option<&str>, cx: &Context, io: &mut Io) {
+    fn subscribe_verification_page(&mut self, filter: &str, cursor: Option<&str>, cx: &LinkContext, io: &mut LinkIo) {
         let (topics, next) = cx.broker.retained_topics(filter, cursor, cx.config.bridge.max_filters);
         let expected_value = |topic| self.splice.reconciler.expected_value(&cx.config.rules, topic, filter);
         let mut expected: Vec<ExpectedValue> = topics.into_iter().filter_map(expected_value).collect();
@@ -145,7 +148,7 @@ impl Relay {
     }
 
     /// Resends the retained messages that the remote did not return before the UNSUBACK with this packet identifier.
-    pub(super) fn resend_unverified(&mut self, packet_id: u16, cx: &Context, io: &mut Io) {
+    pub(super) fn resend_unverified_retained(&mut self, packet_id: u16, cx: &LinkContext, io: &mut LinkIo) {
         let missing = self.splice.reconciler.on_unsuback(packet_id);
         if let Some(first) = missing.first().filter(|_| self.log_throttle.admit(cx.now.tick).is_some()) {
             let (bridge, topic) = (&cx.config.bridge.name, nightjar_telemetry::escape(first));
@@ -154,20 +157,21 @@ impl Relay {
         missing.into_iter().for_each(|topic| cx.resend_retained(topic, None, io));
     }
 
-    /// Periodically confirms, expires and saves the hashes of the remote's retained messages.
-    pub(super) fn maintain_remote_values(&mut self, cx: &Context, io: &mut Io) {
+    /// Periodically maintains the hashes of the remote's retained messages: confirms those that arrived with QoS 0,
+    /// forgets old deletions, and saves the changes.
+    pub(super) fn maintain_remote_values(&mut self, cx: &LinkContext, io: &mut LinkIo) {
         let (now, retained) = (cx.now.tick, &mut self.splice.reconciler.tracker);
         retained.has_other_bridges = cx.broker.has_several_bridges();
         if now >= self.confirm_qos0_values_at {
             self.confirm_qos0_values_at = now.plus_millis(QOS0_CONFIRM_INTERVAL_MS);
             retained.confirm_qos0_values();
         }
-        retained.values.expire_deletions(now);
+        retained.remote_hashes.expire_deletions(now);
         if now >= self.save_values_at {
-            let records = retained.values.take_changed_records();
+            let records = retained.remote_hashes.take_changed_records();
             let bytes: u64 = records.iter().map(|(_, payload)| payload.len() as u64).sum();
             self.save_values_at = now.plus_millis(MIN_SAVE_INTERVAL_MS + bytes / SAVED_BYTES_PER_MS);
-            io.save_values(records);
+            io.save_value_records(records);
         }
     }
 

@@ -2,8 +2,8 @@
 //! the connection tests, and evaluates how it ended.
 
 use super::relay::Relay;
-use super::{Context, EndReason, Link};
-use crate::mqtt::capabilities::{Failure, Feature, Stage, Verdict};
+use super::{EndReason, Link, LinkContext};
+use crate::mqtt::capabilities::{ConnectionFailure, ConnectionStage, FailureVerdict, Feature};
 use crate::mqtt::splice::{DeadLetterReason, Splice, SuspectTrial};
 use crate::status::Suspect;
 use nightjar_flow::{packet_id, sequence_of};
@@ -14,18 +14,20 @@ use std::collections::HashSet;
 /// After this many failures at a packet that the bridge itself creates, such as SUBSCRIBE, the suspected feature is
 /// omitted. One failure may be chance.
 const OWN_PACKET_FAILURE_THRESHOLD: u32 = 2;
-/// How many failures make a message a suspect, if the remote blames a packet or does not respond.
+/// After this many failed connections, a message is suspected of causing them, if the remote blames a packet or does
+/// not respond.
 const EVIDENT_FAILURE_THRESHOLD: u32 = 3;
-/// How many failures make a message a suspect, if the remote itself could equally be at fault.
+/// After this many failed connections, a message is suspected of causing them, if the remote itself could equally be at
+/// fault.
 const AMBIGUOUS_FAILURE_THRESHOLD: u32 = 5;
 /// After this many failures, a message is named in the status and sent alone, so that no other message is blamed.
 pub(super) const FAILURES_BEFORE_ISOLATION: u32 = 2;
 /// How many topics of failed test messages are remembered. Beyond that, all topics are tried again.
 const MAX_FAILED_TOPICS: usize = 4_096;
 
-/// How a connection tests a suspected message.
+/// How a connection tests whether a particular message causes the connection failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Probe {
+pub(super) enum SuspectProbe {
     None,
     /// The connection sends only the suspected message, and ends when the remote has acknowledged it.
     SuspectAlone,
@@ -35,16 +37,16 @@ pub(super) enum Probe {
 
 /// What the link knows about a message that is suspected of causing failures, besides its status as a [`Feature`].
 #[derive(Debug, Default)]
-pub(super) struct Suspicion {
-    /// How the message last failed.
+pub(super) struct MessageSuspicion {
+    /// The dead letter reason that describes the last failure of the suspected message.
     reason: Option<DeadLetterReason>,
     /// Hashes of the topics whose messages failed when sent instead of the suspected one. The remote may reject more
     /// than one topic.
     failed_topics: HashSet<u64>,
 }
 
-impl Context {
-    /// Describes a suspected message for the status.
+impl LinkContext {
+    /// Describes, for the bridge's status, a message that is suspected of causing connection failures.
     pub(super) fn describe_suspect(&self, packet_id: u16, failures: u32) -> Suspect {
         Suspect { topic: self.broker.queued_message(packet_id).map(|message| message.topic().to_owned()), failures }
     }
@@ -53,12 +55,12 @@ impl Context {
 impl Link {
     /// Decides how the connection tests the suspected message, if that is still queued, and configures `splice` for the
     /// test. `head` is the queue's oldest sequence number.
-    pub(super) fn plan_probe(&mut self, splice: &mut Splice, head: u64) -> Probe {
-        let (sequence, failures) = self.capabilities().failure_streak(Stage::Publish);
+    pub(super) fn plan_suspect_probe(&mut self, splice: &mut Splice, head: u64) -> SuspectProbe {
+        let (sequence, failures) = self.capabilities().failure_streak(ConnectionStage::Publish);
         if sequence < head {
-            self.capabilities_mut().reset_suspicion(Stage::Publish);
-            self.cx.status.update(|status| status.suspect = None);
-            return Probe::None;
+            self.capabilities_mut().reset_suspicion(ConnectionStage::Publish);
+            self.cx.status.update_activity(|status| status.suspect = None);
+            return SuspectProbe::None;
         }
         let (capabilities, message, id) = (self.capabilities(), Feature::Message(sequence), packet_id(sequence));
         if capabilities.is_missing(&message) {
@@ -66,103 +68,126 @@ impl Link {
                 id,
                 self.transient.suspicion.reason.unwrap_or(DeadLetterReason::CausedDisconnect),
             );
-            return Probe::None;
+            return SuspectProbe::None;
         }
-        if !capabilities.uses(&message) {
-            splice.trial = Some(SuspectTrial::new(id, self.transient.suspicion.failed_topics.clone()));
-            return Probe::OtherMessage;
+        if !capabilities.should_use(&message) {
+            splice.suspect_trial = Some(SuspectTrial::new(id, self.transient.suspicion.failed_topics.clone()));
+            return SuspectProbe::OtherMessage;
         }
         let is_unconfirmed = capabilities.is_unconfirmed(&message);
         splice.pacer.suspect_packet_id = (failures > 0 || is_unconfirmed).then_some(id);
-        if failures >= FAILURES_BEFORE_ISOLATION || is_unconfirmed { Probe::SuspectAlone } else { Probe::None }
+        if failures >= FAILURES_BEFORE_ISOLATION || is_unconfirmed {
+            SuspectProbe::SuspectAlone
+        } else {
+            SuspectProbe::None
+        }
     }
 
     /// Updates the remote's capabilities from the outcome of a connection.
     pub(super) fn evaluate_connection(&mut self, relay: &Relay, end: &EndReason) {
         self.record_connect_features_work(&relay.remote);
-        self.record_successes(relay, end);
-        if !end.is_suspicious() {
+        self.record_working_features(relay, end);
+        if !end.may_be_packet_related() {
             return;
         }
         let failure = match relay.opening.unanswered_features() {
             // Only a packet that was sent alone can be blamed.
-            Some([feature]) => Failure::new(Stage::Opening, vec![feature.clone()], OWN_PACKET_FAILURE_THRESHOLD),
-            Some(_) => Failure::new(Stage::Opening, Vec::new(), OWN_PACKET_FAILURE_THRESHOLD),
-            None if relay.splice.reconciler.is_verifying() => {
-                Failure::new(Stage::Verification, vec![Feature::Verification], OWN_PACKET_FAILURE_THRESHOLD)
+            Some([feature]) => {
+                ConnectionFailure::new(ConnectionStage::Opening, vec![feature.clone()], OWN_PACKET_FAILURE_THRESHOLD)
             }
+            Some(_) => ConnectionFailure::new(ConnectionStage::Opening, Vec::new(), OWN_PACKET_FAILURE_THRESHOLD),
+            None if relay.splice.reconciler.is_verifying() => ConnectionFailure::new(
+                ConnectionStage::Verification,
+                vec![Feature::Verification],
+                OWN_PACKET_FAILURE_THRESHOLD,
+            ),
             None => return self.evaluate_message_failure(relay, end),
         };
         self.record_failure(&failure);
     }
 
-    fn record_successes(&mut self, relay: &Relay, end: &EndReason) {
+    fn record_working_features(&mut self, relay: &Relay, end: &EndReason) {
         let (now, splice) = (self.cx.now.tick, &relay.splice);
         if relay.opening.unanswered_features().is_some() {
             return;
         }
         let capabilities = &mut self.transient.capabilities[self.transient.address_index];
-        capabilities.record_success(Stage::Opening);
-        relay.opening.sent_features.iter().for_each(|feature| capabilities.mark_working(Stage::Opening, feature, now));
-        if splice.reconciler.has_verified() {
-            capabilities.record_success(Stage::Verification);
+        capabilities.record_success(ConnectionStage::Opening);
+        relay
+            .opening
+            .sent_features
+            .iter()
+            .for_each(|feature| capabilities.mark_working(ConnectionStage::Opening, feature, now));
+        if splice.reconciler.has_finished_verification() {
+            capabilities.record_success(ConnectionStage::Verification);
         }
         for (stage, feature, has_worked) in [
-            (Stage::Verification, Feature::Verification, splice.reconciler.has_verified() && relay.may_verify_retained),
-            (Stage::Publish, Feature::Qos2, splice.proven_features().qos2),
-            (Stage::Publish, Feature::Retain, splice.proven_features().retain),
-            (Stage::Publish, Feature::StateTopic, splice.has_acknowledged() && relay.state_topic.is_some()),
+            (
+                ConnectionStage::Verification,
+                Feature::Verification,
+                splice.reconciler.has_finished_verification() && relay.may_verify_retained,
+            ),
+            (ConnectionStage::Publish, Feature::Qos2, splice.proven_features().qos2),
+            (ConnectionStage::Publish, Feature::Retain, splice.proven_features().retain),
+            (
+                ConnectionStage::Publish,
+                Feature::StateTopic,
+                splice.has_remote_acknowledged() && relay.state_topic.is_some(),
+            ),
         ] {
             if has_worked {
                 capabilities.mark_working(stage, &feature, now);
             }
         }
-        if splice.lacks_qos2() {
-            capabilities.mark_missing(Stage::Publish, &Feature::Qos2, now);
+        if splice.remote_lacks_qos2() {
+            capabilities.mark_missing(ConnectionStage::Publish, &Feature::Qos2, now);
         }
         if relay.opening.is_probe {
             return;
         }
-        capabilities.expire_findings(true, now);
+        capabilities.expire_missing_features(true, now);
         match (end, relay.probe) {
-            (EndReason::ProbePassed, Probe::OtherMessage) => capabilities.record_success(Stage::Publish),
-            (EndReason::ProbePassed, Probe::SuspectAlone) => {
-                capabilities.record_success(Stage::Publish);
-                capabilities.reset_suspicion(Stage::Publish);
-                self.transient.suspicion = Suspicion::default();
-                self.cx.status.update(|status| status.suspect = None);
+            (EndReason::ProbePassed, SuspectProbe::OtherMessage) => {
+                capabilities.record_success(ConnectionStage::Publish)
             }
-            (EndReason::NothingToProbe, _) => capabilities.reset_suspicion(Stage::Publish),
+            (EndReason::ProbePassed, SuspectProbe::SuspectAlone) => {
+                capabilities.record_success(ConnectionStage::Publish);
+                capabilities.reset_suspicion(ConnectionStage::Publish);
+                self.transient.suspicion = MessageSuspicion::default();
+                self.cx.status.update_activity(|status| status.suspect = None);
+            }
+            (EndReason::NothingToProbe, _) => capabilities.reset_suspicion(ConnectionStage::Publish),
             _ => {}
         }
     }
 
     fn evaluate_message_failure(&mut self, relay: &Relay, end: &EndReason) {
         let (splice, head) = (&relay.splice, self.cx.broker.queue().head);
-        if let Some(trial) = &splice.trial {
+        if let Some(trial) = &splice.suspect_trial {
             // The test message failed too, so the suspected message is not to blame.
             let topics = &mut self.transient.suspicion.failed_topics;
             if topics.len() >= MAX_FAILED_TOPICS {
                 topics.clear();
             }
             topics.extend(trial.test_topic_hash());
-            return self.capabilities_mut().reset_suspicion(Stage::Publish);
+            return self.capabilities_mut().reset_suspicion(ConnectionStage::Publish);
         }
         // The CONNACK of a Nightjar broker lists everything that it lacks.
         let may_lack_features = matches!(end, EndReason::Closed { .. }) && relay.remote.nightjar_broker_id.is_none();
         if may_lack_features && splice.may_not_support_pubrel() {
             // The message was sent with QoS 1 before a restart, and this broker now completes it as QoS 2.
-            let failure = Failure::new(Stage::Publish, vec![Feature::Qos2], AMBIGUOUS_FAILURE_THRESHOLD);
-            self.record_failure(&Failure { subject: head, ..failure });
+            let failure =
+                ConnectionFailure::new(ConnectionStage::Publish, vec![Feature::Qos2], AMBIGUOUS_FAILURE_THRESHOLD);
+            self.record_failure(&ConnectionFailure { subject_id: head, ..failure });
             return;
         }
         let refused = if let EndReason::Refused { packet_id, .. } = end { *packet_id } else { None };
-        let Some(id) = refused.or(splice.oldest_unacknowledged()) else { return };
+        let Some(id) = refused.or(splice.oldest_unacked_packet_id()) else { return };
         let Some(subject) = sequence_of(id, head) else { return };
         let (qos, is_retained) = splice.oldest_unacked_qos_and_retain().unwrap_or_default();
         // Some remotes stop processing messages after the state topic, although they still answer PINGREQ.
         let is_stalled =
-            matches!(end, EndReason::Silent(_)) && !splice.has_acknowledged() && relay.state_topic.is_some();
+            matches!(end, EndReason::Silent(_)) && !splice.has_remote_acknowledged() && relay.state_topic.is_some();
         let suspects = [
             (Feature::StateTopic, is_stalled),
             (Feature::Qos2, may_lack_features && qos == QoS::ExactlyOnce),
@@ -171,40 +196,43 @@ impl Link {
         ];
         let suspects = suspects.into_iter().filter_map(|(feature, applies)| applies.then_some(feature)).collect();
         let (threshold, confirmations, reason) = match end {
-            // The remote may have had room for the test message only by chance, so the suspect must fail twice.
+            // The remote may have had room for the test message only by chance, so the suspected message must fail
+            // twice more.
             EndReason::Refused { reason, .. } => (AMBIGUOUS_FAILURE_THRESHOLD, 2, DeadLetterReason::Refused(*reason)),
             EndReason::Closed { is_explained: false, .. } => {
                 (AMBIGUOUS_FAILURE_THRESHOLD, 1, DeadLetterReason::CausedDisconnect)
             }
             _ => (EVIDENT_FAILURE_THRESHOLD, 1, DeadLetterReason::CausedDisconnect),
         };
-        let is_new = self.capabilities().failure_streak(Stage::Publish).0 != subject;
+        let is_new = self.capabilities().failure_streak(ConnectionStage::Publish).0 != subject;
         self.transient.suspicion.reason = Some(reason);
-        self.record_failure(&Failure {
-            stage: Stage::Publish,
-            subject,
-            suspects,
+        self.record_failure(&ConnectionFailure {
+            stage: ConnectionStage::Publish,
+            subject_id: subject,
+            suspected_features: suspects,
             failure_threshold: threshold,
-            confirmations,
+            required_confirmations: confirmations,
         });
         if matches!(end, EndReason::Silent(_)) && splice.has_overtaken_oldest() {
             // The remote has acknowledged later messages, which no network failure explains.
-            self.capabilities_mut().mark_unconfirmed(Stage::Publish, &Feature::Message(subject));
+            self.capabilities_mut().mark_unconfirmed(ConnectionStage::Publish, &Feature::Message(subject));
         }
-        let (_, failures) = self.capabilities().failure_streak(Stage::Publish);
+        let (_, failures) = self.capabilities().failure_streak(ConnectionStage::Publish);
         if is_new || failures >= FAILURES_BEFORE_ISOLATION {
             let suspect = (!is_new || refused.is_some()).then(|| self.cx.describe_suspect(id, failures));
-            self.cx.status.update(|status| status.suspect = suspect);
+            self.cx.status.update_activity(|status| status.suspect = suspect);
         }
     }
 
-    fn record_failure(&mut self, failure: &Failure) {
+    fn record_failure(&mut self, failure: &ConnectionFailure) {
         let now = self.cx.now.tick;
         let what = match self.capabilities_mut().record_failure(failure, now) {
-            Verdict::Missing(Feature::StateTopic) => "the bridge's state".to_owned(),
-            Verdict::Missing(Feature::Filter(filter)) => format!("the subscription to {filter}"),
-            Verdict::Missing(Feature::Verification) => "the subscription that verifies retained messages".to_owned(),
-            Verdict::Missing(Feature::Retain) => {
+            FailureVerdict::Missing(Feature::StateTopic) => "the bridge's state".to_owned(),
+            FailureVerdict::Missing(Feature::Filter(filter)) => format!("the subscription to {filter}"),
+            FailureVerdict::Missing(Feature::Verification) => {
+                "the subscription that verifies retained messages".to_owned()
+            }
+            FailureVerdict::Missing(Feature::Retain) => {
                 let bridge = &self.cx.config.bridge.name;
                 tracing::warn!(
                     bridge,

@@ -11,32 +11,32 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 /// How many packet identifiers there are.
-const IDENTIFIER_COUNT: usize = 65_535;
+const PACKET_ID_COUNT: usize = 65_535;
 
 /// Tracks the packet identifiers that the remote may still hold for QoS 2 messages that will not be sent again.
 #[derive(Debug, Default)]
-pub(crate) struct HeldIdentifiers {
+pub(crate) struct StalePacketIds {
     /// The first queue sequence number that was sent to this remote session. `None` if the remote holds no stale packet
     /// identifier.
     first_uncertain_sequence: Option<u64>,
     /// The packet identifiers that were released and used since `first_uncertain_sequence`.
-    used: HashSet<u16>,
+    used_packet_ids: HashSet<u16>,
     /// The remote has answered a PUBREL for a possibly stale packet identifier.
-    is_confirmed: bool,
+    is_release_confirmed: bool,
 }
 
-impl HeldIdentifiers {
+impl StalePacketIds {
     /// Restores the state of [`Self::mark_uncertain`] after a restart. `in_flight` has the sequence numbers of the
     /// unacknowledged messages. If any earlier message was acknowledged, the in-flight packet identifiers were released
     /// too, and releasing them again would duplicate their messages.
     pub(crate) fn restore_uncertain(first_uncertain_sequence: u64, in_flight: Range<u64>) -> Self {
         let (mut identifiers, is_confirmed) = (Self::default(), in_flight.start > first_uncertain_sequence);
         let end = if is_confirmed { in_flight.end.max(in_flight.start) } else { first_uncertain_sequence };
-        if end - first_uncertain_sequence < IDENTIFIER_COUNT as u64 {
+        if end - first_uncertain_sequence < PACKET_ID_COUNT as u64 {
             identifiers = Self {
                 first_uncertain_sequence: Some(first_uncertain_sequence),
-                used: (first_uncertain_sequence..end).map(packet_id).collect(),
-                is_confirmed,
+                used_packet_ids: (first_uncertain_sequence..end).map(packet_id).collect(),
+                is_release_confirmed: is_confirmed,
             };
         }
         identifiers
@@ -50,14 +50,14 @@ impl HeldIdentifiers {
 
     /// Records that the remote has answered a PUBREL for a possibly stale packet identifier.
     pub(crate) fn record_release_confirmed(&mut self) {
-        self.is_confirmed = true;
+        self.is_release_confirmed = true;
     }
 
     /// Records the end of a connection. If the remote has answered no PUBREL so far, it may have received none, so all
     /// packet identifiers must be released again.
     pub(crate) fn record_connection_end(&mut self) {
-        if !self.is_confirmed {
-            self.used.clear();
+        if !self.is_release_confirmed {
+            self.used_packet_ids.clear();
         }
     }
 
@@ -66,7 +66,8 @@ impl HeldIdentifiers {
         *self = Self::default();
     }
 
-    /// The sequence number from which packet identifiers must be released before their first use, if any.
+    /// The queue sequence number from which each packet identifier must be released with PUBREL before its first use,
+    /// if any.
     pub(crate) fn first_uncertain_sequence(&self) -> Option<u64> {
         self.first_uncertain_sequence
     }
@@ -77,8 +78,8 @@ impl HeldIdentifiers {
         if self.first_uncertain_sequence.is_none() {
             return false;
         }
-        let is_first = self.used.insert(packet_id);
-        if self.used.len() >= IDENTIFIER_COUNT {
+        let is_first = self.used_packet_ids.insert(packet_id);
+        if self.used_packet_ids.len() >= PACKET_ID_COUNT {
             self.clear();
         }
         is_first
@@ -91,21 +92,21 @@ mod tests {
 
     #[test]
     fn each_identifier_is_released_once() {
-        let mut identifiers = HeldIdentifiers::default();
+        let mut identifiers = StalePacketIds::default();
         assert!(!identifiers.record_use_and_needs_release(1));
         identifiers.mark_uncertain(1);
         assert!((1..=u16::MAX).all(|id| identifiers.record_use_and_needs_release(id)));
         assert_eq!(identifiers.first_uncertain_sequence(), None, "all were used");
         assert!((1..=u16::MAX).all(|id| !identifiers.record_use_and_needs_release(id)));
-        assert_eq!(HeldIdentifiers::restore_uncertain(5, 65_540..65_540).first_uncertain_sequence(), None);
-        assert_eq!(HeldIdentifiers::restore_uncertain(5, 65_539..65_539).first_uncertain_sequence(), Some(5));
+        assert_eq!(StalePacketIds::restore_uncertain(5, 65_540..65_540).first_uncertain_sequence(), None);
+        assert_eq!(StalePacketIds::restore_uncertain(5, 65_539..65_539).first_uncertain_sequence(), Some(5));
     }
 
     #[test]
     fn in_flight_identifiers_are_released_again_only_if_no_release_was_confirmed() {
-        assert!(HeldIdentifiers::restore_uncertain(5, 5..8).record_use_and_needs_release(7));
-        assert!(!HeldIdentifiers::restore_uncertain(5, 6..8).record_use_and_needs_release(7));
-        let mut identifiers = HeldIdentifiers::default();
+        assert!(StalePacketIds::restore_uncertain(5, 5..8).record_use_and_needs_release(7));
+        assert!(!StalePacketIds::restore_uncertain(5, 6..8).record_use_and_needs_release(7));
+        let mut identifiers = StalePacketIds::default();
         identifiers.mark_uncertain(1);
         for _ in 0..2 {
             identifiers.record_connection_end();

@@ -24,46 +24,49 @@ const URGENT_SWEEP_INTERVAL_MS: u64 = 60_000;
 /// How many topics one partition holds. Further topics are not tracked.
 const MAX_TOPICS_PER_PARTITION: usize = 16_384;
 /// The payload hash that marks a deleted retained message.
-const DELETED_HASH: u32 = 0;
-/// Flag in a payload hash: the value came from the remote, or it is a deletion that a replay has since checked.
+const DELETED_PAYLOAD_HASH: u32 = 0;
+/// A flag bit in a payload hash. It is set if the retained message came from the remote, or if it is a deletion that a
+/// replay has since checked.
 const FROM_REMOTE_FLAG: u32 = 1 << 31;
-/// Flag in a payload hash: the retained message has an expiry interval.
+/// A flag bit in a payload hash. It is set if the retained message has an expiry interval.
 const EXPIRES_FLAG: u32 = 1 << 30;
-const HASH_MASK: u32 = !(FROM_REMOTE_FLAG | EXPIRES_FLAG);
-/// Flag in a topic hash: no incoming rule covers the topic, so the remote never replays it.
+const PAYLOAD_HASH_MASK: u32 = !(FROM_REMOTE_FLAG | EXPIRES_FLAG);
+/// A flag bit in a topic hash. It is set if no incoming rule covers the topic, so that the remote never replays it.
 pub(crate) const OUTGOING_ONLY_FLAG: u64 = 1 << 63;
-/// The encoded size of a topic's hash, and of an entry, which adds two payload hashes.
+/// The encoded sizes of a topic hash and of a whole entry. An entry consists of a topic hash and two payload hashes.
 const TOPIC_HASH_BYTES: usize = 8;
-const ENTRY_BYTES: usize = TOPIC_HASH_BYTES + 8;
+const ENCODED_ENTRY_BYTES: usize = TOPIC_HASH_BYTES + 8;
 
 /// What is known about the remote's retained message on one topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Entry {
+struct RetainedEntry {
     value_hash: u32,
     /// The hash of the last payload that was published on the remote, if a local message has since replaced it.
     replaced_hash: u32,
 }
 
 /// Marks a forgotten topic in a saved change record. It cannot be a real entry, which has no flags in `replaced_hash`.
-const FORGOTTEN_ENTRY: Entry = Entry { value_hash: 0, replaced_hash: u32::MAX };
+const FORGOTTEN_ENTRY: RetainedEntry = RetainedEntry { value_hash: 0, replaced_hash: u32::MAX };
 
-impl Entry {
+impl RetainedEntry {
     fn is_deletion(self) -> bool {
-        self.value_hash & HASH_MASK == DELETED_HASH
+        self.value_hash & PAYLOAD_HASH_MASK == DELETED_PAYLOAD_HASH
     }
 }
 
 /// The hash of the remote's last known retained message on each topic. The key covers the remote and the local topic
 /// name, so a changed topic mapping starts without known values.
 #[derive(Debug, Default)]
-pub(crate) struct RemoteValues {
-    partitions: [HashMap<u64, Entry>; BASE_RECORD_COUNT],
+pub(crate) struct RemoteRetainedHashes {
+    partitions: [HashMap<u64, RetainedEntry>; BASE_RECORD_COUNT],
     /// The payload hashes of retained messages with an expiry that are in transit, by the hash of the topic.
     expiring_in_transit: HashMap<u64, u32>,
-    /// The hashes of the topics that have changed since the last save, and of those in each saved change record.
+    /// The hashes of the topics that have changed since the last save.
     changed_topics: HashSet<u64>,
+    /// The topic hashes in each saved change record.
     saved_changes: [HashSet<u64>; CHANGE_RECORD_CAPACITIES.len()],
-    /// The deletions that the last sweep found and that have not changed since, and the time of that sweep.
+    /// The topic hashes of the deletions that the last sweep found and that have not changed since. `swept_at` is the
+    /// time of that sweep.
     old_deletions: HashSet<u64>,
     swept_at: Option<Tick>,
     /// The topics on which the remote has had a retained message during this connection. `None` once its replay has
@@ -72,12 +75,12 @@ pub(crate) struct RemoteValues {
 }
 
 /// The hash of a payload. An empty payload is a deletion.
-pub(crate) fn hash_value(payload: &[u8]) -> u32 {
+pub(crate) fn hash_payload(payload: &[u8]) -> u32 {
     if payload.is_empty() {
-        return DELETED_HASH;
+        return DELETED_PAYLOAD_HASH;
     }
     let hash = fnv1a(payload);
-    ((hash >> 32 ^ hash) as u32 & HASH_MASK).max(DELETED_HASH + 1)
+    ((hash >> 32 ^ hash) as u32 & PAYLOAD_HASH_MASK).max(DELETED_PAYLOAD_HASH + 1)
 }
 
 /// The hash of a topic's remote and local names.
@@ -85,7 +88,7 @@ pub(crate) fn hash_topic((remote_topic, local_topic): (&str, &str)) -> u64 {
     fnv1a(remote_topic.as_bytes().iter().chain(b"\0").chain(local_topic.as_bytes())) & !OUTGOING_ONLY_FLAG
 }
 
-impl RemoteValues {
+impl RemoteRetainedHashes {
     fn partition_index(topic: u64) -> usize {
         topic as usize % BASE_RECORD_COUNT
     }
@@ -97,7 +100,7 @@ impl RemoteValues {
 
     /// Like [`Self::get`], but takes the hash of the topic.
     pub(crate) fn get_by_topic_hash(&self, topic: u64) -> Option<u32> {
-        self.partitions[Self::partition_index(topic)].get(&topic).map(|entry| entry.value_hash & HASH_MASK)
+        self.partitions[Self::partition_index(topic)].get(&topic).map(|entry| entry.value_hash & PAYLOAD_HASH_MASK)
     }
 
     /// Whether the remote's retained message on `topic` has this payload hash, even if no incoming rule covers the
@@ -109,7 +112,7 @@ impl RemoteValues {
 
     /// Whether the remote's last retained message on `topic` has an expiry, which may explain its absence at this
     /// broker.
-    pub(crate) fn expires(&self, topic: u64) -> bool {
+    pub(crate) fn has_expiry(&self, topic: u64) -> bool {
         self.entry(topic).value_hash & EXPIRES_FLAG != 0
     }
 
@@ -117,10 +120,10 @@ impl RemoteValues {
     /// it.
     pub(crate) fn was_replaced(&self, (topic, value): (u64, u32)) -> bool {
         let entry = self.entry(topic);
-        value != DELETED_HASH && entry.replaced_hash == value && entry.value_hash & HASH_MASK != value
+        value != DELETED_PAYLOAD_HASH && entry.replaced_hash == value && entry.value_hash & PAYLOAD_HASH_MASK != value
     }
 
-    fn entry(&self, topic: u64) -> Entry {
+    fn entry(&self, topic: u64) -> RetainedEntry {
         self.partitions[Self::partition_index(topic)].get(&topic).copied().unwrap_or_default()
     }
 
@@ -134,7 +137,7 @@ impl RemoteValues {
 
     /// Records that the remote's retained message on `topic` has this payload hash.
     #[cfg(test)]
-    pub(crate) fn record(&mut self, topic: (&str, &str), value: u32) {
+    pub(crate) fn record_payload_hash(&mut self, topic: (&str, &str), value: u32) {
         self.record_delivered((hash_topic(topic), value));
     }
 
@@ -142,34 +145,35 @@ impl RemoteValues {
     pub(crate) fn record_received(&mut self, (topic, value): (u64, u32)) {
         let entry = match self.get_by_topic_hash(topic) == Some(value) {
             true => self.entry(topic),
-            false if value == DELETED_HASH => Entry::default(),
-            false => Entry { value_hash: value | FROM_REMOTE_FLAG, replaced_hash: DELETED_HASH },
+            false if value == DELETED_PAYLOAD_HASH => RetainedEntry::default(),
+            false => RetainedEntry { value_hash: value | FROM_REMOTE_FLAG, replaced_hash: DELETED_PAYLOAD_HASH },
         };
-        self.set(topic, entry);
+        self.set_entry(topic, entry);
     }
 
     /// Records that the remote has received this broker's retained message with these topic and payload hashes.
     pub(crate) fn record_delivered(&mut self, (topic, value): (u64, u32)) {
         let before = self.entry(topic);
-        let was_theirs = before.value_hash & FROM_REMOTE_FLAG != 0 && before.value_hash & HASH_MASK != DELETED_HASH;
-        self.set(
+        let was_theirs =
+            before.value_hash & FROM_REMOTE_FLAG != 0 && before.value_hash & PAYLOAD_HASH_MASK != DELETED_PAYLOAD_HASH;
+        self.set_entry(
             topic,
-            Entry {
+            RetainedEntry {
                 value_hash: value,
-                replaced_hash: if was_theirs { before.value_hash & HASH_MASK } else { before.replaced_hash },
+                replaced_hash: if was_theirs { before.value_hash & PAYLOAD_HASH_MASK } else { before.replaced_hash },
             },
         );
     }
 
-    fn set(&mut self, topic: u64, mut entry: Entry) {
-        if self.expiring_in_transit.get(&topic) == Some(&(entry.value_hash & HASH_MASK)) {
+    fn set_entry(&mut self, topic: u64, mut entry: RetainedEntry) {
+        if self.expiring_in_transit.get(&topic) == Some(&(entry.value_hash & PAYLOAD_HASH_MASK)) {
             self.expiring_in_transit.remove(&topic);
             entry.value_hash |= EXPIRES_FLAG;
         }
         self.record_seen_on_remote(topic);
         // No replay can bring back a value on an outgoing-only topic, so its deletion need not be remembered.
         if topic & OUTGOING_ONLY_FLAG != 0 && entry.is_deletion() {
-            return self.forget(topic);
+            return self.forget_topic(topic);
         }
         let part = &mut self.partitions[Self::partition_index(topic)];
         if (part.len() < MAX_TOPICS_PER_PARTITION || part.contains_key(&topic))
@@ -189,11 +193,11 @@ impl RemoteValues {
             return;
         }
         self.swept_at = Some(now);
-        std::mem::take(&mut self.old_deletions).into_iter().for_each(|topic| self.forget(topic));
+        std::mem::take(&mut self.old_deletions).into_iter().for_each(|topic| self.forget_topic(topic));
         self.old_deletions = self.entries().filter(|(_, entry)| entry.is_deletion()).map(|(topic, _)| topic).collect();
     }
 
-    fn entries(&self) -> impl Iterator<Item = (u64, Entry)> {
+    fn entries(&self) -> impl Iterator<Item = (u64, RetainedEntry)> {
         self.partitions.iter().flatten().map(|(topic, entry)| (*topic, *entry))
     }
 
@@ -207,8 +211,8 @@ impl RemoteValues {
         self.entries().any(|(topic, _)| topic & OUTGOING_ONLY_FLAG != 0)
     }
 
-    /// Starts recording which topics the remote has, for [`Self::end_replay`].
-    pub(crate) fn expect_replay(&mut self) {
+    /// Starts recording the topics on which the remote has retained messages, for [`Self::end_replay`].
+    pub(crate) fn start_tracking_replay(&mut self) {
         self.seen_on_remote = Some(HashSet::new());
     }
 
@@ -236,7 +240,7 @@ impl RemoteValues {
             part.retain(|topic, entry| {
                 // A deletion may have reached the remote late and removed a newer value there.
                 let is_new_deletion =
-                    entry.value_hash & !EXPIRES_FLAG == DELETED_HASH && is_gone(*topic, entry.value_hash);
+                    entry.value_hash & !EXPIRES_FLAG == DELETED_PAYLOAD_HASH && is_gone(*topic, entry.value_hash);
                 let is_lost =
                     !entry.is_deletion() && !seen_on_remote.contains(topic) && is_gone(*topic, entry.value_hash);
                 if is_new_deletion {
@@ -256,14 +260,14 @@ impl RemoteValues {
         self.partitions.iter().all(HashMap::is_empty)
     }
 
-    /// Forgets the value of this topic.
-    pub(crate) fn forget(&mut self, topic: u64) {
+    /// Forgets the remote's retained message on the topic with this hash.
+    pub(crate) fn forget_topic(&mut self, topic: u64) {
         if self.partitions[Self::partition_index(topic)].remove(&topic).is_some() {
             self.changed_topics.insert(topic);
         }
     }
 
-    /// Forgets all values.
+    /// Forgets all of the remote's retained messages.
     pub(crate) fn clear(&mut self) {
         self.changed_topics.extend(self.partitions.iter_mut().flat_map(HashMap::drain).map(|(topic, _)| topic));
     }
@@ -279,7 +283,8 @@ impl RemoteValues {
         self.merge_changes([0; CHANGE_RECORD_CAPACITIES.len()])
     }
 
-    /// Puts the unsaved changes into the smallest record that can hold them together with those of all smaller records.
+    /// Puts the unsaved changes into the smallest record that has room for them and for the content of all smaller
+    /// records.
     fn merge_changes(&mut self, capacities: [usize; CHANGE_RECORD_CAPACITIES.len()]) -> Vec<(usize, Vec<u8>)> {
         let (mut topics, mut emptied) = (std::mem::take(&mut self.changed_topics), Vec::new());
         for (level, capacity) in capacities.into_iter().enumerate().rev() {
@@ -305,12 +310,12 @@ impl RemoteValues {
 
     /// Restores one saved record. Records must be restored in the order of their numbers.
     pub(crate) fn restore_record(&mut self, number: usize, bytes: &[u8]) {
-        for entry in bytes.chunks_exact(ENTRY_BYTES) {
+        for entry in bytes.chunks_exact(ENCODED_ENTRY_BYTES) {
             let (topic, value) = entry.split_at(TOPIC_HASH_BYTES);
             let decode = |bytes: &[u8]| bytes.iter().fold(0, |number: u64, byte| number << 8 | u64::from(*byte));
             let (topic, entry) = (
                 decode(topic),
-                Entry { value_hash: (decode(value) >> 32) as u32, replaced_hash: decode(value) as u32 },
+                RetainedEntry { value_hash: (decode(value) >> 32) as u32, replaced_hash: decode(value) as u32 },
             );
             if let Some(saved) =
                 number.checked_sub(BASE_RECORD_COUNT).and_then(|level| self.saved_changes.get_mut(level))
@@ -327,9 +332,9 @@ impl RemoteValues {
     }
 }
 
-fn encode(entries: impl Iterator<Item = (u64, Entry)>) -> Vec<u8> {
+fn encode(entries: impl Iterator<Item = (u64, RetainedEntry)>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for (topic, Entry { value_hash: value, replaced_hash: replaced }) in entries {
+    for (topic, RetainedEntry { value_hash: value, replaced_hash: replaced }) in entries {
         bytes.extend(topic.to_be_bytes().into_iter().chain(value.to_be_bytes()).chain(replaced.to_be_bytes()));
     }
     bytes
@@ -347,12 +352,12 @@ mod tests {
             (false, true, vec![seen_on_remote, theirs, deleted, out_only]),
             (true, true, vec![seen_on_remote, deleted]),
         ] {
-            let mut values = RemoteValues::default();
-            [(seen_on_remote, 7), (ours, 7), (deleted, DELETED_HASH), (out_only, 7)]
+            let mut values = RemoteRetainedHashes::default();
+            [(seen_on_remote, 7), (ours, 7), (deleted, DELETED_PAYLOAD_HASH), (out_only, 7)]
                 .into_iter()
                 .for_each(|entry| values.record_delivered(entry));
             [ours, theirs].into_iter().for_each(|topic| values.record_received((topic, 7)));
-            values.expect_replay();
+            values.start_tracking_replay();
             values.record_seen_on_remote(seen_on_remote);
             assert_eq!(values.end_replay(has_lost_data, is_complete_replay), remaining.len() < 5);
             let all = [seen_on_remote, ours, theirs, deleted, out_only].into_iter();
@@ -362,27 +367,27 @@ mod tests {
 
     #[test]
     fn values_outlive_a_restart() {
-        let mut values = RemoteValues::default();
+        let mut values = RemoteRetainedHashes::default();
         for number in 0..1_000 {
-            values.record((&format!("t/{number}"), ""), hash_value(&[number as u8]));
+            values.record_payload_hash((&format!("t/{number}"), ""), hash_payload(&[number as u8]));
         }
         let (gone, short) = (hash_topic(("gone", "")), 1);
         values.record_received((gone, 7));
-        values.record(("gone", ""), hash_value(b""));
+        values.record_payload_hash(("gone", ""), hash_payload(b""));
         values.record_expiring_in_transit((short, 7));
         values.record_received((short, 7));
         let parts = values.take_compacted_records();
         assert_eq!(parts.len(), BASE_RECORD_COUNT);
-        let mut restored = RemoteValues::default();
+        let mut restored = RemoteRetainedHashes::default();
         parts.iter().for_each(|(number, bytes)| restored.restore_record(*number, bytes));
-        assert!((0..1_000).all(|n| restored.get((&format!("t/{n}"), "")) == Some(hash_value(&[n as u8]))));
-        assert_eq!((restored.get(("gone", "")), restored.get(("gone", "renamed"))), (Some(DELETED_HASH), None));
-        assert!(restored.was_replaced((gone, 7)) && restored.expires(short) && !restored.expires(gone));
-        restored.record(("gone", ""), DELETED_HASH);
+        assert!((0..1_000).all(|n| restored.get((&format!("t/{n}"), "")) == Some(hash_payload(&[n as u8]))));
+        assert_eq!((restored.get(("gone", "")), restored.get(("gone", "renamed"))), (Some(DELETED_PAYLOAD_HASH), None));
+        assert!(restored.was_replaced((gone, 7)) && restored.has_expiry(short) && !restored.has_expiry(gone));
+        restored.record_payload_hash(("gone", ""), DELETED_PAYLOAD_HASH);
         assert!(restored.take_changed_records().is_empty(), "the same value");
-        restored.record(("gone", ""), hash_value(b"x"));
+        restored.record_payload_hash(("gone", ""), hash_payload(b"x"));
         assert_eq!(restored.take_changed_records().len(), 1);
-        restored.forget(hash_topic(("gone", "")));
+        restored.forget_topic(hash_topic(("gone", "")));
         assert_eq!((restored.get(("gone", "")), restored.take_changed_records().len()), (None, 1));
     }
 
@@ -391,8 +396,8 @@ mod tests {
         saved.into_iter().map(|(number, bytes)| (bytes.len(), records[number] = bytes).0).sum()
     }
 
-    fn restore(records: &[Vec<u8>]) -> RemoteValues {
-        let mut values = RemoteValues::default();
+    fn restore_values(records: &[Vec<u8>]) -> RemoteRetainedHashes {
+        let mut values = RemoteRetainedHashes::default();
         records.iter().enumerate().for_each(|(number, bytes)| values.restore_record(number, bytes));
         values
     }
@@ -400,14 +405,14 @@ mod tests {
     #[test]
     fn the_bytes_per_change_do_not_grow_with_the_number_of_topics() {
         for topics in [3_000, 30_000] {
-            let (mut values, mut records, mut written) = (RemoteValues::default(), Default::default(), 0);
+            let (mut values, mut records, mut written) = (RemoteRetainedHashes::default(), Default::default(), 0);
             (0..topics).for_each(|topic| values.record_delivered((topic, 1)));
             store_records(&mut records, values.take_changed_records());
             let changes = 40_000;
             for change in 0..changes {
                 let topic = change * 7_919 % topics;
                 if change % 5 == 0 {
-                    values.forget(topic)
+                    values.forget_topic(topic)
                 } else {
                     values.record_delivered((topic, change as u32 + 1))
                 }
@@ -415,7 +420,7 @@ mod tests {
                     written += store_records(&mut records, values.take_changed_records());
                 }
                 if change % 9_995 == 4 {
-                    let restored = restore(&records);
+                    let restored = restore_values(&records);
                     assert!(restored.partitions == values.partitions, "after {change} changes");
                     values = restored;
                 }
@@ -423,7 +428,7 @@ mod tests {
             assert!(written / (changes as usize) < 500, "{written} bytes with {topics} topics");
             store_records(&mut records, values.take_compacted_records());
             assert!(
-                restore(&records[..BASE_RECORD_COUNT]).partitions == values.partitions,
+                restore_values(&records[..BASE_RECORD_COUNT]).partitions == values.partitions,
                 "earlier releases read only these records"
             );
             assert!(records[BASE_RECORD_COUNT..].iter().all(Vec::is_empty));
@@ -433,18 +438,18 @@ mod tests {
     #[test]
     fn deletions_expire_unless_the_topic_has_changed() {
         let (deleted, deleted_again, live, outgoing) = (1, 2, 3, 4 | OUTGOING_ONLY_FLAG);
-        let mut values = RemoteValues::default();
+        let mut values = RemoteRetainedHashes::default();
         [deleted, deleted_again, live, outgoing]
             .into_iter()
-            .for_each(|topic| values.record_delivered((topic, DELETED_HASH)));
+            .for_each(|topic| values.record_delivered((topic, DELETED_PAYLOAD_HASH)));
         assert_eq!(values.get_by_topic_hash(outgoing), None);
         values.expire_deletions(Tick(0));
-        [(live, 7), (deleted_again, 7), (deleted_again, DELETED_HASH)]
+        [(live, 7), (deleted_again, 7), (deleted_again, DELETED_PAYLOAD_HASH)]
             .into_iter()
             .for_each(|entry| values.record_delivered(entry));
         for (now, expected) in [
-            (DELETION_SWEEP_INTERVAL_MS - 1, [Some(DELETED_HASH), Some(DELETED_HASH), Some(7)]),
-            (DELETION_SWEEP_INTERVAL_MS, [None, Some(DELETED_HASH), Some(7)]),
+            (DELETION_SWEEP_INTERVAL_MS - 1, [Some(DELETED_PAYLOAD_HASH), Some(DELETED_PAYLOAD_HASH), Some(7)]),
+            (DELETION_SWEEP_INTERVAL_MS, [None, Some(DELETED_PAYLOAD_HASH), Some(7)]),
             (2 * DELETION_SWEEP_INTERVAL_MS, [None, None, Some(7)]),
         ] {
             values.expire_deletions(Tick(now));

@@ -1,10 +1,10 @@
 //! The model's driver for a [`Link`]. It replaces the sockets with a lossy, slow network, and the local broker with a
 //! model.
 
-use super::broker::{Broker, Retained, publication_time};
+use super::broker::{Broker, RetainedMessages, publication_time};
 use super::{Fault, Random, Time};
 use crate::internal::BridgeConfig;
-use crate::mqtt::link::{Action, BrokerIdentity, EndReason, Link, LocalBroker, Now};
+use crate::mqtt::link::{BrokerIdentity, DriverAction, EndReason, Link, LocalBroker, Now};
 use crate::mqtt::splice::LocalLimits;
 use crate::status::BridgeStatus;
 use nightjar_broker::internal::StoredEntry;
@@ -25,8 +25,8 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 struct BrokerView {
     id: u64,
     fault: Fault,
-    retained: Arc<Mutex<Retained>>,
-    /// The queue, the unreleased packet identifiers, and whether the broker has several bridges.
+    retained: Arc<Mutex<RetainedMessages>>,
+    /// The state of the bridge's queue, its unreleased packet identifiers, and whether the broker has several bridges.
     session: Mutex<(BridgeQueue, Vec<u16>, bool)>,
 }
 
@@ -41,7 +41,7 @@ impl LocalBroker for BrokerView {
     }
 
     fn limits(&self) -> LocalLimits {
-        LocalLimits { max_packet: MAX_PACKET_SIZE, retain: true }
+        LocalLimits { max_packet_bytes: MAX_PACKET_SIZE, supports_retain: true }
     }
 
     fn queue(&self) -> BridgeQueue {
@@ -61,7 +61,7 @@ impl LocalBroker for BrokerView {
         if self.fault == Fault::SessionsShareIdentifiers { Vec::new() } else { self.session.lock().1.clone() }
     }
 
-    fn pending_replays(&self) -> Vec<String> {
+    fn pending_replay_filters(&self) -> Vec<String> {
         Vec::new()
     }
 
@@ -88,7 +88,7 @@ impl LocalBroker for BrokerView {
 #[derive(Default)]
 struct Connection {
     client_id: String,
-    is_clean: bool,
+    is_clean_session: bool,
     outgoing: Vec<u8>,
     incoming: Vec<u8>,
     /// The link is connected to its own broker.
@@ -102,9 +102,9 @@ pub(super) struct Bridge {
     pub(super) is_mqtt3: bool,
     /// The speed of the network in bytes per millisecond.
     pub(super) bytes_per_ms: usize,
-    pub(super) is_up: bool,
+    pub(super) is_network_up: bool,
     /// The remote still has subscriptions or a session of earlier rules or an earlier client ID.
-    pub(super) is_switching: bool,
+    pub(super) is_changing_subscriptions: bool,
     /// The bridge's client ID at its own broker.
     local_client_id: String,
     config: BridgeConfig,
@@ -134,14 +134,14 @@ impl Bridge {
             retained: Arc::clone(&local.retained),
             session: Mutex::default(),
         });
-        let status = Arc::new(BridgeStatus::new(super::MAX_RULES));
+        let status = Arc::new(BridgeStatus::new(super::MAX_RULES_PER_SET));
         let link = Link::new(config.clone(), status, Arc::<BrokerView>::clone(&view), Arc::default());
         Self {
             broker_indexes: endpoints,
             is_mqtt3: false,
             bytes_per_ms: 1_000_000,
-            is_up: true,
-            is_switching: true,
+            is_network_up: true,
+            is_changing_subscriptions: true,
             local_client_id: format!("${number}"),
             config,
             fault,
@@ -160,20 +160,20 @@ impl Bridge {
     pub(super) fn set_rules(&mut self, lines: &[&str], brokers: &mut [Broker], time: Time) {
         self.disconnect(brokers, time);
         time.trace(format_args!("bridge {} has the rules {lines:?}", self.remote_client_id()));
-        self.old_filters = self.config.filters(Direction::In).into_iter().map(|(filter, _)| filter).collect();
+        self.old_filters = self.config.subscriptions(Direction::In).into_iter().map(|(filter, _)| filter).collect();
         let rules = lines.iter().map(|line| line.parse().expect("a rule")).collect();
         self.config.rules = Arc::new(TopicRules::new(rules).expect("the rules are valid"));
         self.reconfigure();
-        let (local, wanted) = (&mut brokers[self.broker_indexes[0]], self.config.filters(Direction::Out));
+        let (local, wanted) = (&mut brokers[self.broker_indexes[0]], self.config.subscriptions(Direction::Out));
         let before =
             std::mem::replace(&mut local.session(&self.local_client_id).filters, wanted.iter().cloned().collect());
         let new = wanted.iter().filter(|(filter, _)| !before.contains_key(filter));
-        new.for_each(|(filter, _)| local.replay(&self.local_client_id, filter, time));
+        new.for_each(|(filter, _)| local.replay_retained(&self.local_client_id, filter, time));
     }
 
     /// Changes the client ID, if the previous change is complete.
     pub(super) fn change_client_id(&mut self, brokers: &mut [Broker], time: Time) {
-        if !self.is_switching {
+        if !self.is_changing_subscriptions {
             self.disconnect(brokers, time);
             self.config.bridge.client_id = Some(format!("{}+", self.remote_client_id()));
             self.reconfigure();
@@ -181,7 +181,7 @@ impl Bridge {
     }
 
     fn reconfigure(&mut self) {
-        self.is_switching = true;
+        self.is_changing_subscriptions = true;
         self.link.reconfigure(self.config.clone());
     }
 
@@ -192,7 +192,9 @@ impl Bridge {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        let (Some(connection), Some(splice)) = (&self.connection, self.link.splice()) else { return !self.is_up };
+        let (Some(connection), Some(splice)) = (&self.connection, self.link.splice()) else {
+            return !self.is_network_up;
+        };
         let output = &self.link.io.output;
         let is_empty = [&connection.outgoing, &connection.incoming, &output.local, &output.remote].map(Vec::is_empty);
         is_empty == [true; 4] && splice.reconciler.is_idle()
@@ -200,7 +202,7 @@ impl Bridge {
 
     /// Simulates `elapsed` milliseconds: connects if necessary, transfers bytes and polls the link.
     pub(super) fn step(&mut self, brokers: &mut [Broker], (time, elapsed): (Time, usize), random: &mut Random) {
-        if !self.is_up {
+        if !self.is_network_up {
             return;
         }
         let [local, remote] = brokers.get_disjoint_mut(self.broker_indexes).expect("two brokers");
@@ -210,32 +212,32 @@ impl Bridge {
             || [0, 1 + random.below(60), usize::MAX, usize::MAX][random.below(4)].min(self.bytes_per_ms * elapsed);
         let (limits, is_local_ready) = ([limit(), limit()], random.below(4) > 0);
         let result = connected.and_then(|()| {
-            self.transfer(local, remote, (limits, is_local_ready), time);
+            self.transfer_bytes(local, remote, (limits, is_local_ready), time);
             self.poll(local, time)
         });
         if let Err(end) = result {
             self.close(end, local, remote, time);
         }
-        self.is_switching &= !self.link.is_settled();
-        if !self.is_switching {
+        self.is_changing_subscriptions &= !self.link.is_fully_subscribed();
+        if !self.is_changing_subscriptions {
             self.old_filters.clear();
         }
     }
 
     fn connect(&mut self, remote: &mut Broker, time: Time) -> Result<(), EndReason> {
         self.inject_faults();
-        let (_, version) = self.link.connect(None, now(time));
+        let (_, version) = self.link.connect(None, link_time(time));
         let (mut bytes, mut connection) = (Vec::new(), Connection::default());
         self.link.io.take_remote_output(&mut bytes);
         self.link.io.written_bytes = bytes.len() as u64;
         let frame = frame::peek(&bytes, MAX_PACKET_SIZE, version).expect("a packet").expect("the packet is complete");
         let Ok(Packet::Connect(connect)) = decode(&frame, version) else { panic!("expected CONNECT") };
-        (connection.client_id, connection.is_clean) = (connect.client_id, connect.clean_start);
+        (connection.client_id, connection.is_clean_session) = (connect.client_id, connect.clean_start);
         if self.is_mqtt3 && version == Version::V5 {
             self.connection = Some(Connection::default());
-            return Err(EndReason::closed());
+            return Err(EndReason::closed_without_disconnect());
         }
-        if connection.is_clean {
+        if connection.is_clean_session {
             remote.sessions.remove(&connection.client_id);
         }
         let session_present = remote.connect(&connection.client_id, version, time);
@@ -265,7 +267,7 @@ impl Bridge {
 
     /// Erases the part of the link's state that the injected fault would lose.
     fn inject_faults(&mut self) {
-        let (memory, handover) = self.link.memory_mut();
+        let (memory, handover) = self.link.memory_and_handover_mut();
         let name = self.config.bridge.client_id.as_ref();
         match self.fault {
             Fault::ValuesAreForgotten | Fault::RemoteAlwaysWins => memory.values.clear(),
@@ -279,7 +281,7 @@ impl Bridge {
     }
 
     /// Moves at most `limits` bytes to and from the remote, and exchanges packets with the local broker.
-    fn transfer(
+    fn transfer_bytes(
         &mut self,
         local: &mut Broker,
         remote: &mut Broker,
@@ -290,12 +292,12 @@ impl Bridge {
         io.take_remote_output(&mut connection.outgoing);
         let count = limits[0].min(connection.outgoing.len());
         io.written_bytes += count as u64;
-        remote.receive(&connection.client_id, connection.outgoing.drain(..count).as_slice(), time);
+        remote.handle_input(&connection.client_id, connection.outgoing.drain(..count).as_slice(), time);
         connection.incoming.append(&mut remote.take_output(&connection.client_id, time));
         io.input.remote.extend(connection.incoming.drain(..limits[1].min(connection.incoming.len())));
         if connection.is_attached {
             if is_local_ready {
-                local.receive(&self.local_client_id, &std::mem::take(&mut io.output.local), time);
+                local.handle_input(&self.local_client_id, &std::mem::take(&mut io.output.local), time);
             }
             io.input.local.append(&mut local.take_output(&self.local_client_id, time));
         }
@@ -303,47 +305,50 @@ impl Bridge {
 
     fn poll(&mut self, local: &mut Broker, time: Time) -> Result<(), EndReason> {
         if self.fault == Fault::TimeoutIgnoresInflow {
-            self.link.forget_inflow();
+            self.link.reset_inflow();
         }
-        self.refresh_view(local);
-        self.link.poll(now(time))?;
+        self.refresh_broker_view(local);
+        self.link.poll(link_time(time))?;
         self.perform_actions(local, time);
         let is_known_stale =
             self.connection.as_ref().is_some_and(|connection| connection.client_id != self.remote_client_id());
         let is_early = self.fault == Fault::OldSessionEndsEarly
             && is_known_stale
-            && self.link.splice().is_some_and(|splice| !splice.is_opening);
-        if is_early && self.link.in_flight() == 0 { Err(EndReason::Finished) } else { Ok(()) }
+            && self.link.splice().is_some_and(|splice| !splice.awaits_opening_response);
+        if is_early && self.link.in_flight_count() == 0 { Err(EndReason::Finished) } else { Ok(()) }
     }
 
-    fn refresh_view(&self, local: &mut Broker) {
+    fn refresh_broker_view(&self, local: &mut Broker) {
         let (has_several, session) = (local.bridge_count > 1, local.session(&self.local_client_id));
-        *self.view.session.lock() = (session.queue(), session.inbound.keys().copied().collect(), has_several);
+        *self.view.session.lock() =
+            (session.queue(), session.unreleased_messages.keys().copied().collect(), has_several);
     }
 
     fn perform_actions(&mut self, local: &mut Broker, time: Time) {
         while let Some(action) = self.link.io.actions.pop_front() {
             match action {
-                Action::PrepareSession => {
+                DriverAction::PrepareSession => {
                     let session = local.session(&self.local_client_id);
                     let state = BridgeSessionState { head: session.queue().head, first_unsent: session.first_unsent() };
-                    self.link.resume(state, now(time));
+                    self.link.resume(state, link_time(time));
                 }
-                Action::Attach { .. } => {
+                DriverAction::Attach { .. } => {
                     local.connect(&self.local_client_id, Version::V5, time);
                     self.connection.iter_mut().for_each(|connection| connection.is_attached = true);
                 }
-                Action::ResendRetained { topic, older, .. } => {
+                DriverAction::ResendRetained { topic, older, .. } => {
                     time.trace(format_args!("bridge {} resends its value on {topic}", self.remote_client_id()));
                     local.resend_retained(&self.local_client_id, topic, older, time);
                 }
-                Action::DeadLetter { packet_id, qos, why, .. } if !why.is_rejection() => {
-                    self.link.dead_letter_stored(packet_id, qos)
+                DriverAction::DeadLetter { packet_id, qos, why, .. } if !why.is_rejection() => {
+                    self.link.on_dead_letter_stored(packet_id, qos)
                 }
-                Action::KeepUnmatched { packet_id, message } => self.link.unmatched_stored(packet_id, message.qos),
-                Action::RecordRoundTrip(round_trip) => local.record_round_trip(round_trip, time),
+                DriverAction::KeepUnmatched { packet_id, message } => {
+                    self.link.on_unmatched_stored(packet_id, message.qos)
+                }
+                DriverAction::RecordRoundTrip(round_trip) => local.record_round_trip(round_trip, time),
                 // The model never restarts the process, so it need not save the link's state.
-                Action::Save(..) | Action::Announce(_) => {}
+                DriverAction::Save(..) | DriverAction::Announce(_) => {}
                 other => panic!("unexpected {other:?}"),
             }
         }
@@ -354,27 +359,27 @@ impl Bridge {
             return;
         }
         time.trace(format_args!("bridge {} disconnects: {end:?}", self.remote_client_id()));
-        self.refresh_view(local);
+        self.refresh_broker_view(local);
         self.perform_actions(local, time);
-        let is_clean = !end.is_failure();
-        self.link.close(end, now(time));
+        let is_clean_session = !end.is_failure();
+        self.link.close(end, link_time(time));
         self.perform_actions(local, time);
         let Some(mut connection) = self.connection.take() else { return };
-        if is_clean {
+        if is_clean_session {
             if connection.is_attached {
-                local.receive(&self.local_client_id, &self.link.io.output.local, time);
+                local.handle_input(&self.local_client_id, &self.link.io.output.local, time);
             }
             self.link.io.take_remote_output(&mut connection.outgoing);
-            remote.receive(&connection.client_id, &connection.outgoing, time);
+            remote.handle_input(&connection.client_id, &connection.outgoing, time);
         }
         local.disconnect(&self.local_client_id);
         remote.disconnect(&connection.client_id);
-        if connection.is_clean {
+        if connection.is_clean_session {
             remote.sessions.remove(&connection.client_id);
         }
     }
 }
 
-fn now(time: Time) -> Now {
+fn link_time(time: Time) -> Now {
     Now { tick: time.tick(), wall: time.wall() }
 }

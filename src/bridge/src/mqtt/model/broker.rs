@@ -43,18 +43,18 @@ impl Message {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum DeliveryStage {
     Queued,
     Sent,
     Received,
 }
 
 #[derive(Clone, Debug)]
-struct Entry {
+struct QueueEntry {
     sequence: u64,
     message: Message,
     identifiers: Vec<u32>,
-    stage: Stage,
+    stage: DeliveryStage,
     /// The entry was sent on the current connection.
     is_sent_on_connection: bool,
 }
@@ -64,17 +64,17 @@ pub(super) struct Session {
     /// Identifies the session for the loop guard.
     number: u64,
     pub(super) filters: BTreeMap<String, SubscriptionOptions>,
-    queue: VecDeque<Entry>,
+    queue: VecDeque<QueueEntry>,
     last_sequence: u64,
-    overflowed: u64,
+    overflow_count: u64,
     /// Incoming QoS 2 messages that await PUBREL.
-    pub(super) inbound: BTreeMap<u16, Message>,
-    /// When the current connection began, and its version.
+    pub(super) unreleased_messages: BTreeMap<u16, Message>,
+    /// The start time and the MQTT version of the current connection.
     connection: Option<(u64, Version)>,
     input: Vec<u8>,
     output: Vec<u8>,
     /// DISCONNECT has set the session's expiry interval to 0.
-    is_ending: bool,
+    ends_at_disconnect: bool,
 }
 
 /// Whether `name` is the session of a bridge at its own broker.
@@ -86,26 +86,26 @@ impl Session {
     pub(super) fn queue(&self) -> BridgeQueue {
         let (messages, next) = (self.queue.len() as u64, self.last_sequence + 1);
         let head = self.queue.front().map_or(next, |entry| entry.sequence);
-        BridgeQueue { messages, bytes: 0, head, next, overflowed: self.overflowed }
+        BridgeQueue { messages, bytes: 0, head, next, overflowed: self.overflow_count }
     }
 
     pub(super) fn first_unsent(&self) -> u64 {
-        let waiting = self.queue.iter().find(|entry| entry.stage == Stage::Queued);
+        let waiting = self.queue.iter().find(|entry| entry.stage == DeliveryStage::Queued);
         waiting.map_or(self.last_sequence + 1, |entry| entry.sequence)
     }
 
     pub(super) fn push(&mut self, message: Message, identifiers: Vec<u32>, time: Time) {
         if message.qos > QoS::AtMostOnce {
             self.last_sequence += 1;
-            let (sequence, stage) = (self.last_sequence, Stage::Queued);
-            self.queue.push_back(Entry { sequence, message, identifiers, stage, is_sent_on_connection: false });
+            let (sequence, stage) = (self.last_sequence, DeliveryStage::Queued);
+            self.queue.push_back(QueueEntry { sequence, message, identifiers, stage, is_sent_on_connection: false });
         } else if let Some((_, version)) = self.connection {
-            write(&message, (0, false, &identifiers), version, time, &mut self.output);
+            encode_message(&message, (0, false, &identifiers), version, time, &mut self.output);
         }
     }
 }
 
-fn write(
+fn encode_message(
     message: &Message,
     (packet_id, dup, identifiers): (u16, bool, &[u32]),
     version: Version,
@@ -120,29 +120,29 @@ fn write(
     encode_publish(version, &PublishParts { topic, properties: &properties, payload, expiry }, &delivery, out);
 }
 
-/// The retained message on each topic, and when it was stored.
-pub(super) type Retained = BTreeMap<String, (Message, Wall)>;
+/// The retained message on each topic, with the time at which it was stored.
+pub(super) type RetainedMessages = BTreeMap<String, (Message, Wall)>;
 
 pub(super) struct Broker {
-    /// 0 for a mosquitto model.
+    /// The broker's ID, or 0 if this broker models mosquitto.
     pub(super) id: u64,
     fault: Fault,
-    guard: LoopGuard,
+    loop_guard: LoopGuard,
     last_stamp_number: u64,
     /// When the last message arrived.
     last_arrival_at: u64,
-    pub(super) retained: Arc<Mutex<Retained>>,
+    pub(super) retained: Arc<Mutex<RetainedMessages>>,
     pub(super) sessions: BTreeMap<String, Session>,
-    saved_state: (Retained, BTreeMap<String, Session>),
+    saved_state: (RetainedMessages, BTreeMap<String, Session>),
     /// The maximum number of unsent messages in a queue.
     pub(super) queue_limit: usize,
     /// How many bridges connect to or from this broker.
     pub(super) bridge_count: usize,
     /// The messages that a subscriber with a persistent session would receive.
-    pub(super) received: Vec<Message>,
+    pub(super) received_messages: Vec<Message>,
     /// The messages that a queue has dropped or expired, each with a flag for whether a bridge compensates for the
     /// loss.
-    pub(super) dropped: Vec<(Message, bool)>,
+    pub(super) dropped_messages: Vec<(Message, bool)>,
 }
 
 /// When a retained message was published, as a Nightjar broker reports it.
@@ -156,7 +156,7 @@ impl Broker {
         Self {
             id,
             fault,
-            guard: LoopGuard::with_recent_stamps(MAX_RECENT_STAMPS),
+            loop_guard: LoopGuard::with_recent_stamps(MAX_RECENT_STAMPS),
             last_stamp_number: 0,
             last_arrival_at: 0,
             retained: Arc::default(),
@@ -164,8 +164,8 @@ impl Broker {
             saved_state: Default::default(),
             queue_limit: usize::MAX,
             bridge_count: 0,
-            received: Vec::new(),
-            dropped: Vec::new(),
+            received_messages: Vec::new(),
+            dropped_messages: Vec::new(),
         }
     }
 
@@ -183,7 +183,7 @@ impl Broker {
     }
 
     pub(super) fn disconnect(&mut self, name: &str) {
-        self.sessions.retain(|_, session| !session.is_ending);
+        self.sessions.retain(|_, session| !session.ends_at_disconnect);
         if let Some(session) = self.sessions.get_mut(name) {
             (session.connection, session.input, session.output) = Default::default();
             session.queue.iter_mut().for_each(|entry| entry.is_sent_on_connection = false);
@@ -191,10 +191,10 @@ impl Broker {
     }
 
     pub(super) fn record_round_trip(&mut self, milliseconds: u64, time: Time) {
-        self.guard.record_round_trip(milliseconds, time.tick());
+        self.loop_guard.record_round_trip(milliseconds, time.tick());
     }
 
-    pub(super) fn save(&mut self) {
+    pub(super) fn save_state(&mut self) {
         self.saved_state = (self.retained.lock().clone(), self.sessions.clone());
     }
 
@@ -211,13 +211,13 @@ impl Broker {
         self.sessions.values().all(|session| session.connection.is_none() || session.queue.is_empty())
     }
 
-    pub(super) fn expire(&mut self, time: Time) {
+    pub(super) fn remove_expired_messages(&mut self, time: Time) {
         let is_over = |message: &Message| message.expires.is_some_and(|at| at <= time.wall());
         self.retained.lock().retain(|_, (message, _)| !is_over(message));
         for (name, session) in &mut self.sessions {
-            let has_expired = |entry: &Entry| entry.stage == Stage::Queued && is_over(&entry.message);
+            let has_expired = |entry: &QueueEntry| entry.stage == DeliveryStage::Queued && is_over(&entry.message);
             let expired = session.queue.iter().filter(|entry| has_expired(entry));
-            self.dropped.extend(expired.map(|entry| (entry.message.clone(), is_bridge_session(name))));
+            self.dropped_messages.extend(expired.map(|entry| (entry.message.clone(), is_bridge_session(name))));
             session.queue.retain(|entry| !has_expired(entry));
         }
     }
@@ -228,11 +228,17 @@ impl Broker {
         let (_, version) = session.connection.expect("the session is connected");
         for entry in session.queue.iter_mut().take(MAX_IN_FLIGHT).filter(|entry| !entry.is_sent_on_connection) {
             let (id, out) = (packet_id(entry.sequence), &mut session.output);
-            if entry.stage == Stage::Received {
+            if entry.stage == DeliveryStage::Received {
                 encode_ack(PacketType::PubRel, version, id, ReasonCode::Success, out);
             } else {
-                write(&entry.message, (id, entry.stage == Stage::Sent, &entry.identifiers), version, time, out);
-                entry.stage = Stage::Sent;
+                encode_message(
+                    &entry.message,
+                    (id, entry.stage == DeliveryStage::Sent, &entry.identifiers),
+                    version,
+                    time,
+                    out,
+                );
+                entry.stage = DeliveryStage::Sent;
             }
             entry.is_sent_on_connection = true;
         }
@@ -240,7 +246,7 @@ impl Broker {
     }
 
     /// Handles input from a connection.
-    pub(super) fn receive(&mut self, name: &str, bytes: &[u8], time: Time) {
+    pub(super) fn handle_input(&mut self, name: &str, bytes: &[u8], time: Time) {
         let session = self.session(name);
         let (_, version) = session.connection.expect("the session is connected");
         let (mut input, mut done) = (std::mem::take(&mut session.input), 0);
@@ -282,7 +288,7 @@ impl Broker {
         if publish.qos == QoS::ExactlyOnce {
             // Nightjar uses a digest of the message to detect that a packet identifier is reused for another message.
             let has_digests = self.id != 0 && self.fault != Fault::SessionsShareIdentifiers;
-            let before = self.session(name).inbound.insert(publish.packet_id, message.clone());
+            let before = self.session(name).unreleased_messages.insert(publish.packet_id, message.clone());
             is_new = self.id != 0 && before.is_none_or(|before| has_digests && before.payload != message.payload);
             encode_ack(PacketType::PubRec, version, publish.packet_id, ReasonCode::Success, out);
         } else if publish.qos == QoS::AtLeastOnce {
@@ -296,18 +302,19 @@ impl Broker {
     fn handle_packet(&mut self, name: &str, packet: Packet, version: Version, time: Time, out: &mut Vec<u8>) {
         let is_nightjar = self.id != 0;
         let session = self.session(name);
-        let is_in_flight = |entry: &Entry, id: u16| entry.stage != Stage::Queued && packet_id(entry.sequence) == id;
+        let is_in_flight =
+            |entry: &QueueEntry, id: u16| entry.stage != DeliveryStage::Queued && packet_id(entry.sequence) == id;
         match packet {
             Packet::PubRec(ack) if !ack.reason.is_error() => {
                 let entries = session.queue.iter_mut().filter(|entry| is_in_flight(entry, ack.packet_id));
-                entries.for_each(|entry| entry.stage = Stage::Received);
+                entries.for_each(|entry| entry.stage = DeliveryStage::Received);
                 encode_ack(PacketType::PubRel, version, ack.packet_id, ReasonCode::Success, out);
             }
             Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubComp(ack) => {
                 session.queue.retain(|entry| !is_in_flight(entry, ack.packet_id));
             }
             Packet::PubRel(ack) => {
-                if let Some(message) = session.inbound.remove(&ack.packet_id).filter(|_| !is_nightjar) {
+                if let Some(message) = session.unreleased_messages.remove(&ack.packet_id).filter(|_| !is_nightjar) {
                     self.accept_message(name, message, false, time);
                 }
                 encode_ack(PacketType::PubComp, version, ack.packet_id, ReasonCode::Success, out);
@@ -319,7 +326,9 @@ impl Broker {
                 let response = UnsubAck { packet_id: packet.packet_id, properties: Default::default(), codes };
                 encode(&Packet::UnsubAck(response), version, out);
             }
-            Packet::Disconnect(disconnect) => session.is_ending = disconnect.properties.session_expiry == Some(0),
+            Packet::Disconnect(disconnect) => {
+                session.ends_at_disconnect = disconnect.properties.session_expiry == Some(0)
+            }
             Packet::PingReq => encode(&Packet::PingResp, version, out),
             other => panic!("no bridge sends {other:?}"),
         }
@@ -335,7 +344,7 @@ impl Broker {
             self.session(name).filters.insert(filter.clone(), options);
             let is_ignored = is_bridge_session(name) && self.fault == Fault::MissingValuesNotResent;
             if (version != Version::V5 || options.retain_handling == RetainHandling::Always) && !is_ignored {
-                self.replay(name, filter, time);
+                self.replay_retained(name, filter, time);
             }
             if is_bridge_session(name) {
                 // The real broker queues the replay before any later message.
@@ -347,7 +356,7 @@ impl Broker {
     }
 
     /// Queues the retained messages of one filter of a session.
-    pub(super) fn replay(&mut self, name: &str, filter: &str, time: Time) {
+    pub(super) fn replay_retained(&mut self, name: &str, filter: &str, time: Time) {
         let values = self.retained.lock().clone();
         let session = self.session(name);
         for (message, _) in values.into_values().filter(|(message, _)| topic::matches(filter, &message.topic)) {
@@ -388,12 +397,12 @@ impl Broker {
     /// Handles a message from the session `from`, or from a client if `from` is empty.
     fn accept_message(&mut self, from: &str, mut message: Message, is_repeated: bool, time: Time) {
         if self.id == 0 {
-            return self.route(from, &message, true, time);
+            return self.route_message(from, &message, true, time);
         }
         if self.is_loop_duplicate(from, &message, is_repeated, time) {
             return;
         }
-        message.retain &= !self.guard.take_marking();
+        message.retain &= !self.loop_guard.take_marking();
         let is_carried = message.stamp.is_some();
         let forwarded = message.stamp.map(|stamp| Stamp { hops: stamp.hops + 1, ..stamp });
         let stamp = forwarded.unwrap_or_else(|| self.next_stamp(&message.payload, from.is_empty(), time));
@@ -405,9 +414,9 @@ impl Broker {
                 .lock()
                 .get(&message.topic)
                 .and_then(|stored| publication_time(stored, self.id, time.wall()));
-            is_outdated = self.guard.is_outdated(&message.topic, value, stored) && is_carried;
+            is_outdated = self.loop_guard.is_outdated(&message.topic, value, stored) && is_carried;
         }
-        self.route(from, &message, !is_outdated || self.fault == Fault::LastValueWins, time);
+        self.route_message(from, &message, !is_outdated || self.fault == Fault::LastValueWins, time);
     }
 
     /// Asks the loop guard whether the message is a duplicate.
@@ -421,38 +430,40 @@ impl Broker {
         if self.fault == Fault::StampsExpire
             && time.0 - std::mem::replace(&mut self.last_arrival_at, time.0) > LOOP_WINDOW_MS
         {
-            self.guard = LoopGuard::default();
+            self.loop_guard = LoopGuard::default();
         }
         if let (Some(stamp), Some(way)) = (&message.stamp, way) {
             let is_over = stamp.node == self.id || stamp.hops >= MAX_HOPS;
-            if is_over || self.guard.is_duplicate(stamp, &message.topic, way, quality) {
+            if is_over || self.loop_guard.is_duplicate(stamp, &message.topic, way, quality) {
                 return true;
             }
         }
         // This fault measures the loop window from the content's first arrival instead of its last forwarding.
-        let first = self.received.iter().position(|first| first.payload == message.payload);
-        if self.fault == Fault::ContentExpires && first.is_some_and(|first| first + 5 < self.received.len()) {
+        let first = self.received_messages.iter().position(|first| first.payload == message.payload);
+        if self.fault == Fault::ContentExpires && first.is_some_and(|first| first + 5 < self.received_messages.len()) {
             return false;
         }
         let by = way.map_or(PublisherKind::Client, |way| PublisherKind::Bridge(way.bridge));
         let content = (&*message.topic, message.payload.as_bytes());
         match message.stamp {
-            _ if self.bridge_count < 2 || (is_repeated && self.guard.has_come_by(content, by)) => false,
+            _ if self.bridge_count < 2 || (is_repeated && self.loop_guard.has_come_by(content, by)) => false,
             Some(stamp) if stamp.is_timed => {
-                self.guard.is_repetition_of_original(content, by, quality, time.tick(), LOOP_WINDOW_MS)
+                self.loop_guard.is_repetition_of_original(content, by, quality, time.tick(), LOOP_WINDOW_MS)
             }
-            stamp => self.guard.is_repetition(content, (by, stamp.is_some()), quality, time.tick(), LOOP_WINDOW_MS),
+            stamp => {
+                self.loop_guard.is_repetition(content, (by, stamp.is_some()), quality, time.tick(), LOOP_WINDOW_MS)
+            }
         }
     }
 
     /// Routes a message to all other sessions. `is_newest` says that it replaces the topic's retained message.
-    fn route(&mut self, from: &str, message: &Message, is_newest: bool, time: Time) {
+    fn route_message(&mut self, from: &str, message: &Message, is_newest: bool, time: Time) {
         let (id, number, Message { topic, retain, .. }) = (self.id, message.number(), message);
         time.trace(format_args!(
             "{id} takes {number:?} on {topic} from {from:?}, retain: {retain}, newest: {is_newest}"
         ));
         if message.qos > QoS::AtMostOnce || message.retain {
-            self.received.push(message.clone());
+            self.received_messages.push(message.clone());
         }
         if message.retain && is_newest {
             let mut retained = self.retained.lock();
@@ -467,7 +478,7 @@ impl Broker {
             if message.retain
                 && matching.clone().any(|(_, options)| options.identifier.is_some() && is_replaying(options))
             {
-                self.dropped.push((message.clone(), true));
+                self.dropped_messages.push((message.clone(), true));
             }
             let mut copies: Vec<(QoS, Vec<u32>)> =
                 matching.map(|(_, options)| (options.qos, options.identifier.into_iter().collect())).collect();
@@ -481,10 +492,11 @@ impl Broker {
                 let qos = qos.min(message.qos).max(if is_kept { QoS::AtLeastOnce } else { QoS::AtMostOnce });
                 session.push(Message { qos, ..message.clone() }, identifiers, time);
             }
-            let waiting = session.queue.iter().position(|entry| entry.stage == Stage::Queued);
+            let waiting = session.queue.iter().position(|entry| entry.stage == DeliveryStage::Queued);
             if let Some(oldest) = waiting.filter(|oldest| session.queue.len() - oldest > self.queue_limit) {
-                self.dropped.extend(session.queue.remove(oldest).map(|entry| (entry.message, is_bridge_session(name))));
-                session.overflowed += 1;
+                self.dropped_messages
+                    .extend(session.queue.remove(oldest).map(|entry| (entry.message, is_bridge_session(name))));
+                session.overflow_count += 1;
             }
         }
     }

@@ -18,9 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 /// The limit on steps, which is more than any simulated network needs to become idle.
-const MAX_STEPS: usize = 20_000;
-/// The bytes per millisecond of a slow network (40 kbit/s), and the size of a large message.
+const MAX_SIMULATION_STEPS: usize = 20_000;
+/// The speed of a slow network in bytes per millisecond (40 kbit/s).
 const SLOW_BYTES_PER_MS: usize = 5;
+/// The size of a large message.
 const LARGE_MESSAGE_BYTES: usize = 40_000;
 /// Each rule set forwards every topic in both directions at QoS 2.
 const RULE_SETS: [&[&str]; 5] = [
@@ -32,7 +33,7 @@ const RULE_SETS: [&[&str]; 5] = [
 ];
 
 /// The number of rules in the longest rule set of [`RULE_SETS`].
-const MAX_RULES: usize = 3;
+const MAX_RULES_PER_SET: usize = 3;
 
 /// A bug that can be injected, to show that the model detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +57,8 @@ enum Fault {
     AllIdentifiersAreReleased,
     /// Packet identifiers of one session make messages of another look like duplicates.
     SessionsShareIdentifiers,
-    /// The acknowledgement timeout runs while the acknowledgement is behind a large message of the remote.
+    /// The acknowledgement timeout keeps running while the acknowledgement waits behind a large message from the
+    /// remote.
     TimeoutIgnoresInflow,
     /// The session of an old client ID is not ended.
     OldSessionStays,
@@ -92,8 +94,8 @@ struct Time(u64);
 impl Time {
     /// Prints an event, if only one seed is run.
     fn trace(self, what: std::fmt::Arguments<'_>) {
-        static IS_ENABLED: LazyLock<bool> = LazyLock::new(|| seeds().count() == 1);
-        if *IS_ENABLED {
+        static IS_TRACE_ENABLED: LazyLock<bool> = LazyLock::new(|| seed_range().count() == 1);
+        if *IS_TRACE_ENABLED {
             println!("{:>8} {what}", self.0);
         }
     }
@@ -132,13 +134,13 @@ struct World {
     time: Time,
     random: Random,
     /// The published messages, indexed by their numbers.
-    published: Vec<Message>,
+    published_messages: Vec<Message>,
     /// How many messages were published before mosquitto regained its subscriptions after a power cut. mosquitto may
     /// have lost those messages.
     published_before_recovery: usize,
     is_recovering: bool,
     /// The messages that mosquitto received while a bridge had two sessions there, or both old and new subscriptions.
-    may_repeat: BTreeSet<usize>,
+    possibly_duplicated_numbers: BTreeSet<usize>,
 }
 
 impl World {
@@ -194,10 +196,10 @@ impl World {
             bridges,
             time,
             random,
-            published,
+            published_messages: published,
             published_before_recovery: 0,
             is_recovering: false,
-            may_repeat,
+            possibly_duplicated_numbers: may_repeat,
         }
     }
 
@@ -205,28 +207,32 @@ impl World {
         let elapsed = 5 + self.random.below(40);
         self.time.0 += elapsed as u64;
         let last = self.brokers.len() - 1;
-        let before = self.brokers[last].received.len();
-        let is_switching = self.is_switching();
-        self.brokers.iter_mut().for_each(|broker| broker.expire(self.time));
+        let before = self.brokers[last].received_messages.len();
+        let is_changing_subscriptions = self.is_changing_subscriptions();
+        self.brokers.iter_mut().for_each(|broker| broker.remove_expired_messages(self.time));
         for bridge in &mut self.bridges {
             bridge.step(&mut self.brokers, (self.time, elapsed), &mut self.random);
         }
-        if is_switching {
-            self.may_repeat.extend(self.brokers[last].received[before..].iter().filter_map(Message::number));
+        if is_changing_subscriptions {
+            self.possibly_duplicated_numbers
+                .extend(self.brokers[last].received_messages[before..].iter().filter_map(Message::number));
         }
         if self.is_recovering {
-            (self.published_before_recovery, self.is_recovering) = (self.published.len(), is_switching);
+            (self.published_before_recovery, self.is_recovering) =
+                (self.published_messages.len(), is_changing_subscriptions);
         }
     }
 
-    /// Whether a bridge to the mosquitto changes its subscriptions there.
-    fn is_switching(&self) -> bool {
-        self.bridges.iter().any(|bridge| bridge.is_switching && self.brokers[bridge.broker_indexes[1]].id == 0)
+    /// Whether a bridge to the mosquitto broker is changing its subscriptions or its session there.
+    fn is_changing_subscriptions(&self) -> bool {
+        self.bridges
+            .iter()
+            .any(|bridge| bridge.is_changing_subscriptions && self.brokers[bridge.broker_indexes[1]].id == 0)
     }
 
     /// Runs until the connected bridges have nothing left to do.
-    fn settle(&mut self) -> Result<(), String> {
-        for _ in 0..MAX_STEPS {
+    fn run_until_idle(&mut self) -> Result<(), String> {
+        for _ in 0..MAX_SIMULATION_STEPS {
             self.step();
             if self.bridges.iter().all(Bridge::is_idle) && self.brokers.iter().all(Broker::is_idle) {
                 return Ok(());
@@ -236,8 +242,8 @@ impl World {
     }
 
     /// Publishes a random message from a client of a random broker.
-    fn publish(&mut self) {
-        let (scenario, number, random) = (self.scenario, self.published.len(), &mut self.random);
+    fn publish_random_message(&mut self) {
+        let (scenario, number, random) = (self.scenario, self.published_messages.len(), &mut self.random);
         let (node, retain) = (random.below(self.brokers.len()), random.one_in(2));
         // mosquitto keeps the last retained message to arrive, so with mosquitto each topic is published on only one
         // broker.
@@ -248,9 +254,9 @@ impl World {
         let expires =
             (scenario.has_expiry && !scenario.is_mqtt3 && random.one_in(4)).then(|| Wall(self.time.wall().0 + 2_000));
         let message = Message { topic, payload: payload.into(), qos: QoS::ExactlyOnce, retain, stamp: None, expires };
-        self.published.push(message.clone());
-        if self.is_switching() && self.brokers[node].id == 0 {
-            self.may_repeat.insert(number);
+        self.published_messages.push(message.clone());
+        if self.is_changing_subscriptions() && self.brokers[node].id == 0 {
+            self.possibly_duplicated_numbers.insert(number);
         }
         self.brokers[node].publish(message, self.time);
         self.step();
@@ -260,24 +266,24 @@ impl World {
         let last = self.brokers.len() - 1;
         for bridge in self.bridges.iter_mut().filter(|bridge| bridge.broker_indexes[1] == last) {
             bridge.disconnect(&mut self.brokers, self.time);
-            bridge.is_switching = true;
+            bridge.is_changing_subscriptions = true;
         }
         self.time.trace(format_args!("the mosquitto loses power"));
         self.brokers[last].lose_power();
-        (self.is_recovering, self.published_before_recovery) = (true, self.published.len());
+        (self.is_recovering, self.published_before_recovery) = (true, self.published_messages.len());
     }
 
     /// Performs one random event.
-    fn random_event(&mut self) -> Result<(), String> {
+    fn perform_random_event(&mut self) -> Result<(), String> {
         let (scenario, last) = (self.scenario, self.brokers.len() - 1);
         let number = self.random.below(self.bridges.len());
         let bridge = &mut self.bridges[number];
         match self.random.below(20) {
             0 | 1 => {
                 bridge.disconnect(&mut self.brokers, self.time);
-                bridge.is_up = self.random.one_in(3);
+                bridge.is_network_up = self.random.one_in(3);
             }
-            2..=4 => bridge.is_up = true,
+            2..=4 => bridge.is_network_up = true,
             5 if scenario.changes_rules && !(scenario.has_qos0_parallel && number == last) => {
                 bridge.set_rules(RULE_SETS[self.random.below(RULE_SETS.len())], &mut self.brokers, self.time);
             }
@@ -287,40 +293,40 @@ impl World {
                 self.brokers[last].erase_saved_state();
                 self.lose_power();
             }
-            7 if scenario.loses_power => self.brokers[last].save(),
+            7 if scenario.loses_power => self.brokers[last].save_state(),
             8 if scenario.loses_power => self.lose_power(),
             9 => {
-                self.settle()?;
+                self.run_until_idle()?;
                 self.time.0 += [3_000, 60_000, 600_000][self.random.below(3)];
             }
             10 | 11 => (0..self.random.below(40)).for_each(|_| self.step()),
-            _ => self.publish(),
+            _ => self.publish_random_message(),
         }
         Ok(())
     }
 
     fn run(&mut self) -> Result<(), String> {
-        self.settle()?;
-        self.brokers.iter_mut().for_each(Broker::save);
-        (0..120).try_for_each(|_| self.random_event())?;
-        self.bridges.iter_mut().for_each(|bridge| bridge.is_up = true);
-        self.settle()?;
-        self.check_messages()?;
+        self.run_until_idle()?;
+        self.brokers.iter_mut().for_each(Broker::save_state);
+        (0..120).try_for_each(|_| self.perform_random_event())?;
+        self.bridges.iter_mut().for_each(|bridge| bridge.is_network_up = true);
+        self.run_until_idle()?;
+        self.check_message_delivery()?;
         // Retained messages that a connected remote has lost or dropped are repaired at the next connection, one hop
         // per round.
         let Scenario { has_mosquitto, has_queue_limits, has_expiry, .. } = self.scenario;
         for _ in 0..if has_mosquitto || has_queue_limits || has_expiry { self.brokers.len() } else { 0 } {
             self.time.0 += 60_000;
             self.bridges.iter_mut().for_each(|bridge| bridge.disconnect(&mut self.brokers, self.time));
-            self.settle()?;
+            self.run_until_idle()?;
         }
-        self.check_values()?;
-        self.check_sessions()
+        self.check_retained_messages()?;
+        self.check_old_sessions_ended()
     }
 
-    fn check_messages(&self) -> Result<(), String> {
+    fn check_message_delivery(&self) -> Result<(), String> {
         let scenario = self.scenario;
-        let dropped = self.brokers.iter().flat_map(|broker| &broker.dropped);
+        let dropped = self.brokers.iter().flat_map(|broker| &broker.dropped_messages);
         let dropped: BTreeSet<usize> = dropped.filter_map(|(message, _)| message.number()).collect();
         let is_exact = !scenario.has_mosquitto || !(scenario.has_cycle || scenario.loses_power);
         // In these scenarios, retained messages are resent or cannot be distinguished from a replay, so they may
@@ -331,16 +337,16 @@ impl World {
             || scenario.has_qos0_parallel
             || scenario.is_mqtt3);
         for (node, broker) in self.brokers.iter().enumerate() {
-            for message in &self.published[self.published_before_recovery..] {
+            for message in &self.published_messages[self.published_before_recovery..] {
                 let Some(number) = message.number() else { continue };
-                let times = broker.received.iter().filter(|other| other.number() == Some(number)).count();
-                // Of two retained copies the first one wins, at any QoS.
+                let times = broker.received_messages.iter().filter(|other| other.number() == Some(number)).count();
+                // Of two copies of a retained message, the first to arrive is delivered, whatever its QoS.
                 let may_be_missed = dropped.contains(&number) || (message.retain && scenario.has_qos0_parallel);
                 // If a disconnect has left the old session with a replay's subscription identifier, the bridge does not
                 // recognize that session's copy as a duplicate.
                 let is_unrecognized = scenario.changes_client_ids && dropped.contains(&number);
                 let may_repeat = !is_exact
-                    || self.may_repeat.contains(&number)
+                    || self.possibly_duplicated_numbers.contains(&number)
                     || (message.retain && (!repeats_no_values || is_unrecognized));
                 if (times == 0 && !may_be_missed) || (times > 1 && !may_repeat) {
                     let Message { topic, retain, .. } = message;
@@ -351,12 +357,12 @@ impl World {
         Ok(())
     }
 
-    fn check_values(&self) -> Result<(), String> {
-        let (scenario, retained) = (self.scenario, self.published.iter().filter(|message| message.retain));
+    fn check_retained_messages(&self) -> Result<(), String> {
+        let (scenario, retained) = (self.scenario, self.published_messages.iter().filter(|message| message.retain));
         let mut newest: BTreeMap<&str, Option<usize>> =
             retained.map(|message| (&*message.topic, message.number().filter(|_| message.expires.is_none()))).collect();
         // A replay does not show deletions, so the bridge cannot notice one that the remote has dropped.
-        let dropped = self.brokers.iter().flat_map(|broker| &broker.dropped);
+        let dropped = self.brokers.iter().flat_map(|broker| &broker.dropped_messages);
         for (message, _) in dropped.filter(|(message, is_compensated)| message.retain && !is_compensated) {
             newest.retain(|topic, value| *topic != message.topic || value.is_some());
             // Before MQTT 5, a change of rules may restore an older value if the newest one overflowed the remote's
@@ -365,7 +371,7 @@ impl World {
             newest.retain(|_, value| !may_revert || value.is_none() || *value != message.number());
         }
         // The bridge also cannot notice a deletion that the remote has lost in a power cut.
-        let since = &self.published[self.published_before_recovery..];
+        let since = &self.published_messages[self.published_before_recovery..];
         let has_changed = |topic: &str| since.iter().any(|message| message.retain && message.topic == topic);
         newest.retain(|topic, value| value.is_some() || !scenario.loses_power || has_changed(topic));
         // Values without a timestamp cannot be ordered if they arrive over two paths, or from restored data.
@@ -385,14 +391,14 @@ impl World {
     }
 
     /// Checks that no session of an old client ID remains, unless a power cut has restored it.
-    fn check_sessions(&self) -> Result<(), String> {
+    fn check_old_sessions_ended(&self) -> Result<(), String> {
         let names = self.brokers.iter().flat_map(|broker| broker.sessions.keys()).filter(|name| !name.starts_with('$'));
         let mut old = names.filter(|name| !self.bridges.iter().any(|bridge| bridge.remote_client_id() == *name));
         old.find(|_| !self.scenario.loses_power).map_or(Ok(()), |name| Err(format!("the session {name} is left")))
     }
 }
 
-fn seeds() -> std::ops::Range<u64> {
+fn seed_range() -> std::ops::Range<u64> {
     let given = std::env::var("NIGHTJAR_MODEL_SEEDS").ok();
     let range = |text: String| text.split_once("..").and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
     given.and_then(range).unwrap_or(0..200)
@@ -404,15 +410,15 @@ fn every_message_reaches_every_broker_and_the_newest_values_win() {
         let mut world = World::new(seed, Fault::None);
         world.run().err().map(|what| format!("seed {seed}: {what}; {:?}", world.scenario))
     };
-    let failures: Vec<String> = seeds().filter_map(failure).take(30).collect();
+    let failures: Vec<String> = seed_range().filter_map(failure).take(30).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]
 fn each_injected_fault_is_detected() {
     /// Whether a scenario can reveal the fault.
-    type Precondition = fn(Scenario) -> bool;
-    let faults: [(Fault, Precondition); 15] = [
+    type FaultPrecondition = fn(Scenario) -> bool;
+    let faults: [(Fault, FaultPrecondition); 15] = [
         (Fault::StampsExpire, |scenario| scenario.has_cycle),
         (Fault::ContentExpires, |scenario| scenario.has_cycle && scenario.is_mqtt3),
         (Fault::FirstCopyWins, |scenario| scenario.has_qos0_parallel),
@@ -431,7 +437,7 @@ fn each_injected_fault_is_detected() {
             scenario.changes_rules && scenario.has_mosquitto && !scenario.has_cycle && !scenario.loses_power
         }),
     ];
-    let is_found = |fault, applies: Precondition| {
+    let is_found = |fault, applies: FaultPrecondition| {
         let failure = |seed| {
             let what = Some(World::new(seed, fault)).filter(|world| applies(world.scenario))?.run().err()?;
             World::new(seed, Fault::None).run().is_ok().then(|| println!("{fault:?}, seed {seed}: {what}"))
@@ -452,13 +458,13 @@ fn a_change_of_the_client_id_repeats_nothing_and_keeps_the_newest_value() {
 
 #[test]
 fn a_topology_without_a_cycle_forwards_every_repeated_reading() {
-    const READINGS: usize = 120;
+    const READING_COUNT: usize = 120;
     let is_suitable = |scenario: Scenario| {
         scenario.has_mosquitto && !(scenario.has_cycle || scenario.has_queue_limits || scenario.is_slow)
     };
     let worlds = (0..).map(|seed| World::new(seed, Fault::None)).filter(|world| is_suitable(world.scenario));
     for mut world in worlds.take(8) {
-        assert_eq!(world.settle(), Ok(()));
+        assert_eq!(world.run_until_idle(), Ok(()));
         world.time.0 += 60_000;
         let mosquitto = world.brokers.len() - 1;
         let reading = Message {
@@ -469,11 +475,14 @@ fn a_topology_without_a_cycle_forwards_every_repeated_reading() {
             stamp: None,
             expires: None,
         };
-        for _ in 0..READINGS {
+        for _ in 0..READING_COUNT {
             world.brokers[mosquitto].publish(reading.clone(), world.time);
             (0..4).for_each(|_| world.step());
         }
-        assert_eq!(world.settle(), Ok(()));
-        world.brokers.iter().for_each(|broker| assert_eq!(broker.received.len(), READINGS, "{:?}", world.scenario));
+        assert_eq!(world.run_until_idle(), Ok(()));
+        world
+            .brokers
+            .iter()
+            .for_each(|broker| assert_eq!(broker.received_messages.len(), READING_COUNT, "{:?}", world.scenario));
     }
 }

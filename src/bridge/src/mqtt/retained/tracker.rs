@@ -8,7 +8,7 @@
 //! A message in the remote's backlog may be older than the replay, or than the local value. Such a message is forwarded
 //! without its retain flag.
 
-use crate::mqtt::memory::{RemoteValues, hash_topic, hash_value};
+use crate::mqtt::memory::{RemoteRetainedHashes, hash_payload, hash_topic};
 use nightjar_base::{Tick, Wall, fnv1a};
 use nightjar_broker::RetainedValue;
 use nightjar_policy::Stamp;
@@ -18,7 +18,7 @@ use std::collections::{HashMap, HashSet};
 const PENDING_VALUE_TIMEOUT_MS: u64 = 10_000;
 /// How many recently forwarded retained messages are remembered. Beyond that, they are forgotten early.
 const MAX_PENDING_VALUES: usize = 16_384;
-/// How many topics are remembered per set, and how many retained messages that the remote has refused.
+/// The maximum size of each set of remembered topics, and of the set of retained messages that the remote has refused.
 const MAX_REMEMBERED_TOPICS: usize = 1_000_000;
 const MAX_REFUSED_VALUES: usize = 4_096;
 
@@ -27,7 +27,7 @@ type RetainedLookup = Box<dyn Fn(&str) -> Option<RetainedValue> + Send>;
 
 /// How a retained message that the remote has replayed compares with this broker's retained message on that topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Comparison {
+pub(crate) enum RetainedComparison {
     /// The remote's retained message is newer.
     RemoteNewer,
     /// This broker already knows the remote's retained message, so nothing has to be done.
@@ -42,7 +42,7 @@ pub(crate) enum Comparison {
 #[derive(Clone, Copy, Debug)]
 struct PendingValue {
     value_hash: u32,
-    at: (Tick, Wall),
+    received_at: (Tick, Wall),
     /// Whether the message has a publication time.
     is_timed: bool,
 }
@@ -50,10 +50,11 @@ struct PendingValue {
 /// A retained message that arrived with QoS 0, so no acknowledgement shows whether this broker has accepted it.
 #[derive(Clone, Copy, Debug)]
 struct UnconfirmedValue {
-    /// Hashes of the topic and the payload. `previous_value_hash` is what the remote was known to have earlier.
+    /// The hashes of the topic and the payload. `previous_value_hash` is the hash of the remote's last known payload
+    /// before this message.
     hashes: (u64, u32),
     previous_value_hash: Option<u32>,
-    at: Wall,
+    received_at: Wall,
 }
 
 /// A retained message from the remote that this broker has not acknowledged yet.
@@ -64,7 +65,7 @@ struct UnackedValue {
     /// Hashes of the topic and of the payload.
     hashes: (u64, u32),
     /// The message was published on this broker, and another bridge has carried it to the remote.
-    is_own: bool,
+    is_locally_published: bool,
     /// The message has the DUP flag, so this broker may have received it before, and a newer message since then.
     is_dup: bool,
 }
@@ -81,26 +82,26 @@ struct NewerThanBacklog {
 }
 
 /// Decides which of the remote's retained messages are new to this broker.
-pub(crate) struct ValueTracker {
-    lookup: RetainedLookup,
+pub(crate) struct RetainedTracker {
+    lookup_retained: RetainedLookup,
     /// This broker's ID, as it appears in the origin stamps of messages.
     broker_id: u64,
     /// The hashes of the retained messages that the remote is known to have.
-    pub(crate) values: RemoteValues,
+    pub(crate) remote_hashes: RemoteRetainedHashes,
     /// The payload hash of the last retained message received on this connection, by the hash of its local topic.
     received_value_hashes: HashMap<u64, u32>,
     /// The last retained message that was forwarded to this broker on each local topic, by the topic's hash.
     pending_values: HashMap<u64, PendingValue>,
     /// The remote's retained messages that this broker has not acknowledged yet, by packet identifier.
-    unacked: HashMap<u16, UnackedValue>,
+    unacked_values: HashMap<u16, UnackedValue>,
     /// Topic hashes of outgoing retained QoS 2 messages that await PUBCOMP, by packet identifier. The remote may not
     /// store a retained message before its exchange is complete.
     awaiting_pubcomp: HashMap<u16, u64>,
     /// The retained QoS 0 messages that this broker is not yet known to have stored, by local topic.
-    unconfirmed: HashMap<String, UnconfirmedValue>,
+    unconfirmed_values: HashMap<String, UnconfirmedValue>,
     /// Local retained messages that the remote has refused, as hashes of topic and payload.
     refused_values: HashSet<u64>,
-    /// Hashes of the topics that were resent because of the current replay.
+    /// Hashes of the topics whose local retained message was resent because the current replay showed an older one.
     resent_topics: HashSet<u64>,
     /// Messages that this broker retained at or after this time may not have reached the remote before its replay.
     replay_cutoff: Wall,
@@ -112,29 +113,29 @@ pub(crate) struct ValueTracker {
     /// A retained message has arrived that may not be the remote's newest, so the replay must be repeated.
     needs_another_replay: bool,
     /// The remote has gone back to an older retained message, for example after a crash.
-    has_reverted: bool,
+    has_remote_reverted: bool,
     /// This broker has other bridges.
     pub(crate) has_other_bridges: bool,
 }
 
-impl ValueTracker {
-    pub(crate) fn new(lookup: RetainedLookup, node: u64, values: RemoteValues) -> Self {
+impl RetainedTracker {
+    pub(crate) fn new(lookup: RetainedLookup, node: u64, values: RemoteRetainedHashes) -> Self {
         Self {
-            lookup,
+            lookup_retained: lookup,
             broker_id: node,
-            values,
+            remote_hashes: values,
             received_value_hashes: HashMap::new(),
             pending_values: HashMap::new(),
-            unacked: HashMap::new(),
+            unacked_values: HashMap::new(),
             awaiting_pubcomp: HashMap::new(),
-            unconfirmed: HashMap::new(),
+            unconfirmed_values: HashMap::new(),
             refused_values: HashSet::new(),
             resent_topics: HashSet::new(),
             replay_cutoff: Wall(u64::MAX),
             newer_than_backlog: None,
             qos0_topics_since_request: HashSet::new(),
             needs_another_replay: false,
-            has_reverted: false,
+            has_remote_reverted: false,
             has_other_bridges: false,
         }
     }
@@ -189,28 +190,29 @@ impl ValueTracker {
         self.resent_topics.clear();
         // The rest of an earlier connection's replay contains old messages, which is no evidence that the remote has
         // reverted.
-        (self.needs_another_replay, self.has_reverted) = (false, false);
+        (self.needs_another_replay, self.has_remote_reverted) = (false, false);
     }
 
     /// Records the end of the remote's backlog. Returns whether the replay must be repeated, and whether the remote has
     /// reverted to older data.
     pub(crate) fn end_backlog(&mut self) -> (bool, bool) {
         self.newer_than_backlog = None;
-        (std::mem::take(&mut self.needs_another_replay), std::mem::take(&mut self.has_reverted))
+        (std::mem::take(&mut self.needs_another_replay), std::mem::take(&mut self.has_remote_reverted))
     }
 
     /// This broker's retained value on `topic`.
     pub(crate) fn local_value(&self, topic: &str) -> Option<RetainedValue> {
-        (self.lookup)(topic)
+        (self.lookup_retained)(topic)
     }
 
-    /// Whether this local retained message had already left the queue when the replay was requested.
+    /// Whether this local retained message had already left the bridge's queue when the remote's retained messages were
+    /// requested.
     pub(crate) fn predates_replay(&self, ours: &RetainedValue) -> bool {
         ours.at < self.replay_cutoff
     }
 
     /// Whether the message with this origin stamp was first published on this broker.
-    pub(crate) fn is_own(&self, stamp: &Stamp) -> bool {
+    pub(crate) fn is_locally_published(&self, stamp: &Stamp) -> bool {
         stamp.node == self.broker_id
     }
 
@@ -224,27 +226,32 @@ impl ValueTracker {
         (packet_id, is_timed): (Option<u16>, bool),
         at: (Tick, Wall),
     ) {
-        let (topic, value) = (hash_topic((remote_topic, local_topic)), hash_value(payload));
+        let (topic, value) = (hash_topic((remote_topic, local_topic)), hash_payload(payload));
         let unconfirmed = UnconfirmedValue {
             hashes: (topic, value),
-            previous_value_hash: self.values.get_by_topic_hash(topic),
-            at: at.1,
+            previous_value_hash: self.remote_hashes.get_by_topic_hash(topic),
+            received_at: at.1,
         };
         if let Some(packet_id) = packet_id {
-            self.unacked.insert(
+            self.unacked_values.insert(
                 packet_id,
-                UnackedValue { topic: local_topic.to_owned(), hashes: (topic, value), is_own: false, is_dup: false },
+                UnackedValue {
+                    topic: local_topic.to_owned(),
+                    hashes: (topic, value),
+                    is_locally_published: false,
+                    is_dup: false,
+                },
             );
-        } else if let Some(known) = self.unconfirmed.get_mut(local_topic) {
+        } else if let Some(known) = self.unconfirmed_values.get_mut(local_topic) {
             *known = unconfirmed;
-        } else if self.unconfirmed.len() < MAX_PENDING_VALUES {
-            self.unconfirmed.insert(local_topic.to_owned(), unconfirmed);
+        } else if self.unconfirmed_values.len() < MAX_PENDING_VALUES {
+            self.unconfirmed_values.insert(local_topic.to_owned(), unconfirmed);
         }
         if self.pending_values.len() >= MAX_PENDING_VALUES {
             self.pending_values.clear();
         }
         let local_hash = hash_local_topic(local_topic);
-        self.pending_values.insert(local_hash, PendingValue { value_hash: value, at, is_timed });
+        self.pending_values.insert(local_hash, PendingValue { value_hash: value, received_at: at, is_timed });
         if self.received_value_hashes.len() < MAX_REMEMBERED_TOPICS {
             self.received_value_hashes.insert(local_hash, value);
         }
@@ -252,9 +259,9 @@ impl ValueTracker {
 
     /// Records whether an unacknowledged incoming message was first published on this broker, and whether it has the
     /// DUP flag.
-    pub(crate) fn record_origin(&mut self, packet_id: u16, is_own: bool, is_dup: bool) {
-        if let Some(unacked) = self.unacked.get_mut(&packet_id) {
-            (unacked.is_own, unacked.is_dup) = (is_own, is_dup);
+    pub(crate) fn record_origin(&mut self, packet_id: u16, is_locally_published: bool, is_dup: bool) {
+        if let Some(unacked) = self.unacked_values.get_mut(&packet_id) {
+            (unacked.is_locally_published, unacked.is_dup) = (is_locally_published, is_dup);
         }
     }
 
@@ -262,27 +269,30 @@ impl ValueTracker {
     /// Otherwise they would count as locally published, and overwrite newer ones at the remote.
     pub(crate) fn end_connection(&mut self) {
         self.confirm_qos0_values();
-        for (_, UnackedValue { topic, hashes: entry, is_own, .. }) in self.unacked.drain() {
-            if !is_own && (self.lookup)(&topic).is_some_and(|ours| hash_value(ours.message.payload()) == entry.1) {
-                self.values.record_received(entry);
+        for (_, UnackedValue { topic, hashes: entry, is_locally_published, .. }) in self.unacked_values.drain() {
+            if !is_locally_published
+                && (self.lookup_retained)(&topic).is_some_and(|ours| hash_payload(ours.message.payload()) == entry.1)
+            {
+                self.remote_hashes.record_received(entry);
             }
         }
     }
 
     /// Marks each retained message that arrived with QoS 0 as known, if this broker has stored it or a later one.
     pub(crate) fn confirm_qos0_values(&mut self) {
-        for (local_topic, UnconfirmedValue { hashes: (topic, value), previous_value_hash: before, at }) in
-            self.unconfirmed.drain()
+        for (local_topic, UnconfirmedValue { hashes: (topic, value), previous_value_hash: before, received_at: at }) in
+            self.unconfirmed_values.drain()
         {
-            let is_unchanged = self.values.get_by_topic_hash(topic) == before;
-            let is_known = match (self.lookup)(&local_topic) {
-                // A matching payload counts even if this broker has acknowledged an older message in the meantime.
-                Some(ours) if hash_value(ours.message.payload()) == value => true,
+            let is_unchanged = self.remote_hashes.get_by_topic_hash(topic) == before;
+            let is_known = match (self.lookup_retained)(&local_topic) {
+                // The message counts as stored if the payload matches, even if this broker has acknowledged an older
+                // message in the meantime.
+                Some(ours) if hash_payload(ours.message.payload()) == value => true,
                 Some(ours) => ours.at > at && is_unchanged,
-                None => value == hash_value(b"") && is_unchanged,
+                None => value == hash_payload(b"") && is_unchanged,
             };
             if is_known {
-                self.values.record_received((topic, value));
+                self.remote_hashes.record_received((topic, value));
             }
         }
     }
@@ -290,19 +300,22 @@ impl ValueTracker {
     /// Records this broker's acknowledgement of a message from the remote. A refused retained message is forgotten, so
     /// that its absence is not mistaken for a local deletion.
     pub(crate) fn record_local_ack(&mut self, packet_id: u16, is_accepted: bool) {
-        let Some(UnackedValue { topic, hashes: entry, is_own, is_dup }) = self.unacked.remove(&packet_id) else {
+        let Some(UnackedValue { topic, hashes: entry, is_locally_published, is_dup }) =
+            self.unacked_values.remove(&packet_id)
+        else {
             return;
         };
         // This broker acknowledges a retransmitted QoS 2 message without retaining it again.
         let is_unchanged = || {
-            (self.lookup)(&topic)
-                .is_some_and(|ours| Some(hash_value(ours.message.payload())) == self.values.get_by_topic_hash(entry.0))
+            (self.lookup_retained)(&topic).is_some_and(|ours| {
+                Some(hash_payload(ours.message.payload())) == self.remote_hashes.get_by_topic_hash(entry.0)
+            })
         };
-        match (is_accepted, is_own) {
-            (false, _) => self.values.forget(entry.0),
+        match (is_accepted, is_locally_published) {
+            (false, _) => self.remote_hashes.forget_topic(entry.0),
             _ if is_dup && is_unchanged() => {}
-            (true, true) => self.values.record_delivered(entry),
-            (true, false) => self.values.record_received(entry),
+            (true, true) => self.remote_hashes.record_delivered(entry),
+            (true, false) => self.remote_hashes.record_received(entry),
         }
     }
 
@@ -324,23 +337,24 @@ impl ValueTracker {
         }
     }
 
-    /// Detects that the remote has reverted to older data, from a replayed message without a timestamp that a local
-    /// message had already replaced. If a client of the remote had published that payload again, and it
+    /// Detects that the remote has reverted to older data. The evidence is a replayed message without a timestamp that
+    /// a local message had already replaced. If a client of the remote had published that payload again, and it
     /// `would_be_queued` for the bridge, it would have arrived before the replay.
-    pub(crate) fn detect_revert(
+    pub(crate) fn detect_remote_revert(
         &mut self,
         (remote_topic, local_topic): (&str, &str),
         payload: &[u8],
         would_be_queued: bool,
     ) {
         let (entry, local_hash) =
-            ((hash_topic((remote_topic, local_topic)), hash_value(payload)), hash_local_topic(local_topic));
+            ((hash_topic((remote_topic, local_topic)), hash_payload(payload)), hash_local_topic(local_topic));
         let is_unchanged_topic =
             self.newer_than_backlog.as_ref().is_some_and(|newer| !newer.sent_topics.contains(&local_hash))
                 && !self.received_value_hashes.contains_key(&local_hash);
-        if (would_be_queued || self.has_reverted) && is_unchanged_topic && self.values.was_replaced(entry) {
-            self.values.record_received(entry);
-            self.has_reverted = true;
+        if (would_be_queued || self.has_remote_reverted) && is_unchanged_topic && self.remote_hashes.was_replaced(entry)
+        {
+            self.remote_hashes.record_received(entry);
+            self.has_remote_reverted = true;
         }
     }
 
@@ -352,83 +366,86 @@ impl ValueTracker {
         payload: &[u8],
         stamp: Option<&Stamp>,
         times: (Tick, Wall),
-    ) -> Comparison {
-        let comparison = self.compare((remote_topic, local_topic), payload, stamp, times);
+    ) -> RetainedComparison {
+        let comparison = self.compare_with_local((remote_topic, local_topic), payload, stamp, times);
         let topic = hash_topic((remote_topic, local_topic));
-        self.values.record_seen_on_remote(topic);
+        self.remote_hashes.record_seen_on_remote(topic);
         // An unacknowledged message is not recorded yet, because this broker may still refuse it.
-        if matches!(comparison, Comparison::Known | Comparison::LocalNewer)
+        if matches!(comparison, RetainedComparison::Known | RetainedComparison::LocalNewer)
             && !(self.pending_values.contains_key(&hash_local_topic(local_topic))
-                && self.is_unacked(hash_value(payload)))
+                && self.is_payload_unacked(hash_payload(payload)))
         {
-            self.values.record_received((topic, hash_value(payload)));
+            self.remote_hashes.record_received((topic, hash_payload(payload)));
         }
         comparison
     }
 
-    fn compare(
+    fn compare_with_local(
         &mut self,
         (remote_topic, local_topic): (&str, &str),
         payload: &[u8],
         stamp: Option<&Stamp>,
         (now, wall): (Tick, Wall),
-    ) -> Comparison {
+    ) -> RetainedComparison {
         if self.qos0_topics_since_request.contains(&hash_local_topic(local_topic)) {
-            return Comparison::Known;
+            return RetainedComparison::Known;
         }
         let arriving = self
             .pending_values
             .get(&hash_local_topic(local_topic))
             .map(|last| last.value_hash)
-            .filter(|value| self.is_unacked(*value));
-        let (value, before) = (hash_value(payload), arriving.or_else(|| self.values.get((remote_topic, local_topic))));
+            .filter(|value| self.is_payload_unacked(*value));
+        let (value, before) =
+            (hash_payload(payload), arriving.or_else(|| self.remote_hashes.get((remote_topic, local_topic))));
         let is_pending =
-            |last: &PendingValue| last.value_hash == value && now.since(last.at.0) < PENDING_VALUE_TIMEOUT_MS;
+            |last: &PendingValue| last.value_hash == value && now.since(last.received_at.0) < PENDING_VALUE_TIMEOUT_MS;
         if self.pending_values.get(&hash_local_topic(local_topic)).is_some_and(is_pending) {
-            return Comparison::Known;
+            return RetainedComparison::Known;
         }
-        let is_own = stamp.is_some_and(|stamp| self.is_own(stamp));
+        let is_locally_published = stamp.is_some_and(|stamp| self.is_locally_published(stamp));
         // The remote replays a message from this broker, although it was last known to have another one.
-        let has_changed = is_own && before.is_some_and(|before| before != value);
-        let Some(ours) = (self.lookup)(local_topic) else {
+        let has_changed = is_locally_published && before.is_some_and(|before| before != value);
+        let Some(ours) = (self.lookup_retained)(local_topic) else {
             let is_deleted_since = self
                 .newer_than_backlog
                 .as_ref()
                 .is_some_and(|newer| newer.sent_topics.contains(&hash_local_topic(local_topic)));
             // A Nightjar remote keeps its retained message when it acknowledges an older one, and the deletion may be
             // queued behind that older one.
-            let was_here = self.values.was_replaced((hash_topic((remote_topic, local_topic)), value));
-            if is_deleted_since && (before == Some(hash_value(b"")) || was_here) && stamp.is_some() {
+            let was_here = self.remote_hashes.was_replaced((hash_topic((remote_topic, local_topic)), value));
+            if is_deleted_since && (before == Some(hash_payload(b"")) || was_here) && stamp.is_some() {
                 // The local deletion has crossed this message in transit. Any later retained message arrives as a
                 // normal one.
-                return Comparison::Superseded;
+                return RetainedComparison::Superseded;
             }
             // The retained message was deleted locally, or its replacement has expired. A restored data directory has
             // no record of either. But if this message itself has expired here, the remote still has it only because a
             // client has published it again.
-            let is_renewed = self.values.expires(hash_topic((remote_topic, local_topic)));
-            let is_known_stale = (before == Some(value) && !is_renewed) || (is_own && before.is_some());
-            self.has_reverted |= is_known_stale && has_changed;
-            return if is_known_stale { self.resend_once(local_topic, b"") } else { Comparison::RemoteNewer };
+            let is_renewed = self.remote_hashes.has_expiry(hash_topic((remote_topic, local_topic)));
+            let is_known_stale = (before == Some(value) && !is_renewed) || (is_locally_published && before.is_some());
+            self.has_remote_reverted |= is_known_stale && has_changed;
+            return if is_known_stale { self.decide_resend(local_topic, b"") } else { RetainedComparison::RemoteNewer };
         };
         if ours.message.payload() == payload {
-            return Comparison::Known;
+            return RetainedComparison::Known;
         }
-        let is_other = |last: &u32| ours.published.is_some() && *last != hash_value(ours.message.payload());
+        let is_other = |last: &u32| ours.published.is_some() && *last != hash_payload(ours.message.payload());
         let is_queued = ours.at >= self.replay_cutoff
             && self.received_value_hashes.get(&hash_local_topic(local_topic)).is_none_or(is_other);
         match (stamp.and_then(|stamp| stamp.published(wall)), ours.published) {
-            (Some(theirs), Some(ours)) if theirs > ours => Comparison::RemoteNewer,
-            _ if is_queued && before == Some(value) => Comparison::Known,
-            _ if is_queued => Comparison::Superseded,
+            (Some(theirs), Some(ours)) if theirs > ours => RetainedComparison::RemoteNewer,
+            _ if is_queued && before == Some(value) => RetainedComparison::Known,
+            _ if is_queued => RetainedComparison::Superseded,
             // The local message came from a broker without timestamps, so it was published before this broker retained
             // it.
-            (Some(theirs), None) if theirs.is_after(ours.at) => Comparison::RemoteNewer,
-            (theirs, ours_at) if is_own || before == Some(value) || (theirs.is_some() && ours_at.is_some()) => {
-                self.has_reverted |= has_changed;
-                self.resend_once(local_topic, ours.message.payload())
+            (Some(theirs), None) if theirs.is_after(ours.at) => RetainedComparison::RemoteNewer,
+            (theirs, ours_at)
+                if is_locally_published || before == Some(value) || (theirs.is_some() && ours_at.is_some()) =>
+            {
+                self.has_remote_reverted |= has_changed;
+                self.decide_resend(local_topic, ours.message.payload())
             }
-            _ => Comparison::RemoteNewer,
+            _ => RetainedComparison::RemoteNewer,
         }
     }
 
@@ -446,48 +463,48 @@ impl ValueTracker {
         };
         let last = self.pending_values.get(&hash_local_topic(local_topic));
         if self.unretains_crossed_messages()
-            && last.is_some_and(|last| !last.is_timed && !published.is_after(last.at.1))
+            && last.is_some_and(|last| !last.is_timed && !published.is_after(last.received_at.1))
         {
             return true;
         }
-        let Some(ours) = (self.lookup)(local_topic).filter(|ours| ours.published > Some(published)) else {
+        let Some(ours) = (self.lookup_retained)(local_topic).filter(|ours| ours.published > Some(published)) else {
             return false;
         };
         // If the message was published on this broker, the newer message follows it in the queue, unless the remote
         // already has that newer message.
-        let value = hash_value(ours.message.payload());
-        !self.is_own(&stamp)
-            || self.values.has_value((remote_topic, local_topic), value)
+        let value = hash_payload(ours.message.payload());
+        !self.is_locally_published(&stamp)
+            || self.remote_hashes.has_value((remote_topic, local_topic), value)
             || last.is_some_and(|last| last.value_hash == value)
     }
 
     /// Whether the remote was last known to retain this payload, while this broker retains a different one.
     pub(crate) fn is_known_stale(&self, (remote_topic, local_topic): (&str, &str), payload: &[u8]) -> bool {
-        self.values.get((remote_topic, local_topic)) == Some(hash_value(payload))
+        self.remote_hashes.get((remote_topic, local_topic)) == Some(hash_payload(payload))
             && self.is_replaced(local_topic, payload)
     }
 
     /// Whether this broker's retained message on `topic` no longer has `payload`, or is about to be replaced.
     pub(crate) fn is_replaced(&self, topic: &str, payload: &[u8]) -> bool {
         let is_arriving =
-            |last: &PendingValue| last.value_hash != hash_value(payload) && self.is_unacked(last.value_hash);
+            |last: &PendingValue| last.value_hash != hash_payload(payload) && self.is_payload_unacked(last.value_hash);
         self.pending_values.get(&hash_local_topic(topic)).is_some_and(is_arriving)
-            || (self.lookup)(topic).is_none_or(|ours| ours.message.payload() != payload)
+            || (self.lookup_retained)(topic).is_none_or(|ours| ours.message.payload() != payload)
     }
 
-    fn is_unacked(&self, value: u32) -> bool {
-        self.unacked.values().any(|unacked| unacked.hashes.1 == value)
+    fn is_payload_unacked(&self, value: u32) -> bool {
+        self.unacked_values.values().any(|unacked| unacked.hashes.1 == value)
     }
 
-    fn resend_once(&mut self, topic: &str, ours: &[u8]) -> Comparison {
+    fn decide_resend(&mut self, topic: &str, ours: &[u8]) -> RetainedComparison {
         // Each topic is resent only once, although overlapping filters replay it several times.
         if self.refused_values.contains(&hash_message(topic, ours))
             || self.resent_topics.contains(&hash_local_topic(topic))
         {
-            return Comparison::Known;
+            return RetainedComparison::Known;
         }
         insert_if_room(&mut self.resent_topics, hash_local_topic(topic));
-        Comparison::LocalNewer
+        RetainedComparison::LocalNewer
     }
 
     /// Records that the remote permanently refuses this local retained message, so that it is not resent.
@@ -509,10 +526,10 @@ impl ValueTracker {
         let Some(newer) = &self.newer_than_backlog else { return false };
         let topic = hash_local_topic(local_topic);
         let is_in_transit = || {
-            let ours =
-                (self.lookup)(local_topic).filter(|ours| ours.published.is_some() && ours.at >= newer.queued_since);
+            let ours = (self.lookup_retained)(local_topic)
+                .filter(|ours| ours.published.is_some() && ours.at >= newer.queued_since);
             ours.is_some_and(|ours| {
-                self.values.get((remote_topic, local_topic)) != Some(hash_value(ours.message.payload()))
+                self.remote_hashes.get((remote_topic, local_topic)) != Some(hash_payload(ours.message.payload()))
             })
         };
         let is_overtaken = newer.overtaken_topics.contains(&topic);

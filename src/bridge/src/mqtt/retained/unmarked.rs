@@ -3,7 +3,7 @@
 //! Only its position identifies such a replay: it follows SUBSCRIBE without a long pause, and delivers each topic once
 //! for each matching filter.
 
-use super::{MAX_REPLAY_PAUSE_MS, Reconciler};
+use super::{MAX_REPLAY_PAUSE_MS, RetainedReconciler};
 use nightjar_base::{Tick, fnv1a};
 use nightjar_mqtt::topic;
 use std::collections::{HashMap, HashSet};
@@ -17,7 +17,7 @@ const MAX_EXPECTED_FILTERS: usize = 1_024;
 #[derive(Debug, Default)]
 pub(crate) struct UnmarkedReplays {
     filters: Vec<String>,
-    /// How often each topic has been replayed, by its hash.
+    /// How often a retained message has been replayed on each topic, by the topic's hash.
     delivery_counts: HashMap<u64, usize>,
     /// Some replays were requested on an earlier connection, so their messages may be in the middle of the remote's
     /// backlog.
@@ -39,17 +39,17 @@ impl UnmarkedReplays {
     }
 }
 
-impl Reconciler {
+impl RetainedReconciler {
     /// Whether a retained message may belong to a replay that has no subscription identifier. A message with the `dup`
     /// flag may have been counted already.
     pub(super) fn may_be_unmarked_replay(&mut self, name: &str, dup: bool, now: Tick) -> bool {
-        let UnmarkedReplays { filters, delivery_counts: deliveries, .. } = &self.unmarked;
+        let UnmarkedReplays { filters, delivery_counts: deliveries, .. } = &self.unmarked_replays;
         if filters.is_empty() {
             return false;
         }
         let has_ended = !self.backlog.is_watched() && now.since(self.last_replay_message_at) >= MAX_REPLAY_PAUSE_MS;
         if has_ended || deliveries.len() >= MAX_REPLAYED_TOPICS {
-            self.unmarked = UnmarkedReplays::default();
+            self.unmarked_replays = UnmarkedReplays::default();
             return false;
         }
         let count = deliveries.get(&fnv1a(name.as_bytes())).copied().unwrap_or(0);
@@ -60,7 +60,7 @@ impl Reconciler {
     /// may come from the backlog, ahead of the replay.
     pub(super) fn count_unmarked_replay_message(&mut self, name: &str, is_new: bool) {
         if !(is_new && self.session_present) {
-            *self.unmarked.delivery_counts.entry(fnv1a(name.as_bytes())).or_default() += 1;
+            *self.unmarked_replays.delivery_counts.entry(fnv1a(name.as_bytes())).or_default() += 1;
         }
     }
 }
@@ -68,22 +68,22 @@ impl Reconciler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mqtt::retained::ValueTracker;
+    use crate::mqtt::retained::RetainedTracker;
     use nightjar_base::Wall;
 
-    fn reconciler_expecting(filters: &[&str], session_present: bool) -> Reconciler {
-        let tracker = ValueTracker::new(Box::new(|_| None), 1, Default::default());
-        let mut reconciler = Reconciler::new(tracker, Default::default(), false, Tick(0));
+    fn reconciler_expecting(filters: &[&str], session_present: bool) -> RetainedReconciler {
+        let tracker = RetainedTracker::new(Box::new(|_| None), 1, Default::default());
+        let mut reconciler = RetainedReconciler::new(tracker, Default::default(), false, Tick(0));
         if session_present {
             reconciler.resume(Wall(0), UnmarkedReplays::default(), None);
         }
         let filters: Vec<String> = filters.iter().map(|filter| (*filter).to_owned()).collect();
-        reconciler.unmarked.expect_replay_of(filters.iter());
+        reconciler.unmarked_replays.expect_replay_of(filters.iter());
         reconciler
     }
 
     /// Simulates the arrival of a retained message. Returns whether it counts as part of a replay.
-    fn receive_and_check_replayed(reconciler: &mut Reconciler, name: &str, is_new: bool, now: u64) -> bool {
+    fn receive_and_check_replayed(reconciler: &mut RetainedReconciler, name: &str, is_new: bool, now: u64) -> bool {
         reconciler.may_be_unmarked_replay(name, false, Tick(now)) && {
             reconciler.count_unmarked_replay_message(name, is_new);
             true

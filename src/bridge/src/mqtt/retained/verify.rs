@@ -6,15 +6,16 @@
 //! one page at a time, and resends only the values that the remote does not return.
 
 use super::messages::{stamp_of, topic_and_payload_hashes};
-use super::{Reconciler, Task};
-use crate::mqtt::memory::{OUTGOING_ONLY_FLAG, hash_value};
+use super::{ReconcilerTask, RetainedReconciler};
+use crate::mqtt::memory::{OUTGOING_ONLY_FLAG, hash_payload};
 use nightjar_base::{Tick, Wall};
 use nightjar_mqtt::PublishRef;
 use nightjar_policy::{Direction, Published, TopicRules};
 use std::collections::HashMap;
 use std::mem::take;
 
-/// How long a verifying subscription waits for a missing retained message. Some remotes look them up asynchronously.
+/// How long the bridge waits for an expected retained message after subscribing to its topic at the remote. Some
+/// remotes look up retained messages asynchronously.
 const MISSING_VALUE_WAIT_MS: u64 = 500;
 
 /// A retained message that the remote has acknowledged, and should therefore return to a new subscription.
@@ -31,24 +32,24 @@ pub(crate) struct ExpectedValue {
 pub(super) enum Verification {
     #[default]
     Off,
-    /// These filters are verified once the remote has acknowledged this broker's backlog.
+    /// The retained messages of these filters will be verified once the remote has acknowledged this broker's backlog.
     Waiting(Vec<String>),
-    Listing(Page),
+    Listing(VerificationPage),
     Subscribed {
-        page: Page,
+        page: VerificationPage,
         until: Tick,
     },
     /// The bridge waits for UNSUBACK. The remote sends all retained messages that it has for this page before that.
     Unsubscribing {
-        page: Page,
+        page: VerificationPage,
         packet_id: Option<u16>,
     },
     Finished,
 }
 
-/// One page of the retained messages to verify, and the position of the next page.
+/// One page of the retained messages to verify at the remote, together with the position of the next page.
 #[derive(Debug, Default)]
-pub(super) struct Page {
+pub(super) struct VerificationPage {
     /// The expected retained messages by their remote topic. `None` once the remote has returned the message.
     values: HashMap<String, Option<ExpectedValue>>,
     /// The outgoing filters whose topics are not all verified yet. `cursor` is the position within the last filter.
@@ -56,14 +57,14 @@ pub(super) struct Page {
     cursor: Option<String>,
 }
 
-impl Reconciler {
+impl RetainedReconciler {
     pub(super) fn start_verification(&mut self) {
         // A remote that is known to have lost data gets all retained messages again anyway.
         if let Verification::Waiting(filters) = take(&mut self.verification)
             && !self.gaps.has_lost_data
-            && self.tracker.values.has_outgoing_only()
+            && self.tracker.remote_hashes.has_outgoing_only()
         {
-            self.verification = Verification::Listing(Page { filters, ..Page::default() });
+            self.verification = Verification::Listing(VerificationPage { filters, ..VerificationPage::default() });
         }
     }
 
@@ -72,12 +73,12 @@ impl Reconciler {
         matches!(self.verification, Verification::Subscribed { .. } | Verification::Unsubscribing { .. })
     }
 
-    pub(crate) fn has_verified(&self) -> bool {
+    pub(crate) fn has_finished_verification(&self) -> bool {
         matches!(self.verification, Verification::Finished)
     }
 
     /// When [`Self::poll_verification`] is due without further input.
-    pub(crate) fn wake_at(&self, now: Tick) -> Option<Tick> {
+    pub(crate) fn verification_wake_at(&self, now: Tick) -> Option<Tick> {
         match self.verification {
             Verification::Listing(_) => Some(now),
             Verification::Subscribed { until, .. } => Some(until),
@@ -86,17 +87,17 @@ impl Reconciler {
     }
 
     #[inline]
-    pub(crate) fn poll_verification(&mut self, now: Tick) -> Option<Task> {
+    pub(crate) fn poll_verification(&mut self, now: Tick) -> Option<ReconcilerTask> {
         match &mut self.verification {
             Verification::Listing(page) => {
                 let Some(filter) = page.filters.last() else {
                     self.verification = Verification::Finished;
                     return None;
                 };
-                Some(Task::SubscribePage { filter: filter.clone(), cursor: page.cursor.take() })
+                Some(ReconcilerTask::SubscribePage { filter: filter.clone(), cursor: page.cursor.take() })
             }
             Verification::Subscribed { page, until } if now >= *until || page.values.values().all(Option::is_none) => {
-                Some(Task::UnsubscribePage(page.values.keys().cloned().collect()))
+                Some(ReconcilerTask::UnsubscribePage(page.values.keys().cloned().collect()))
             }
             _ => None,
         }
@@ -110,8 +111,8 @@ impl Reconciler {
         let (key, value) = topic_and_payload_hashes(rules, (&remote_topic, &topic), ours.message.payload());
         // After a crash of this broker, the saved hash may be older than a message that has already left the queue.
         let is_delivered = |recorded| recorded == value || self.tracker.predates_replay(&ours);
-        let is_expected =
-            key & OUTGOING_ONLY_FLAG != 0 && self.tracker.values.get_by_topic_hash(key).is_some_and(is_delivered);
+        let is_expected = key & OUTGOING_ONLY_FLAG != 0
+            && self.tracker.remote_hashes.get_by_topic_hash(key).is_some_and(is_delivered);
         is_expected.then_some(ExpectedValue {
             local_topic: topic,
             remote_topic,
@@ -136,7 +137,7 @@ impl Reconciler {
 
     /// Handles a message that matches no incoming rule. Returns whether it arrived for a subscription that verifies
     /// retained messages.
-    pub(crate) fn on_unmatched(&mut self, topic: &str, publish: &PublishRef<'_>, now: Wall) -> bool {
+    pub(crate) fn on_unmatched_message(&mut self, topic: &str, publish: &PublishRef<'_>, now: Wall) -> bool {
         let (Verification::Subscribed { page, .. } | Verification::Unsubscribing { page, .. }) = &mut self.verification
         else {
             return false;
@@ -146,7 +147,7 @@ impl Reconciler {
         awaited.take_if(|expected| {
             // Another Nightjar broker may publish on the same topic.
             let is_newer = published.zip(expected.published).is_some_and(|(theirs, ours)| theirs > ours);
-            publish.retain && (hash_value(publish.payload) == expected.value_hash || is_newer)
+            publish.retain && (hash_payload(publish.payload) == expected.value_hash || is_newer)
         });
         true
     }
@@ -169,7 +170,7 @@ impl Reconciler {
         // If the local retained message has changed, the newer one is already queued.
         let is_current = |expected: &ExpectedValue| {
             let ours = self.tracker.local_value(&expected.local_topic);
-            ours.is_some_and(|ours| hash_value(ours.message.payload()) == expected.value_hash)
+            ours.is_some_and(|ours| hash_payload(ours.message.payload()) == expected.value_hash)
         };
         missing.filter(is_current).map(|expected| expected.local_topic).collect()
     }

@@ -12,9 +12,9 @@ const MAX_UNACKED_MESSAGES: usize = 2 * 65_535;
 /// The packet identifiers of unacknowledged incoming messages in arrival order, each with the type of its
 /// acknowledgement once that is ready to be sent.
 #[derive(Debug, Default)]
-pub(super) struct AckOrder(VecDeque<(u16, Option<PacketType>)>);
+pub(super) struct PendingAckQueue(VecDeque<(u16, Option<PacketType>)>);
 
-impl AckOrder {
+impl PendingAckQueue {
     pub(super) fn is_full(&self) -> bool {
         self.0.len() >= MAX_UNACKED_MESSAGES
     }

@@ -1,6 +1,6 @@
 //! Splits the input from this broker and from the remote into packets, and dispatches them.
 
-use super::{Buffers, Forwarding, Splice, SpliceError, SpliceEvent};
+use super::{ForwardingMode, PerBrokerBuffers, Splice, SpliceError, SpliceEvent};
 use nightjar_broker::OtherWay;
 use nightjar_mqtt::{Packet, PacketType, ReasonCode, Version, decode, decode_publish_from_server, encode_ack, frame};
 
@@ -9,13 +9,17 @@ const REVERSE_BRIDGE_POLL_MS: u64 = 5;
 
 impl Splice {
     /// Handles input from this broker. Returns how many bytes are consumed.
-    pub(crate) fn handle_local(&mut self, input: &[u8], out: &mut Buffers) -> Result<usize, SpliceError> {
+    pub(crate) fn handle_local_input(
+        &mut self,
+        input: &[u8],
+        out: &mut PerBrokerBuffers,
+    ) -> Result<usize, SpliceError> {
         let mut consumed = 0;
         (self.paused_until, self.is_local_input_blocked) = (None, false);
         while let Some(frame) =
             frame::peek(&input[consumed..], nightjar_mqtt::MAX_PACKET_SIZE, Version::V5).map_err(SpliceError::Local)?
         {
-            if self.is_opening && matches!(frame.kind, PacketType::Publish | PacketType::PubRel) {
+            if self.awaits_opening_response && matches!(frame.kind, PacketType::Publish | PacketType::PubRel) {
                 self.is_local_input_blocked = true;
                 return Ok(consumed);
             }
@@ -32,11 +36,14 @@ impl Splice {
                 let bytes = &input[consumed..consumed + frame.size];
                 consumed += frame.size;
                 if reverse_bridge_copy == OtherWay::Same {
-                    self.discard(&decode_publish_from_server(&frame, Version::V5).map_err(SpliceError::Local)?, out);
+                    self.discard_outgoing(
+                        &decode_publish_from_server(&frame, Version::V5).map_err(SpliceError::Local)?,
+                        out,
+                    );
                     continue;
                 }
                 if self.session_drain.as_mut().is_some_and(|session_drain| session_drain.must_hold_back(bytes[0]))
-                    || ((self.is_finishing || self.forwarding != Forwarding::Both) && bytes[0] & 0b110 != 0)
+                    || ((self.is_connection_ending || self.forwarding != ForwardingMode::Both) && bytes[0] & 0b110 != 0)
                     || self.hold_back_for_trial(&frame, bytes)?
                 {
                     continue;
@@ -49,7 +56,7 @@ impl Splice {
             consumed += frame.size;
             match decode(&frame, Version::V5).map_err(SpliceError::Local)? {
                 // This QoS 2 exchange belongs to the remote session of another client ID.
-                Packet::PubRel(_) if self.forwarding != Forwarding::Both => {}
+                Packet::PubRel(_) if self.forwarding != ForwardingMode::Both => {}
                 Packet::PubRel(ack) => self.forward_pubrel(ack.packet_id, out),
                 Packet::PubAck(ack) => self.handle_local_ack(PacketType::PubAck, ack.packet_id, ack.reason, out)?,
                 Packet::PubRec(ack) => self.handle_local_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
@@ -66,7 +73,11 @@ impl Splice {
     }
 
     /// Handles input from the remote. Returns how many bytes are consumed.
-    pub(crate) fn handle_remote(&mut self, input: &[u8], out: &mut Buffers) -> Result<usize, SpliceError> {
+    pub(crate) fn handle_remote_input(
+        &mut self,
+        input: &[u8],
+        out: &mut PerBrokerBuffers,
+    ) -> Result<usize, SpliceError> {
         let mut consumed = self.bytes_to_skip.min(input.len());
         self.bytes_to_skip -= consumed;
         loop {
@@ -74,20 +85,21 @@ impl Splice {
             if self.ack_order.is_full() {
                 return Err(SpliceError::TooManyMessages);
             }
-            if let Some(done) = self.skip_oversized(rest, out)? {
+            if let Some(done) = self.skip_oversized_packet(rest, out)? {
                 consumed += done;
                 if done == 0 || self.bytes_to_skip > 0 {
                     return Ok(consumed);
                 }
                 continue;
             }
-            let Some(frame) =
-                frame::peek(rest, nightjar_mqtt::MAX_PACKET_SIZE, self.remote.version).map_err(SpliceError::Remote)?
+            let Some(frame) = frame::peek(rest, nightjar_mqtt::MAX_PACKET_SIZE, self.remote_limits.version)
+                .map_err(SpliceError::Remote)?
             else {
                 return Ok(consumed);
             };
             consumed += frame.size;
-            if self.forwarding == Forwarding::Nothing && matches!(frame.kind, PacketType::Publish | PacketType::PubRel)
+            if self.forwarding == ForwardingMode::Nothing
+                && matches!(frame.kind, PacketType::Publish | PacketType::PubRel)
             {
                 continue;
             }
@@ -95,16 +107,16 @@ impl Splice {
                 self.handle_incoming_publish(&frame, out)?;
                 continue;
             }
-            match decode(&frame, self.remote.version).map_err(SpliceError::Remote)? {
+            match decode(&frame, self.remote_limits.version).map_err(SpliceError::Remote)? {
                 Packet::PubAck(ack) => self.handle_remote_ack(PacketType::PubAck, ack.packet_id, ack.reason, out)?,
                 Packet::PubRec(ack) => self.handle_remote_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
                 Packet::PubComp(ack) if self.remotely_released_ids.remove(&ack.packet_id) => {
-                    self.identifiers.record_release_confirmed()
+                    self.stale_packet_ids.record_release_confirmed()
                 }
                 Packet::PubComp(ack) => {
                     self.reconciler.tracker.record_pubcomp(ack.packet_id);
-                    (self.awaited_pubcomps, self.proven_features.qos2) =
-                        (self.awaited_pubcomps.saturating_sub(1), true);
+                    (self.awaited_pubcomp_count, self.proven_features.qos2) =
+                        (self.awaited_pubcomp_count.saturating_sub(1), true);
                     if let Some(session_drain) = &mut self.session_drain {
                         session_drain.awaiting_pubcomp.remove(&ack.packet_id);
                         self.reconciler.backlog.record_activity(self.now);
@@ -121,7 +133,7 @@ impl Splice {
                     self.events.push(SpliceEvent::PingResponse);
                 }
                 Packet::UnsubAck(answer) => self.events.push(SpliceEvent::Unsubscribed(answer.packet_id)),
-                Packet::Disconnect(disconnect) if self.remote.version == Version::V5 => {
+                Packet::Disconnect(disconnect) if self.remote_limits.version == Version::V5 => {
                     return Err(SpliceError::RemoteClosed(Box::new(disconnect)));
                 }
                 other => return Err(SpliceError::UnexpectedPacket(other.kind())),

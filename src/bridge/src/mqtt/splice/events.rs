@@ -20,7 +20,7 @@ pub(crate) enum SpliceEvent {
     Subscribed(SubAck),
     /// The remote answered UNSUBSCRIBE with this packet identifier.
     Unsubscribed(u16),
-    /// This broker has started to replay retained messages.
+    /// This broker has started to queue its retained messages for the remote.
     ReplayStarted,
     /// The remote reports whether its bridge with this client identifier is connected.
     RemoteBridge { client_id: String, connected: bool },
@@ -90,7 +90,7 @@ pub(crate) enum SpliceError {
     Remote(DecodeError),
     #[error("the remote sent {}, which only a client may send", .0.name())]
     UnexpectedPacket(PacketType),
-    #[error("the remote closed the connection: {}{}", .0.reason, reason_string(.0))]
+    #[error("the remote closed the connection: {}{}", .0.reason, disconnect_reason_string(.0))]
     RemoteClosed(Box<Disconnect>),
     #[error("the remote temporarily refuses messages: {reason}")]
     RemoteBusy { reason: ReasonCode, packet_id: u16 },
@@ -104,6 +104,6 @@ pub(crate) enum SpliceError {
     Local(DecodeError),
 }
 
-fn reason_string(disconnect: &Disconnect) -> String {
+fn disconnect_reason_string(disconnect: &Disconnect) -> String {
     disconnect.properties.reason_string.as_ref().map(|text| format!(": {}", text.escape_debug())).unwrap_or_default()
 }

@@ -22,28 +22,28 @@ const OLD_SESSION_QUIET_MS: u64 = 1_000;
 pub(crate) struct SessionDrain {
     /// This broker has delivered a message that was never sent in the old session, so all further messages wait for the
     /// new session.
-    is_holding: bool,
+    is_holding_messages: bool,
     /// The packet identifiers of outgoing QoS 2 messages that await PUBCOMP.
     pub(super) awaiting_pubcomp: HashSet<u16>,
     /// The [`handover_key`]s of the messages that were sent or received in this session, oldest first.
     recent_keys: VecDeque<u64>,
-    /// The messages that the session of the new client ID has already delivered.
-    delivered_keys: Handover,
+    /// The [`handover_key`]s of the messages that the session of the new client ID has already delivered.
+    delivered_keys: HandoverKeys,
 }
 
 /// During a client ID change: the hashes of the last messages that were sent or received in the other remote session.
-pub(crate) type Handover = HashSet<u64>;
+pub(crate) type HandoverKeys = HashSet<u64>;
 
 impl SessionDrain {
-    pub(crate) fn with_delivered(delivered: Handover) -> Self {
+    pub(crate) fn with_delivered_keys(delivered: HandoverKeys) -> Self {
         Self { delivered_keys: delivered, ..Self::default() }
     }
 
     /// Whether an outgoing PUBLISH with this first byte must wait for the session of the new client ID.
     pub(super) fn must_hold_back(&mut self, first_byte: u8) -> bool {
         let (has_qos, is_repeated) = (first_byte & 0b110 != 0, first_byte & 0b1000 != 0);
-        self.is_holding |= has_qos && !is_repeated;
-        self.is_holding && has_qos
+        self.is_holding_messages |= has_qos && !is_repeated;
+        self.is_holding_messages && has_qos
     }
 
     /// Records a message that was sent in the old session. The new session is another subscriber, so it receives the
@@ -61,7 +61,7 @@ impl SessionDrain {
         self.recent_keys.push_back(key);
     }
 
-    pub(crate) fn into_handover(self) -> Handover {
+    pub(crate) fn into_handover(self) -> HandoverKeys {
         self.recent_keys.into_iter().collect()
     }
 }
@@ -83,10 +83,10 @@ impl Splice {
     /// in milliseconds, for a remote that does not complete a QoS 2 exchange.
     pub(crate) fn can_end_old_session(&self, is_queue_empty: bool, now: Tick, timeout: u64) -> bool {
         let (Some(session_drain), backlog) = (&self.session_drain, &self.reconciler.backlog) else { return false };
-        let is_complete = (session_drain.is_holding || is_queue_empty)
+        let is_complete = (session_drain.is_holding_messages || is_queue_empty)
             && session_drain.awaiting_pubcomp.is_empty()
             && backlog.was_quiet_for(OLD_SESSION_QUIET_MS);
-        self.in_flight() == 0
+        self.in_flight_count() == 0
             && (is_complete || now.since(backlog.last_activity_at()) >= timeout.max(10 * OLD_SESSION_QUIET_MS))
     }
 }

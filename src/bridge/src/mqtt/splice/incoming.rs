@@ -1,10 +1,10 @@
 //! Forwards messages from the remote to this broker.
 
 use crate::mqtt::memory::hash_topic;
-use crate::mqtt::retained::Decision;
-use crate::mqtt::splice::outgoing::original_message;
+use crate::mqtt::retained::ForwardingDecision;
+use crate::mqtt::splice::outgoing::message_from_publish;
 use crate::mqtt::splice::refusals::Acknowledgement;
-use crate::mqtt::splice::{Buffers, Forwarding, Splice, SpliceError, SpliceEvent};
+use crate::mqtt::splice::{ForwardingMode, PerBrokerBuffers, Splice, SpliceError, SpliceEvent};
 use nightjar_broker::{STAMP_PROPERTY, bridge_of};
 use nightjar_mqtt::{
     Delivery, Frame, PacketType, PublishParts, PublishRef, QoS, ReasonCode, Version, decode_publish_from_server,
@@ -14,14 +14,18 @@ use nightjar_policy::Direction;
 
 impl Splice {
     /// Handles a PUBLISH from the remote.
-    pub(super) fn handle_incoming_publish(&mut self, frame: &Frame<'_>, out: &mut Buffers) -> Result<(), SpliceError> {
-        let publish = decode_publish_from_server(frame, self.remote.version).map_err(SpliceError::Remote)?;
+    pub(super) fn handle_incoming_publish(
+        &mut self,
+        frame: &Frame<'_>,
+        out: &mut PerBrokerBuffers,
+    ) -> Result<(), SpliceError> {
+        let publish = decode_publish_from_server(frame, self.remote_limits.version).map_err(SpliceError::Remote)?;
         let name = topic::validate_name(publish.topic).map_err(SpliceError::Remote)?;
         if publish.qos > QoS::AtMostOnce {
             self.reconciler.backlog.record_exchange_open(publish.packet_id, self.now);
         }
         if self.overlaps.has_preferred_copy(name, publish.properties.identifiers()) {
-            self.ack_remote(publish.packet_id, publish.qos, out);
+            self.ack_unforwarded_message(publish.packet_id, publish.qos, out);
             return Ok(());
         }
         let Some((number, renamed)) = self.rules.map(Direction::In, name) else {
@@ -30,26 +34,27 @@ impl Splice {
                     let (client_id, is_connected) = (client_id.to_owned(), publish.payload == b"1");
                     self.events.push(SpliceEvent::RemoteBridge { client_id, connected: is_connected });
                 }
-                None if self.reconciler.on_unmatched(name, &publish, self.wall) => {}
+                None if self.reconciler.on_unmatched_message(name, &publish, self.wall) => {}
                 // The remote queued the message for a rule that has since changed.
                 None => {
                     self.counts.unmatched.add(1);
-                    self.keep_unmatched(&publish, name);
+                    self.keep_as_dead_letter(&publish, name);
                     return Ok(());
                 }
             }
-            self.ack_remote(publish.packet_id, publish.qos, out);
+            self.ack_unforwarded_message(publish.packet_id, publish.qos, out);
             return Ok(());
         };
-        let retain = publish.retain && self.local.retain && !self.rules.rules()[number].drops_retain();
-        if self.parallel.has_preferred_copy(&self.rules, Direction::In, (name, &renamed), retain) {
-            self.ack_remote(publish.packet_id, publish.qos, out);
+        let retain = publish.retain && self.local_limits.supports_retain && !self.rules.rules()[number].drops_retain();
+        if self.parallel_view.has_preferred_copy(&self.rules, Direction::In, (name, &renamed), retain) {
+            self.ack_unforwarded_message(publish.packet_id, publish.qos, out);
             return Ok(());
         }
-        let is_echo = |echoes: &mut crate::mqtt::splice::Echoes| echoes.consume_echo(name, publish.payload, self.now);
+        let is_echo =
+            |echoes: &mut crate::mqtt::splice::EchoDetector| echoes.consume_echo(name, publish.payload, self.now);
         if self.echoes.as_mut().is_some_and(is_echo) {
             self.counts.echoes.add(1);
-            self.ack_remote(publish.packet_id, publish.qos, out);
+            self.ack_unforwarded_message(publish.packet_id, publish.qos, out);
             return Ok(());
         }
         let exclusion = self.exclusion_reason(Direction::In, &renamed, &publish);
@@ -58,11 +63,11 @@ impl Splice {
             return Ok(());
         }
         let decision = self.decide_forwarding(&publish, (name, &renamed), retain);
-        let Decision::Forward { retain, strips_stamp } = decision else {
-            if let Decision::ResendOurs(stamp) = decision {
+        let ForwardingDecision::Forward { retain, strips_stamp } = decision else {
+            if let ForwardingDecision::ResendOurs(stamp) = decision {
                 self.events.push(SpliceEvent::RemoteValueOutdated { topic: renamed, stamp });
             }
-            self.ack_remote(publish.packet_id, publish.qos, out);
+            self.ack_unforwarded_message(publish.packet_id, publish.qos, out);
             return Ok(());
         };
         let mut scratch = std::mem::take(&mut self.scratch);
@@ -87,11 +92,12 @@ impl Splice {
             identifiers: &[],
             alias: None,
         };
-        let fits = publish_size(Version::V5, &parts, &delivery) <= self.local.max_packet && renamed.len() <= 65_535;
+        let fits = publish_size(Version::V5, &parts, &delivery) <= self.local_limits.max_packet_bytes
+            && renamed.len() <= 65_535;
         if fits {
-            if self.forwarding == Forwarding::Incoming && publish.qos == QoS::ExactlyOnce {
+            if self.forwarding == ForwardingMode::Incoming && publish.qos == QoS::ExactlyOnce {
                 // An unfinished QoS 2 exchange from the old client ID's session may have the same packet identifier.
-                self.release_inbound(&[publish.packet_id], out);
+                self.release_inbound_packet_ids(&[publish.packet_id], out);
             }
             encode_publish(Version::V5, &parts, &delivery, &mut out.local);
         }
@@ -105,15 +111,15 @@ impl Splice {
         } else {
             let (topic, packet_id, qos) = (name.to_owned(), publish.packet_id, publish.qos);
             self.reconciler.tracker.record_local_ack(packet_id, false);
-            self.reject_oversized(topic, packet_id, qos, out);
+            self.reject_oversized_message(topic, packet_id, qos, out);
         }
         Ok(())
     }
 
     /// Stores a QoS 1 or 2 message as a dead letter, which is published once the settings are corrected.
-    fn keep_unmatched(&mut self, publish: &PublishRef<'_>, remote_topic: &str) {
+    fn keep_as_dead_letter(&mut self, publish: &PublishRef<'_>, remote_topic: &str) {
         if publish.qos > QoS::AtMostOnce {
-            let mut message = original_message(publish, remote_topic);
+            let mut message = message_from_publish(publish, remote_topic);
             message.expires = publish.properties.message_expiry.map(|seconds| self.wall.plus_seconds(seconds.into()));
             self.ack_order.record_forwarded(publish.packet_id);
             self.events.push(SpliceEvent::Unmatched { packet_id: publish.packet_id, message });
@@ -126,22 +132,22 @@ impl Splice {
         publish: &PublishRef<'_>,
         names: (&str, &str),
         error: Option<String>,
-        out: &mut Buffers,
+        out: &mut PerBrokerBuffers,
     ) {
         let is_marked = self.has_replay_identifier(publish);
         if publish.retain {
-            self.reconciler.on_filtered(publish, names, is_marked, self.now);
+            self.reconciler.on_retained_filtered(publish, names, is_marked, self.now);
         }
         if is_marked {
             // A replayed retained message is not counted as filtered again.
         } else if let Some(why) = error {
             self.counts.refused_here.add(1);
             self.events.push(SpliceEvent::Rejected { topic: names.0.to_owned(), why });
-            return self.keep_unmatched(publish, names.0);
+            return self.keep_as_dead_letter(publish, names.0);
         } else {
             self.filtered_count.add(1);
         }
-        self.ack_remote(publish.packet_id, publish.qos, out);
+        self.ack_unforwarded_message(publish.packet_id, publish.qos, out);
     }
 
     /// Whether a message is retained and has the subscription identifier with which the bridge requested a replay.
@@ -153,25 +159,32 @@ impl Splice {
     /// Decides whether and how to forward an incoming message. `names` are its remote and local topics, and `retain`
     /// says that this broker would retain it.
     #[inline]
-    fn decide_forwarding(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> Decision {
+    fn decide_forwarding(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> ForwardingDecision {
         // An empty payload deletes a retained message, and is never part of a replay.
         let is_value = publish.retain && !publish.payload.is_empty();
         let is_marked = is_value && self.has_replay_identifier(publish);
         if !is_marked && self.is_handover_duplicate(publish) {
-            return Decision::Discard;
+            return ForwardingDecision::Discard;
         }
         if !retain {
             let is_replay =
                 is_marked || (is_value && self.reconciler.check_unretained_replay(publish, names.0, self.now));
-            return if is_replay { Decision::Discard } else { Decision::FORWARD_WITHOUT_RETAIN };
+            return if is_replay { ForwardingDecision::Discard } else { ForwardingDecision::FORWARD_WITHOUT_RETAIN };
         }
-        let is_sent_back = || self.remote.retain && self.rules.map(Direction::Out, names.1).is_some();
+        let is_sent_back = || self.remote_limits.sends_retain && self.rules.map(Direction::Out, names.1).is_some();
         let is_in_flight = || {
             let topic = hash_topic(names);
-            let mut values = self.unacknowledged.iter().filter_map(|sent| sent.retained_hashes);
-            !self.remote.keeps_newest_value && values.any(|(other, _)| other == topic)
+            let mut values = self.unacked_messages.iter().filter_map(|sent| sent.retained_hashes);
+            !self.remote_limits.keeps_newest_value && values.any(|(other, _)| other == topic)
         };
-        self.reconciler.on_retained(publish, names, is_marked, (self.now, self.wall), is_sent_back, is_in_flight)
+        self.reconciler.decide_incoming_retained(
+            publish,
+            names,
+            is_marked,
+            (self.now, self.wall),
+            is_sent_back,
+            is_in_flight,
+        )
     }
 
     /// Handles a PUBACK, PUBREC or PUBCOMP from this broker, which confirms that the message is durable.
@@ -180,15 +193,16 @@ impl Splice {
         kind: PacketType,
         packet_id: u16,
         reason: ReasonCode,
-        out: &mut Buffers,
+        out: &mut PerBrokerBuffers,
     ) -> Result<(), SpliceError> {
-        let answers = self.refusals.handle_answer((kind, packet_id, reason), is_temporary_refusal(reason), self.now);
-        answers.answers.into_iter().flatten().for_each(|answer| self.finish_incoming(answer, out));
+        let answers =
+            self.refusals.handle_local_answer((kind, packet_id, reason), is_temporary_refusal(reason), self.now);
+        answers.acks_to_forward.into_iter().flatten().for_each(|answer| self.forward_local_ack(answer, out));
         answers.close_reason.map_or(Ok(()), |reason| Err(SpliceError::LocalBusy(reason)))
     }
 
     /// Forwards a final acknowledgement from this broker to the remote.
-    fn finish_incoming(&mut self, (kind, packet_id, reason): Acknowledgement, out: &mut Buffers) {
+    fn forward_local_ack(&mut self, (kind, packet_id, reason): Acknowledgement, out: &mut PerBrokerBuffers) {
         self.reconciler.tracker.record_local_ack(packet_id, !reason.is_error());
         if reason.is_error() {
             self.counts.refused_here.add(1);
@@ -199,19 +213,23 @@ impl Splice {
             self.reconciler.backlog.record_exchange_complete(packet_id, self.now);
         }
         if kind == PacketType::PubComp {
-            encode_ack(kind, self.remote.version, packet_id, ReasonCode::Success, &mut out.remote);
+            encode_ack(kind, self.remote_limits.version, packet_id, ReasonCode::Success, &mut out.remote);
         } else {
-            self.ack_order.forward_ack(kind, packet_id, self.remote.version, &mut out.remote);
+            self.ack_order.forward_ack(kind, packet_id, self.remote_limits.version, &mut out.remote);
         }
     }
 
     /// Skips a packet at the beginning of `rest` that is too large to be buffered. Returns how many bytes are handled,
     /// 0 if more input is needed, or `None` if the packet is not too large.
-    pub(super) fn skip_oversized(&mut self, rest: &[u8], out: &mut Buffers) -> Result<Option<usize>, SpliceError> {
+    pub(super) fn skip_oversized_packet(
+        &mut self,
+        rest: &[u8],
+        out: &mut PerBrokerBuffers,
+    ) -> Result<Option<usize>, SpliceError> {
         let Some(size) = frame::needed(rest) else { return Ok(None) };
         // Mapping topics and removing properties change the size, so a packet near the limit is decoded and checked
         // afterwards.
-        if size <= self.local.max_packet.saturating_add(OVERSIZE_SLACK_BYTES) {
+        if size <= self.local_limits.max_packet_bytes.saturating_add(OVERSIZE_SLACK_BYTES) {
             return Ok(None);
         }
         if rest[0] >> 4 != PacketType::Publish as u8 {
@@ -226,31 +244,31 @@ impl Splice {
         let packet_id = u16::from_be_bytes([packet_id[0], packet_id[1]]);
         let topic = String::from_utf8_lossy(&rest[header + 2..end]).into_owned();
         let qos = QoS::from_bits(rest[0] >> 1 & 3).unwrap_or_default();
-        self.reject_oversized(topic, packet_id, qos, out);
+        self.reject_oversized_message(topic, packet_id, qos, out);
         let done = size.min(rest.len());
         self.bytes_to_skip = size - done;
         Ok(Some(done))
     }
 
-    fn reject_oversized(&mut self, topic: String, packet_id: u16, qos: QoS, out: &mut Buffers) {
+    fn reject_oversized_message(&mut self, topic: String, packet_id: u16, qos: QoS, out: &mut PerBrokerBuffers) {
         self.counts.too_large_here.add(1);
         self.events
             .push(SpliceEvent::Rejected { topic, why: "the message exceeds the local broker's size limit".to_owned() });
-        self.ack_remote(packet_id, qos, out);
+        self.ack_unforwarded_message(packet_id, qos, out);
     }
 
     /// Acknowledges to the remote the message of a [`SpliceEvent::Unmatched`], once it is stored as a dead letter.
-    pub(in crate::mqtt) fn ack_unmatched(&mut self, packet_id: u16, qos: QoS, out: &mut Buffers) {
+    pub(in crate::mqtt) fn ack_unmatched(&mut self, packet_id: u16, qos: QoS, out: &mut PerBrokerBuffers) {
         let kind = if qos == QoS::ExactlyOnce { PacketType::PubRec } else { PacketType::PubAck };
         if kind == PacketType::PubAck {
             self.reconciler.backlog.record_exchange_complete(packet_id, self.now);
         }
-        self.ack_order.forward_ack(kind, packet_id, self.remote.version, &mut out.remote);
+        self.ack_order.forward_ack(kind, packet_id, self.remote_limits.version, &mut out.remote);
     }
 
     /// Acknowledges a message that is not forwarded to this broker. At QoS 2, the remote's PUBREL is still forwarded,
     /// and this broker answers that it does not know the identifier.
-    fn ack_remote(&mut self, packet_id: u16, qos: QoS, out: &mut Buffers) {
+    fn ack_unforwarded_message(&mut self, packet_id: u16, qos: QoS, out: &mut PerBrokerBuffers) {
         let kind = match qos {
             QoS::AtMostOnce => return,
             QoS::AtLeastOnce => PacketType::PubAck,
@@ -259,7 +277,7 @@ impl Splice {
         if kind == PacketType::PubAck {
             self.reconciler.backlog.record_exchange_complete(packet_id, self.now);
         }
-        self.ack_order.ack_dropped(kind, packet_id, self.remote.version, &mut out.remote);
+        self.ack_order.ack_dropped(kind, packet_id, self.remote_limits.version, &mut out.remote);
     }
 }
 

@@ -2,15 +2,15 @@
 
 use nightjar_mqtt::{QoS, Version};
 
-/// The limits and features of the remote.
+/// The limits and supported features of the remote broker.
 #[derive(Clone, Debug)]
 pub(crate) struct RemoteLimits {
     pub(crate) version: Version,
-    /// The largest packet, in bytes.
-    pub(crate) max_packet: usize,
+    /// The size of the largest packet that the remote accepts, in bytes.
+    pub(crate) max_packet_bytes: usize,
     pub(crate) max_qos: QoS,
     /// Whether retain flags are sent: the remote supports retained messages, and no setting forbids it.
-    pub(crate) retain: bool,
+    pub(crate) sends_retain: bool,
     /// Whether the remote keeps the newest retained message rather than the last to arrive, as Nightjar does.
     pub(crate) keeps_newest_value: bool,
     pub(crate) max_topic_length: usize,
@@ -29,8 +29,8 @@ impl RemoteLimits {
 /// The limits and features of this broker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LocalLimits {
-    /// The largest packet, in bytes.
-    pub(crate) max_packet: usize,
+    /// The size of the largest packet that this broker accepts, in bytes.
+    pub(crate) max_packet_bytes: usize,
     /// Whether this broker supports retained messages.
-    pub(crate) retain: bool,
+    pub(crate) supports_retain: bool,
 }

@@ -28,18 +28,18 @@ mod refusals;
 mod rejections;
 mod trial;
 
-use self::ack_order::AckOrder;
+use self::ack_order::PendingAckQueue;
 pub(super) use self::events::{DeadLetterReason, SpliceError, SpliceEvent};
-pub(super) use self::handover::{Handover, SessionDrain};
+pub(super) use self::handover::{HandoverKeys, SessionDrain};
 pub(super) use self::limits::{LocalLimits, RemoteLimits};
 use self::pacer::OutgoingMessage;
-pub(super) use self::pacer::Pacer;
-use super::echo::Echoes;
+pub(super) use self::pacer::TopicPacer;
+use super::echo::EchoDetector;
 use crate::Count;
 use crate::counts::Counts;
-use crate::mqtt::memory::HeldIdentifiers;
-use crate::mqtt::overlap::Overlaps;
-use crate::mqtt::retained::Reconciler;
+use crate::mqtt::memory::StalePacketIds;
+use crate::mqtt::overlap::OverlappingFilters;
+use crate::mqtt::retained::RetainedReconciler;
 use crate::mqtt::selection;
 pub(super) use crate::mqtt::splice::rate_limit::SendRateLimit;
 pub(super) use crate::mqtt::splice::refusals::RefusalTracker;
@@ -53,9 +53,10 @@ use nightjar_sink::internal::Selector;
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
-/// Which messages a connection forwards. The others stay unacknowledged, so a later connection gets them again.
+/// Which messages a connection forwards. Messages that are not forwarded stay unacknowledged, so a later connection
+/// gets them again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Forwarding {
+pub(super) enum ForwardingMode {
     Both,
     Incoming,
     Nothing,
@@ -70,11 +71,11 @@ pub(super) struct ProvenFeatures {
 
 /// Asks whether the remote's own bridge forwards the message with this topic and payload. The last argument says
 /// whether an incoming rule would bring the message back.
-pub(super) type ReverseBridge = Box<dyn Fn(&str, &[u8], bool) -> OtherWay + Send>;
+pub(super) type ReverseBridgeCheck = Box<dyn Fn(&str, &[u8], bool) -> OtherWay + Send>;
 
 /// One byte buffer for the connection to this broker, and one for the connection to the remote.
 #[derive(Debug, Default)]
-pub(crate) struct Buffers {
+pub(crate) struct PerBrokerBuffers {
     pub(super) local: Vec<u8>,
     pub(super) remote: Vec<u8>,
 }
@@ -88,7 +89,7 @@ struct SentMessage {
     /// Hashes of the topic and the payload, if the message was sent with the retain flag.
     retained_hashes: Option<(u64, u32)>,
     /// The packet size in bytes.
-    size: usize,
+    packet_bytes: usize,
 }
 
 /// Joins a connection to the remote with one to this broker: handles input of one side and produces output for the
@@ -98,67 +99,70 @@ struct SentMessage {
 pub(super) struct Splice {
     rules: Arc<TopicRules>,
     counts: Arc<Counts>,
-    remote: RemoteLimits,
-    local: LocalLimits,
-    echoes: Option<Echoes>,
+    remote_limits: RemoteLimits,
+    local_limits: LocalLimits,
+    echoes: Option<EchoDetector>,
     /// Messages that the remote has not acknowledged, in sending order.
-    unacknowledged: VecDeque<SentMessage>,
+    unacked_messages: VecDeque<SentMessage>,
     /// The remote has acknowledged a message that was sent after the oldest unacknowledged one.
     is_oldest_overtaken: bool,
-    /// The packet identifier of the message that becomes a dead letter when this broker delivers it, and the reason.
+    /// The packet identifier of a message that becomes a dead letter when this broker delivers it, together with the
+    /// dead letter reason.
     pending_dead_letter: Option<(u16, DeadLetterReason)>,
     /// The `send_order` of the latest outgoing message on this connection.
     last_send_order: u64,
     proven_features: ProvenFeatures,
     /// The remote has answered a QoS 2 message with PUBACK.
-    lacks_qos2: bool,
-    ack_order: AckOrder,
-    pub(super) forwarding: Forwarding,
-    pub(super) pacer: Pacer,
-    pub(super) rejections: rejections::Rejections,
+    remote_lacks_qos2: bool,
+    ack_order: PendingAckQueue,
+    pub(super) forwarding: ForwardingMode,
+    pub(super) pacer: TopicPacer,
+    pub(super) rejections: rejections::RejectionTracker,
     /// Set while the connection tests whether the remote accepts messages other than one suspected of causing failures.
-    pub(super) trial: Option<SuspectTrial>,
+    pub(super) suspect_trial: Option<SuspectTrial>,
     /// This bridge's view of the other bridges to the same remote.
-    pub(super) parallel: ParallelView,
+    pub(super) parallel_view: ParallelView,
     pub(super) selector: Option<Arc<Selector>>,
     pub(super) filtered_count: Arc<Count>,
     /// Packet identifiers that the remote may still hold for abandoned QoS 2 messages.
-    pub(super) identifiers: HeldIdentifiers,
+    pub(super) stale_packet_ids: StalePacketIds,
     /// Identifiers for which the bridge has sent its own PUBREL to the remote. Their PUBCOMP is not forwarded.
     remotely_released_ids: HashSet<u16>,
     /// How many PUBREL packets this broker has yet to send.
-    awaited_pubrels: usize,
+    awaited_pubrel_count: usize,
     /// How many forwarded PUBREL packets await PUBCOMP.
-    awaited_pubcomps: usize,
+    awaited_pubcomp_count: usize,
     /// The bridge's initial packets, such as SUBSCRIBE, are unanswered, so outgoing messages wait. Acknowledgements are
     /// still forwarded.
-    pub(super) is_opening: bool,
-    /// The input from this broker starts with a packet that has to wait until `is_opening` is cleared.
+    pub(super) awaits_opening_response: bool,
+    /// The input from this broker starts with a packet that has to wait until `awaits_opening_response` is cleared.
     pub(super) is_local_input_blocked: bool,
     /// The connection is about to end, so QoS 1 and 2 messages wait for the next one.
-    pub(super) is_finishing: bool,
+    pub(super) is_connection_ending: bool,
     /// Outgoing QoS 2 messages that were sent with QoS 1, because the remote lacks QoS 2.
-    downgraded_ids: HashSet<u16>,
+    downgraded_packet_ids: HashSet<u16>,
     pub(super) rate_limit: SendRateLimit,
     /// Until when outgoing messages wait, either for the rate limit or for the remote's own bridge.
     pub(super) paused_until: Option<Tick>,
-    /// Messages of the remote that this broker refuses temporarily.
+    /// Tracks an incoming message that this broker keeps refusing with a temporary reason code.
     pub(super) refusals: RefusalTracker,
     /// The overlapping subscriptions at the remote.
-    pub(super) overlaps: Overlaps,
-    pub(super) reconciler: Reconciler,
+    pub(super) overlaps: OverlappingFilters,
+    pub(super) reconciler: RetainedReconciler,
     /// Set while the connection empties a session for a change of the client ID.
     pub(super) session_drain: Option<SessionDrain>,
     /// The last messages from a session that was emptied for a client ID change, to recognize their duplicates.
-    pub(super) handover: Handover,
-    /// Set if the remote has its own bridge to this broker.
-    pub(super) reverse_bridge: Option<ReverseBridge>,
-    /// Packet identifiers that [`Self::release_inbound`] has released. This broker's PUBCOMP for them is not forwarded.
+    pub(super) handover: HandoverKeys,
+    /// Tells whether the remote's own bridge to this broker forwards a message. `None` if the remote has no such
+    /// bridge.
+    pub(super) reverse_bridge: Option<ReverseBridgeCheck>,
+    /// Packet identifiers that [`Self::release_inbound_packet_ids`] has released. This broker's PUBCOMP for them is not
+    /// forwarded.
     locally_released_ids: HashSet<u16>,
-    /// Remaining bytes of an oversized packet of the remote.
+    /// How many bytes of an oversized packet from the remote remain to be skipped.
     bytes_to_skip: usize,
-    has_acknowledged: bool,
-    /// An unacknowledged message that is used to measure the round trip, and when it was sent.
+    has_remote_acknowledged: bool,
+    /// The packet identifier and send time of the unacknowledged message that is used to measure the round trip.
     round_trip_sample: Option<(u16, Tick)>,
     /// The last round trip that was measured, in milliseconds.
     pub(super) round_trip_ms: Option<u64>,
@@ -177,47 +181,47 @@ impl Splice {
         counts: Arc<Counts>,
         remote: RemoteLimits,
         local: LocalLimits,
-        reconciler: Reconciler,
+        reconciler: RetainedReconciler,
     ) -> Self {
         Self {
             rules,
             counts,
-            echoes: remote.echo_window_ms.map(Echoes::new),
-            remote,
-            local,
-            unacknowledged: VecDeque::new(),
+            echoes: remote.echo_window_ms.map(EchoDetector::new),
+            remote_limits: remote,
+            local_limits: local,
+            unacked_messages: VecDeque::new(),
             is_oldest_overtaken: false,
             pending_dead_letter: None,
             last_send_order: 0,
             proven_features: ProvenFeatures::default(),
-            lacks_qos2: false,
-            ack_order: AckOrder::default(),
-            forwarding: Forwarding::Both,
-            pacer: Pacer::default(),
-            rejections: rejections::Rejections::default(),
-            trial: None,
-            parallel: ParallelView::default(),
+            remote_lacks_qos2: false,
+            ack_order: PendingAckQueue::default(),
+            forwarding: ForwardingMode::Both,
+            pacer: TopicPacer::default(),
+            rejections: rejections::RejectionTracker::default(),
+            suspect_trial: None,
+            parallel_view: ParallelView::default(),
             selector: None,
             filtered_count: Arc::default(),
-            identifiers: HeldIdentifiers::default(),
+            stale_packet_ids: StalePacketIds::default(),
             remotely_released_ids: HashSet::new(),
-            awaited_pubrels: 0,
-            awaited_pubcomps: 0,
-            is_opening: false,
+            awaited_pubrel_count: 0,
+            awaited_pubcomp_count: 0,
+            awaits_opening_response: false,
             is_local_input_blocked: false,
-            is_finishing: false,
-            downgraded_ids: HashSet::new(),
+            is_connection_ending: false,
+            downgraded_packet_ids: HashSet::new(),
             rate_limit: SendRateLimit::default(),
             paused_until: None,
             refusals: Default::default(),
-            overlaps: Overlaps::default(),
+            overlaps: OverlappingFilters::default(),
             reconciler,
             session_drain: None,
-            handover: Handover::new(),
+            handover: HandoverKeys::new(),
             reverse_bridge: None,
             locally_released_ids: HashSet::new(),
             bytes_to_skip: 0,
-            has_acknowledged: false,
+            has_remote_acknowledged: false,
             round_trip_sample: None,
             round_trip_ms: None,
             has_new_messages: false,
@@ -230,12 +234,12 @@ impl Splice {
 
     /// The MQTT version of the remote connection.
     pub(super) fn version(&self) -> Version {
-        self.remote.version
+        self.remote_limits.version
     }
 
     /// The largest packet that the remote accepts, in bytes.
-    pub(super) fn max_packet(&self) -> usize {
-        self.remote.max_packet
+    pub(super) fn max_packet_bytes(&self) -> usize {
+        self.remote_limits.max_packet_bytes
     }
 
     /// Turns the first outgoing QoS 1 or 2 message into a dead letter if it has this packet identifier.
@@ -244,33 +248,33 @@ impl Splice {
     }
 
     /// The packet identifier of the oldest message that the remote has not acknowledged.
-    pub(super) fn oldest_unacknowledged(&self) -> Option<u16> {
-        self.unacknowledged.front().map(|sent| sent.message.packet_id)
+    pub(super) fn oldest_unacked_packet_id(&self) -> Option<u16> {
+        self.unacked_messages.front().map(|sent| sent.message.packet_id)
     }
 
     /// The QoS and retain flag of the oldest unacknowledged message.
     pub(super) fn oldest_unacked_qos_and_retain(&self) -> Option<(QoS, bool)> {
-        self.unacknowledged.front().map(|sent| (sent.qos, sent.message.retain))
+        self.unacked_messages.front().map(|sent| (sent.qos, sent.message.retain))
     }
 
     /// The size of the oldest unacknowledged message in bytes, or 0 if there is none.
     pub(super) fn oldest_unacked_bytes(&self) -> usize {
-        self.unacknowledged.front().map_or(0, |sent| sent.size)
+        self.unacked_messages.front().map_or(0, |sent| sent.packet_bytes)
     }
 
     /// Whether the remote has acknowledged all messages, and all QoS 2 messages are released.
-    pub(super) fn is_finished(&self) -> bool {
-        self.unacknowledged.is_empty() && self.are_qos2_messages_released()
+    pub(super) fn are_all_exchanges_complete(&self) -> bool {
+        self.unacked_messages.is_empty() && self.are_qos2_messages_released()
     }
 
     /// Whether this broker has sent PUBREL for each PUBREC.
     pub(super) fn are_qos2_messages_released(&self) -> bool {
-        self.awaited_pubrels == 0
+        self.awaited_pubrel_count == 0
     }
 
     /// Whether a PUBREL is unanswered, and the remote is not known to support QoS 2.
     pub(super) fn may_not_support_pubrel(&self) -> bool {
-        self.awaited_pubcomps > 0 && !self.proven_features.qos2
+        self.awaited_pubcomp_count > 0 && !self.proven_features.qos2
     }
 
     /// Whether one of the bridge's own PUBREL packets still awaits PUBCOMP.
@@ -278,9 +282,9 @@ impl Splice {
         !self.remotely_released_ids.is_empty()
     }
 
-    /// Whether retain flags are sent.
+    /// Whether outgoing messages keep their retain flag.
     pub(super) fn sends_retain(&self) -> bool {
-        self.remote.retain
+        self.remote_limits.sends_retain
     }
 
     /// Whether the remote has acknowledged a message that was sent after the oldest unacknowledged one.
@@ -289,36 +293,36 @@ impl Splice {
     }
 
     /// Whether the remote has acknowledged anything on this connection.
-    pub(super) fn has_acknowledged(&self) -> bool {
-        self.has_acknowledged
+    pub(super) fn has_remote_acknowledged(&self) -> bool {
+        self.has_remote_acknowledged
     }
 
-    /// The features that have worked on this connection.
+    /// The features that the remote has shown to support on this connection.
     pub(super) fn proven_features(&self) -> ProvenFeatures {
         self.proven_features
     }
 
-    pub(super) fn lacks_qos2(&self) -> bool {
-        self.lacks_qos2
+    pub(super) fn remote_lacks_qos2(&self) -> bool {
+        self.remote_lacks_qos2
     }
 
     /// Records that the remote has restarted with older data. It may hold any packet identifier from an old exchange,
     /// except those of in-flight messages. Messages from the sequence number `next` on are new to the remote.
     pub(super) fn on_remote_reverted(&mut self, next: u64) {
-        self.identifiers.mark_uncertain(next);
-        for sent in &self.unacknowledged {
-            self.identifiers.record_use_and_needs_release(sent.message.packet_id);
+        self.stale_packet_ids.mark_uncertain(next);
+        for sent in &self.unacked_messages {
+            self.stale_packet_ids.record_use_and_needs_release(sent.message.packet_id);
         }
     }
 
     /// How many messages the remote has not acknowledged.
-    pub(super) fn in_flight(&self) -> usize {
-        self.unacknowledged.len()
+    pub(super) fn in_flight_count(&self) -> usize {
+        self.unacked_messages.len()
     }
 
     /// Releases incoming QoS 2 messages at this broker after the remote has lost its session. Otherwise this broker
     /// would take a new message with the same identifier for a duplicate.
-    pub(super) fn release_inbound(&mut self, packet_ids: &[u16], out: &mut Buffers) {
+    pub(super) fn release_inbound_packet_ids(&mut self, packet_ids: &[u16], out: &mut PerBrokerBuffers) {
         for &packet_id in packet_ids {
             encode_ack(PacketType::PubRel, Version::V5, packet_id, ReasonCode::Success, &mut out.local);
             self.locally_released_ids.insert(packet_id);
@@ -326,7 +330,7 @@ impl Splice {
     }
 
     /// Acknowledges to this broker a message that the remote will not get.
-    pub(super) fn ack_dropped(packet_id: u16, qos: QoS, out: &mut Buffers) {
+    pub(super) fn ack_dropped(packet_id: u16, qos: QoS, out: &mut PerBrokerBuffers) {
         let (kind, reason) = match qos {
             QoS::AtMostOnce => return,
             QoS::AtLeastOnce => (PacketType::PubAck, ReasonCode::Success),
@@ -350,7 +354,7 @@ impl Splice {
                 selector,
                 direction,
                 name,
-                &outgoing::original_message(publish, ""),
+                &outgoing::message_from_publish(publish, ""),
                 self.wall,
             ),
         }

@@ -2,17 +2,17 @@
 
 use super::refusals::Acknowledgement;
 use super::rejections::HeldMessage;
-use super::{Buffers, DeadLetterReason, SentMessage, Splice, SpliceError, SpliceEvent};
+use super::{DeadLetterReason, PerBrokerBuffers, SentMessage, Splice, SpliceError, SpliceEvent};
 use nightjar_mqtt::{PacketType, QoS, ReasonCode, Version, encode_ack};
 
 impl Splice {
     /// Handles a PUBREL from this broker.
-    pub(super) fn forward_pubrel(&mut self, packet_id: u16, out: &mut Buffers) {
-        self.awaited_pubrels = self.awaited_pubrels.saturating_sub(1);
-        if self.remote.supports_pubrel() {
+    pub(super) fn forward_pubrel(&mut self, packet_id: u16, out: &mut PerBrokerBuffers) {
+        self.awaited_pubrel_count = self.awaited_pubrel_count.saturating_sub(1);
+        if self.remote_limits.supports_pubrel() {
             self.expect_pubcomp(packet_id);
-            self.awaited_pubcomps += 1;
-            encode_ack(PacketType::PubRel, self.remote.version, packet_id, ReasonCode::Success, &mut out.remote);
+            self.awaited_pubcomp_count += 1;
+            encode_ack(PacketType::PubRel, self.remote_limits.version, packet_id, ReasonCode::Success, &mut out.remote);
         } else {
             // The remote received the message with QoS 1 and has acknowledged it.
             encode_ack(PacketType::PubComp, Version::V5, packet_id, ReasonCode::Success, &mut out.local);
@@ -31,24 +31,24 @@ impl Splice {
         kind: PacketType,
         packet_id: u16,
         reason: ReasonCode,
-        out: &mut Buffers,
+        out: &mut PerBrokerBuffers,
     ) -> Result<(), SpliceError> {
         if let Some((_, sequence)) = self.rejections.control_in_flight.take_if(|(control, _)| *control == packet_id) {
             self.finish_control_message(packet_id, sequence, reason);
             return Ok(());
         }
         if !reason.is_error() || is_permanent_refusal(reason) {
-            self.finish_outgoing((kind, packet_id, reason), out);
+            self.forward_remote_ack((kind, packet_id, reason), out);
             return Ok(());
         }
         // The refusal is not forwarded, so this broker keeps the message.
         let busy = SpliceError::RemoteBusy { reason, packet_id };
         // Only a new connection resolves a disagreement about a packet identifier.
-        let may_retry = reason != ReasonCode::PacketIdentifierInUse && self.trial.is_none();
+        let may_retry = reason != ReasonCode::PacketIdentifierInUse && self.suspect_trial.is_none();
         let Some(sent) = self.take_sent_message(packet_id).filter(|_| may_retry) else { return Err(busy) };
-        self.downgraded_ids.remove(&packet_id);
+        self.downgraded_packet_ids.remove(&packet_id);
         self.round_trip_sample.take_if(|(timed, _)| *timed == packet_id);
-        if !self.pacer.schedule_retry(sent.message, self.unacknowledged.iter().map(|other| other.message), self.now) {
+        if !self.pacer.schedule_retry(sent.message, self.unacked_messages.iter().map(|other| other.message), self.now) {
             return Err(busy);
         }
         self.events.push(SpliceEvent::Throttled { packet_id, reason });
@@ -57,13 +57,13 @@ impl Splice {
 
     /// Removes and returns the in-flight message that the remote has answered.
     fn take_sent_message(&mut self, packet_id: u16) -> Option<SentMessage> {
-        let index = self.unacknowledged.iter().position(|sent| sent.message.packet_id == packet_id)?;
+        let index = self.unacked_messages.iter().position(|sent| sent.message.packet_id == packet_id)?;
         self.is_oldest_overtaken = index > 0;
-        self.unacknowledged.remove(index)
+        self.unacked_messages.remove(index)
     }
 
     /// Forwards a final acknowledgement from the remote to this broker.
-    fn finish_outgoing(&mut self, (kind, packet_id, reason): Acknowledgement, out: &mut Buffers) {
+    fn forward_remote_ack(&mut self, (kind, packet_id, reason): Acknowledgement, out: &mut PerBrokerBuffers) {
         let sent = self.take_sent_message(packet_id);
         if let Some(sent) = sent {
             self.pacer.record_finished(sent.message);
@@ -71,7 +71,7 @@ impl Splice {
         if kind == PacketType::PubAck && sent.is_some_and(|sent| sent.qos == QoS::ExactlyOnce) {
             // The remote has treated a QoS 2 message as QoS 1, as RabbitMQ 3 does.
             self.downgrade_to_qos1();
-            self.downgraded_ids.insert(packet_id);
+            self.downgraded_packet_ids.insert(packet_id);
         }
         if let Some((_, sent)) = self.round_trip_sample.take_if(|(timed, _)| *timed == packet_id) {
             self.round_trip_ms = Some(self.now.since(sent));
@@ -80,7 +80,7 @@ impl Splice {
             self.proven_features.qos2 = true;
             self.expect_pubcomp(packet_id);
         }
-        let kind = if self.downgraded_ids.remove(&packet_id) { PacketType::PubRec } else { kind };
+        let kind = if self.downgraded_packet_ids.remove(&packet_id) { PacketType::PubRec } else { kind };
         let qos = if kind == PacketType::PubRec { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
         if let Some(SentMessage { message, .. }) = sent {
             let held = HeldMessage { message, qos, reason: Some(reason) };
@@ -88,7 +88,9 @@ impl Splice {
                 false => self.rejections.record_accepted(message),
                 // A connection that tests a message or empties a session cannot end while a message is held, so the
                 // rejection is final.
-                true if self.trial.is_some() || self.session_drain.is_some() => self.rejections.dead_letters.push(held),
+                true if self.suspect_trial.is_some() || self.session_drain.is_some() => {
+                    self.rejections.dead_letters.push(held)
+                }
                 true => self.rejections.record_rejected(held, self.now),
             }
             self.emit_dead_letters();
@@ -97,22 +99,22 @@ impl Splice {
             return;
         }
         self.counts.acknowledged.add(1);
-        self.has_acknowledged = true;
+        self.has_remote_acknowledged = true;
         if let Some(value) = sent.and_then(|sent| sent.retained_hashes) {
-            self.reconciler.tracker.values.record_delivered(value);
+            self.reconciler.tracker.remote_hashes.record_delivered(value);
             self.proven_features.retain = true;
         }
-        if let Some(trial) = &mut self.trial {
+        if let Some(trial) = &mut self.suspect_trial {
             trial.record_acknowledged(packet_id);
         }
-        self.awaited_pubrels += usize::from(kind == PacketType::PubRec);
+        self.awaited_pubrel_count += usize::from(kind == PacketType::PubRec);
         encode_ack(kind, Version::V5, packet_id, ReasonCode::Success, &mut out.local);
     }
 
     /// Downgrades further QoS 2 messages to QoS 1. The bridge then answers this broker's PUBREL itself.
     fn downgrade_to_qos1(&mut self) {
-        if self.remote.max_qos == QoS::ExactlyOnce {
-            (self.remote.max_qos, self.lacks_qos2) = (QoS::AtLeastOnce, true);
+        if self.remote_limits.max_qos == QoS::ExactlyOnce {
+            (self.remote_limits.max_qos, self.remote_lacks_qos2) = (QoS::AtLeastOnce, true);
             self.events.push(SpliceEvent::Qos2Unsupported);
         }
     }
@@ -123,7 +125,9 @@ impl Splice {
         self.round_trip_sample.take_if(|(timed, _)| *timed == packet_id);
         if !reason.is_error() {
             self.counts.acknowledged.add(1);
-            sent.retained_hashes.into_iter().for_each(|value| self.reconciler.tracker.values.record_delivered(value));
+            sent.retained_hashes
+                .into_iter()
+                .for_each(|value| self.reconciler.tracker.remote_hashes.record_delivered(value));
             self.rejections.record_accepted(sent.message);
             self.events.push(SpliceEvent::ControlAccepted { sequence });
         }

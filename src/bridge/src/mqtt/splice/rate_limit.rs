@@ -4,9 +4,9 @@ use nightjar_base::Tick;
 use nightjar_broker::{RateLimit, Rates};
 
 /// The burst size is the rate per second divided by this number.
-const BURST_DIVISOR: u64 = 10;
+const RATE_TO_BURST_DIVISOR: u64 = 10;
 
-/// The rate limit of one connection.
+/// Limits the rate at which one connection sends messages to the remote.
 #[derive(Debug, Default)]
 pub(crate) struct SendRateLimit {
     rates: Rates,
@@ -15,9 +15,12 @@ pub(crate) struct SendRateLimit {
 }
 
 impl SendRateLimit {
-    /// Limits messages and bytes per second. 0 is unlimited.
+    /// Creates a limit of `messages` and `bytes` per second. A value of 0 means unlimited.
     pub(crate) fn new(messages: u64, bytes: u64) -> Self {
-        Self { rates: Rates::with_burst(RateLimit { messages, bytes }, BURST_DIVISOR), next_send_at: Tick::default() }
+        Self {
+            rates: Rates::with_burst(RateLimit { messages, bytes }, RATE_TO_BURST_DIVISOR),
+            next_send_at: Tick::default(),
+        }
     }
 
     /// Until when the next message must wait, or `None` if it may be sent now.

@@ -4,7 +4,7 @@
 //! another message. If the remote rejects them all, the bridge waits, and retries them in order on the same connection.
 
 use super::pacer::OutgoingMessage;
-use crate::look_ahead::LookAhead;
+use crate::look_ahead::ControlMessageSearch;
 use nightjar_base::Tick;
 use nightjar_mqtt::{QoS, ReasonCode};
 use std::collections::{HashSet, VecDeque};
@@ -15,7 +15,8 @@ const CONTROL_MESSAGES_PER_RETRY: usize = 1_024;
 /// How many topics are remembered on which the remote rejects messages.
 const MAX_DENIED_TOPICS: usize = 65_536;
 
-/// A message that stays unacknowledged in the queue until it is known whether it or the remote is at fault.
+/// An outgoing message that stays unacknowledged in the queue until the bridge knows whether the message or the remote
+/// is at fault for a rejection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HeldMessage {
     pub(super) message: OutgoingMessage,
@@ -27,16 +28,17 @@ pub(super) struct HeldMessage {
 
 /// Tracks the messages that the remote has rejected on one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Rejections {
-    held: Vec<HeldMessage>,
-    /// The messages to send again.
+pub(crate) struct RejectionTracker {
+    held_messages: Vec<HeldMessage>,
+    /// The rejected or deferred messages that are due to be sent again.
     pub(super) due_for_retry: VecDeque<OutgoingMessage>,
-    /// The messages that are at fault, and become dead letters.
+    /// The rejected messages that were found to be at fault themselves, and must become dead letters.
     pub(super) dead_letters: Vec<HeldMessage>,
     /// The packet identifiers of messages that become dead letters if they are rejected once more.
     last_attempt_ids: HashSet<u16>,
-    /// The topics that were rejected since the last success.
-    pub(crate) look_ahead: LookAhead,
+    /// The search for a test message. It remembers the topics that were rejected since the remote last accepted a
+    /// message.
+    pub(crate) look_ahead: ControlMessageSearch,
     /// Hashes of the topics that were rejected while others succeeded. Their rejected messages become dead letters at
     /// once.
     denied_topics: HashSet<u64>,
@@ -50,27 +52,29 @@ pub(crate) struct Rejections {
     pub(super) control_in_flight: Option<(u16, u64)>,
 }
 
-impl Rejections {
+impl RejectionTracker {
     /// Whether the bridge is waiting for the remote to accept messages again.
-    pub(crate) fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting_for_remote(&self) -> bool {
         self.retry_delay_ms > 0
     }
 
     /// Holds a new message if it would overtake held messages of its topic. Returns whether it is held.
     pub(super) fn defer_if_needed(&mut self, message: OutgoingMessage, qos: QoS) -> bool {
-        let defers = self.is_waiting() && !self.held.is_empty() && self.look_ahead.has_tried(message.topic);
-        self.held.extend(defers.then_some(HeldMessage { message, qos, reason: None }));
+        let defers = self.is_waiting_for_remote()
+            && !self.held_messages.is_empty()
+            && self.look_ahead.has_tried_topic(message.topic_hash);
+        self.held_messages.extend(defers.then_some(HeldMessage { message, qos, reason: None }));
         defers
     }
 
     pub(super) fn record_rejected(&mut self, held: HeldMessage, now: Tick) {
-        let OutgoingMessage { packet_id, topic, .. } = held.message;
+        let OutgoingMessage { packet_id, topic_hash: topic, .. } = held.message;
         self.look_ahead.record_failed_topic(topic);
         if self.last_attempt_ids.remove(&packet_id) || self.denied_topics.contains(&topic) {
             return self.reject_permanently(held);
         }
         self.rejections_since_success = self.rejections_since_success.saturating_add(1);
-        self.held.push(held);
+        self.held_messages.push(held);
         self.retry_at.get_or_insert(now.plus_millis(self.retry_delay_ms.max(REJECTED_HOLD_MS)));
     }
 
@@ -79,14 +83,14 @@ impl Rejections {
             return;
         }
         self.last_attempt_ids.remove(&message.packet_id);
-        if self.is_waiting() {
+        if self.is_waiting_for_remote() {
             // The remote may have recovered just now, so each held message gets one more attempt.
-            self.last_attempt_ids.extend(self.held.iter().map(|held| held.message.packet_id));
-            self.retry_held();
+            self.last_attempt_ids.extend(self.held_messages.iter().map(|held| held.message.packet_id));
+            self.retry_held_messages();
         } else {
-            std::mem::take(&mut self.held).into_iter().for_each(|held| self.reject_permanently(held));
+            std::mem::take(&mut self.held_messages).into_iter().for_each(|held| self.reject_permanently(held));
         }
-        self.denied_topics.remove(&message.topic);
+        self.denied_topics.remove(&message.topic_hash);
         (self.rejections_since_success, self.retry_at, self.retry_delay_ms, self.look_ahead) = Default::default();
     }
 
@@ -94,26 +98,26 @@ impl Rejections {
         if self.denied_topics.len() >= MAX_DENIED_TOPICS {
             self.denied_topics.clear();
         }
-        self.denied_topics.insert(held.message.topic);
+        self.denied_topics.insert(held.message.topic_hash);
         self.dead_letters.push(held);
     }
 
-    fn retry_held(&mut self) {
-        self.held.sort_by_key(|held| held.message.send_order);
-        self.due_for_retry.extend(self.held.drain(..).map(|held| held.message));
+    fn retry_held_messages(&mut self) {
+        self.held_messages.sort_by_key(|held| held.message.send_order);
+        self.due_for_retry.extend(self.held_messages.drain(..).map(|held| held.message));
         self.retry_at = None;
     }
 
-    /// If the bridge should send a test message ahead of its turn: a rejected message whose packet identifier it can
-    /// borrow.
+    /// Returns a rejected message whose packet identifier a test message can borrow. `None` unless the bridge should
+    /// send a test message ahead of its turn.
     pub(crate) fn message_with_reusable_packet_id(&self) -> Option<OutgoingMessage> {
-        let is_blocked = self.is_waiting() && self.is_stalled();
-        self.held.iter().find(|held| held.reason.is_some()).filter(|_| is_blocked).map(|held| held.message)
+        let is_blocked = self.is_waiting_for_remote() && self.has_only_held_messages();
+        self.held_messages.iter().find(|held| held.reason.is_some()).filter(|_| is_blocked).map(|held| held.message)
     }
 
     /// Whether there are held messages and none is due to be resent. The caller checks that none is in flight.
-    pub(crate) fn is_stalled(&self) -> bool {
-        !self.held.is_empty() && self.due_for_retry.is_empty()
+    pub(crate) fn has_only_held_messages(&self) -> bool {
+        !self.held_messages.is_empty() && self.due_for_retry.is_empty()
     }
 
     /// Retries the held messages when that is due, and returns the packet identifier and reason code of the first one.
@@ -121,13 +125,13 @@ impl Rejections {
     pub(crate) fn retry_if_due(&mut self, now: Tick, max_delay_ms: u64) -> Option<(u16, ReasonCode)> {
         self.retry_at.take_if(|at| *at <= now)?;
         if self.rejections_since_success == 1 {
-            self.dead_letters.append(&mut self.held);
+            self.dead_letters.append(&mut self.held_messages);
             return None;
         }
-        let first = self.held.iter().find_map(|held| Some((held.message.packet_id, held.reason?)));
-        self.look_ahead.allow_repeats(CONTROL_MESSAGES_PER_RETRY);
+        let first = self.held_messages.iter().find_map(|held| Some((held.message.packet_id, held.reason?)));
+        self.look_ahead.allow_control_repeats(CONTROL_MESSAGES_PER_RETRY);
         self.retry_delay_ms = (2 * self.retry_delay_ms).min(max_delay_ms).max(REJECTED_HOLD_MS);
-        self.retry_held();
+        self.retry_held_messages();
         first
     }
 }

@@ -1,8 +1,8 @@
 use super::*;
-use crate::mqtt::backlog::Backlog;
-use crate::mqtt::memory::{RemoteValues, ValueGaps};
+use crate::mqtt::backlog::RemoteBacklog;
+use crate::mqtt::memory::{RemoteRetainedHashes, RetainedGaps};
 use crate::mqtt::overlap::REPLAY_IDENTIFIER;
-use crate::mqtt::retained::ValueTracker;
+use crate::mqtt::retained::RetainedTracker;
 use nightjar_broker::{RetainedValue, STAMP_PROPERTY};
 use nightjar_mqtt::{
     Ack, Delivery, Message, Packet, PublishParts, decode, decode_publish_from_server, encode, encode_publish, frame,
@@ -20,17 +20,23 @@ fn splice_with_rules(lines: &[&str], remote: RemoteLimits) -> Splice {
         published: None,
     };
     let lookup = move |topic: &str| (topic == "a").then(|| value(topic));
-    let tracker = ValueTracker::new(Box::new(lookup), 7, RemoteValues::default());
-    let reconciler = Reconciler::new(tracker, ValueGaps::default(), false, Tick(0));
-    Splice::new(Arc::new(rules), counts, remote, LocalLimits { max_packet: 1_000, retain: true }, reconciler)
+    let tracker = RetainedTracker::new(Box::new(lookup), 7, RemoteRetainedHashes::default());
+    let reconciler = RetainedReconciler::new(tracker, RetainedGaps::default(), false, Tick(0));
+    Splice::new(
+        Arc::new(rules),
+        counts,
+        remote,
+        LocalLimits { max_packet_bytes: 1_000, supports_retain: true },
+        reconciler,
+    )
 }
 
 fn remote_limits(version: Version) -> RemoteLimits {
     RemoteLimits {
         version,
-        max_packet: 500,
+        max_packet_bytes: 500,
         max_qos: QoS::ExactlyOnce,
-        retain: true,
+        sends_retain: true,
         keeps_newest_value: false,
         max_topic_length: 100,
         max_topic_levels: 8,
@@ -82,11 +88,14 @@ fn describe_packets(mut bytes: &[u8], version: Version) -> Vec<String> {
 /// Feeds `bytes` from this broker or the remote into `splice`. Returns the packets that this broker and the remote
 /// receive.
 fn feed_and_describe(splice: &mut Splice, from_local: bool, bytes: &[u8]) -> (Vec<String>, Vec<String>) {
-    let mut out = Buffers::default();
-    let consumed =
-        if from_local { splice.handle_local(bytes, &mut out) } else { splice.handle_remote(bytes, &mut out) };
+    let mut out = PerBrokerBuffers::default();
+    let consumed = if from_local {
+        splice.handle_local_input(bytes, &mut out)
+    } else {
+        splice.handle_remote_input(bytes, &mut out)
+    };
     assert_eq!(consumed.expect("spliced"), bytes.len());
-    (describe_packets(&out.local, V5), describe_packets(&out.remote, splice.remote.version))
+    (describe_packets(&out.local, V5), describe_packets(&out.remote, splice.remote_limits.version))
 }
 
 #[test]
@@ -95,12 +104,12 @@ fn outgoing_messages_and_their_acknowledgements_keep_the_packet_identifier() {
     let (local, remote) =
         feed_and_describe(&mut splice, true, &publish_packet(V5, "here/a/x", QoS::ExactlyOnce, 7, b"p"));
     assert_eq!((local, remote), (vec![], vec!["PUBLISH 7 q2 there/a/x".to_owned()]));
-    assert_eq!(splice.oldest_unacknowledged(), Some(7));
+    assert_eq!(splice.oldest_unacked_packet_id(), Some(7));
     assert_eq!(
         feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubRec, 7, ReasonCode::Success)).0,
         ["PUBREC 7"]
     );
-    assert_eq!(splice.oldest_unacknowledged(), None);
+    assert_eq!(splice.oldest_unacked_packet_id(), None);
     assert_eq!(
         feed_and_describe(&mut splice, true, &ack_packet(PacketType::PubRel, 7, ReasonCode::Success)).1,
         ["PUBREL 7"]
@@ -200,7 +209,7 @@ fn the_identifier_of_an_abandoned_message_is_released_at_the_remote() {
 #[test]
 fn in_another_session_each_identifier_is_released_before_its_first_use() {
     let mut splice = splice_with_rules(&["# out 2"], remote_limits(V5));
-    splice.identifiers.mark_uncertain(1);
+    splice.stale_packet_ids.mark_uncertain(1);
     for wanted in [&["PUBREL 3", "PUBLISH 3 q2 a"][..], &["PUBLISH 3 q2 a"]] {
         assert_eq!(feed_and_describe(&mut splice, true, &duplicate_publish_packet("a", 3)).1, wanted);
     }
@@ -219,19 +228,19 @@ fn a_suspect_is_held_back_with_its_topic_while_another_message_is_offered() {
     let message = |topic, packet_id| publish_packet(V5, topic, QoS::AtLeastOnce, packet_id, b"");
     let puback = ack_packet(PacketType::PubAck, 5, ReasonCode::Success);
     let mut splice = splice_with_rules(&["# out 2"], remote_limits(V5));
-    splice.trial = Some(SuspectTrial::new(3, HashSet::new()));
+    splice.suspect_trial = Some(SuspectTrial::new(3, HashSet::new()));
     let bytes = [message("a", 3), message("a", 4), message("b", 5), message("c", 6)].concat();
     assert_eq!(feed_and_describe(&mut splice, true, &bytes).1, ["PUBLISH 5 q1 b"]);
     feed_and_describe(&mut splice, false, &puback);
-    assert!(splice.trial.as_ref().is_some_and(|trial| trial.is_accepted));
+    assert!(splice.suspect_trial.as_ref().is_some_and(|trial| trial.is_accepted));
     // If there is no other topic, a later message of the same topic is used.
-    splice.trial = Some(SuspectTrial::new(3, HashSet::new()));
+    splice.suspect_trial = Some(SuspectTrial::new(3, HashSet::new()));
     assert_eq!(feed_and_describe(&mut splice, true, &[message("a", 3), message("a", 5)].concat()).1, [""; 0]);
-    let mut out = Buffers::default();
-    splice.send_fallback(&mut out).expect("spliced");
+    let mut out = PerBrokerBuffers::default();
+    splice.send_fallback_test_message(&mut out).expect("spliced");
     assert_eq!(describe_packets(&out.remote, V5), ["PUBLISH 5 q1 a"]);
     feed_and_describe(&mut splice, false, &puback);
-    assert!(splice.trial.as_ref().is_some_and(|trial| trial.is_accepted));
+    assert!(splice.suspect_trial.as_ref().is_some_and(|trial| trial.is_accepted));
 }
 
 #[test]
@@ -243,9 +252,9 @@ fn replayed_values_are_forwarded_only_if_they_differ() {
         let parts = PublishParts { topic: b"a", properties: &properties, payload, expiry: None };
         let delivery =
             Delivery { qos: QoS::AtMostOnce, retain: true, dup: false, packet_id: 0, identifiers, alias: None };
-        let (mut bytes, mut out) = (Vec::new(), Buffers::default());
+        let (mut bytes, mut out) = (Vec::new(), PerBrokerBuffers::default());
         encode_publish(V5, &parts, &delivery, &mut bytes);
-        splice.handle_remote(&bytes, &mut out).expect("spliced");
+        splice.handle_remote_input(&bytes, &mut out).expect("spliced");
         let is_stamped = out.local.windows(7).any(|part| part == b"1/2/3/4");
         (!out.local.is_empty(), is_stamped)
     };
@@ -262,7 +271,7 @@ fn messages_published_just_after_connecting_keep_their_retain_flag() {
         let mut splice = splice_with_rules(&["kept in 1", "dropped in 1 retain=drop"], remote_limits(version));
         if version != V5 {
             // These messages could be mistaken for the retained messages that the first SUBSCRIBE replays.
-            splice.reconciler.unmarked.expect_replay_of(["#".to_owned()].iter());
+            splice.reconciler.unmarked_replays.expect_replay_of(["#".to_owned()].iter());
         }
         for payload in [&b"m1"[..], b"", b"m2"] {
             for (topic, keeps) in [("kept", true), ("dropped", false)] {
@@ -275,9 +284,9 @@ fn messages_published_just_after_connecting_keep_their_retain_flag() {
                     identifiers: &[],
                     alias: None,
                 };
-                let (mut bytes, mut out) = (Vec::new(), Buffers::default());
+                let (mut bytes, mut out) = (Vec::new(), PerBrokerBuffers::default());
                 encode_publish(version, &parts, &delivery, &mut bytes);
-                splice.handle_remote(&bytes, &mut out).expect("spliced");
+                splice.handle_remote_input(&bytes, &mut out).expect("spliced");
                 assert_eq!(out.local.first().map(|first| first & 1 == 1), Some(keeps), "{version:?} {payload:?}");
             }
         }
@@ -325,7 +334,7 @@ fn messages_that_cannot_be_sent_become_dead_letters() {
         refused,
         SpliceEvent::DeadLetter { packet_id: 3, why: DeadLetterReason::Refused(_), message: None, .. }
     ));
-    let mut out = Buffers::default();
+    let mut out = PerBrokerBuffers::default();
     Splice::ack_dropped(1, QoS::ExactlyOnce, &mut out);
     Splice::ack_dropped(3, QoS::AtLeastOnce, &mut out);
     assert_eq!(describe_packets(&out.local, V5), ["PUBREC 1 UnspecifiedError", "PUBACK 3"]);
@@ -335,7 +344,7 @@ fn messages_that_cannot_be_sent_become_dead_letters() {
 #[test]
 fn a_temporarily_refused_message_stays_in_the_queue_and_delays_only_its_topic() {
     let mut splice = splice_with_rules(&["# out 2"], remote_limits(V5));
-    splice.pacer = Pacer::new(&nightjar_config::internal::Bridge::default());
+    splice.pacer = TopicPacer::new(&nightjar_config::internal::Bridge::default());
     feed_and_describe(&mut splice, true, &publish_packet(V5, "a", QoS::AtLeastOnce, 3, b""));
     assert_eq!(
         feed_and_describe(&mut splice, false, &ack_packet(PacketType::PubAck, 3, ReasonCode::QuotaExceeded)).0,
@@ -346,7 +355,7 @@ fn a_temporarily_refused_message_stays_in_the_queue_and_delays_only_its_topic() 
     assert_eq!(feed_and_describe(&mut splice, true, &later).1, ["PUBLISH 5 q1 b"]);
     assert_eq!(splice.take_delayed_message(), None);
     splice.now = splice.next_delayed_at().expect("a retry is scheduled");
-    let (mut stored, mut out) = (Message::new("a", &[], b""), Buffers::default());
+    let (mut stored, mut out) = (Message::new("a", &[], b""), PerBrokerBuffers::default());
     stored.qos = QoS::AtLeastOnce;
     let due = splice.take_delayed_message().expect("the retry is due");
     splice.send_delayed_message(due, &stored, &mut out).expect("spliced");
@@ -357,7 +366,7 @@ fn a_temporarily_refused_message_stays_in_the_queue_and_delays_only_its_topic() 
     );
     // The next message has expired while it waited.
     stored.expires = Some(Wall(0));
-    let (due, mut out) = (splice.take_delayed_message().expect("the retry is due"), Buffers::default());
+    let (due, mut out) = (splice.take_delayed_message().expect("the retry is due"), PerBrokerBuffers::default());
     splice.send_delayed_message(due, &stored, &mut out).expect("spliced");
     assert_eq!((describe_packets(&out.local, V5), splice.next_delayed_at()), (vec![], None));
     assert!(matches!(splice.events.pop(), Some(SpliceEvent::DeadLetter { why: DeadLetterReason::Expired, .. })));
@@ -373,7 +382,7 @@ fn a_dropped_message_is_acknowledged_after_the_earlier_ones() {
         let bytes: Vec<u8> =
             messages.flat_map(|((topic, size), id)| publish_packet(V5, topic, qos, id, &vec![0; size])).collect();
         assert_eq!(feed_and_describe(&mut splice, false, &bytes).1, [""; 0]);
-        let mut out = Buffers::default();
+        let mut out = PerBrokerBuffers::default();
         splice.ack_unmatched(3, qos, &mut out);
         assert!(out.remote.is_empty());
         assert_eq!(
@@ -391,13 +400,13 @@ fn a_dropped_message_is_acknowledged_after_the_earlier_ones() {
 fn a_message_that_this_broker_keeps_refusing_is_eventually_dropped() {
     let mut splice = splice_with_rules(&["# both 2"], remote_limits(V5));
     for connection in 1..=7 {
-        splice.refusals.start_connection();
+        splice.refusals.clear_held_refusal();
         for packet_id in [3, 4] {
             feed_and_describe(&mut splice, false, &publish_packet(V5, "a", QoS::AtLeastOnce, packet_id, b""));
         }
         let mut answers = ack_packet(PacketType::PubAck, 3, ReasonCode::QuotaExceeded);
         answers.extend(ack_packet(PacketType::PubAck, 4, ReasonCode::Success));
-        let consumed = splice.handle_local(&answers, &mut Buffers::default());
+        let consumed = splice.handle_local_input(&answers, &mut PerBrokerBuffers::default());
         assert_eq!(consumed.is_ok(), connection == 7, "{connection}: {consumed:?}");
     }
     assert!(matches!(splice.events[..], [SpliceEvent::Rejected { .. }]), "{:?}", splice.events);
@@ -406,7 +415,8 @@ fn a_message_that_this_broker_keeps_refusing_is_eventually_dropped() {
 #[test]
 fn the_old_session_completes_its_exchanges_and_gets_no_new_messages() {
     let mut splice = splice_with_rules(&["# both 2"], remote_limits(V5));
-    (splice.session_drain, splice.reconciler.backlog) = (Some(SessionDrain::default()), Backlog::new(true, Tick(0)));
+    (splice.session_drain, splice.reconciler.backlog) =
+        (Some(SessionDrain::default()), RemoteBacklog::new(true, Tick(0)));
     let can_end_old_session = |splice: &mut Splice| {
         splice.reconciler.backlog.record_ping_sent(Tick(2_000));
         splice.reconciler.backlog.record_ping_answered();
@@ -441,25 +451,25 @@ fn messages_above_the_rate_limit_wait() {
     let packet_size = bytes.len();
     bytes.extend(publish_packet(V5, "a", QoS::AtLeastOnce, 2, b""));
     bytes.extend(publish_packet(V5, "a", QoS::AtLeastOnce, 3, b""));
-    let mut out = Buffers::default();
-    assert_eq!(splice.handle_local(&bytes, &mut out).expect("spliced"), 2 * packet_size);
-    assert_eq!(splice.handle_local(&bytes[2 * packet_size..], &mut out).expect("spliced"), 0);
+    let mut out = PerBrokerBuffers::default();
+    assert_eq!(splice.handle_local_input(&bytes, &mut out).expect("spliced"), 2 * packet_size);
+    assert_eq!(splice.handle_local_input(&bytes[2 * packet_size..], &mut out).expect("spliced"), 0);
     splice.now = splice.paused_until.expect("a time to wait for");
     // The third message is sent after the pause.
-    assert_eq!(splice.handle_local(&bytes[2 * packet_size..], &mut out).expect("spliced"), packet_size);
+    assert_eq!(splice.handle_local_input(&bytes[2 * packet_size..], &mut out).expect("spliced"), packet_size);
     assert_eq!(splice.paused_until, None);
-    assert_eq!(splice.in_flight(), 3);
+    assert_eq!(splice.in_flight_count(), 3);
 }
 
 #[test]
 fn a_temporary_local_refusal_is_not_acknowledged_to_the_remote() {
     let mut splice = splice_with_rules(&["# in 2"], remote_limits(V5));
     feed_and_describe(&mut splice, false, &publish_packet(V5, "a", QoS::AtLeastOnce, 3, b""));
-    let mut out = Buffers::default();
+    let mut out = PerBrokerBuffers::default();
     let full = ack_packet(PacketType::PubAck, 3, ReasonCode::QuotaExceeded);
-    assert!(matches!(splice.handle_local(&full, &mut out), Err(SpliceError::LocalBusy(_))));
+    assert!(matches!(splice.handle_local_input(&full, &mut out), Err(SpliceError::LocalBusy(_))));
     assert!(out.remote.is_empty());
-    splice.ack_order = AckOrder::default();
+    splice.ack_order = PendingAckQueue::default();
     let denied = ack_packet(PacketType::PubRec, 4, ReasonCode::NotAuthorized);
     assert_eq!(feed_and_describe(&mut splice, true, &denied).1, ["PUBREC 4"]);
 }
@@ -477,7 +487,7 @@ fn messages_without_a_rule_are_not_forwarded() {
         (vec![], vec![])
     );
     assert!(matches!(splice.events.pop(), Some(SpliceEvent::Unmatched { packet_id: 4, .. })));
-    let mut out = Buffers::default();
+    let mut out = PerBrokerBuffers::default();
     splice.ack_unmatched(4, QoS::ExactlyOnce, &mut out);
     assert_eq!(out.remote, ack_packet(PacketType::PubRec, 4, ReasonCode::Success));
     assert_eq!(
@@ -496,7 +506,7 @@ fn a_remote_that_publishes_to_a_wildcard_is_disconnected() {
         let mut splice = splice_with_rules(&["# both 2"], remote_limits(version));
         let bytes = publish_packet(version, "++++++", QoS::AtLeastOnce, 4, b"3");
         assert!(
-            matches!(splice.handle_remote(&bytes, &mut Buffers::default()), Err(SpliceError::Remote(_))),
+            matches!(splice.handle_remote_input(&bytes, &mut PerBrokerBuffers::default()), Err(SpliceError::Remote(_))),
             "{version:?}"
         );
     }
@@ -505,8 +515,8 @@ fn a_remote_that_publishes_to_a_wildcard_is_disconnected() {
 #[test]
 fn identifiers_of_a_lost_remote_session_are_released_locally() {
     let mut splice = splice_with_rules(&["# in 2"], remote_limits(V5));
-    let mut out = Buffers::default();
-    splice.release_inbound(&[5, 6], &mut out);
+    let mut out = PerBrokerBuffers::default();
+    splice.release_inbound_packet_ids(&[5, 6], &mut out);
     assert_eq!(describe_packets(&out.local, V5), ["PUBREL 5", "PUBREL 6"]);
     let (_, remote) = feed_and_describe(&mut splice, true, &ack_packet(PacketType::PubComp, 5, ReasonCode::Success));
     assert_eq!(remote, [""; 0]);
@@ -521,11 +531,11 @@ fn an_oversized_packet_is_skipped_without_buffering() {
     let mut splice = splice_with_rules(&["# in 2"], remote_limits(Version::V311));
     let mut bytes = publish_packet(Version::V311, "big", QoS::AtLeastOnce, 8, &vec![0; 1_000_000]);
     bytes.extend(publish_packet(Version::V311, "small", QoS::AtLeastOnce, 9, b""));
-    let mut out = Buffers::default();
+    let mut out = PerBrokerBuffers::default();
     let (mut buffered, mut max_buffered) = (Vec::new(), 0);
     for piece in bytes.chunks(10_000) {
         buffered.extend_from_slice(piece);
-        let consumed = splice.handle_remote(&buffered, &mut out).expect("spliced");
+        let consumed = splice.handle_remote_input(&buffered, &mut out).expect("spliced");
         buffered.drain(..consumed);
         max_buffered = max_buffered.max(buffered.len());
     }
@@ -541,13 +551,13 @@ fn client_packets_from_the_remote_are_an_error() {
     let mut bytes = Vec::new();
     encode(&Packet::PingReq, V5, &mut bytes);
     assert!(matches!(
-        splice.handle_remote(&bytes, &mut Buffers::default()),
+        splice.handle_remote_input(&bytes, &mut PerBrokerBuffers::default()),
         Err(SpliceError::UnexpectedPacket(PacketType::PingReq))
     ));
     // A packet of 200 MB that is not a PUBLISH.
     let packet = [0x40, 0x80, 0x84, 0xaf, 0x5f];
     assert!(matches!(
-        splice.handle_remote(&packet, &mut Buffers::default()),
+        splice.handle_remote_input(&packet, &mut PerBrokerBuffers::default()),
         Err(SpliceError::UnexpectedPacket(PacketType::PubAck))
     ));
 }
@@ -575,9 +585,9 @@ fn response_topics_are_renamed_for_the_other_side() {
     let parts = PublishParts { topic: b"ask", properties: &properties, payload: b"?", expiry: Some(9) };
     let delivery =
         Delivery { qos: QoS::AtLeastOnce, retain: false, dup: false, packet_id: 3, identifiers: &[], alias: None };
-    let (mut bytes, mut out) = (Vec::new(), Buffers::default());
+    let (mut bytes, mut out) = (Vec::new(), PerBrokerBuffers::default());
     encode_publish(V5, &parts, &delivery, &mut bytes);
-    splice.handle_local(&bytes, &mut out).expect("spliced");
+    splice.handle_local_input(&bytes, &mut out).expect("spliced");
     let frame = frame::peek(&out.remote, 1_000, V5).expect("well-formed").expect("whole");
     let publish = decode_publish_from_server(&frame, V5).expect("a message");
     assert_eq!(publish.properties.response_topic, Some("hub/answer/7"));

@@ -4,7 +4,7 @@
 //! message is sent. Its topic must not have failed such a test before, because the remote may refuse several topics.
 //! Held messages are neither sent nor acknowledged, so this broker delivers them again on the next connection.
 
-use crate::mqtt::splice::{Buffers, Splice, SpliceError};
+use crate::mqtt::splice::{PerBrokerBuffers, Splice, SpliceError};
 use nightjar_base::fnv1a;
 use nightjar_mqtt::{Frame, MAX_PACKET_SIZE, QoS, Version, decode_publish_from_server, frame};
 use std::collections::HashSet;
@@ -19,8 +19,8 @@ pub(crate) struct SuspectTrial {
     failed_topics: HashSet<u64>,
     /// The packet identifier of the test message, and the hash of its topic.
     test_message: Option<(u16, u64)>,
-    /// The PUBLISH to test with if the queue has no untried topic: the first held message, or a message of a failed
-    /// topic that is less than half as large.
+    /// The PUBLISH packet to use as the test message if the queue has no untried topic. It is the first held message,
+    /// or a message of a failed topic that is less than half as large.
     fallback_packet: Option<Vec<u8>>,
     /// The remote has acknowledged the test message.
     pub(crate) is_accepted: bool,
@@ -47,10 +47,10 @@ impl SuspectTrial {
 }
 
 impl Splice {
-    /// Whether an outgoing message is held back because this connection only sends one test message. Also selects that
-    /// message.
+    /// Returns whether an outgoing message is held back because this connection sends only one test message. Also
+    /// selects the test message.
     pub(super) fn hold_back_for_trial(&mut self, frame: &Frame<'_>, bytes: &[u8]) -> Result<bool, SpliceError> {
-        let Some(trial) = &mut self.trial else { return Ok(false) };
+        let Some(trial) = &mut self.suspect_trial else { return Ok(false) };
         let publish = decode_publish_from_server(frame, Version::V5).map_err(SpliceError::Local)?;
         if publish.qos == QoS::AtMostOnce {
             return Ok(false);
@@ -75,8 +75,10 @@ impl Splice {
     }
 
     /// If no message of an untried topic was available, sends a held message as the test message.
-    pub(crate) fn send_fallback(&mut self, out: &mut Buffers) -> Result<(), SpliceError> {
-        let Some(trial) = self.trial.as_mut().filter(|trial| trial.test_message.is_none()) else { return Ok(()) };
+    pub(crate) fn send_fallback_test_message(&mut self, out: &mut PerBrokerBuffers) -> Result<(), SpliceError> {
+        let Some(trial) = self.suspect_trial.as_mut().filter(|trial| trial.test_message.is_none()) else {
+            return Ok(());
+        };
         let Some(bytes) = trial.fallback_packet.take() else { return Ok(()) };
         let Some(frame) = frame::peek(&bytes, MAX_PACKET_SIZE, Version::V5).map_err(SpliceError::Local)? else {
             return Ok(());

@@ -60,12 +60,12 @@ fn without_a_port_or_an_address_only_this_machine_is_served() {
 
 #[test]
 fn unsupported_client_restrictions_omit_the_listener() {
-    const TLS: &str = "certfile /c\nkeyfile /k\ncafile /ca\n";
+    const TLS_OPTIONS: &str = "certfile /c\nkeyfile /k\ncafile /ca\n";
     for (options, why) in [
         ("clientid_prefixes secret-\n".to_owned(), "clientid_prefixes"),
-        (format!("{TLS}use_identity_as_username true\n"), "need require_certificate"),
+        (format!("{TLS_OPTIONS}use_identity_as_username true\n"), "need require_certificate"),
         (
-            format!("{TLS}require_certificate true\nuse_subject_as_username true\nacl_file /acl\n"),
+            format!("{TLS_OPTIONS}require_certificate true\nuse_subject_as_username true\nacl_file /acl\n"),
             "full certificate subjects",
         ),
     ] {

@@ -2,10 +2,11 @@
 
 use super::*;
 
-const FILE: &str = r#"{"clients": [{"username": "ann", "roles": [{"rolename": "r"}]}], "roles": [{"rolename": "r"}]}"#;
+const DYNSEC_JSON: &str =
+    r#"{"clients": [{"username": "ann", "roles": [{"rolename": "r"}]}], "roles": [{"rolename": "r"}]}"#;
 
 /// Imports a configuration whose dynamic security plugin has a file with this content.
-fn import_file(content: &str, before: &str, after: &str) -> Imported {
+fn import_with_dynsec_file(content: &str, before: &str, after: &str) -> ImportResult {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("dynamic-security.json");
     std::fs::write(&file, content).unwrap();
@@ -15,7 +16,7 @@ fn import_file(content: &str, before: &str, after: &str) -> Imported {
 
 #[test]
 fn users_groups_and_roles_are_imported() {
-    let imported = import_file(FILE, "", "");
+    let imported = import_with_dynsec_file(DYNSEC_JSON, "", "");
     let config = imported.config();
     assert!(config.access.rules.is_none() && config.auth.password_file.is_none() && !imported.needs_deny_all_rules);
     assert!(!imported.translation.0, "no password file is needed");
@@ -25,7 +26,7 @@ fn users_groups_and_roles_are_imported() {
     let notes = imported.report.notes.join("\n");
     assert!(notes.contains("1 users, 0 groups and 1 roles") && !notes.contains("DENIED"), "{notes}");
     // Password and ACL files are kept alongside dynamic security.
-    let imported = import_file(FILE, "", "password_file /a\nacl_file /acl\n");
+    let imported = import_with_dynsec_file(DYNSEC_JSON, "", "password_file /a\nacl_file /acl\n");
     let config = imported.config();
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/a")));
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/acl")));
@@ -34,9 +35,9 @@ fn users_groups_and_roles_are_imported() {
 #[test]
 fn dynamic_security_that_cannot_be_imported_denies_everything() {
     for imported in [
-        import_file("[]", "", ""),
-        import_file(FILE, "", "plugin /x/another.so\n"),
-        import_file(FILE, "per_listener_settings true\n", ""),
+        import_with_dynsec_file("[]", "", ""),
+        import_with_dynsec_file(DYNSEC_JSON, "", "plugin /x/another.so\n"),
+        import_with_dynsec_file(DYNSEC_JSON, "per_listener_settings true\n", ""),
     ] {
         let notes = imported.report.notes.join("\n");
         assert!(

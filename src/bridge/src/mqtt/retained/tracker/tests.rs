@@ -17,44 +17,52 @@ fn stamp(node: u64, age: u64) -> Stamp {
 }
 
 /// A tracker for a broker that retained `payload`, if any, `age` milliseconds ago.
-fn tracker_with(payload: Option<&'static [u8]>, age: u64) -> ValueTracker {
+fn tracker_with(payload: Option<&'static [u8]>, age: u64) -> RetainedTracker {
     let lookup = move |topic: &str| {
         let at = Wall(NOW.0 - age);
         let published = stamp(LOCAL_NODE, age).published(NOW);
         payload.map(|payload| RetainedValue { message: Arc::new(Message::new(topic, &[], payload)), at, published })
     };
-    ValueTracker::new(Box::new(lookup), LOCAL_NODE, RemoteValues::default())
+    RetainedTracker::new(Box::new(lookup), LOCAL_NODE, RemoteRetainedHashes::default())
 }
 
 /// Compares a replay of `payload` with the local retained message. `before` is the remote's last known payload.
 fn compare_replayed(
-    tracker_with: &mut ValueTracker,
+    tracker_with: &mut RetainedTracker,
     before: Option<&[u8]>,
     payload: &[u8],
     stamp: Option<Stamp>,
-) -> Comparison {
+) -> RetainedComparison {
     tracker_with.resent_topics.clear();
-    before.into_iter().for_each(|value| tracker_with.values.record(("there/t", "t"), hash_value(value)));
+    before
+        .into_iter()
+        .for_each(|value| tracker_with.remote_hashes.record_payload_hash(("there/t", "t"), hash_payload(value)));
     tracker_with.compare_replayed(("there/t", "t"), payload, stamp.as_ref(), (Tick(0), NOW))
 }
 
 #[test]
 fn the_later_published_value_wins() {
     let mut tracker = tracker_with(Some(b"ours"), 5_000);
-    assert_eq!(compare_replayed(&mut tracker, None, b"ours", None), Comparison::Known);
+    assert_eq!(compare_replayed(&mut tracker, None, b"ours", None), RetainedComparison::Known);
     assert_eq!(
         compare_replayed(&mut tracker, Some(b"old"), b"old", Some(stamp(LOCAL_NODE, 9_000))),
-        Comparison::LocalNewer
+        RetainedComparison::LocalNewer
     );
-    assert!(!tracker.has_reverted, "the local value has not reached the remote yet");
+    assert!(!tracker.has_remote_reverted, "the local value has not reached the remote yet");
     assert_eq!(
         compare_replayed(&mut tracker, Some(b"ours"), b"old", Some(stamp(LOCAL_NODE, 9_000))),
-        Comparison::LocalNewer
+        RetainedComparison::LocalNewer
     );
-    assert!(tracker.has_reverted);
+    assert!(tracker.has_remote_reverted);
     for node in [LOCAL_NODE, REMOTE_NODE] {
-        assert_eq!(compare_replayed(&mut tracker, None, b"older", Some(stamp(node, 9_000))), Comparison::LocalNewer);
-        assert_eq!(compare_replayed(&mut tracker, None, b"newer", Some(stamp(node, 1_000))), Comparison::RemoteNewer);
+        assert_eq!(
+            compare_replayed(&mut tracker, None, b"older", Some(stamp(node, 9_000))),
+            RetainedComparison::LocalNewer
+        );
+        assert_eq!(
+            compare_replayed(&mut tracker, None, b"newer", Some(stamp(node, 1_000))),
+            RetainedComparison::RemoteNewer
+        );
     }
 }
 
@@ -62,11 +70,11 @@ fn the_later_published_value_wins() {
 fn an_untimed_value_wins_unless_the_remote_had_it_before() {
     let untimed = |node| Some(Stamp { is_timed: false, ..stamp(node, 0) });
     for (before, stamp, expected) in [
-        (None, None, Comparison::RemoteNewer),
-        (Some(&b"other"[..]), None, Comparison::RemoteNewer),
-        (Some(b"theirs"), None, Comparison::LocalNewer),
-        (None, untimed(REMOTE_NODE), Comparison::RemoteNewer),
-        (None, untimed(LOCAL_NODE), Comparison::LocalNewer),
+        (None, None, RetainedComparison::RemoteNewer),
+        (Some(&b"other"[..]), None, RetainedComparison::RemoteNewer),
+        (Some(b"theirs"), None, RetainedComparison::LocalNewer),
+        (None, untimed(REMOTE_NODE), RetainedComparison::RemoteNewer),
+        (None, untimed(LOCAL_NODE), RetainedComparison::LocalNewer),
     ] {
         assert_eq!(
             compare_replayed(&mut tracker_with(Some(b"ours"), 5_000), before, b"theirs", stamp),
@@ -79,11 +87,11 @@ fn an_untimed_value_wins_unless_the_remote_had_it_before() {
 #[test]
 fn a_locally_deleted_value_does_not_reappear() {
     for (before, stamp, expected) in [
-        (None, None, Comparison::RemoteNewer),
-        (Some(&b"x"[..]), None, Comparison::LocalNewer),
-        (Some(b"other"), None, Comparison::RemoteNewer),
-        (Some(b""), Some(stamp(LOCAL_NODE, 9_000)), Comparison::LocalNewer),
-        (None, Some(stamp(LOCAL_NODE, 9_000)), Comparison::RemoteNewer),
+        (None, None, RetainedComparison::RemoteNewer),
+        (Some(&b"x"[..]), None, RetainedComparison::LocalNewer),
+        (Some(b"other"), None, RetainedComparison::RemoteNewer),
+        (Some(b""), Some(stamp(LOCAL_NODE, 9_000)), RetainedComparison::LocalNewer),
+        (None, Some(stamp(LOCAL_NODE, 9_000)), RetainedComparison::RemoteNewer),
     ] {
         assert_eq!(compare_replayed(&mut tracker_with(None, 0), before, b"x", stamp), expected, "{before:?} {stamp:?}");
     }
@@ -93,9 +101,9 @@ fn a_locally_deleted_value_does_not_reappear() {
 fn a_locally_refused_value_is_not_deleted_at_the_remote() {
     let mut tracker = tracker_with(None, 0);
     for (packet_id, is_accepted, expected) in [
-        (Some(1), false, Comparison::RemoteNewer),
-        (None, true, Comparison::RemoteNewer),
-        (Some(1), true, Comparison::LocalNewer),
+        (Some(1), false, RetainedComparison::RemoteNewer),
+        (None, true, RetainedComparison::RemoteNewer),
+        (Some(1), true, RetainedComparison::LocalNewer),
     ] {
         tracker.record_forwarded(("there/t", "t"), b"x", (packet_id, false), (Tick(0), NOW));
         tracker.record_local_ack(1, is_accepted);
@@ -112,26 +120,34 @@ fn a_locally_refused_value_is_not_deleted_at_the_remote() {
 fn queued_or_refused_values_are_not_resent() {
     let mut tracker = tracker_with(Some(b"ours"), 5_000);
     tracker.replay_cutoff = Wall(NOW.0 - 6_000);
-    assert_eq!(compare_replayed(&mut tracker, Some(b"x"), b"x", None), Comparison::Known, "the local value is queued");
-    assert_eq!(compare_replayed(&mut tracker, None, b"new", None), Comparison::Superseded);
+    assert_eq!(
+        compare_replayed(&mut tracker, Some(b"x"), b"x", None),
+        RetainedComparison::Known,
+        "the local value is queued"
+    );
+    assert_eq!(compare_replayed(&mut tracker, None, b"new", None), RetainedComparison::Superseded);
     tracker.record_forwarded(("there/t", "t"), b"x", (Some(1), false), (Tick(0), NOW));
-    assert_eq!(compare_replayed(&mut tracker, None, b"x", None), Comparison::Known, "the value was just forwarded");
+    assert_eq!(
+        compare_replayed(&mut tracker, None, b"x", None),
+        RetainedComparison::Known,
+        "the value was just forwarded"
+    );
     tracker.record_forwarded(("there/t", "t"), b"y", (Some(1), false), (Tick(0), NOW));
     tracker.record_local_ack(1, true);
     assert_eq!(
         compare_replayed(&mut tracker, Some(b"x"), b"x", None),
-        Comparison::Known,
+        RetainedComparison::Known,
         "the local value did not come from the remote"
     );
     tracker.record_forwarded(("there/t", "t"), b"ours", (Some(1), true), (Tick(0), NOW));
     tracker.record_local_ack(1, true);
     assert_eq!(
         compare_replayed(&mut tracker, Some(b"x"), b"x", None),
-        Comparison::LocalNewer,
+        RetainedComparison::LocalNewer,
         "the local value came from the remote, so it is not queued"
     );
     tracker.record_refused("t", b"ours");
-    assert_eq!(compare_replayed(&mut tracker, None, b"x", None), Comparison::Known);
+    assert_eq!(compare_replayed(&mut tracker, None, b"x", None), RetainedComparison::Known);
 }
 
 #[test]
@@ -152,7 +168,7 @@ fn backlog_values_do_not_replace_newer_remote_values() {
     tracker.record_qos0_arrival("t", false);
     assert_eq!(
         compare_replayed(&mut tracker, None, b"older", None),
-        Comparison::Known,
+        RetainedComparison::Known,
         "a QoS 0 message has overtaken the replay"
     );
 }
@@ -166,7 +182,7 @@ fn backlog_values_do_not_replace_local_values_in_transit() {
     tracker.expect_backlog(Wall(0), HashSet::new());
     assert!(!tracker.may_be_stale(TOPIC_NAMES, (true, true), || false), "no outgoing rule matches");
     assert!(tracker.may_be_stale(TOPIC_NAMES, (true, true), || true), "the local value is in transit");
-    tracker.values.record(TOPIC_NAMES, hash_value(b"ours"));
+    tracker.remote_hashes.record_payload_hash(TOPIC_NAMES, hash_payload(b"ours"));
     assert!(!tracker.may_be_stale(TOPIC_NAMES, (true, true), || true), "the remote has replaced the local value");
     tracker.record_sent("t");
     assert!(
@@ -197,8 +213,8 @@ fn an_older_value_keeps_its_retain_flag_if_the_newer_one_follows_it() {
         "the message may have been delayed"
     );
     for kind in [0, crate::mqtt::memory::OUTGOING_ONLY_FLAG] {
-        tracker.values.clear();
-        tracker.values.record_delivered((hash_topic(TOPIC_NAMES) | kind, hash_value(b"newer")));
+        tracker.remote_hashes.clear();
+        tracker.remote_hashes.record_delivered((hash_topic(TOPIC_NAMES) | kind, hash_payload(b"newer")));
         assert!(
             tracker.remote_has_newer_value(TOPIC_NAMES, Some(stamp(LOCAL_NODE, 10)), NOW),
             "the remote has the newer one"
@@ -212,14 +228,14 @@ fn a_qos0_value_is_confirmed_by_a_local_lookup() {
         let mut tracker = tracker_with(Some(ours), age);
         tracker.record_forwarded(TOPIC_NAMES, b"x", (None, false), (Tick(0), Wall(NOW.0 - 10)));
         tracker.confirm_qos0_values();
-        assert_eq!(tracker.values.get(TOPIC_NAMES), is_known.then(|| hash_value(b"x")), "{ours:?}");
+        assert_eq!(tracker.remote_hashes.get(TOPIC_NAMES), is_known.then(|| hash_payload(b"x")), "{ours:?}");
     }
 }
 
 #[test]
 fn a_local_value_is_resent_once_per_replay() {
     let mut tracker = tracker_with(Some(b"ours"), 5_000);
-    tracker.values.record(TOPIC_NAMES, hash_value(b"x"));
+    tracker.remote_hashes.record_payload_hash(TOPIC_NAMES, hash_payload(b"x"));
     let mut replay = || tracker.compare_replayed(TOPIC_NAMES, b"x", None, (Tick(0), NOW));
-    assert_eq!([replay(), replay()], [Comparison::LocalNewer, Comparison::Known]);
+    assert_eq!([replay(), replay()], [RetainedComparison::LocalNewer, RetainedComparison::Known]);
 }
